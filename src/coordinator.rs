@@ -23,7 +23,7 @@
 //! and expiry events run batches as a client does.
 //!
 //! # Out of scope
-//! Only a [transaction] is isolated across keys. A write that may have been applied is never retried.
+//! Only a [transaction] is isolated across keys.
 //!
 //! # Waits
 //! - A batch waits for its operations for `request-timeout-ms`, plus 6 s if only this node's disk is outstanding. A
@@ -35,12 +35,12 @@
 //! - A writer waits for capacity in the store's queue until the store fails, and in a link's queue until the link
 //!   closes or its peer is marked as unreachable. It waits up to 10 s for a timestamp within the clock lease.
 //! - A request for a key that a transaction holds gets `BUSY` after at most 5 s plus 50 round trips.
-//! - A node that holds a lock or a vote asks the executor about the group after 400 ms of silence, or after 100 ms if
-//!   the executor is down. Unless the group is still running, the node recovers it, which needs a majority of the home
-//!   nodes.
-//! - A forwarded transaction gets `NOQUORUM` once its executor has reported no progress for `request-timeout-ms`. The
-//!   executor of a blocking pop waits until the client's node has logged the elements, with the same time limit as for
-//!   a lock.
+//! - A node that holds a lock or a vote asks the executor about the group after 100 ms of silence, and gives it
+//!   400 ms to respond. Unless the group is still running, the node recovers it, which needs a majority of the home nodes.
+//! - A [forward](forwards) is taken over once its target has been silent for `first-home-timeout-ms`, or has reported no
+//!   progress for `request-timeout-ms`. The executor of a blocking pop waits until the client's node has logged the
+//!   elements, with the same time limit as for a lock.
+//! - A node that lacks a majority waits for twice `request-timeout-ms`, unless a peer confirms a network partition.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod request;
@@ -48,6 +48,8 @@ pub mod first_homes;
 pub mod best_effort;
 pub mod deliveries;
 pub mod draft_gate;
+pub mod ledger;
+pub mod forwards;
 pub mod peer_service;
 mod peers;
 pub mod stats;
@@ -81,8 +83,10 @@ use arc_swap::Guard;
 use deliveries::Deliveries;
 use eviction::Eviction;
 use first_homes::FirstHomes;
+use forwards::Forwards;
 use inquiries::Inquiries;
 use interest::Interests;
+use ledger::Ticket;
 use parking_lot::ReentrantMutex;
 use peers::Peers;
 use pubsub::PubSub;
@@ -122,6 +126,8 @@ pub struct Caller<'a> {
     pub takes_packed: bool,
     /// Whether the caller is a transaction that holds the locks of all the keys, so that it must not wait for them.
     pub holds_locks: bool,
+    /// Identifies a forwarded batch whose writes have to be recorded.
+    pub ticket: Option<&'a Arc<Ticket>>,
 }
 
 /// Runs requests on this node. Shared by all connections and by the peer links.
@@ -144,6 +150,8 @@ pub struct Coordinator {
     last_coordinators: LastCoordinators,
     /// Chooses the node for each write that depends on the state of its key.
     pub first_homes: Arc<FirstHomes>,
+    /// The requests that this node has forwarded.
+    pub forwards: Arc<Forwards>,
     busy_keys: BusyKeys,
     draft_queue: DraftQueue,
     /// The keys that transactions hold.
@@ -189,6 +197,7 @@ impl Coordinator {
         let participant =
             Participant::new(peers.clone(), replica.clone(), first_homes.clone(), memory.clone(), catch_ups.clone());
         let executor = Executor::new(participant.clone());
+        let forwards = Forwards::new(peers.clone(), first_homes.clone(), participant.ledger.clone());
         let run_write = |own: Weak<Coordinator>| {
             move |operation| {
                 let own = own.upgrade();
@@ -203,7 +212,8 @@ impl Coordinator {
             write_gate: participant.write_gate.clone(),
             deliveries: Deliveries::new(peers.clone(), replica.clone(), Box::new(run_write(own.clone()))),
             eviction: Eviction::new(peers.clone()),
-            routing: Routing::new(executor.clone(), participant.clone(), stats.clone()),
+            routing: Routing::new(executor.clone(), participant.clone(), forwards.clone(), stats.clone()),
+            forwards,
             pubsub: PubSub::new(peers.clone()),
             inquiries: Inquiries::new(peers.clone()),
             interests: Interests::new(peers.clone(), replica.clone()),
@@ -238,6 +248,7 @@ impl Coordinator {
         tokio::join!(
             self.hedge_timer.watch(),
             self.overdue.watch(),
+            self.forwards.watch(),
             self.first_homes.keep_renewing(),
             self.participant.watch_groups(&self.stability),
             self.participant.await_earlier_groups(),

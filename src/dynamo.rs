@@ -8,6 +8,7 @@ pub mod gossip;
 pub mod quorum;
 pub mod disk_watch;
 pub mod first_home;
+pub mod ledger;
 pub mod lock_table;
 pub mod transaction;
 pub mod scan;

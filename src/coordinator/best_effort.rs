@@ -5,6 +5,7 @@
 use super::Coordinator;
 use crate::config::BestEffort;
 use crate::domain::policy::Policy;
+use crate::dynamo::message::operation::Operation;
 use crate::dynamo::transaction::homes::majority;
 
 /// The name of the register that holds the setting of a stored database.
@@ -28,5 +29,12 @@ impl Coordinator {
             BestEffort::Auto => usize::from(policy.r.min(policy.w)) < majority(policy.n.into()),
             setting => setting == BestEffort::Yes,
         }
+    }
+
+    /// Whether a write is refused unless it reaches a majority of its home nodes.
+    pub(super) fn needs_majority(&self, operation: &Operation, policy: Policy) -> bool {
+        policy.uses_majorities()
+            && operation.kind.needs_majority()
+            && !self.is_best_effort(operation.key.database(), policy)
     }
 }

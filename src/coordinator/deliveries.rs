@@ -4,7 +4,8 @@
 //! logs the elements before the commit, and puts them back unless it has written them to the socket.
 //!
 //! If another node executes the pop, that node logs the elements. It keeps them until the client's node has logged them
-//! too, and puts them back if it gets no confirmation within a few seconds.
+//! too. Without a confirmation, it asks that node before it puts them back, because the
+//! [ledger](crate::dynamo::ledger) may have supplied the reply.
 //!
 //! # Contract
 //! - Elements are put back if the client has gone, if the commit is in doubt, or if the node restarts. In the last two
@@ -14,13 +15,15 @@
 //!
 //! # Format
 //! The `Meta` keyspace holds a [`Popped`], encoded with postcard, under `delivery/`, a random number for each start of
-//! the process, and a counter (both big-endian).
+//! the process, and a counter (both big-endian). The name of a forwarded pop continues with its origin and request ID.
 
+use super::ledger::Ticket;
 use super::peers::Peers;
 use crate::domain::collection::Write;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
+use crate::dynamo::message::failover::Request;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::transaction::{decode, encode};
 use crate::peer::link::Link;
@@ -46,6 +49,9 @@ const PREFIX: &[u8] = b"delivery/";
 /// The pause after a failure to put elements back.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The pause before the origin of a pop is asked about it.
+const ASK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The wait for a confirmation has this many steps, so that a pause of this process cannot use all of it.
 const HANDOVER_STEPS: u32 = 10;
 
@@ -54,6 +60,13 @@ const HANDOVER_STEPS: u32 = 10;
 pub struct Handover {
     name: Bytes,
     popped: Popped,
+}
+
+impl Handover {
+    /// The handover of elements that were found in a record. The executor learns of it when it asks.
+    pub fn recovered(popped: Popped) -> Handover {
+        Handover { name: Bytes::new(), popped }
+    }
 }
 
 /// The elements that a pop has removed.
@@ -144,9 +157,10 @@ impl Deliveries {
 
     /// Logs a pop that is about to commit. If the entry cannot be written, the pop goes ahead anyway, because it may
     /// free disk space.
-    pub async fn begin(self: &Arc<Self>, popped: Popped) -> Delivery {
+    pub async fn begin(self: &Arc<Self>, popped: Popped, ticket: Option<&Ticket>) -> Delivery {
         let number = self.count.fetch_add(1, Relaxed);
-        let name = Bytes::from([self.prefix(), &number.to_be_bytes()].concat());
+        let request = ticket.map(|ticket| encode(&(ticket.origin, ticket.id))).unwrap_or_default();
+        let name = Bytes::from([self.prefix(), &number.to_be_bytes(), &request].concat());
         let (mut batch, (report, logged)) = (Batch::new(), oneshot::channel());
         self.replica.store().put_meta(&mut batch, Keyspace::Meta, name.clone(), Some(encode(&popped).into()));
         self.replica.submit(batch, false, move |_| _ = report.send(()));
@@ -159,7 +173,7 @@ impl Deliveries {
 
     /// Logs a pop that another node has executed, and then tells that node to delete its own entry.
     pub async fn take_over(self: &Arc<Self>, executor: &Link, handover: Handover) -> Delivery {
-        let delivery = self.begin(handover.popped).await;
+        let delivery = self.begin(handover.popped, None).await;
         executor.tell([&[DATA, RequestKind::DeliveryLogged as u8][..], &handover.name[..]].concat());
         delivery
     }
@@ -178,7 +192,26 @@ impl Deliveries {
         self.replica.submit(batch, false, drop);
     }
 
+    /// Whether the origin of a forwarded pop has taken care of an entry. Waits until it responds or is known to be down.
+    async fn is_settled_at_origin(&self, name: &[u8]) -> bool {
+        let request = name.get(self.prefix().len() + size_of::<u64>()..).and_then(decode);
+        let Some((origin, id)) = request else { return false };
+        loop {
+            sleep(ASK_INTERVAL).await;
+            let view = self.peers.view();
+            let node = view.index_of_tag(origin).map(|at| &view.nodes[at]).filter(|node| !node.is_lost());
+            let Some(link) = node.and_then(|node| node.link.as_ref()) else { return false };
+            let response = link.ask(Request::IsPopSettled(id).body(), self.peers.request_timeout()).await;
+            if let Some(Some(is_settled)) = response.ok().and_then(|body| decode(&body)) {
+                return is_settled;
+            }
+        }
+    }
+
     async fn put_back(self: Arc<Self>, name: Bytes, Popped { key, undo }: Popped) {
+        if self.is_settled_at_origin(&name).await {
+            return self.forget(name);
+        }
         let kind = Edit::kind(Work::Write { writes: vec![undo], expiry: None, if_absent: false });
         let operation = Operation::new(key, kind);
         loop {

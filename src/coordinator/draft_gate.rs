@@ -4,9 +4,11 @@
 //! its writes, and another write under this node's actor would supersede its dots without having seen them.
 //!
 //! # Contract
-//! - A key has one open draft or any number of direct writers, never both.
-//! - A draft closes within the request timeout, because it waits only for peers, and they never queue for a lock.
+//! - A key has one open draft or any number of direct writers, never both. A vote on another node's draft
+//!   excludes both.
+//! - A draft usually closes within a round trip. One that is in doubt may take as long as a wait for a lock.
 
+use crate::domain::causality::Hlc;
 use crate::domain::key::Token;
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -17,6 +19,9 @@ use tokio::time::Instant;
 /// The maximum number of suspended keys. Forgetting one costs at most a refused draft.
 const SUSPENDED_MAX: usize = 4096;
 
+/// The maximum number of abandoned drafts that are remembered. The oldest are forgotten first.
+const ABANDONED_MAX: usize = 65_536;
+
 /// The open drafts of one node.
 #[derive(Default)]
 pub struct DraftGate(Mutex<State>);
@@ -25,8 +30,10 @@ pub struct DraftGate(Mutex<State>);
 struct State {
     /// Each open key, with a notifier if a task waits for it.
     open: HashMap<Token, Option<Arc<Notify>>>,
-    /// The keys that threads are writing directly to the store.
-    writing: Vec<Token>,
+    /// The number of threads that are writing each key to the store.
+    writing: HashMap<Token, usize>,
+    /// The keys with an abandoned draft, and a timestamp above that draft's.
+    abandoned: HashMap<Token, Hlc>,
     /// The keys that get no draft before the given time.
     suspended: HashMap<Token, Instant>,
     is_shut: bool,
@@ -37,7 +44,7 @@ struct State {
 pub enum NotOpened {
     /// The key's previous draft is still open.
     Occupied,
-    /// The key's writes have to read a quorum first.
+    /// The key's writes have to take another route.
     Suspended,
 }
 
@@ -54,7 +61,9 @@ impl DraftGate {
         if state.open.contains_key(&key) {
             return Err(NotOpened::Occupied);
         }
-        if state.is_shut || state.writing.contains(&key) || state.suspended.get(&key).is_some_and(|until| now < *until)
+        if state.is_shut
+            || state.writing.contains_key(&key)
+            || state.suspended.get(&key).is_some_and(|until| now < *until)
         {
             return Err(NotOpened::Suspended);
         }
@@ -66,9 +75,39 @@ impl DraftGate {
     pub fn try_write(&self, key: Token) -> Option<DirectWrite<'_>> {
         let mut state = self.0.lock();
         (!state.open.contains_key(&key)).then(|| {
-            state.writing.push(key);
+            *state.writing.entry(key).or_default() += 1;
             DirectWrite(self, key)
         })
+    }
+
+    /// Admits a vote on another node's draft, unless that would compete with a draft or write of this node.
+    pub fn try_vote(&self, key: Token, gc_watermark: Hlc) -> Option<DirectWrite<'_>> {
+        let mut state = self.0.lock();
+        let is_busy = state.open.contains_key(&key)
+            || state.writing.contains_key(&key)
+            || state.abandoned.get(&key).is_some_and(|timestamp| *timestamp > gc_watermark);
+        (!is_busy).then(|| {
+            state.writing.insert(key, 1);
+            DirectWrite(self, key)
+        })
+    }
+
+    /// Records that another node may hold a draft that this node has discarded. That draft would hide any write with a
+    /// lower timestamp, so this node does not vote for one.
+    pub fn abandon(&self, key: Token, timestamp: Hlc) {
+        let abandoned = &mut self.0.lock().abandoned;
+        if abandoned.len() >= ABANDONED_MAX {
+            let mut timestamps: Vec<Hlc> = abandoned.values().copied().collect();
+            let median = *timestamps.select_nth_unstable(ABANDONED_MAX / 2).1;
+            abandoned.retain(|_, timestamp| *timestamp > median);
+        }
+        abandoned.insert(key, timestamp);
+    }
+
+    /// Whether an abandoned draft of one of these keys would hide a write with this timestamp.
+    pub fn would_hide(&self, mut keys: impl Iterator<Item = Token>, timestamp: Hlc) -> bool {
+        let abandoned = &self.0.lock().abandoned;
+        !abandoned.is_empty() && keys.any(|key| abandoned.get(&key).is_some_and(|draft| *draft >= timestamp))
     }
 
     /// Whether the key has an open draft.
@@ -117,8 +156,8 @@ impl Drop for OpenKey {
 impl Drop for DirectWrite<'_> {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
-        if let Some(at) = state.writing.iter().position(|key| *key == self.1) {
-            state.writing.swap_remove(at);
+        if let Some(count @ 2..) = state.writing.remove(&self.1) {
+            state.writing.insert(self.1, count - 1);
         }
     }
 }

@@ -44,7 +44,7 @@ pub struct FirstHomes {
     replica: Arc<Replica>,
     state: Mutex<State>,
     /// Notified when a probe ends or a peer becomes silent.
-    changed: Notify,
+    pub(super) changed: Notify,
     origin: Instant,
     /// How often this node has taken over the keys of a node that was unreachable or silent.
     pub takeovers: AtomicU64,
@@ -190,8 +190,8 @@ impl FirstHomes {
             if node.is_reachable() {
                 tracing::warn!(
                     address = node.address(),
-                    "taking over the writes of a node that has not responded in time; two nodes may now write the same \
-                     key; check that node's load and network, or raise first-home-timeout-ms"
+                    "taking over the writes of a node that has not responded in time; check that node's load and \
+                     network, or raise first-home-timeout-ms"
                 );
             } else {
                 tracing::info!(address = node.address(), "taking over the writes of an unreachable node");
@@ -217,6 +217,11 @@ impl FirstHomes {
     /// Whether a node is unreachable or silent. Each call may start a probe, whose result only a later call sees.
     pub(super) fn is_skipped(self: &Arc<Self>, view: &View, node: u16) -> bool {
         self.with_leases(|leases, now| leases.is_skipped(&home(view, node, &[]), now))
+    }
+
+    /// See [`Leases::is_silent`].
+    pub(super) fn is_silent(&self, node: NodeTag) -> bool {
+        self.state.lock().leases.is_silent(node)
     }
 
     /// Sets whether this node abstains from transactions. Transactions do not read the copies of an abstaining node, so

@@ -6,12 +6,14 @@ mod drafts;
 mod transactions;
 
 use super::Coordinator;
+use super::ledger::Ticket;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Token;
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::dynamo::message::data::read_requests;
 use crate::dynamo::message::data_plane::{CONTROL, DATA, RequestKind};
 use crate::dynamo::message::exchange::ExchangeRequest;
+use crate::dynamo::message::failover::{self, take_trailer};
 use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest, counts_body};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::probe::Probe;
@@ -136,21 +138,29 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 /// Decodes a request of the data plane, and passes it to the part that serves it.
 fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) -> Result<(), Damaged> {
     use RequestKind as Kind;
-    let (kind, body) = (Kind::from_byte(frame[1]).ok_or(Damaged::Malformed("kind of request"))?, frame.slice(2..));
+    let (kind, mut body) = (Kind::from_byte(frame[1]).ok_or(Damaged::Malformed("kind of request"))?, frame.slice(2..));
+    let (kind, id, records) = match kind {
+        Kind::TaggedForward => (Kind::Forward, Some(take_trailer(&mut body)?), Vec::new()),
+        Kind::TaggedExecute => (Kind::Execute, Some(take_trailer(&mut body)?), Vec::new()),
+        Kind::RecordedDraft => (Kind::Draft, None, take_trailer(&mut body)?),
+        kind => (kind, None, Vec::new()),
+    };
+    let ticket = id.map(|id| Ticket::new(from.tag(), id));
     if let Kind::Put | Kind::Draft | Kind::PutLocked | Kind::Forward | Kind::ForwardLocked | Kind::Transaction = kind {
         node.write_gate.note_writer(from.tag());
     }
     match kind {
-        Kind::Draft => drafts::serve(node, read_requests(&body)?, answer),
+        Kind::Draft => drafts::serve(node, read_requests(&body)?, records, answer),
+        Kind::Failover => serve_failover(node, from, read(&body)?, answer),
         Kind::Put | Kind::ReadOnly => {
             replicate_when_unlocked(node, read_requests(&body)?, kind == Kind::ReadOnly, answer)
         }
         Kind::Replicate | Kind::PutLocked => replicate(&node, read_requests(&body)?, kind == Kind::PutLocked, answer),
         Kind::Forward | Kind::ForwardLocked => {
-            run_forwarded(node, forward::read_request(&body)?, kind == Kind::ForwardLocked, answer)
+            run_forwarded(node, forward::read_request(&body)?, kind == Kind::ForwardLocked, ticket, answer)
         }
         Kind::Transaction => transactions::serve(node, body, answer),
-        Kind::Execute => node.routing.serve(body, answer),
+        Kind::Execute => node.routing.serve(body, ticket, answer),
         Kind::Probe => answer.send(node.first_homes.probed(from, &Probe::read(&body)?).body()),
         // This runs on the link's task, so that messages keep the order in which they were sent.
         Kind::Publish => answer.send(node.pubsub.publish_here(&Published::read(&body)?).to_le_bytes().to_vec()),
@@ -216,13 +226,35 @@ async fn serve_slow(
     Ok(())
 }
 
+fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Request, answer: Responder) {
+    match request {
+        failover::Request::Claim(id) => answer.send(encode(&node.forwards.grant_claim(from.tag(), id))),
+        failover::Request::IsPopSettled(id) => answer.send(encode(&node.forwards.is_pop_settled(from.tag(), id))),
+        failover::Request::Fence(last) => send_later(answer, async move {
+            let report = timeout(node.lock_wait_max(), node.participant.ledger.fence(last)).await.ok()??;
+            Some(encode(&report))
+        }),
+        failover::Request::Reoffer(offer) => {
+            node.write_gate.note_writer(from.tag());
+            spawn(async move { answer.send(encode(&drafts::vote_again(&node, from.tag(), *offer).await)) });
+        }
+    }
+}
+
 /// Coordinates operations for another node.
-fn run_forwarded(coordinator: Arc<Coordinator>, operations: Vec<Operation>, holds_locks: bool, mut answer: Responder) {
+fn run_forwarded(
+    coordinator: Arc<Coordinator>,
+    operations: Vec<Operation>,
+    holds_locks: bool,
+    ticket: Option<Arc<Ticket>>,
+    mut answer: Responder,
+) {
     // The operations carry contexts that the sender has read, so they count as in flight here from now on.
     let epoch = coordinator.replica.in_flight.enter();
     spawn(async move {
         let _epoch = epoch;
-        let outcomes = answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks))).await;
+        let outcomes =
+            answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks, ticket))).await;
         answer.send(forward::answer_body(&outcomes));
     });
 }

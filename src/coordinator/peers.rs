@@ -20,6 +20,9 @@ const QUEUE_WAIT_MAX: Duration = Duration::from_millis(4500);
 /// How long a round waits for the remaining home nodes once it has a majority.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
 
+/// The pause before a request that has lacked a majority is tried again.
+pub const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
 /// A handle on the membership and the request timeout. Each part of the coordinator has a clone.
 #[derive(Clone)]
 pub struct Peers {
@@ -53,6 +56,11 @@ impl Peers {
     /// The longest wait of a transaction for its keys. Only a very slow network extends it.
     pub fn queue_wait_max(&self) -> Duration {
         QUEUE_WAIT_MAX.max(50 * self.round_trip())
+    }
+
+    /// How long a node without a majority waits for its links to return, or for a peer to confirm that they will not.
+    pub fn partition_wait_max(&self) -> Duration {
+        2 * self.request_timeout()
     }
 
     /// [`STRAGGLER_WAIT`], plus the time that the most distant node needs.

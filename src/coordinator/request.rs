@@ -4,7 +4,7 @@
 //! (`in_flight_batch`) holds an [`op`] with a quorum machine for each operation. `dispatch` starts each operation as
 //! [`plan`] decides, `fast_path` serves those that need no quorum, and [`combine`] merges the writes of several
 //! connections to one key. `hedge_timer` and `overdue` handle the operations that take too long. Most writes run in one
-//! round trip, through [`drafting`].
+//! round trip, through [`drafting`], and most others as an `ordered_write`.
 
 pub mod acks;
 pub(super) mod catch_up;
@@ -34,4 +34,5 @@ pub mod oversized;
 pub mod chunked_write;
 pub mod waits;
 mod heavy;
+mod ordered_write;
 mod validated_read;

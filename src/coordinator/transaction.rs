@@ -25,38 +25,42 @@ pub(super) mod calls;
 mod voting;
 mod distribution;
 mod recovery;
+mod spreading;
+mod joining;
 pub(super) mod executor;
 pub mod routing;
 mod admission;
 mod drafts;
 pub mod open;
 
+use super::deliveries::Popped;
 use super::interest::writes::TransactionWrites;
+use super::ledger::record;
+use super::peers::RETRY_PAUSE;
 use super::request::acks::AckLog;
 use super::request::waits::Times;
 use super::{Caller, Coordinator};
-use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
+use crate::dynamo::ledger::REPLY_BYTES_MAX;
 use crate::dynamo::lock_table::Owner;
+use crate::dynamo::message::failover::RecordedReplies;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::dynamo::transaction::homes::majority;
-use crate::dynamo::transaction::lock_round::{NotLocked, too_few};
+use crate::dynamo::message::transaction::{Record, encode};
 use crate::dynamo::transaction::queue::Sharing;
-use crate::membership::view::View;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::Holder;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
-use calls::homes_of;
+use bytes::Bytes;
 use footprint::Footprint;
 use indexmap::IndexSet;
-use mode::{Facts, Mode, TransactionKind, mode};
+use mode::{Mode, TransactionKind};
 use open::{Alone, Commit, MANY_KEYS, Open, State, lock_bytes};
-use smallvec::SmallVec;
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// A transaction borrows the copies of its keys from other nodes if its commands repeat keys at least this many times
 /// in total.
@@ -85,6 +89,8 @@ pub struct Transaction {
     coordinator: Arc<Coordinator>,
     acks: Arc<AckLog>,
     open: Arc<Open>,
+    /// The forwarded requests that take effect if the transaction commits.
+    records: Vec<Record>,
 }
 
 impl Transaction {
@@ -120,8 +126,22 @@ impl Transaction {
         Ok(())
     }
 
+    /// Sets the encoded replies that the origin of a forwarded transaction finds if this node fails during the commit.
+    pub fn record_replies(&mut self, replies: impl Iterator<Item = Bytes>, popped: Option<&Popped>) {
+        let Some(ticket) = &self.open.ticket else { return };
+        let messages = self.open.messages.lock().iter().map(|(published, _)| published.clone()).collect();
+        let reply = RecordedReplies {
+            messages,
+            replies: replies.collect(),
+            popped: popped.map(|popped| encode(popped).into()),
+        };
+        let reply = Some(encode(&reply)).filter(|reply| reply.len() <= REPLY_BYTES_MAX).map(Bytes::from);
+        self.records = vec![Record { id: ticket.id, reply }];
+    }
+
     /// Commits the transaction unless it has failed, and releases its locks.
-    pub async fn commit(self) -> Commit {
+    pub async fn commit(mut self) -> Commit {
+        let (records, is_counted) = (std::mem::take(&mut self.records), self.open.kind != TransactionKind::PlainWrites);
         let (coordinator, acks, mut state) =
             (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
         offload::begin_if(state.is_large()).await;
@@ -133,6 +153,7 @@ impl Transaction {
             // A later member could wait for this memory, which is held until the whole group has committed.
             turn.group().is_closed |= memory.is_some();
         }
+        self.open.add_records(&coordinator, &mut state, records).await;
         let commit = match self.open.failure().cloned() {
             Some(failure) => Box::pin(async { Err(failure) }),
             None => {
@@ -156,11 +177,11 @@ impl Transaction {
         let mut writes = TransactionWrites::take(&coordinator.interests, &self.open, &acks).filter(|_| !is_visible);
         let commit: Commit = Box::pin(async move {
             let replicas = commit.await.inspect_err(|_| {
-                coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
+                coordinator.stats.transactions_aborted.fetch_add(is_counted.into(), Relaxed);
                 writes.iter_mut().for_each(TransactionWrites::unsettle);
             })?;
             drop(writes);
-            coordinator.stats.transactions.add(1);
+            coordinator.stats.transactions.add(is_counted.into());
             publish(&coordinator, &acks);
             Ok(replicas.inspect(|count| acks.note_ended(*count)))
         });
@@ -208,18 +229,19 @@ impl Coordinator {
             return Err(Failure::TransactionTooLarge);
         }
         let borrows = (kind.has_script() && named > MANY_KEYS) || named - options.keys.len() >= MANY_REPEATS;
+        let ticket = acks.ticket();
         let state = match self.lock_alone(&options).await? {
             Some(alone) => Some((State::Alone(alone), Mode::Isolated)),
-            None => Box::pin(self.join_cluster_group(options)).await?,
+            None => Box::pin(joining::join(self, options, ticket.as_deref())).await?,
         };
         let Some((mut state, mode)) = state else { return Ok(None) };
         if borrows && let State::Member(turn, _) = &mut state {
             // Most of the memory is left for the drafts.
             Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
         }
-        let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named));
+        let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named, ticket));
         acks.set_transaction(Some(open.clone()));
-        let transaction = Transaction { coordinator: self.clone(), acks: acks.clone(), open };
+        let transaction = Transaction { coordinator: self.clone(), acks: acks.clone(), open, records: Vec::new() };
         if mode == Mode::InPlace {
             Box::pin(transaction.continue_in_place()).await?;
         }
@@ -262,100 +284,74 @@ impl Coordinator {
         Ok(self.is_single_node().then(|| Alone { declared, others: Default::default(), workspace, commit_guard: None }))
     }
 
-    async fn join_cluster_group(
-        self: &Arc<Self>,
-        TransactionOptions { keys, kind, quorums, writes, mut sharing, first_attempt, .. }: TransactionOptions,
-    ) -> Result<Option<(State, Mode)>, Failure> {
-        if offload::is_large(keys.len(), 0) {
-            sharing = Sharing::Never;
-        }
-        let view = self.view();
-        let policy = |database: u8| self.session_policy(database, quorums);
-        let (mut no_majority, mut databases) = (None, SmallVec::<[u8; 2]>::new());
-        let mut can_lock = true;
-        for key in &keys {
-            let homes = homes_of(&view, key);
-            let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
-            let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
-            if !homes.has_majority(is_reachable) || homes.count(is_reachable) < needed {
-                can_lock &= homes.has_majority(is_reachable);
-                no_majority = Some(too_few(homes.count(is_reachable), needed));
-            }
-            if !homes.read.contains(&(view.me as u16)) {
-                // This node has no copy of the key, so each step of the transaction takes a round trip, for which the
-                // rest of its group would wait. A script can speculate after such a step only if no other transaction
-                // has run in its group.
-                let has_script = kind == TransactionKind::CommandsWithScript;
-                sharing = sharing.min(if has_script { Sharing::Never } else { Sharing::SameKeys });
-            }
-            if !databases.contains(&key.database()) {
-                databases.push(key.database());
-            }
-        }
-        let choose = |no_majority: Option<Failure>, can_lock: bool, has_lost_data: bool| {
-            let mut policies = databases.iter().map(|database| policy(*database));
-            let facts = Facts {
-                quorums_overlap: policies.clone().all(|policy| policy.quorums_overlap()),
-                has_plain_quorums: policies
-                    .all(|policy| needs_no_majority(&view, policy) || (has_lost_data && policy.sloppy)),
-                is_best_effort: no_majority.is_some()
-                    && (is_broken(Mutation::RunsWithoutMajority)
-                        || databases.iter().all(|database| self.is_best_effort(*database, policy(*database)))),
-                no_majority,
-                can_lock,
-            };
-            mode(kind, facts)
-        };
-        let chosen = match choose(no_majority, can_lock, false) {
-            chosen @ (Mode::Isolated | Mode::InPlace) => {
-                match self.executor.take_turn(keys, writes, sharing, first_attempt).await {
-                    Ok(turn) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
-                    Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
-                        choose(Some(failure), false, has_lost_data)
-                    }
-                    Err(refusal) => Mode::Refused(refusal.failure()),
-                }
-            }
-            chosen => chosen,
-        };
-        if let Mode::Downgraded(reason) = chosen
-            && self.stats.transactions_unisolated.fetch_add(1, Relaxed).is_multiple_of(10_000)
-        {
-            tracing::warn!(
-                "most home nodes of a key are unavailable, and a transaction is running without isolation because \
-                 {reason}; DYN.MEMBERS shows the nodes, and INFO counts these as transactions_unisolated"
-            );
-        }
-        if let Mode::Refused(failure) = chosen { Err(failure) } else { Ok(None) }
-    }
-
     /// Runs one batch as a transaction. Returns the operations if they have to run as plain ones.
     pub(super) async fn run_isolated(
         self: &Arc<Self>,
         operations: Vec<Operation>,
         caller: Caller<'_>,
     ) -> Result<(Vec<Outcome>, Times), Vec<Operation>> {
+        let mut operations = Cow::Owned(operations);
+        let ran = self.attempt_isolated(TransactionKind::MultiKey, &mut operations, caller).await;
+        ran.ok_or_else(|| operations.into_owned())
+    }
+
+    /// Like [`Coordinator::run_isolated`], for operations that are small enough to be kept and tried again after an abort.
+    pub(super) async fn run_isolated_as(
+        self: &Arc<Self>,
+        kind: TransactionKind,
+        operations: &[Operation],
+        caller: Caller<'_>,
+    ) -> Option<(Vec<Outcome>, Times)> {
+        let deadline = Instant::now() + self.lock_wait_max();
+        loop {
+            let ran = self.attempt_isolated(kind, &mut Cow::Borrowed(operations), caller).await?;
+            // The origin of a forwarded batch tries another node instead.
+            let may_retry = caller.ticket.is_none() && Instant::now() < deadline;
+            if !may_retry || !matches!(ran.0[..], [Outcome::Failed(Failure::Aborted), ..]) {
+                return Some(ran);
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns `None`, and leaves the operations in place, if they have to run as plain ones.
+    async fn attempt_isolated(
+        self: &Arc<Self>,
+        kind: TransactionKind,
+        operations: &mut Cow<'_, [Operation]>,
+        caller: Caller<'_>,
+    ) -> Option<(Vec<Outcome>, Times)> {
+        let is_plain = kind == TransactionKind::PlainWrites;
         let options = TransactionOptions {
             keys: operations.iter().map(|operation| operation.key.clone()).collect(),
-            kind: TransactionKind::MultiKey,
+            kind,
             quorums: operations.first().map_or((None, None), |first| (first.r, first.w)),
             writes: operations.iter().any(|operation| !operation.kind.is_read()),
-            sharing: Sharing::SameKeys,
+            sharing: if is_plain { Sharing::Freely } else { Sharing::SameKeys },
             first_attempt: None,
             holder: caller.read_budget.map_or_else(|| self.memory.holder(Lane::Client), |budget| budget.holder.clone()),
         };
         let (acks, count) = (Arc::new(AckLog::default()), operations.len());
         acks.set_writer(caller.acks.map_or(0, AckLog::writer));
-        let failed = |failure| Ok((vec![Outcome::Failed(failure); count], Times::at(Instant::now())));
-        let transaction = match self.begin(&acks, options).await {
-            Ok(Some(transaction)) => transaction,
-            Ok(None) => return Err(operations),
+        acks.set_ticket(caller.ticket.cloned());
+        let failed = |failure| Some((vec![Outcome::Failed(failure); count], Times::at(Instant::now())));
+        let mut transaction = match self.begin(&acks, options).await {
+            Ok(transaction) => transaction?,
             Err(failure) => return failed(failure),
         };
-        let ran = self.run_part(operations, Caller { acks: Some(&acks), ..caller }).await;
+        let ids: Vec<_> =
+            caller.ticket.iter().flat_map(|ticket| operations.iter().map(|one| ticket.id_of(one))).collect();
+        let inner = Caller { acks: Some(&acks), ticket: None, takes_packed: false, ..caller };
+        let ran = self.run_part(std::mem::take(operations).into_owned(), inner).await;
+        transaction.records =
+            ids.into_iter().zip(&ran.0).filter_map(|(id, outcome)| Some(record(id?, outcome))).collect();
+        if is_plain {
+            // The client's batch reports these changes itself.
+            *transaction.open.changes.lock() = Default::default();
+        }
         let committed = transaction.commit().await.await;
         caller.acks.inspect(|own| own.include(&acks));
-        committed.map_or_else(failed, |_| Ok(ran))
+        committed.map_or_else(failed, |_| Some(ran))
     }
 
     /// The connection's open transaction.
@@ -363,10 +359,4 @@ impl Coordinator {
     pub(super) fn open_transaction(&self, acks: Option<&AckLog>) -> Option<Arc<Open>> {
         acks?.transaction()
     }
-}
-
-/// Whether plain commands may succeed under this policy while most home nodes of their key are unreachable.
-fn needs_no_majority(view: &View, policy: Policy) -> bool {
-    let n = usize::from(policy.n);
-    (policy.sloppy && view.nodes.len() > n) || usize::from(policy.r.min(policy.w)) < majority(n)
 }

@@ -393,6 +393,17 @@ impl Request {
         }
     }
 
+    /// Whether the request hides no concurrent edit, because it merges, adds an integer, or only removes or expires the
+    /// members that it names.
+    pub fn commutes(&self) -> bool {
+        let is = |name: &str| self.arguments.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()));
+        let is_integer = |amount: &Bytes| str::from_utf8(amount).is_ok_and(|amount| amount.parse::<i64>().is_ok());
+        self.merges
+            || ["hdel", "srem", "zrem", "hincrby"].into_iter().any(is)
+            || ["hexpire", "hpexpire", "hexpireat", "hpexpireat", "hpersist"].into_iter().any(is)
+            || (is("zincrby") && self.arguments.get(2).is_some_and(is_integer))
+    }
+
     /// A request for an [excerpt](Query::Excerpt). `names` are the members or bounds to which the pattern refers.
     pub fn excerpt(needs: AccessPattern, names: impl IntoIterator<Item = Bytes>) -> Request {
         let arguments = [Bytes::new(), Bytes::new()].into_iter().chain(names).collect();

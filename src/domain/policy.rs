@@ -71,6 +71,16 @@ impl Policy {
         u16::from(self.r) + u16::from(self.w) > u16::from(self.n)
     }
 
+    /// Whether there are several copies, and R and W are both majorities. A majority then decides the order of writes.
+    pub fn uses_majorities(&self) -> bool {
+        self.n > 1 && self.r.min(self.w) > self.n / 2
+    }
+
+    /// Whether the quorums can be met without one of the home nodes.
+    pub fn tolerates_a_failure(&self) -> bool {
+        self.r.max(self.w) < self.n
+    }
+
     /// Checks the invariants.
     pub fn check(&self) -> Result<(), PolicyError> {
         if self.n == 0 || self.n > COPIES_MAX {

@@ -7,8 +7,8 @@
 //!
 //! # Contract
 //! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.
-//! - A node that is unreachable, or silent for the timeout, is skipped. Writes then continue without mutual exclusion,
-//!   and merge like any concurrent writes.
+//! - A node that is unreachable, or silent for the timeout, is skipped. Two nodes may then try to write a key, and a
+//!   majority [decides](super::quorum::draft) which of them succeeds.
 //! - Leases are requested on demand and renewed for a minute after their last use. An idle cluster then sends no
 //!   probes.
 //! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`).
@@ -242,6 +242,11 @@ impl Leases {
             }
         }
         if choice == Choice::Wait && cannot_wait { self.choose(homes, other_homes, now, false) } else { choice }
+    }
+
+    /// Whether a peer has left its latest probe unanswered for the timeout. This starts no probe.
+    pub fn is_silent(&self, tag: NodeTag) -> bool {
+        self.peers.get(&tag).is_some_and(|peer| peer.is_silent && peer.probe.is_some())
     }
 
     /// Whether a node is unreachable or silent.

@@ -13,6 +13,7 @@ pub mod exchange;
 pub mod rebuild;
 pub mod reconcile;
 pub mod pieces;
+pub mod failover;
 pub mod forward;
 pub mod interest;
 pub mod keys;

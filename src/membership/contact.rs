@@ -1,7 +1,8 @@
 //! Detects within a second that this node has lost contact with a quorum, so that its clients can go elsewhere.
 //!
 //! The failure detector probes one node at a time, so it takes many seconds to notice that all of them are gone. This
-//! module therefore sends heartbeats of its own. They decide only where clients are sent, never where data goes.
+//! module therefore sends heartbeats of its own. Each response also lists the nodes that the peer cannot hear, which
+//! distinguishes a [network partition](Node::is_lost) from a fault of this node.
 //!
 //! # Contract
 //! - A node is *cut off* if the nodes that respond to it make up neither a read quorum nor a write quorum of database 0.
@@ -15,6 +16,9 @@ use crate::domain::causality::NodeId;
 use crate::domain::key::Partition;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::control::Control;
+use crate::peer::handshake::Level;
+use crate::peer::link::{CallError, Link};
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +59,20 @@ impl Symptoms {
         self.unreachable = count(self.unreachable, !node.is_reachable());
         self.suspected = count(self.suspected, node.health.is_suspected());
     }
+}
+
+fn send_heartbeat(view: &Arc<View>, link: &Link) {
+    let (view, peer) = (view.clone(), link.peer());
+    let done = move |response: Result<Bytes, CallError>| {
+        let Ok(Ok(response)) = response.map(|body| Control::decode(&body)) else { return };
+        for node in view.nodes.iter().filter(|node| node.id != peer) {
+            // A node of 0.4 has no list, so this node has to trust its own observations.
+            let is_heard = matches!(&response, Control::Unheard(nodes) if !nodes.contains(&node.tag));
+            node.health.set_unheard_by_peer(!is_heard);
+        }
+    };
+    let request = if link.supports(Level::V5) { Control::Heartbeat } else { Control::Ping };
+    link.call(request.encode_probe(), HEARTBEAT_TIME_MAX, Box::new(done));
 }
 
 fn ticks(time: Duration) -> u32 {
@@ -113,7 +131,7 @@ impl Membership {
             let count = if asks_all { links.len() } else { HEARTBEATS_PER_TICK.min(links.len()) };
             for _ in 0..count {
                 turn = (turn + 1) % links.len();
-                links[turn].1.call(Control::Ping.encode_probe(), HEARTBEAT_TIME_MAX, Box::new(drop));
+                send_heartbeat(&view, links[turn].1);
             }
             self.publish_cut_off(view.is_cut_off());
         }

@@ -24,6 +24,10 @@ impl Membership {
         match message {
             Control::Ping => return answer(Control::Pong.encode()),
             Control::Disk(state) => return answer(self.heard_disk(from, state).encode()),
+            Control::Heartbeat => {
+                let unheard = self.glance().nodes.iter().filter(|node| !node.is_heard()).map(|node| node.tag).collect();
+                return answer(Control::Unheard(unheard).encode());
+            }
             // Bypass the queue, because a delay would distort the clock reading.
             Control::Clock => return answer(Control::ClockShows(wall_ms()).encode()),
             _ => {}

@@ -42,6 +42,7 @@ pub struct Health {
     heard: [AtomicBool; 2],
     suspected: AtomicBool,
     silent: AtomicBool,
+    unheard_by_peer: AtomicBool,
     slow: AtomicBool,
     stalled_seconds_left: AtomicU32,
     stays_suspected: AtomicBool,
@@ -74,6 +75,7 @@ impl Default for Health {
             heard: Default::default(),
             suspected: AtomicBool::new(false),
             silent: AtomicBool::new(false),
+            unheard_by_peer: AtomicBool::new(false),
             slow: AtomicBool::new(false),
             stalled_seconds_left: AtomicU32::new(0),
             stays_suspected: AtomicBool::new(false),
@@ -107,6 +109,15 @@ impl Health {
     pub(super) fn set_contact(&self, is_silent: bool, stays_suspected: bool) {
         self.silent.store(is_silent, Ordering::Relaxed);
         self.stays_suspected.store(stays_suspected, Ordering::Relaxed);
+    }
+
+    /// Whether the latest heartbeat response of another peer has said that it has no contact with this one.
+    pub fn is_unheard_by_peer(&self) -> bool {
+        self.unheard_by_peer.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_unheard_by_peer(&self, is_unheard: bool) {
+        self.unheard_by_peer.store(is_unheard, Ordering::Relaxed);
     }
 
     /// Whether the peer is connected and responds to heartbeats.

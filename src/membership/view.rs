@@ -106,6 +106,17 @@ impl Node {
         self.link.is_none() || self.health.responds()
     }
 
+    /// Whether the node is reachable and responds to heartbeats.
+    pub fn is_heard(&self) -> bool {
+        self.is_reachable() && self.responds()
+    }
+
+    /// Whether neither this node nor the peer that it asked last has contact with the node. The fault is then not just
+    /// this node's own.
+    pub fn is_lost(&self) -> bool {
+        self.health.is_unheard_by_peer() && !self.is_heard()
+    }
+
     /// Whether the node has said that it is about to stop.
     pub fn is_leaving(&self) -> bool {
         self.health.has_left(self.incarnation)

@@ -124,7 +124,7 @@ impl Supervisor<'_> {
             transaction.discard().await;
             return Vec::new();
         };
-        match transaction.commit().await.await {
+        match self.commit(transaction, &replies).await {
             Ok(_) => replies,
             Err(Failure::Busy | Failure::Aborted) => Vec::new(),
             Err(failed) => replies.iter().map(|_| failure::reply(failed.clone())).collect(),
@@ -178,6 +178,13 @@ impl Supervisor<'_> {
         self.run_once(open, attempt).await
     }
 
+    async fn commit(&self, mut transaction: Transaction, replies: &[Reply]) -> Result<Option<usize>, Failure> {
+        if !self.session.read_budget.holder.is_used() {
+            transaction.record_replies(replies.iter().map(|reply| reply.encoded(self.session.protocol)), None);
+        }
+        transaction.commit().await.await
+    }
+
     fn declared_keys(&self) -> Vec<StorageKey> {
         let names = self.invocations.iter().flat_map(|invocation| &invocation.request[FIRST_KEY..][..invocation.keys]);
         names.map(|key| StorageKey::any(self.session.stored(), key)).collect()
@@ -221,7 +228,7 @@ impl Supervisor<'_> {
             offload::begin_if(offload::is_large(open.discovered_count(), 0)).await;
             coordinator.stats.transactions_aborted.fetch_add(u64::from(ran.is_err()), Relaxed);
             let failed = match ran {
-                Ok(replies) => match transaction.commit().await.await {
+                Ok(replies) => match self.commit(transaction, &replies).await {
                     Ok(_) => return Ok(replies),
                     Err(failed @ (Failure::Busy | Failure::Aborted)) => Some(failed),
                     Err(failed) => return Err(failure::reply(failed)),

@@ -4,10 +4,15 @@
 //! response. A locked key is refused, because the transaction may be waiting for this draft at the first home.
 
 use crate::coordinator::Coordinator;
+use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
+use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::data::{Refusal, Request, Response, responses_body};
+use crate::dynamo::message::failover::Reoffer;
+use crate::dynamo::message::transaction::{self, NewState, Record, Source};
+use crate::dynamo::quorum::draft::{Vote, may_accept};
 use crate::peer::listener::Responder;
 use crate::replica::serve::Terms;
 use crate::runtime::env::spawn;
@@ -19,8 +24,13 @@ use tokio::time::timeout;
 /// The longest wait for a transaction that has voted to release its lock.
 const FENCE_WAIT_MAX: Duration = Duration::from_millis(5);
 
-/// Loads the keys of a frame, and then votes.
-pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, mut responder: Responder) {
+/// Loads the keys of a frame, and then votes. `records` is empty, or has an entry for each draft.
+pub(super) fn serve(
+    coordinator: Arc<Coordinator>,
+    requests: Vec<Request>,
+    records: Vec<Vec<Record>>,
+    mut responder: Responder,
+) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(keys(&requests));
     let is_cold = |key: &StorageKey| replica.has_index(key) && replica.index_state(key) == IndexState::Cold;
@@ -30,7 +40,7 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, mut r
         && keys(&requests).count() == 1
         && coordinator.locks.is_fenced(keys(&requests).map(StorageKey::token), coordinator.now_ms());
     if !is_fenced && reading.is_none() && !keys(&requests).any(is_cold) {
-        return vote(&coordinator, requests, responder);
+        return vote(&coordinator, requests, records, responder);
     }
     let epoch = replica.in_flight.enter();
     spawn(async move {
@@ -47,7 +57,7 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, mut r
             let unlocked = coordinator.wait_to_read(keys(&requests).cloned().collect());
             drop(timeout(FENCE_WAIT_MAX, unlocked).await);
         }
-        vote(&coordinator, requests, responder);
+        vote(&coordinator, requests, records, responder);
     });
 }
 
@@ -56,13 +66,14 @@ pub(super) fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + 
     requests.iter().filter_map(|request| if let Request::Read { key, .. } = request { Some(key) } else { None })
 }
 
-fn vote(coordinator: &Coordinator, requests: Vec<Request>, responder: Responder) {
+fn vote(coordinator: &Coordinator, requests: Vec<Request>, records: Vec<Vec<Record>>, responder: Responder) {
     let (view, now_ms, count) = (coordinator.view(), coordinator.now_ms(), requests.len().div_ceil(2));
     let ignores_locks = is_broken(Mutation::DraftIgnoresLock) || is_broken(Mutation::PlainWriteIgnoresLock);
     // Holding the passes prevents transactions from locking these keys until the writes are visible.
     let frame_pass = coordinator.locks.try_pass(keys(&requests).filter(|_| !ignores_locks).map(StorageKey::token));
-    let mut key_passes = Vec::new();
-    let mut check = |key: &StorageKey, base: Digest, write: Option<&Request>| {
+    let (mut key_passes, mut voting) = (Vec::new(), Vec::with_capacity(count));
+    let (ledger, gc_watermark) = (coordinator.participant.ledger.clone(), coordinator.replica.gc_watermark());
+    let mut check = |key: &StorageKey, base: Digest, write: Option<&Request>, records: &[Record]| {
         if frame_pass.is_none() {
             key_passes.push(coordinator.locks.try_pass(std::iter::once(key.token())).ok_or(Refusal::Locked)?);
         }
@@ -72,16 +83,18 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, responder: Responder)
         if write.is_some_and(|write| coordinator.replica.is_slow(write)) {
             return Err(Refusal::Large);
         }
+        voting.push(coordinator.locks.drafts.try_vote(key.token(), gc_watermark).ok_or(Refusal::Locked)?);
         let is_current =
             coordinator.replica.digest_as_home(key, now_ms)? == base || is_broken(Mutation::DraftBaseUnchecked);
-        if is_current { Ok(()) } else { Err(Refusal::Ahead) }
+        if is_current { ledger.admit(records, None).map_err(|_| Refusal::Unwritable) } else { Err(Refusal::Ahead) }
     };
     // `None` stands for the response to the next of the writes.
     let (mut votes, mut writes) = (Vec::with_capacity(count), Vec::with_capacity(count));
     let mut requests = requests.into_iter().peekable();
     while let Some(Request::Read { key, known }) = requests.next() {
         let write = requests.next_if(|request| !matches!(request, Request::Read { .. }));
-        votes.push(match (check(&key, known, write.as_ref()), write) {
+        let own_records = records.get(votes.len()).map_or(&[][..], Vec::as_slice);
+        votes.push(match (check(&key, known, write.as_ref(), own_records), write) {
             (Err(refusal), _) => Some(Response::Refused(refusal)),
             (Ok(()), None) => Some(Response::Same),
             (Ok(()), Some(write)) => {
@@ -92,7 +105,55 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, responder: Responder)
     }
     coordinator.replica.serve(writes, true, Terms::of(&view.policies), move |stored, _| {
         let mut stored = stored.into_iter();
-        let votes: Vec<_> = votes.into_iter().filter_map(|vote| vote.or_else(|| stored.next())).collect();
+        let mut next_write = |at: usize| {
+            let response = stored.next()?;
+            let has_run = (response != Response::Refused(Refusal::Storage))
+                .then_some(matches!(response, Response::Applied { .. }));
+            records.get(at).inspect(|records| ledger.end_draft(records, has_run));
+            Some(response)
+        };
+        let votes: Vec<_> = (0..).zip(votes).filter_map(|(at, vote)| vote.or_else(|| next_write(at))).collect();
         responder.send(responses_body(&votes));
     });
+}
+
+/// Votes on a draft that is in doubt. Unlike the first vote, this one queues for the key's lock, and catches up with the
+/// draft's base.
+pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: Reoffer) -> Vote {
+    let (Reoffer { write, base, mark, records, sync }, participant) = (offer, &coordinator.participant);
+    let (_epoch, time) = (coordinator.replica.in_flight.enter(), coordinator.request_timeout() / 2);
+    if participant.is_unsure() || coordinator.replica.is_stalled() {
+        return Vote::Refused;
+    }
+    let lock = coordinator.locks.request(Owner::Transaction, vec![write.key.token()]);
+    if timeout(time, lock.granted()).await.is_err() {
+        return Vote::Deferred;
+    }
+    let Some(Some(own)) = participant.inspect(std::slice::from_ref(&write.key)).await.summaries.pop() else {
+        return Vote::Refused;
+    };
+    if mark.is_some_and(|mark| own.seen.covers(&mark)) {
+        let is_logged = participant.merge_writes(Vec::new(), sync).await == transaction::Response::Done;
+        return if is_logged { Vote::Accepted } else { Vote::Unknown };
+    }
+    let timestamp = mark.map_or(write.gc_watermark, |mark| mark.hlc);
+    if !may_accept(&own, &base, write.gc_watermark)
+        || coordinator.locks.drafts.would_hide([write.key.token()].into_iter(), timestamp)
+        || mark.is_some_and(|mark| mark.hlc <= coordinator.replica.gc_watermark())
+        || !coordinator.replica.is_writable()
+    {
+        return Vote::Refused;
+    }
+    if matches!(write.state, NewState::Changes(_)) && !own.includes(&base) {
+        let source = Source { key: write.key.clone(), node: from, summary: base };
+        if participant.catch_up_with(vec![source]).await != transaction::Response::Done {
+            return Vote::Deferred;
+        }
+    }
+    if participant.ledger.admit(&records, None).is_err() {
+        return Vote::Refused;
+    }
+    let is_stored = participant.merge_writes(vec![write], sync).await == transaction::Response::Done;
+    participant.ledger.end_draft(&records, is_stored.then_some(true));
+    if is_stored { Vote::Accepted } else { Vote::Unknown }
 }

@@ -4,6 +4,7 @@
 //! that all N home nodes have acknowledged counts as N−1.
 
 use super::in_flight_batch::InFlightBatch;
+use crate::coordinator::ledger::Ticket;
 use crate::coordinator::snapshot::Snapshot;
 use crate::coordinator::transaction::open::Open;
 use crate::dynamo::message::publish::Published;
@@ -39,6 +40,7 @@ pub struct AckLog {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
     /// The messages of committed transactions, if the client is connected to another node.
     relayed: Mutex<Option<Vec<Published>>>,
+    ticket: Mutex<Option<Arc<Ticket>>>,
 }
 
 /// The effects of a forwarded transaction that concern its client's node.
@@ -122,6 +124,16 @@ impl AckLog {
     /// Directs the connection's backup reads at a snapshot, or at the live data.
     pub fn set_snapshot(&self, snapshot: Option<Arc<Snapshot>>) {
         *self.snapshot.lock() = snapshot;
+    }
+
+    /// Identifies the forwarded request to which the connection's transactions belong.
+    pub fn ticket(&self) -> Option<Arc<Ticket>> {
+        self.ticket.lock().clone()
+    }
+
+    /// Sets the [ticket](AckLog::ticket).
+    pub fn set_ticket(&self, ticket: Option<Arc<Ticket>>) {
+        *self.ticket.lock() = ticket;
     }
 
     /// Marks the connection as background work.

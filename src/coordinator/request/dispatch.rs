@@ -3,12 +3,13 @@
 use super::ctx::Ctx;
 use super::fast_path_switch;
 use super::last_coordinators::ShortTag;
-use super::op::{Ended, Op, OpState};
-use super::outbound::Next;
-use super::outbound::{Behind, Outbound, Ready, UNPLACED};
+use super::op::{Ended, Need, Op, OpState};
+use super::ordered_write;
+use super::outbound::{Behind, Next, Outbound, Ready, UNPLACED};
 use super::placement::{Forwarding, candidates, homes, policy, readable, typical_us, wanted};
-use super::plan::{KeyFacts, Plan, Readers, plan};
+use super::plan::{KeyFacts, Plan, Readers, is_unconditional_write, plan};
 use super::read_op::{Purpose, ReadOp, ReadValue};
+use super::route::may_be_isolated;
 use smallvec::SmallVec;
 
 use crate::domain::causality::{Hlc, NodeTag};
@@ -81,11 +82,24 @@ pub struct Dispatch<'a> {
     is_unchecked: bool,
     /// The size of the largest object that was stored.
     pub stored_bytes_max: usize,
-    /// Whether operations may run on drafts.
-    pub may_draft: bool,
+    /// The routes that the batch's writes may take.
+    pub routes: Routes,
+    /// The keys with a write that runs as a transaction. Later operations on them join it, or wait for it.
+    isolated: foldhash::HashSet<Token>,
     /// The keys with a write that was postponed because of an open draft. Later operations on them are postponed too,
     /// to keep their order.
     blocked: foldhash::HashSet<Token>,
+}
+
+/// The routes that are open to the writes of a batch. By default, they are stored directly.
+#[derive(Clone, Copy, Default)]
+pub struct Routes {
+    /// Whether they may run on drafts.
+    pub may_draft: bool,
+    /// Whether they may run as transactions.
+    pub may_lock: bool,
+    /// Whether they were forwarded, and have to be claimed before they take any other route.
+    pub needs_records: bool,
 }
 
 /// A draft that this node has stored, but some other home node has not.
@@ -127,7 +141,8 @@ impl<'a> Dispatch<'a> {
             is_current: false,
             is_unchecked: false,
             stored_bytes_max: 0,
-            may_draft: false,
+            routes: Routes::default(),
+            isolated: Default::default(),
             blocked: Default::default(),
         }
     }
@@ -147,6 +162,11 @@ impl<'a> Dispatch<'a> {
         if self.blocked.contains(&operation.key.token()) {
             return Op::postponed(operation);
         }
+        if self.isolated.contains(&operation.key.token()) {
+            let joins =
+                is_unconditional_write(&operation.kind) || (operation.kind.is_read() && may_be_isolated(&operation));
+            return if joins { self.isolate(operation) } else { self.block(Op::postponed(operation)) };
+        }
         let Ctx { coordinator, view, .. } = self.ctx;
         let (replica, key, is_clients) = (&coordinator.replica, &operation.key, forwarding == Forwarding::Once);
         // This is checked only on the client's node, because this failure is never sent to another node.
@@ -158,8 +178,17 @@ impl<'a> Dispatch<'a> {
         // While a paged collection has an open draft, a quorum read would find the other replicas ahead.
         let joins_draft =
             || operation.kind.is_read() && replica.has_index(key) && coordinator.locks.drafts.is_open(key.token());
+        let uses_draft = self.routes.may_draft && !has_failed && (first_home.is_some() || joins_draft());
+        let needs_record = self.routes.needs_records && !operation.kind.is_read();
+        // The answer costs a lookup, which the common routes do not need.
+        let may_isolate =
+            if first_home.is_none_or(|first| usize::from(first) == view.me) { !uses_draft } else { needs_record };
         let facts = KeyFacts {
-            uses_draft: self.may_draft && !has_failed && (first_home.is_some() || joins_draft()),
+            uses_draft,
+            needs_record,
+            needs_transaction: may_isolate
+                && self.routes.may_lock
+                && ordered_write::is_needed(coordinator, view, &operation),
             first_home,
             is_current: self.is_current,
             followed: if is_clients { self.followed(&operation, avoid) } else { None },
@@ -199,6 +228,8 @@ impl<'a> Dispatch<'a> {
                 self.outbound.drafts.push((at, operation));
                 op
             }
+            Plan::Transaction => self.isolate(operation),
+            Plan::Claim => self.block(Op::needing(operation, Need::Claim)),
             Plan::ReadThenWrite(_) if matches!(operation.kind, OperationKind::Sequence(_)) => {
                 Op::over(operation.key, Outcome::Raced)
             }
@@ -219,6 +250,21 @@ impl<'a> Dispatch<'a> {
                 Op::new(key.clone(), OpState::away(operation, node, &self.ctx))
             }
         }
+    }
+
+    /// Leaves an operation to a transaction. The scheduler sends the steps of a sequence again, one by one.
+    fn isolate(&mut self, operation: Operation) -> Op {
+        if matches!(operation.kind, OperationKind::Sequence(_)) {
+            return Op::over(operation.key, Outcome::Raced);
+        }
+        self.isolated.insert(operation.key.token());
+        Op::needing(operation, Need::Transaction)
+    }
+
+    /// Makes the later operations on a key wait for one that has not started.
+    fn block(&mut self, op: Op) -> Op {
+        self.blocked.insert(op.key().token());
+        op
     }
 
     /// Starts one of the [`Followers`].
@@ -335,6 +381,7 @@ impl<'a> Dispatch<'a> {
             Next::ReadWhole if operation.kind.is_read() => {
                 self.read_again(at, operation.key, Purpose::Read(operation.kind), policy, allows_fallbacks)
             }
+            Next::Wait => self.block(Op::needing(operation, Need::Contact)),
             Next::ReadWhole => self.read_whole_first(at, operation, policy),
             Next::Confirm(outcome) => {
                 self.read_again(at, operation.key, Purpose::Confirm(Box::new(outcome)), policy, true)
@@ -509,11 +556,12 @@ impl<'a> Dispatch<'a> {
         let (coordinator, token) = (self.ctx.coordinator, operation.key.token());
         let writing = coordinator.locks.drafts.try_write(token);
         if (writing.is_none() || self.blocked.contains(&token)) && !is_broken(Mutation::WriteIgnoresDraft) {
-            self.blocked.insert(token);
-            return Op::postponed(operation);
+            return self.block(Op::postponed(operation));
         }
         self.ctx.coordinator.stats.puts.add(1);
-        let wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
+        let mut wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
+        // Fallback nodes may count only toward the copies beyond a majority.
+        wanted.sloppy &= policy.w > policy.n / 2 + 1 || !coordinator.needs_majority(&operation, policy);
         let me = self.ctx.view.me as u16;
         let key = operation.key.clone();
         let is_home = candidates.iter().any(|candidate| candidate.node == me && candidate.home);
@@ -579,10 +627,11 @@ impl<'a> Dispatch<'a> {
             return Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed: policy.w }));
         };
         machine.homes_left_out().for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
-        for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Accepted).chain([me]) {
-            machine.applied(node, false);
+        machine.applied(me, policy.dw > 0);
+        for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Accepted) {
+            machine.applied(node, policy.dw > 1);
         }
-        sends.retain(|send| send.to != me && matches!(votes.of(send.to), Vote::Refused | Vote::NotSent));
+        sends.retain(|send| send.to != me && votes.of(send.to) == Vote::Refused);
         let stored = match state {
             NewState::Object(object) => Stored { object: Some(object), gc_watermark, ..Stored::default() },
             NewState::Changes(changes) => Stored { changes: Some(changes), gc_watermark, ..Stored::default() },

@@ -8,8 +8,8 @@
 //!   key is decided separately.
 //! - A key has one open draft at a time. The operations that arrive meanwhile share the next one, in arrival order. The
 //!   queue holds only the operations of batches whose callers are waiting.
-//! - An operation that is *declined* has had no effect, or may be repeated. Its batch then runs it with a quorum read,
-//!   which also waits for transactions and repairs stale replicas.
+//! - An operation that is *declined* has had no effect, or may be repeated. Its batch then runs it as a transaction,
+//!   which also waits for other transactions and repairs stale replicas.
 
 mod proposal;
 mod round;
@@ -58,6 +58,7 @@ impl Coordinator {
         let queued = operations.into_iter().map(|(at, operation)| Queued {
             batch: Arc::downgrade(batch),
             generation: batch.generation(),
+            ticket: batch.ticket.clone(),
             at,
             operation,
             outcome: None,

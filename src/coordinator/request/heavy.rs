@@ -21,10 +21,15 @@ type Attempt = Result<(Vec<Outcome>, Waits), Vec<Operation>>;
 pub async fn run(coordinator: &Arc<Coordinator>, operations: Vec<Operation>, caller: Caller<'_>) -> Attempt {
     let (coordinator, read_budget, acks) = (coordinator.clone(), caller.read_budget.cloned(), AckLog::default());
     acks.set_writer(caller.acks.map_or(0, AckLog::writer));
-    let count = operations.len();
+    let (count, ticket) = (operations.len(), caller.ticket.cloned());
     let work = async move {
         offload::begin_if(true).await;
-        let caller = Caller { acks: Some(&acks), read_budget: read_budget.as_ref(), ..Caller::default() };
+        let caller = Caller {
+            acks: Some(&acks),
+            read_budget: read_budget.as_ref(),
+            ticket: ticket.as_ref(),
+            ..Caller::default()
+        };
         let ran = coordinator.run_isolated(operations, caller).await;
         (ran, acks)
     };

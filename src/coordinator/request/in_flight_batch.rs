@@ -7,16 +7,18 @@
 
 mod continuing;
 mod drafts;
+mod forwarding;
 mod sending;
 
 use super::ctx::Ctx;
-use super::dispatch::{Dispatch, Followers};
+use super::dispatch::{Dispatch, Followers, Routes};
 use super::op::{Ended, Op, OpState};
 use super::outbound::{Outbound, UNPLACED};
 use super::placement::Forwarding;
 use super::read_budget::{ReadBudget, time_to_move};
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
+use crate::coordinator::ledger::Ticket;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
 use crate::domain::object::record::inline_collection_bytes_max;
@@ -49,6 +51,8 @@ pub struct InFlightBatch {
     may_leave: bool,
     /// See [`Caller::holds_locks`].
     holds_locks: bool,
+    /// See [`Caller::ticket`].
+    pub(super) ticket: Option<Arc<Ticket>>,
     /// Whether all the batch's operations are reads, which wait only for transactions that have voted.
     only_reads: bool,
     /// Whether the batch reads a whole collection or writes a value that is too large to handle on a link's task, where
@@ -116,7 +120,7 @@ impl InFlightBatch {
         forwarding: Forwarding,
         deadline: Instant,
         (first_homes, avoid): (Assignment, &[NodeTag]),
-        may_draft: bool,
+        routes: Routes,
     ) -> Started {
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
         // The epoch must be entered before anything is read or gets a timestamp.
@@ -128,7 +132,7 @@ impl InFlightBatch {
             read_budget: caller.read_budget,
             takes_packed: caller.takes_packed,
         });
-        dispatch.may_draft = may_draft;
+        dispatch.routes = routes;
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
         let (mut ops, mut followers) = (Vec::with_capacity(count), Followers::default());
         for (at, operation) in operations.into_iter().enumerate() {
@@ -183,6 +187,7 @@ impl InFlightBatch {
             unanswered: AtomicUsize::new(0),
             generation,
             holds_locks: caller.holds_locks,
+            ticket: caller.ticket.cloned(),
             only_reads,
             reads_long,
             read_budget: caller.read_budget.cloned(),

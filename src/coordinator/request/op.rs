@@ -15,7 +15,6 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
-use crate::peer::link::CallError;
 use crate::replica::write::Stored;
 use crate::storage::error::StorageError;
 use smallvec::SmallVec;
@@ -29,11 +28,24 @@ pub enum Ended {
     NotStarted(Box<Operation>, NodeTag),
     /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
-    /// The operation could not run on a draft. Plan it again with a quorum read.
+    /// The operation could not run on a draft. Plan it again without one.
     Declined(Box<Operation>),
+    /// Nothing was done, because the operation needs something that its batch cannot provide.
+    Needs(Box<Operation>, Need),
     /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too
     /// long.
     Postponed(Box<Operation>, Failure),
+}
+
+/// What an operation needs before it can run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// See [`Plan::Transaction`](super::plan::Plan::Transaction).
+    Transaction,
+    /// See [`Plan::Claim`](super::plan::Plan::Claim).
+    Claim,
+    /// A majority of its home nodes, or a peer that confirms a network partition.
+    Contact,
 }
 
 /// One operation of a batch.
@@ -155,6 +167,11 @@ impl Op {
     /// An operation that has not started, and is planned again unless it is [resumed](Op::take_postponed).
     pub fn postponed(operation: Operation) -> Op {
         Op::ended(operation.key.clone(), Ended::Postponed(Box::new(operation), Failure::Busy))
+    }
+
+    /// An operation that has not started, and is planned again once it has what it needs.
+    pub fn needing(operation: Operation, need: Need) -> Op {
+        Op::ended(operation.key.clone(), Ended::Needs(Box::new(operation), need))
     }
 
     /// Takes a postponed operation in order to start it.
@@ -364,10 +381,10 @@ impl Op {
         self.decided = true;
     }
 
-    /// Handles a forwarded request that got no response. A write that may have arrived is not repeated.
-    pub fn unforwarded(&mut self, node: NodeTag, error: &CallError) {
+    /// Handles a forwarded request that has no outcome. A write that may have run is not repeated.
+    pub fn unforwarded(&mut self, node: NodeTag, may_have_run: bool) {
         let OpState::Forwarded { operation, w, .. } = &mut self.state else { return };
-        let again = *w == 0 || matches!(error, CallError::NotSent);
+        let again = *w == 0 || !may_have_run;
         self.ended = Some(match operation.take().filter(|_| again) {
             Some(operation) => Ended::NotStarted(operation, node),
             None => Ended::Outcome(Outcome::Failed(Failure::ForwardLost)),

@@ -7,8 +7,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::data::Requests;
-use crate::dynamo::message::operation::Operation;
-use crate::dynamo::message::operation::Outcome;
+use crate::dynamo::message::operation::{Operation, Outcome};
 use crate::dynamo::quorum::put;
 use crate::replica::write::Stored;
 use crate::replica::write::increment::Reading;
@@ -43,6 +42,8 @@ pub enum Next {
     ReadWhole,
     /// Return this outcome once a quorum has the state that it was computed from.
     Confirm(Outcome),
+    /// Start over after a pause, because the read has reached too few home nodes.
+    Wait,
 }
 
 /// A write that a replica has refused, because its timestamp is not above that replica's watermark.

@@ -75,6 +75,12 @@ pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> 
     view.ring.homes(partition, usize::from(n)).iter().copied()
 }
 
+/// Whether a peer confirms that one of the key's home nodes is down or cut off. Until then, a node that reaches no
+/// majority has to assume that the fault is its own, and must not let fallback nodes stand in.
+pub fn has_lost_home(view: &View, key: &StorageKey, n: u8) -> bool {
+    homes(view, key, n).any(|node| view.nodes[usize::from(node)].is_lost())
+}
+
 /// Whether R of the key's home nodes are reachable. `avoid`: as in [`candidates`].
 pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[NodeTag]) -> bool {
     homes(view, key, policy.n).filter(|node| is_reachable(view, *node, avoid)).count() >= usize::from(policy.r)

@@ -25,6 +25,10 @@ pub struct KeyFacts {
     pub first_home: Option<u16>,
     /// Whether the operation is to run on a draft, unless it has to go to another node.
     pub uses_draft: bool,
+    /// Whether a majority has to decide the write, if it gets no draft.
+    pub needs_transaction: bool,
+    /// Whether the operation is a forwarded write that its origin may repeat unless it finds a record.
+    pub needs_record: bool,
     /// Whether an earlier `SET` of the batch has just read the key from a quorum.
     pub is_current: bool,
     /// The node that has the connection's previous write, if others may not have it yet.
@@ -48,6 +52,10 @@ pub enum Plan {
     Read(Readers),
     /// Run on a [draft](super::drafting), which reads and writes in one round trip.
     Draft,
+    /// Run as a [transaction](super::ordered_write).
+    Transaction,
+    /// Ask the origin for permission to write without a record, and plan again.
+    Claim,
     /// Write to W replicas.
     Write(Candidates),
     /// Change this node's copy, which is the only one.
@@ -76,11 +84,13 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     let (key, policy, me) = (&operation.key, policy(view, operation), view.me as u16);
     let is_read = operation.kind.is_read();
     let first = facts.first_home;
-    if let Some(node) = first.or(facts.followed).filter(|node| *node != me) {
-        return Plan::Forward(node);
-    }
-    if facts.uses_draft {
-        return Plan::Draft;
+    match first.or(facts.followed).filter(|node| *node != me) {
+        None if facts.uses_draft => return Plan::Draft,
+        Some(node) if !facts.needs_record => return Plan::Forward(node),
+        // A transaction is safe on any node, so a request with a record needs no second forward.
+        _ if facts.needs_transaction => return Plan::Transaction,
+        _ if facts.needs_record => return Plan::Claim,
+        _ => {}
     }
     if !facts.local_read_failed && reads_locally(operation, view) {
         return Plan::ReadLocal;
@@ -130,18 +140,21 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     }
 }
 
+/// Whether an operation is a Redis write without a condition, which neither a draft nor a transaction would check.
+pub(super) fn is_unconditional_write(kind: &OperationKind) -> bool {
+    kind.needs_first_home()
+        && !kind.is_conditional()
+        && !matches!(kind, OperationKind::Edit(edit) if edit.seen.is_some())
+}
+
 /// Whether an operation's kind, size and quorums allow it to run on a draft.
 pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
     let (policy, kind) = (policy(view, operation), &operation.kind);
-    let is_supported = || match kind {
-        OperationKind::Edit(edit) if edit.seen.is_some() => false,
-        _ => kind.is_read() || (kind.needs_first_home() && !kind.is_conditional()),
-    };
     policy.r == 2
-        && policy.dw == 0
+        && policy.n <= 3
         && policy.quorums_overlap()
         && view.other.is_none()
-        && is_supported()
+        && (kind.is_read() || is_unconditional_write(kind))
         && kind.written_bytes() < DRAFT_BYTES_MAX
 }
 

@@ -9,8 +9,8 @@
 
 use super::catch_up::CaughtUp;
 use super::ctx::Ctx;
-use super::outbound::Next;
-use super::outbound::Outbound;
+use super::outbound::{Next, Outbound};
+use super::placement::has_lost_home;
 use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -21,9 +21,7 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Length, Metadata, Value};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{Refusal, looking};
-use crate::dynamo::message::operation::Basis;
-use crate::dynamo::message::operation::LocalOptions;
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Basis, Failure, LocalOptions, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, get};
 use crate::replica::Replica;
 use crate::replica::separated_values::Copied;
@@ -244,9 +242,35 @@ impl<V: ReadValue> ReadOp<V> {
         }
     }
 
+    /// Whether fallback nodes have had to stand in for a majority of the home nodes.
+    fn lacks_majority(&self) -> bool {
+        self.machine.home_answers() < usize::from(self.machine.needed().min(self.policy.n / 2 + 1))
+    }
+
+    /// Whether a Redis command lacks a majority that other nodes may still be using, as when this node has just returned.
+    fn may_be_cut_off(&self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
+        let is_redis = || match &self.purpose {
+            Purpose::Read(_) => !self.allows_fallbacks,
+            Purpose::Write(operation) => operation.kind.needs_first_home(),
+            Purpose::Confirm(_) => false,
+        };
+        self.lacks_majority()
+            && self.policy.uses_majorities()
+            && is_redis()
+            && !self.machine.needs_home()
+            && !has_lost_home(ctx.view, key, self.policy.n)
+            && !ctx.coordinator.is_best_effort(key.database(), self.policy)
+    }
+
     /// Whether a read that has reached its quorum has heard from enough home nodes to act on the result.
     fn knows_value(&mut self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
         let homes = self.machine.home_answers();
+        if let Purpose::Write(operation) = &self.purpose
+            && self.lacks_majority()
+            && ctx.coordinator.needs_majority(operation, self.policy)
+        {
+            return false;
+        }
         if homes >= usize::from(self.machine.needed())
             || self.allows_fallbacks
             || self.known.is_some()
@@ -369,12 +393,23 @@ impl<V: ReadValue> ReadOp<V> {
             _ if self.is_deferred => Some(Outcome::Deferred),
             Verdict::Pending => None,
             // `SET` stays available without a read quorum. A version that it has not seen becomes a sibling.
-            Verdict::Lost if matches!(&self.purpose, Purpose::Write(operation) if operation.kind.overwrites()) => {
+            Verdict::Lost
+                if matches!(&self.purpose, Purpose::Write(operation) if operation.kind.overwrites())
+                    && !self.may_be_cut_off(key, ctx) =>
+            {
                 V::won(self, key, ctx, outbound)
             }
             Verdict::Lost => {
                 ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
                 Some(Outcome::Failed(self.failure()))
+            }
+            Verdict::Won if self.may_be_cut_off(key, ctx) => {
+                match self.purpose.take() {
+                    Purpose::Read(kind) => outbound.continue_with(self.again(key, kind), Next::Wait),
+                    Purpose::Write(operation) => outbound.continue_with(*operation, Next::Wait),
+                    Purpose::Confirm(outcome) => return Some(*outcome),
+                }
+                None
             }
             Verdict::Won if self.knows_value(key, ctx) => V::won(self, key, ctx, outbound),
             Verdict::Won => {

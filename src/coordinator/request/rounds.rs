@@ -1,16 +1,20 @@
 //! Runs a batch on the replicas' stores, in rounds, until every operation has an outcome. Most batches need one round.
 
+use super::dispatch::Routes;
 use super::fast_path::{self, Written};
 use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
-use super::op::Ended;
+use super::op::{Ended, Need};
+use super::ordered_write;
 use super::placement::Forwarding;
 use super::waits::Waits;
 use crate::coordinator::first_homes::Assignment;
+use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
 use crate::dynamo::first_home::TICK;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use foldhash::HashSet;
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +44,10 @@ pub struct Rounds<'a> {
     not_writing: SmallVec<[NodeTag; 4]>,
     /// Whether the previous round has declined to run an operation on a draft.
     was_declined: bool,
+    /// What the operations of the previous round need, by their positions in that round's list of those not started.
+    needs: Vec<(usize, Need)>,
+    /// When this node asked for the claim that covers the next round.
+    claimed: Option<Instant>,
 }
 
 impl<'a> Rounds<'a> {
@@ -61,6 +69,8 @@ impl<'a> Rounds<'a> {
             avoid,
             not_writing,
             was_declined: false,
+            needs: Vec::new(),
+            claimed: None,
         }
     }
 
@@ -115,6 +125,10 @@ impl<'a> Rounds<'a> {
             && !caller.holds_locks
             && (first_homes.turn.is_some() || !coordinator.locks.drafts.is_empty())
             && coordinator.can_draft(&operations);
+        // An old claim does not show that the origin is still waiting.
+        let is_claimed = self.claimed.take().is_some_and(|asked| asked.elapsed() < coordinator.request_timeout());
+        let routes =
+            Routes { may_draft, may_lock: !caller.holds_locks, needs_records: caller.ticket.is_some() && !is_claimed };
         let started = InFlightBatch::start(
             coordinator,
             operations,
@@ -122,7 +136,7 @@ impl<'a> Rounds<'a> {
             forwarding,
             self.deadline,
             (first_homes, &self.avoid),
-            may_draft,
+            routes,
         );
         drop(pass);
         let (all_ended, waits) = match started {
@@ -150,6 +164,8 @@ impl<'a> Rounds<'a> {
                     }
                     if !operation.kind.is_read() && !self.not_writing.contains(&node) {
                         self.not_writing.push(node);
+                        // Finding out that the write has not run may have used up its time.
+                        self.deadline = self.deadline.max(Instant::now() + self.coordinator.request_timeout());
                     }
                     not_started.push((at, *operation));
                     Outcome::Failed(Failure::ForwardLost)
@@ -164,6 +180,15 @@ impl<'a> Rounds<'a> {
                     not_started.push((at, *operation));
                     Outcome::Failed(Failure::Busy)
                 }
+                // The origin can try a node that is better connected.
+                Ended::Needs(_, Need::Contact) if self.forwarding == Some(Forwarding::Never) => {
+                    Outcome::Failed(Failure::NotHome)
+                }
+                Ended::Needs(operation, need) => {
+                    self.needs.push((not_started.len(), need));
+                    not_started.push((at, *operation));
+                    Outcome::Failed(if need == Need::Contact { Failure::ValueUnknown } else { Failure::Busy })
+                }
                 Ended::Unleased(operation) => {
                     not_started.push((at, *operation));
                     Outcome::Failed(Failure::ClockSpent)
@@ -173,11 +198,50 @@ impl<'a> Rounds<'a> {
         (outcomes, not_started, waits)
     }
 
+    /// Provides what the previous round has asked for. Returns whether any operation is left for another round.
+    async fn meet_needs(
+        &mut self,
+        not_started: &mut Vec<(usize, Operation)>,
+        outcomes: &mut [Outcome],
+        started: Instant,
+    ) -> bool {
+        let (coordinator, needs) = (self.coordinator, std::mem::take(&mut self.needs));
+        if needs.is_empty() {
+            return !not_started.is_empty();
+        }
+        let (since, mut isolated, mut waiting) = (Instant::now(), Vec::new(), HashSet::default());
+        for (index, (at, operation)) in std::mem::take(not_started).into_iter().enumerate() {
+            let need = needs.binary_search_by_key(&index, |entry| entry.0).map(|found| needs[found].1);
+            // A transaction must not overtake an earlier operation on its key.
+            if need == Ok(Need::Transaction) && !waiting.contains(&operation.key.token()) {
+                isolated.push((at, operation));
+            } else if need != Ok(Need::Contact) || started.elapsed() < coordinator.peers.partition_wait_max() {
+                waiting.insert(operation.key.token());
+                not_started.push((at, operation));
+            }
+        }
+        not_started.extend(ordered_write::run(coordinator, isolated, self.caller, outcomes).await);
+        not_started.sort_by_key(|(at, _)| *at);
+        if needs.iter().any(|(_, need)| *need == Need::Contact) {
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+        if let Some(ticket) = self.caller.ticket.filter(|_| needs.iter().any(|(_, need)| *need == Need::Claim)) {
+            self.claimed = Some(Instant::now());
+            if !ticket.claim(&coordinator.peers).await {
+                not_started.drain(..).for_each(|(at, _)| outcomes[at] = Outcome::Failed(Failure::NotHome));
+            }
+        }
+        self.deadline += since.elapsed();
+        // These operations have been found unfit for a draft, and another attempt would waste the claim.
+        self.was_declined = true;
+        !not_started.is_empty()
+    }
+
     /// Runs further rounds for the operations that have not started. Each of them has a provisional outcome, which is
     /// returned if the operation never starts.
     pub async fn plan_again(&mut self, (mut outcomes, mut not_started, mut waits): Written) -> (Vec<Outcome>, Waits) {
         let (coordinator, started, mut placings) = (self.coordinator, Instant::now(), 0);
-        while !not_started.is_empty() {
+        while self.meet_needs(&mut not_started, &mut outcomes, started).await {
             let any_has = |cause: Failure| {
                 not_started
                     .iter()

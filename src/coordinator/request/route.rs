@@ -106,7 +106,7 @@ pub fn first_slice(operations: &[Operation]) -> usize {
 
 /// Whether an operation may run in a transaction. Those of backups and `DYN.*` commands may not, because they choose
 /// their own quorums and versions.
-fn may_be_isolated(operation: &Operation) -> bool {
+pub fn may_be_isolated(operation: &Operation) -> bool {
     match operation.kind.is_read() {
         true => !operation.is_backup_read() && !operation.local.allows_fallbacks,
         false => operation.kind.needs_first_home(),

@@ -10,6 +10,7 @@ use super::route::{Facts, Route, direct, first_slice, route};
 use super::waits::{Times, Waits};
 use super::{chunked_write, combine, heavy, large_write_limiter, oversized, validated_read};
 use crate::coordinator::interest::writes::BatchWrites;
+use crate::coordinator::ledger::Ticket;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::runtime::memory_budget::policy::Lane;
@@ -216,7 +217,9 @@ impl Coordinator {
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
         holds_locks: bool,
+        ticket: Option<Arc<Ticket>>,
     ) -> Vec<Outcome> {
+        (0..).zip(&mut operations).for_each(|(at, operation)| operation.local.position = at);
         let requests =
             operations.iter_mut().flat_map(Operation::steps_mut).flat_map(|operation| operation.kind.requests());
         requests.for_each(|request| self.replica.find_access_pattern(request));
@@ -229,7 +232,8 @@ impl Coordinator {
         }
         let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
         let read_budget = ReadBudget::new(holder);
-        let caller = Caller { read_budget: Some(&read_budget), holds_locks, ..Caller::default() };
+        let caller =
+            Caller { read_budget: Some(&read_budget), holds_locks, ticket: ticket.as_ref(), ..Caller::default() };
         let (route, deadline) =
             (self.route(&operations, caller, Forwarding::Never), Instant::now() + self.peers.time_for(written));
         let (mut outcomes, _) = self.execute(route, operations, caller, (Forwarding::Never, deadline)).await;

@@ -5,6 +5,7 @@
 
 use super::placement::policy;
 use super::waits::Times;
+use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
@@ -47,7 +48,7 @@ pub async fn run(
     }
     let (positions, repeated) = to_repeat(&reads, |read| conflicts.contains(&read.local.joint));
     if !repeated.is_empty()
-        && let Ok((again, more)) = coordinator.run_isolated(repeated, caller).await
+        && let Some((again, more)) = coordinator.run_isolated_as(TransactionKind::MultiKey, &repeated, caller).await
     {
         positions.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
         times = times.and(more);

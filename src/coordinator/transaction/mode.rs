@@ -2,13 +2,13 @@
 //!
 //! | Kind | Without a majority of each key's home nodes |
 //! |---|---|
-//! | [`TransactionKind::MultiKey`] | runs key by key |
+//! | [`TransactionKind::PlainWrites`], [`TransactionKind::MultiKey`] | runs key by key |
 //! | [`TransactionKind::MergingCommands`] | runs as plain commands |
 //! | [`TransactionKind::Commands`] | is refused, unless the database is best-effort |
 //! | any other | is refused |
 //!
-//! If a majority is left but W is higher, the first three keep their locks and write in place, so that fallback nodes
-//! can count toward W.
+//! If a majority is left but W is higher, the first three rows keep their locks and write in place, so that fallback nodes
+//! can count toward W. Nothing runs without isolation on a node that may merely be cut off from the others.
 
 use crate::dynamo::message::operation::Failure;
 use std::time::Duration;
@@ -16,6 +16,8 @@ use std::time::Duration;
 /// The kind of commands that a transaction runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionKind {
+    /// Writes to single keys, which need locks only because they got no draft.
+    PlainWrites,
     /// Commands such as `MSET` or `SUNIONSTORE`, which need locks only because they use several keys.
     MultiKey,
     /// An `EXEC` without `WATCH` whose writes all merge. Client libraries wrap their pipelines in this way.
@@ -35,7 +37,7 @@ pub enum TransactionKind {
 impl TransactionKind {
     /// Whether the transaction is refused if it does not fit into a workspace.
     pub fn needs_workspace(self) -> bool {
-        !matches!(self, Self::MultiKey | Self::MergingCommands | Self::Commands)
+        !matches!(self, Self::PlainWrites | Self::MultiKey | Self::MergingCommands | Self::Commands)
     }
 
     /// Whether the transaction runs a script.
@@ -63,6 +65,8 @@ pub struct Facts {
     pub has_plain_quorums: bool,
     /// Whether every key is in a best-effort database.
     pub is_best_effort: bool,
+    /// Whether only this node may have lost the majority, because no peer confirms that a home node is missing.
+    pub may_be_cut_off: bool,
 }
 
 /// How the commands run.
@@ -76,17 +80,25 @@ pub enum Mode {
     InPlace,
     /// The commands run without isolation, because there is no majority. The text says why that is allowed.
     Downgraded(&'static str),
+    /// The commands wait for a majority or for a confirmed network partition, and are refused if neither comes.
+    Waiting(Failure),
     /// The commands are refused.
     Refused(Failure),
 }
 
 /// Chooses the mode.
 pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
-    let relaxed = |reason| if facts.can_lock { Mode::InPlace } else { Mode::Downgraded(reason) };
-    match (kind, facts.no_majority) {
+    let relaxed = |reason| match facts.no_majority.clone().filter(|_| facts.may_be_cut_off && !facts.is_best_effort) {
+        _ if facts.can_lock => Mode::InPlace,
+        Some(failure) if facts.has_plain_quorums => Mode::Waiting(failure),
+        Some(failure) => Mode::Refused(failure),
+        None if kind == TransactionKind::PlainWrites => Mode::Plain,
+        None => Mode::Downgraded(reason),
+    };
+    match (kind, facts.no_majority.clone()) {
         (TransactionKind::MultiKey, _) if !facts.quorums_overlap => Mode::Plain,
         (_, None) => Mode::Isolated,
-        (TransactionKind::MultiKey, _) => relaxed("it can run key by key"),
+        (TransactionKind::PlainWrites | TransactionKind::MultiKey, _) => relaxed("it can run key by key"),
         (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => relaxed("all its writes merge"),
         (TransactionKind::Commands, _) if facts.has_plain_quorums && facts.is_best_effort => {
             relaxed("its database is best-effort")

@@ -16,6 +16,7 @@ use super::executor::turn::GroupTurn;
 use super::footprint::{Footprint, LOCK_BYTES};
 use super::locks::Lock;
 use super::mode::TransactionKind;
+use crate::coordinator::ledger::Ticket;
 use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
@@ -28,9 +29,9 @@ use crate::runtime::offload;
 use foldhash::HashSet;
 use smallvec::SmallVec;
 use std::pin::{Pin, pin};
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::timeout;
@@ -65,6 +66,8 @@ pub struct Open {
     pub footprint: Footprint,
     /// The number of keys that the transaction declared.
     pub declared_count: usize,
+    /// Identifies the request, if it was forwarded.
+    pub(super) ticket: Option<Arc<Ticket>>,
     /// The changes to report when the transaction ends.
     pub(in crate::coordinator) changes: parking_lot::Mutex<Changes>,
     pub(super) state: Mutex<State>,
@@ -115,6 +118,7 @@ impl Open {
         state: State,
         footprint: Footprint,
         declared_count: usize,
+        ticket: Option<Arc<Ticket>>,
     ) -> Open {
         let may_abort = kind.needs_workspace() || matches!(state, State::Member(..));
         Open {
@@ -123,6 +127,7 @@ impl Open {
             may_abort,
             footprint,
             declared_count,
+            ticket,
             messages: Default::default(),
             changes: Default::default(),
             state: Mutex::new(state),

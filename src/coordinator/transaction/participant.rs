@@ -24,6 +24,7 @@ mod serving;
 use super::locks::{LockSet, Locks};
 use super::own_groups::OwnGroups;
 use crate::coordinator::first_homes::FirstHomes;
+use crate::coordinator::ledger::SharedLedger;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::request::catch_up::CatchUps;
 use crate::coordinator::write_gate::WriteGate;
@@ -58,6 +59,7 @@ pub struct Participant {
     catch_ups: Arc<CatchUps>,
     pub(in crate::coordinator) locks: Arc<Locks>,
     pub(in crate::coordinator) write_gate: Arc<WriteGate>,
+    pub(in crate::coordinator) ledger: Arc<SharedLedger>,
     pub(super) own_groups: OwnGroups,
     /// The number of groups whose outcome this node has decided by a recovery.
     pub recovered: AtomicU64,
@@ -83,6 +85,7 @@ impl Participant {
         catch_ups: Arc<CatchUps>,
     ) -> Arc<Participant> {
         Arc::new(Participant {
+            ledger: SharedLedger::new(replica.clone()),
             peers,
             replica,
             first_homes,

@@ -1,7 +1,7 @@
 //! Recovers the groups that their executors have not finished.
 //!
 //! # Contract
-//! - A node that holds a lock or a vote asks the executor about the group after [`SILENCE_MAX`], and recovers the group
+//! - A node that holds a lock or a vote asks the executor about the group after [`ASK_AFTER`], and recovers the group
 //!   unless the executor says that it is still running. A false suspicion only aborts the group.
 //! - A recovery unlocks no key before every write is on a majority of its home nodes.
 //! - A failed recovery is repeated until the group has ended. A node does not interfere if another node is already
@@ -29,11 +29,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a group may be silent before its executor is asked about it, and how long the executor has to respond.
+/// How long a group may be silent before its executor is asked about it.
+const ASK_AFTER: Duration = Duration::from_millis(100);
+
+/// How long the executor has to respond.
 const SILENCE_MAX: Duration = Duration::from_millis(400);
 
 /// How often open groups are checked. Competing recoveries also pause for up to this long.
-const TICK: Duration = Duration::from_millis(50);
+const TICK: Duration = Duration::from_millis(25);
 
 /// How often a node without open groups tidies up.
 const IDLE_TICK: Duration = Duration::from_secs(10);
@@ -70,9 +73,7 @@ impl Participant {
                 let (view, mut state) = (self.peers.view(), self.state.lock());
                 self.tidy_up(&mut state, stability);
                 for entry in state.groups.values_mut() {
-                    let is_up =
-                        view.index_of_tag(entry.group.id.executor).is_some_and(|at| view.nodes[at].is_reachable());
-                    if entry.heard.elapsed() >= if is_up { self.silence_max() } else { 2 * TICK } {
+                    if entry.heard.elapsed() >= self.patience(&view, entry) {
                         self.start_resolving(entry);
                     }
                 }
@@ -82,6 +83,17 @@ impl Participant {
                 let _ = timeout(IDLE_TICK, self.opened.notified()).await;
             }
             sleep(TICK).await;
+        }
+    }
+
+    /// How long a group may be silent before this node tries to resolve it.
+    fn patience(&self, view: &View, entry: &Entry) -> Duration {
+        match view.index_of_tag(entry.group.id.executor).map(|at| &view.nodes[at]) {
+            Some(node) if node.is_reachable() => ASK_AFTER + 3 * self.peers.round_trip(),
+            // The executor cannot be asked, but is still connected, so the fault may be this node's own.
+            Some(node) if node.link.as_ref().is_some_and(|link| link.incoming().is_some()) => self.silence_max(),
+            _ if entry.opened.elapsed() < SILENCE_MAX => Duration::ZERO,
+            _ => ASK_AFTER,
         }
     }
 
@@ -139,6 +151,10 @@ impl Participant {
         if keys_if_ended() == Some(None) {
             if self.is_running_at(&view, group.id.executor, group).await {
                 return Ok(());
+            }
+            if view.index_of_tag(group.id.executor).is_some_and(|at| view.nodes[at].is_reachable()) {
+                // The response uses another connection than the release, and may have overtaken it.
+                sleep(TICK).await;
             }
             if is_broken(Mutation::LocksExpire) {
                 self.close_group(&mut self.state.lock(), group.id);

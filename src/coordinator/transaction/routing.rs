@@ -8,17 +8,19 @@
 
 use super::executor::Executor;
 use super::participant::Participant;
+use crate::coordinator::forwards::{Effects, Forwarded, Forwards};
+use crate::coordinator::ledger::Ticket;
 use crate::coordinator::stats::CoordinatorStats;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::Token;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
-use crate::dynamo::message::transaction::encode;
+use crate::dynamo::message::transaction::{RequestId, encode};
 use crate::dynamo::transaction::detours::Detours;
 use crate::dynamo::transaction::homes::majority;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_INTERVAL;
-use crate::peer::link::{CallError, Link};
+use crate::peer::link::Link;
 use crate::peer::listener::Responder;
 use crate::runtime::env::spawn;
 use crate::runtime::offload;
@@ -30,6 +32,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -38,12 +41,13 @@ fn homes(view: &View, key: Token, policy: Policy) -> &[u16] {
 }
 
 /// Starts the task of a forwarded transaction, which returns the response. An empty response declines the transaction.
-pub type Execute = Box<dyn Fn(Bytes) -> JoinHandle<Vec<u8>> + Send + Sync>;
+pub type Execute = Box<dyn Fn(Bytes, Option<Arc<Ticket>>) -> JoinHandle<Vec<u8>> + Send + Sync>;
 
 /// A node's state for routing transactions.
 pub struct Routing {
     executor: Arc<Executor>,
     participant: Arc<Participant>,
+    forwards: Arc<Forwards>,
     stats: Arc<CoordinatorStats>,
     execute: OnceLock<Execute>,
     detours: Mutex<Detours>,
@@ -56,10 +60,11 @@ impl Routing {
     pub(in crate::coordinator) fn new(
         executor: Arc<Executor>,
         participant: Arc<Participant>,
+        forwards: Arc<Forwards>,
         stats: Arc<CoordinatorStats>,
     ) -> Routing {
         let (execute, detours, origin, is_disabled) = Default::default();
-        Routing { executor, participant, stats, execute, detours, origin, is_disabled }
+        Routing { executor, participant, forwards, stats, execute, detours, origin, is_disabled }
     }
 
     /// Sets the handler for the transactions of other nodes. A second call changes nothing.
@@ -89,6 +94,12 @@ impl Routing {
             let reachable = homes.iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
             reachable.count() >= majority(homes.len()).max(policy.w.into())
         })
+    }
+
+    /// Whether this node is a home node of all these keys, so that no other node has to hold a draft.
+    pub fn stores_all(&self, keys: &[Token], policy: Policy) -> bool {
+        let view = self.participant.peers.glance();
+        keys.iter().all(|key| homes(&view, *key, policy).contains(&(view.me as u16)))
     }
 
     /// The link to the executor for these keys, or `None` if the transaction runs on this node.
@@ -150,18 +161,22 @@ impl Routing {
     }
 
     /// Sends a transaction to its executor, and waits for as long as that node reports progress.
-    pub async fn forward(&self, executor: &Link, body: Vec<u8>) -> Result<Bytes, CallError> {
+    pub async fn forward(&self, executor: &Link, body: Vec<u8>, effects: Effects) -> (RequestId, Forwarded) {
         self.stats.forwarded.fetch_add(1, Relaxed);
-        executor.ask(Body::from(body).unordered(), self.participant.peers.request_timeout() + PROGRESS_INTERVAL).await
+        let ((report, ended), time) =
+            (oneshot::channel(), self.participant.peers.request_timeout() + PROGRESS_INTERVAL);
+        let done = Box::new(move |result| drop(report.send(result)));
+        let id = self.forwards.send(executor, (Body::from(body).unordered(), 1, effects), time, done);
+        (id, ended.await.unwrap_or_else(|_| Forwarded::Lost(Vec::new(), Vec::new())))
     }
 
     /// Executes another node's transaction. A node that is stopping waits for it.
-    pub(in crate::coordinator) fn serve(&self, body: Bytes, mut responder: Responder) {
+    pub(in crate::coordinator) fn serve(&self, body: Bytes, ticket: Option<Arc<Ticket>>, mut responder: Responder) {
         let Some(execute) = self.execute.get().filter(|_| !self.participant.replica.is_stalled()) else {
             return responder.send(Vec::new());
         };
         self.stats.forwarded_in.fetch_add(1, Relaxed);
-        let (epoch, running) = (self.participant.replica.in_flight.enter(), execute(body));
+        let (epoch, running) = (self.participant.replica.in_flight.enter(), execute(body, ticket));
         // A large transaction can block its own task for seconds, so another task reports the progress.
         spawn(async move {
             let _epoch = epoch;

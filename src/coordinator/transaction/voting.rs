@@ -2,9 +2,10 @@
 
 use super::calls::{Calls, homes_of};
 use super::participant::Participant;
+use crate::coordinator::ledger::SharedLedger;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Decision, GroupHeader, Request, Response, Write};
+use crate::dynamo::message::transaction::{Decision, GroupHeader, Record, Request, Response, Write};
 use crate::dynamo::transaction::homes::{Nodes, majority};
 use crate::dynamo::transaction::placement::Placement;
 use crate::dynamo::transaction::votes::{Poll, Tally, is_unchallenged};
@@ -38,6 +39,8 @@ pub(super) struct Proposal {
     pub writes: Arc<[Write]>,
     pub placement: Placement,
     pub reply: Reply,
+    /// The forwarded requests that take effect with the writes.
+    pub records: Arc<[Record]>,
 }
 
 impl Proposal {
@@ -46,7 +49,7 @@ impl Proposal {
         for (at, write) in writes.iter().enumerate() {
             placement.add(at, homes_of(view, &write.key));
         }
-        Proposal { writes, placement, reply }
+        Proposal { writes, placement, reply, records: Arc::default() }
     }
 
     /// The writes that one node stores.
@@ -64,6 +67,9 @@ struct Phase<'a> {
     voted: Nodes,
     tally: Option<Tally>,
     processing_time: Duration,
+    ledger: &'a SharedLedger,
+    /// This node's own vote, which [waits](crate::dynamo::ledger) until another acceptor has the records.
+    own_vote: Option<(u16, Request)>,
 }
 
 impl Phase<'_> {
@@ -71,7 +77,16 @@ impl Phase<'_> {
     async fn advance(&mut self) -> bool {
         let Some((from, response)) = self.calls.next().await else { return false };
         match response {
-            Response::Done => self.voted.push(from),
+            Response::Done => {
+                self.voted.push(from);
+                if let Some((me, vote)) = self.own_vote.take_if(|_| self.acceptors.contains(&from)) {
+                    self.calls.send(me, vote);
+                }
+            }
+            Response::Fenced(id) => {
+                self.ledger.lock().fence(id.stream, id.number);
+                self.calls.wait_only_for_stragglers(self.processing_time);
+            }
             // A higher ballot is quicker than waiting for an acceptor that may be down.
             Response::Outbid(_) => self.calls.wait_only_for_stragglers(self.processing_time),
             _ => {}
@@ -138,7 +153,12 @@ impl Participant {
             _ => Request::Vote(group.clone(), ballot, Some(Decision::Commit(writes))),
         };
         let decision = Some(Decision::Commit(proposal.writes.clone()));
-        let mut phase = self.ask_acceptors(view, group, (ballot, decision), request(proposal.writes.clone())).await;
+        let (writes, records) = (proposal.writes.clone(), proposal.records.clone());
+        let vote = match records.is_empty() {
+            true => request(writes),
+            false => Request::ProposeRecorded(group.clone(), writes, proposal.reply == Reply::WhenDecided, records),
+        };
+        let mut phase = self.ask_acceptors(view, group, (ballot, decision), vote).await;
         for witness in proposal.placement.shares.keys() {
             if !phase.acceptors.contains(witness) {
                 phase.calls.send(*witness, request(proposal.writes_of(*witness).into()));
@@ -179,6 +199,8 @@ impl Participant {
             acceptors: Nodes::new(),
             voted: Nodes::new(),
             tally: None,
+            ledger: &self.ledger,
+            own_vote: None,
             processing_time: time_to_process(bytes),
         };
         for acceptor in group.acceptors.iter() {
@@ -188,7 +210,16 @@ impl Participant {
                 None => phase.tally = phase.tally.take().or(phase.poll.count(Response::Abstained)),
             }
         }
-        phase.calls.send_to_all(&phase.acceptors, &request);
+        let (me, mut asked) = (view.me as u16, phase.acceptors.clone());
+        if let Request::ProposeRecorded(group, writes, replies_early, _) = &request
+            && asked.contains(&me)
+        {
+            asked.retain(|node| *node != me);
+            // The executor has already added the records to this node's ledger.
+            let vote = Request::ProposeRecorded(group.clone(), writes.clone(), *replies_early, Arc::default());
+            phase.own_vote = Some((me, vote));
+        }
+        phase.calls.send_to_all(&asked, &request);
         phase
     }
 }

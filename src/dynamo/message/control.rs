@@ -98,6 +98,10 @@ pub enum Control {
     /// A [`Control::SetState`] or [`Control::Vote`], encoded as a patch against the sender's cluster state. It is
     /// answered like that message, or by [`Control::Pull`] if the receiver has a different state.
     Patched(Patched),
+    /// Like [`Control::Ping`], but answered by [`Control::Unheard`].
+    Heartbeat,
+    /// The nodes with which the responder has no contact.
+    Unheard(Vec<NodeTag>),
     /// The state of the sender's disk. Answered by the same message with the receiver's state. It needs level V5.
     Disk(DiskState),
 }

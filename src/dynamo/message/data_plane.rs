@@ -65,9 +65,17 @@ pub enum RequestKind {
     Accesses = 19,
     /// A request about a snapshot: [`super::snapshot`].
     Snapshot = 27,
+    /// A request about the work of a node that has fallen silent: [`super::failover`].
+    Failover = 31,
+    /// Like [`RequestKind::Forward`], with a [request ID](super::transaction::RequestId) as its trailer.
+    TaggedForward = 32,
+    /// Like [`RequestKind::Execute`], with a [request ID](super::transaction::RequestId) as its trailer.
+    TaggedExecute = 33,
+    /// Like [`RequestKind::Draft`], with the [records](super::transaction::Record) of each draft as its trailer.
+    RecordedDraft = 34,
 }
 
-const ALL: [RequestKind; 27] = [
+const ALL: [RequestKind; 31] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -95,6 +103,10 @@ const ALL: [RequestKind; 27] = [
     RequestKind::ReadOnly,
     RequestKind::Accesses,
     RequestKind::Snapshot,
+    RequestKind::Failover,
+    RequestKind::TaggedForward,
+    RequestKind::TaggedExecute,
+    RequestKind::RecordedDraft,
 ];
 
 impl RequestKind {

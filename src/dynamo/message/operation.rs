@@ -42,6 +42,10 @@ pub struct LocalOptions {
     pub allows_fallbacks: bool,
     /// Whether the operation is a `SET` whose read has reached fewer than R home nodes.
     pub is_unchecked: bool,
+    /// Whether the operation is a write that has failed to run as a transaction, and may be stored directly instead.
+    pub is_direct: bool,
+    /// The operation's position in the forwarded batch in which it has arrived.
+    pub position: u32,
 }
 
 impl Operation {
@@ -296,6 +300,16 @@ impl OperationKind {
                 work => matches!(work, Work::Resolve { .. }),
             },
             _ => false,
+        }
+    }
+
+    /// Whether the operation computes its result from the old value, so that it would hide a concurrent edit.
+    pub fn needs_majority(&self) -> bool {
+        let OperationKind::Edit(edit) = self else { return false };
+        match &edit.work {
+            Work::Run(requests) => !requests.iter().all(Request::commutes),
+            Work::Update(requests) => requests.iter().any(|request| request.needs_value),
+            Work::Write { .. } | Work::Resolve { .. } | Work::Expire(_) => false,
         }
     }
 

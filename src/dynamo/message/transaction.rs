@@ -73,6 +73,26 @@ pub enum NewState {
     Changes(Bytes),
 }
 
+/// Identifies a forwarded request in the [ledger](crate::dynamo::ledger).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RequestId {
+    /// A random number for the requests that one process forwards to one node.
+    pub stream: u64,
+    /// The request's position in the stream.
+    pub number: u64,
+    /// The origin no longer waited for any request below this number when it sent this one.
+    pub floor: u64,
+}
+
+/// A forwarded request that takes effect with a draft or a group.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Record {
+    /// The request.
+    pub id: RequestId,
+    /// Its encoded reply, unless that cannot be kept.
+    pub reply: Option<Bytes>,
+}
+
 /// The outcome of a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
@@ -176,6 +196,9 @@ pub enum Request {
     InspectUnlocked(Vec<StorageKey>, Vec<GroupId>),
     /// Gets [`Response::Abstained`] if the node may have lost a group's locks in a power failure.
     Remembers(GroupId),
+    /// The executor's accept phase for writes that include forwarded requests. The flag says whether it may acknowledge
+    /// them before they are applied.
+    ProposeRecorded(GroupHeader, Arc<[Write]>, bool, Arc<[Record]>),
 }
 
 /// The response to a [`Request`].
@@ -215,6 +238,8 @@ pub enum Response {
     Missed(Vec<NodeTag>),
     /// Like [`Response::Copies`], from a node that may have lost its latest writes.
     UnsureCopies(Copies),
+    /// The acceptor has not voted, because the origin of this request has fenced it.
+    Fenced(RequestId),
 }
 
 /// A node's copies of some keys.

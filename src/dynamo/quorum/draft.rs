@@ -2,20 +2,29 @@
 //!
 //! Another home node accepts and stores the draft only if its copy equals the one that the draft was computed from. One
 //! acceptance therefore proves what a read at R = 2 would have, and also counts towards W.
+//!
+//! # Contract
+//! - An open draft is its node's own vote: that node grants no lock and accepts no rival draft until it is decided. With
+//!   one acceptance, two of three home nodes have then chosen it, and no other write can be chosen on the same base.
+//! - A draft that a silent node may have accepted is *in doubt*. It cannot be discarded, because repair would spread it,
+//!   so it is offered again until some node accepts it.
 
+use crate::domain::causality::Hlc;
+use crate::domain::object::summary::Summary;
+use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 /// What a home node has done with a draft.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Vote {
     /// The node has not responded yet.
     Pending,
     /// The node has the same base, and has stored the draft.
     Accepted,
+    /// The node has stored nothing, but may accept a second offer: the key was locked, or its copy may only be behind.
+    Deferred,
     /// The node has stored nothing, and never will.
     Refused,
-    /// The draft did not leave this node.
-    NotSent,
     /// The node may have stored the draft, or may still do so.
     Unknown,
 }
@@ -40,7 +49,7 @@ pub enum Decision {
     Commit,
     /// Replicate the draft like a write whose read has reached only fallback nodes. The replies of reads are not valid.
     CommitUnchecked,
-    /// Discard the draft, and run the commands again after a quorum read.
+    /// Discard the draft, and run the commands again in a transaction.
     Retry,
     /// Discard the draft, and report an unknown outcome. The write survives only if another node has checked and
     /// accepted the draft.
@@ -48,80 +57,134 @@ pub enum Decision {
 }
 
 /// The votes of the home nodes to which a draft was offered.
-#[derive(Clone, Debug)]
-pub struct Votes(SmallVec<[(u16, Vote); 2]>);
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Votes(SmallVec<[Voter; 2]>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Voter {
+    node: u16,
+    /// The response to the latest offer.
+    vote: Vote,
+    has_responded: bool,
+    /// Whether an offer has gone unanswered. A later refusal does not show what became of it.
+    may_have_stored: bool,
+}
+
+impl Voter {
+    fn standing(&self) -> Vote {
+        match self.vote {
+            Vote::Deferred | Vote::Refused if self.may_have_stored => Vote::Unknown,
+            Vote::Deferred => Vote::Refused,
+            vote => vote,
+        }
+    }
+}
 
 impl Votes {
     /// Starts with a pending vote for each node.
     pub fn new(nodes: impl Iterator<Item = u16>) -> Votes {
-        Votes(nodes.map(|node| (node, Vote::Pending)).collect())
+        let voter = |node| Voter { node, vote: Vote::Pending, has_responded: false, may_have_stored: false };
+        Votes(nodes.map(voter).collect())
     }
 
     /// The nodes that vote.
     pub fn nodes(&self) -> impl Iterator<Item = u16> {
-        self.0.iter().map(|(node, _)| *node)
+        self.0.iter().map(|voter| voter.node)
     }
 
-    /// Records a node's vote.
+    /// Records a node's response to its latest offer.
     pub fn record(&mut self, node: u16, vote: Vote) {
-        self.0.iter_mut().filter(|(voter, _)| *voter == node).for_each(|entry| entry.1 = vote);
+        for voter in self.0.iter_mut().filter(|voter| voter.node == node) {
+            (voter.vote, voter.has_responded) = (vote, true);
+            voter.may_have_stored |= vote == Vote::Unknown;
+        }
     }
 
-    /// A node's vote.
+    /// The result of all offers to a node. It is never [`Vote::Deferred`].
     pub fn of(&self, node: u16) -> Vote {
-        self.0.iter().find(|(voter, _)| *voter == node).map_or(Vote::NotSent, |(_, vote)| *vote)
+        self.0.iter().find(|voter| voter.node == node).map_or(Vote::Refused, Voter::standing)
     }
 
-    /// The number of nodes with this vote.
+    /// The number of voters for which [`Votes::of`] returns this.
     pub fn count(&self, vote: Vote) -> u8 {
-        self.0.iter().filter(|(_, cast)| *cast == vote).count() as u8
+        self.0.iter().filter(|voter| voter.standing() == vote).count() as u8
     }
 
-    /// The decision, once enough nodes have voted.
+    /// The decision, once the votes so far allow one.
     pub fn decision(&self, effect: Effect) -> Option<Decision> {
-        Some(match effect {
-            _ if self.count(Vote::Accepted) > 0 => Decision::Commit,
-            Effect::None if self.count(Vote::Refused) > 0 => Decision::Retry,
-            _ if self.count(Vote::Pending) > 0 => return None,
-            _ if self.count(Vote::Unknown) == 0 => Decision::Retry,
-            Effect::None => Decision::Retry,
-            Effect::Overwrites => Decision::CommitUnchecked,
-            Effect::Merges if self.count(Vote::Refused) == 0 => Decision::CommitUnchecked,
-            Effect::Merges | Effect::Computes => Decision::Abandon,
-        })
+        match effect {
+            _ if self.count(Vote::Accepted) > 0 => Some(Decision::Commit),
+            Effect::None if self.count(Vote::Refused) > 0 || self.count(Vote::Pending) == 0 => Some(Decision::Retry),
+            _ => (usize::from(self.count(Vote::Refused)) == self.0.len()).then_some(Decision::Retry),
+        }
     }
+
+    /// The nodes that get another offer of an undecided draft. Their votes become pending.
+    pub fn reoffer(&mut self, responds: impl Fn(u16) -> bool) -> SmallVec<[u16; 2]> {
+        let is_in_doubt = self.0.iter().any(|voter| voter.may_have_stored || !voter.has_responded);
+        let mut nodes = SmallVec::new();
+        for voter in &mut self.0 {
+            if is_in_doubt && matches!(voter.vote, Vote::Deferred | Vote::Unknown) && responds(voter.node) {
+                voter.vote = Vote::Pending;
+                nodes.push(voter.node);
+            }
+        }
+        nodes
+    }
+
+    /// Whether a draft that stays in doubt may be [committed unchecked](Decision::CommitUnchecked) in a network
+    /// partition. Otherwise it has to be abandoned.
+    pub fn allows_unchecked(&self, effect: Effect) -> bool {
+        effect == Effect::Overwrites || (effect == Effect::Merges && self.count(Vote::Refused) == 0)
+    }
+}
+
+/// Whether a node with the copy `own` may accept a second offer: it has nothing that the draft's base lacks, apart from
+/// garbage up to `collected`.
+pub fn may_accept(own: &Summary, base: &Summary, collected: Hlc) -> bool {
+    base.includes(own) || (base.includes_above(own, collected) && own.newest <= base.newest.max((collected, None)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn decide(cast: [Vote; 2], effect: Effect) -> Option<Decision> {
+    fn votes(cast: [Vote; 2]) -> Votes {
         let mut votes = Votes::new(0..2);
-        (0..).zip(cast).for_each(|(node, vote)| votes.record(node, vote));
-        votes.decision(effect)
+        (0..).zip(cast).filter(|(_, vote)| *vote != Vote::Pending).for_each(|(node, vote)| votes.record(node, vote));
+        votes
     }
 
     #[test]
     fn one_acceptance_commits() {
         for other in [Vote::Pending, Vote::Refused, Vote::Unknown] {
-            assert_eq!(decide([other, Vote::Accepted], Effect::Computes), Some(Decision::Commit));
+            assert_eq!(votes([other, Vote::Accepted]).decision(Effect::Computes), Some(Decision::Commit));
         }
     }
 
     #[test]
-    fn edit_runs_again_only_if_no_node_can_have_stored_it() {
-        for effect in [Effect::Merges, Effect::Computes] {
-            assert_eq!(decide([Vote::Refused, Vote::NotSent], effect), Some(Decision::Retry));
-            assert_eq!(decide([Vote::Refused, Vote::Pending], effect), None);
-            assert_eq!(decide([Vote::Refused, Vote::Unknown], effect), Some(Decision::Abandon));
+    fn write_runs_again_only_if_no_node_can_have_stored_it() {
+        for effect in [Effect::Overwrites, Effect::Merges, Effect::Computes] {
+            assert_eq!(votes([Vote::Refused, Vote::Deferred]).decision(effect), Some(Decision::Retry));
+            assert_eq!(votes([Vote::Refused, Vote::Pending]).decision(effect), None);
+            let mut votes = votes([Vote::Refused, Vote::Unknown]);
+            assert_eq!(votes.reoffer(|_| true)[..], [1]);
+            votes.record(1, Vote::Refused);
+            assert_eq!((votes.decision(effect), votes.reoffer(|_| true).len()), (None, 0));
         }
+    }
+
+    #[test]
+    fn offers_stop_once_the_doubt_is_gone() {
+        let mut votes = votes([Vote::Deferred, Vote::Pending]);
+        assert_eq!(votes.reoffer(|_| true)[..], [0]);
+        votes.record(1, Vote::Deferred);
+        assert!(votes.reoffer(|_| true).is_empty());
     }
 
     #[test]
     fn only_mergeable_writes_commit_when_no_voter_responds() {
-        assert_eq!(decide([Vote::Unknown; 2], Effect::Overwrites), Some(Decision::CommitUnchecked));
-        assert_eq!(decide([Vote::Unknown; 2], Effect::Merges), Some(Decision::CommitUnchecked));
-        assert_eq!(decide([Vote::Unknown; 2], Effect::Computes), Some(Decision::Abandon));
+        let effects = [Effect::Overwrites, Effect::Merges, Effect::Computes];
+        assert_eq!(effects.map(|effect| votes([Vote::Unknown; 2]).allows_unchecked(effect)), [true, true, false]);
     }
 }

@@ -199,6 +199,11 @@ impl<V: Value> Get<V> {
         self.needs_home = true;
     }
 
+    /// Whether the read needs a response from a home node, usually because another one is [unreadable](Get::unreadable).
+    pub fn needs_home(&self) -> bool {
+        self.needs_home
+    }
+
     /// Records that a replica is up but cannot return its copy. If it is a home node, the read now needs a response
     /// from a home node: writes went to that replica instead of a fallback node, so fallback nodes alone would report
     /// the key as absent. Call [`Get::failed`] next.

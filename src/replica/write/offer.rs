@@ -8,6 +8,7 @@ use super::draft::Draft;
 use super::fast_path::PackedChange;
 use super::{NotStored, Stored, keyed};
 use crate::domain::causality::Hlc;
+use crate::domain::collection::AccessPattern;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -31,8 +32,11 @@ pub const DRAFT_BYTES_MAX: usize = BUDGETED_BYTES_MIN;
 const PAGED_BYTES_MAX: usize = 4 * DRAFT_BYTES_MAX;
 
 /// The maximum total number of arguments in the commands of one edit to a paged draft. The draft copies every page that
-/// it changes. For a larger edit, the copying takes longer than the round trip that the draft saves.
-const PAGED_ARGUMENTS_MAX: usize = 128;
+/// it changes, which for a larger edit takes too long.
+const PAGED_ARGUMENTS_MAX: usize = 1024;
+
+/// An edit of a Bloom filter with this many arguments is large, because each item changes a whole block.
+const LOOKUP_ARGUMENTS_MIN: usize = 32;
 
 /// A finished draft, and the form in which it is sent to the other home nodes.
 pub struct Offer {
@@ -75,8 +79,6 @@ impl Offer {
             (draft, offer.base) = Draft::of_index(replica, key, conflict)?;
             (draft, true)
         } else {
-            let is_small =
-                |record: &Bytes| record.len() < DRAFT_BYTES_MAX && is_whole(record) && !is_large_collection(record);
             let record = replica.store.get_without_deltas(key.as_bytes()).ok();
             offer.record = record.filter(|record| record.as_ref().is_none_or(is_small))?;
             (Draft::of_record(offer.record.clone(), conflict), false)
@@ -198,12 +200,33 @@ fn run(replica: &Replica, draft: &mut Draft, is_paged: bool, operation: &Operati
     }
 }
 
+fn is_small(record: &Bytes) -> bool {
+    record.len() < DRAFT_BYTES_MAX && is_whole(record) && !is_large_collection(record)
+}
+
 fn is_bulk(work: &Work) -> bool {
     let Work::Run(requests) = work else { return false };
     requests.iter().map(|request| request.arguments.len()).sum::<usize>() > PAGED_ARGUMENTS_MAX
 }
 
 impl Replica {
+    /// Whether a write or its key is so large that a transaction, which logs and sends whole values, would multiply its
+    /// cost.
+    pub fn is_large_write(&self, key: &StorageKey, kind: &OperationKind) -> bool {
+        if kind.written_bytes() >= DRAFT_BYTES_MAX {
+            return true;
+        }
+        if !self.has_index(key) {
+            return !self.store.get_without_deltas(key.as_bytes()).is_ok_and(|record| record.iter().all(is_small));
+        }
+        let OperationKind::Edit(edit) = kind else { return false };
+        let Work::Run(requests) = &edit.work else { return false };
+        let lookups = requests.iter().filter(|request| matches!(request.needs, AccessPattern::Lookups(_)));
+        is_bulk(&edit.work)
+            || self.rebuilt_bytes(key, kind) >= PAGED_BYTES_MAX
+            || lookups.map(|request| request.arguments.len()).sum::<usize>() >= LOOKUP_ARGUMENTS_MIN
+    }
+
     /// The digest of a key, unless this node's copy is incomplete or damaged.
     pub fn digest_as_home(&self, key: &StorageKey, now_ms: u64) -> Result<Digest, Refusal> {
         let packed = self.read_packed(key, |held| held.digest(key)).map(|(_, digest)| digest);

@@ -9,8 +9,7 @@ use super::blocking::{self, Attempt};
 use super::{Presence, RequestBatch, isolation};
 use crate::command::run::scheduler::Host;
 use crate::command::script;
-use crate::command::table::Entry;
-use crate::command::table::flag;
+use crate::command::table::{Entry, flag};
 use crate::command::types::blocking::Block;
 use crate::coordinator::transaction::mode::TransactionKind;
 
@@ -38,6 +37,9 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 }
             }
             return;
+        }
+        if self.proxied.is_some() {
+            self.isolation.record_replies(self.session, &self.pending);
         }
         if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
             let RequestBatch { server, session, isolation, pending, delivery, .. } = self;

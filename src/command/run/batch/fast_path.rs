@@ -128,6 +128,7 @@ pub async fn run(
     let mut operations = Vec::with_capacity(requests.len());
     operations.extend(requests.iter().map(|request| operation(session, request, path)));
     let caller = Caller {
+        ticket: None,
         acks: Some(&session.acks),
         read_budget: Some(&session.read_budget),
         takes_packed: true,

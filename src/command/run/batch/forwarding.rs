@@ -3,20 +3,25 @@
 //! and `CLIENT REPLY` treat them like any others.
 //!
 //! # Contract
-//! - A segment that may have had an effect never runs again. If its response is lost, its writes return `NOQUORUM`.
-//! - A segment that was not sent, was declined or only reads runs on this node instead.
-//! - A blocking pop whose response is lost keeps waiting, because the executor puts its elements back.
+//! - A segment that may have had an effect never runs again. If its response is lost, its replies come from the
+//!   [ledger](crate::dynamo::ledger). If that cannot tell, its writes return `NOQUORUM`.
+//! - A segment that has certainly had no effect runs on this node instead.
+//! - A blocking pop whose outcome stays unknown keeps waiting, because the executor puts its elements back.
 
 use super::message::{self, Header, Ran, Shape, Verdict};
 use super::segment::Segment;
 use super::{Presence, RequestBatch, proxy};
 use crate::command::table::{self, Found, flag};
 use crate::command::{failure, script};
+use crate::coordinator::forwards::{Effects, Forwarded};
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::policy::Policy;
+use crate::dynamo::message::data_plane::RequestKind;
+use crate::dynamo::message::failover::Fate;
 use crate::dynamo::message::operation::Failure;
 use crate::peer::frame::PROGRESS_MAX;
-use crate::peer::link::{CallError, Link};
+use crate::peer::link::Link;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -46,18 +51,24 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             && let Some(segment) = self.segment(first)
         {
             let executor = coordinator.routing.choose_executor(&segment.keys, policy).await;
-            if executor.is_none() && segment.shape != Shape::Mixed {
+            // The failure of a node that holds a draft aborts the transaction, which then needs another attempt.
+            let needs_copy = segment.shape == Shape::Mixed
+                || (matches!(segment.shape, Shape::Commands | Shape::Exec)
+                    && (executor.is_some() || !coordinator.routing.stores_all(&segment.keys, policy)));
+            if executor.is_none() && !needs_copy {
                 break;
             }
             self.timings.read();
             self.show(self.pending[first].found);
             let is_runnable = segment.totals.scripts == 0 || self.can_delegate_scripts(&segment).await;
             let mut verdict = match executor {
-                Some(executor) if is_runnable => self.forward(&executor, &segment).await,
+                Some(executor) if is_runnable => self.forward(&executor, &segment, policy).await,
                 _ => Verdict::Declined,
             };
-            if matches!(verdict, Verdict::Declined) && segment.shape == Shape::Mixed {
-                verdict = if is_runnable { Box::pin(self.run_here(&segment)).await } else { Verdict::Split };
+            if matches!(verdict, Verdict::Declined) && needs_copy && is_runnable {
+                verdict = Box::pin(self.run_here(&segment)).await;
+            } else if matches!(verdict, Verdict::Declined) && segment.shape == Shape::Mixed {
+                verdict = Verdict::Split;
             }
             self.now_ms = coordinator.now_ms();
             match verdict {
@@ -103,14 +114,34 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         Duration::from_millis(self.server.config.load().script_timeout_ms) <= PROGRESS_MAX / 2
     }
 
-    async fn forward(&mut self, executor: &Link, segment: &Segment) -> Verdict {
+    async fn forward(&mut self, executor: &Link, segment: &Segment, policy: Policy) -> Verdict {
         let coordinator = &self.server.coordinator;
-        let response = coordinator.routing.forward(executor, self.encode(segment)).await;
-        let mut ran = match response.map(|body| message::decode_response(&body)) {
-            Ok(Some(Verdict::Ran(ran))) => ran,
-            Ok(Some(verdict)) => return verdict,
-            Err(CallError::NotSent) => return Verdict::Declined,
-            _ if !segment.totals.has_effects || is_broken(Mutation::RepeatsLostForward) => return Verdict::Declined,
+        let effects = match segment.totals.has_effects {
+            // A record shows only that the writes are on a majority.
+            _ if policy.n < 3 || policy.w > policy.n / 2 + 1 => Effects::Unrecorded,
+            true => Effects::Recorded(RequestKind::TaggedExecute),
+            false => Effects::None,
+        };
+        let (id, forwarded) = coordinator.routing.forward(executor, self.encode(segment), effects).await;
+        let verdict = match forwarded {
+            Forwarded::Answered(body) => message::decode_response(&body),
+            Forwarded::Lost(..) if is_broken(Mutation::RepeatsLostForward) => Some(Verdict::Declined),
+            Forwarded::Lost(fates, _) => match &fates[..] {
+                [Fate::NotRun] => Some(Verdict::Declined),
+                [Fate::Ran(record)] => {
+                    self.session.acks.note_ended(usize::from(policy.n / 2));
+                    message::decode_record(record, segment.shape).map(Verdict::Ran)
+                }
+                _ => None,
+            },
+        };
+        if self.is_blocking_pop(segment) && !matches!(verdict, None | Some(Verdict::InDoubt(_))) {
+            coordinator.forwards.settle_pop(executor.peer().tag(), id);
+        }
+        let mut ran = match verdict {
+            Some(Verdict::Ran(ran)) => ran,
+            Some(verdict) => return verdict,
+            _ if !segment.totals.has_effects => return Verdict::Declined,
             _ => {
                 let failed = if self.is_blocking_pop(segment) { Failure::Aborted } else { Failure::ForwardLost };
                 let replies = self.errors(segment, &failure::reply(failed.clone()), &failed);
@@ -143,7 +174,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         message::encode_request(&header, &requests)
     }
 
-    /// Runs a mixed segment in a copy of the session, so that it can run again if it has to be split.
+    /// Runs a segment in a copy of the session, so that it can run again if it aborts.
     async fn run_here(&self, segment: &Segment) -> Verdict {
         let mut session = self.session.for_script();
         (session.is_script, session.read_budget) = (false, ReadBudget::new(self.session.read_budget.holder.clone()));

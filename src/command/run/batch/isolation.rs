@@ -8,11 +8,10 @@
 //! - No reply of the batch is sent before [`Isolation::settle`] has waited for the commits. None is sent while locks
 //!   are held either, so a client that does not read cannot block others.
 
-use super::pending_reply::PendingReply;
+use super::pending_reply::{PendingReply, reply_order};
 use crate::command::arguments::database;
 use crate::command::failure;
-use crate::command::table::flag;
-use crate::command::table::{self, Entry, Found};
+use crate::command::table::{self, Entry, Found, flag};
 use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::open::Commit;
@@ -150,10 +149,22 @@ impl Isolation {
         options: Option<TransactionOptions>,
     ) -> Result<(), Reply> {
         if let Some(options) = options {
-            let transaction = coordinator.begin(&session.acks, options).await.map_err(failure::reply)?;
+            let is_read = options.kind == TransactionKind::MultiKey && !options.writes;
+            let refusal = if is_read { failure::reply_to_read } else { failure::reply };
+            let transaction = coordinator.begin(&session.acks, options).await.map_err(refusal)?;
             self.open = transaction.map(|transaction| (positions, transaction));
         }
         Ok(())
+    }
+
+    /// Records the replies of a forwarded segment that is about to commit, unless they are large.
+    pub fn record_replies(&mut self, session: &Session, pending: &[PendingReply]) {
+        if let Some((positions, transaction)) = self.open.as_mut().filter(|_| !session.read_budget.holder.is_used()) {
+            let reply = |position: Option<usize>| position.map_or(Some(&Reply::Ok), |at| pending[at].reply.as_ref());
+            let replies = reply_order(pending, positions.end).into_iter().filter_map(reply);
+            let popped = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().clone());
+            transaction.record_replies(replies.map(|reply| reply.encoded(session.protocol)), popped.as_ref());
+        }
     }
 
     /// Commits the open transaction, if there is one, and waits until its writes are visible.

@@ -10,6 +10,7 @@ use crate::coordinator::request::acks::Relayed;
 use crate::domain::key::Token;
 use crate::domain::key::databases::Databases;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
+use crate::dynamo::message::failover::RecordedReplies;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -145,6 +146,21 @@ pub fn decode_response(body: &Bytes) -> Option<Verdict> {
         }
     }
     Some(verdict)
+}
+
+/// Decodes the replies that an executor has recorded with its commit.
+pub fn decode_record(record: &[u8], shape: Shape) -> Option<Ran> {
+    let RecordedReplies { messages, replies, popped } = postcard::from_bytes(record).ok()?;
+    let mut ran = Ran { replies: replies.into_iter().map(decode_reply).collect(), ..Ran::default() };
+    ran.relayed.messages = messages;
+    if let Some(popped) = popped {
+        ran.handover = Some(Box::new(Handover::recovered(postcard::from_bytes(&popped).ok()?)));
+    }
+    // A script that is alone in an `EXEC` commits by itself, and records only its own reply.
+    if shape == Shape::Exec && ran.replies.len() == 1 {
+        ran.replies.insert(0, Reply::Ok);
+    }
+    Some(ran)
 }
 
 /// Decodes only the replies that a batch has to recognize.

@@ -13,6 +13,7 @@ use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::Scope;
+use smallvec::SmallVec;
 
 /// A reply and how to write it.
 #[derive(Debug)]
@@ -183,6 +184,19 @@ pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply>
         answers.extend(pending_reply.answer());
     }
     answers
+}
+
+/// The positions of the replies that an executor returns for `asked` requests, in the order of execution. `None` stands
+/// for an `EXEC` that has run its queue.
+pub fn reply_order(pending: &[PendingReply], asked: usize) -> SmallVec<[Option<usize>; 4]> {
+    let mut order = SmallVec::new();
+    for (at, request) in pending[..asked].iter().enumerate().filter(|(_, one)| !one.queued && !one.opens_queue()) {
+        match (&request.reply, request.children) {
+            (None, Some((first, count))) => order.extend([None].into_iter().chain((first..first + count).map(Some))),
+            _ => order.push(Some(at)),
+        }
+    }
+    order
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use super::blocking::{self, Attempt};
 use super::message::{self, Header, Ran, Shape, Verdict};
+use super::pending_reply::reply_order;
 use super::{ClientReply, Presence, RequestBatch, isolation};
 use crate::command::connection::transaction::GO;
 use crate::command::run::scheduler;
@@ -49,13 +50,16 @@ impl Presence for Detached {
 /// The handler for the segments that other nodes forward.
 pub fn handler(server: &Arc<Server>) -> Execute {
     let (server, idle) = (Arc::downgrade(server), Arc::new(Mutex::new(Vec::<Session>::new())));
-    Box::new(move |body| {
+    Box::new(move |body, ticket| {
         let (server, idle) = (server.upgrade(), idle.clone());
         spawn(async move {
             let Some(server) = server else { return Vec::new() };
             let reused = idle.lock().pop();
             let Some(mut session) = reused.or_else(|| new_session(&server)) else { return Vec::new() };
-            let verdict = offload::scope(pin!(serve(&server, &mut session, body))).await.unwrap_or(Verdict::Declined);
+            session.acks.set_ticket(ticket.clone());
+            let verdict = offload::scope(pin!(serve(&server, &mut session, body))).await;
+            let is_declined = ticket.is_some_and(|ticket| ticket.is_declined.load(Relaxed));
+            let verdict = verdict.filter(|_| !is_declined).unwrap_or(Verdict::Declined);
             let is_large = session.read_budget.holder.is_used();
             let response = offload::run_if(is_large, || message::encode_response(&verdict, session.protocol));
             session.read_budget.renew();
@@ -186,6 +190,9 @@ impl RequestBatch<'_, Detached> {
 
     fn verdict(&mut self, shape: Shape) -> Verdict {
         let mut ran = Ran { lookups: (self.lookups.hits, self.lookups.misses), ..Ran::default() };
+        if self.isolation.failure == Some(Failure::Aborted) && shape != Shape::Mixed {
+            return Verdict::Declined;
+        }
         match (self.isolation.failure.take().map(failure::reply), std::mem::take(&mut self.attempt)) {
             // The attempt has taken nothing, so the outcome of its commit does not matter.
             (Some(_), Attempt::Blocked(_)) => self.pending[0].reply = Some(failure::reply(Failure::Aborted)),
@@ -194,16 +201,9 @@ impl RequestBatch<'_, Detached> {
             (_, Attempt::Answered(Some(delivery))) => ran.handover = delivery.hand_over().map(Box::new),
             _ => {}
         }
-        let (requested, children) = self.pending.split_at_mut(self.asked);
-        for pending in requested.iter_mut().filter(|pending| !pending.queued && !pending.opens_queue()) {
-            match (pending.reply.take(), pending.children) {
-                (None, Some((first, count))) => {
-                    let children = children[first - self.asked..][..count].iter_mut();
-                    ran.replies.push(GO);
-                    ran.replies.extend(children.map(|child| child.reply.take().unwrap_or_else(failure::out_of_step)));
-                }
-                (reply, _) => ran.replies.push(reply.unwrap_or_else(failure::out_of_step)),
-            }
+        for position in reply_order(&self.pending, self.asked) {
+            let reply = position.map_or(Some(GO), |at| self.pending[at].reply.take());
+            ran.replies.push(reply.unwrap_or_else(failure::out_of_step));
         }
         Verdict::Ran(ran)
     }

@@ -2,6 +2,7 @@
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::draft_gate::OpenKey;
+use crate::coordinator::ledger::{Ticket, record};
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::placement::policy;
@@ -11,13 +12,14 @@ use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::transaction::Record;
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use crate::membership::view::View;
 use crate::replica::write::offer::Offer;
 use crate::storage::commit::batch::Batch;
 use smallvec::SmallVec;
-use std::sync::Weak;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 
 /// An operation whose batch is waiting for it.
 pub struct Queued {
@@ -25,6 +27,8 @@ pub struct Queued {
     pub batch: Weak<InFlightBatch>,
     /// See [`InFlightBatch::generation`].
     pub generation: Option<Generation>,
+    /// The ticket of the batch, if it was forwarded.
+    pub ticket: Option<Arc<Ticket>>,
     /// The operation's position in the batch.
     pub at: u32,
     pub operation: Operation,
@@ -92,6 +96,8 @@ pub struct Actions {
     /// The writes that some home node lacks, each with the operations that still need acknowledgements.
     pub unreplicated: Vec<(Unreplicated, Operations)>,
     pub has_closed: bool,
+    /// Whether the batch has to be fsynced.
+    pub sync: bool,
 }
 
 /// A draft that is offered to the other home nodes.
@@ -100,6 +106,12 @@ pub struct Proposal {
     pub offer: Offer,
     pub effect: Effect,
     pub votes: Votes,
+    /// The forwarded writes among the operations, if the draft changes anything.
+    pub records: Vec<Record>,
+    /// Whether a task is settling the draft.
+    pub is_being_settled: bool,
+    /// The decision that ends a draft which the votes have left in doubt.
+    pub last_resort: Option<Decision>,
     /// The policy, with the highest W among the operations.
     pub policy: Policy,
     /// Whether this node's commit has succeeded, once that is known.
@@ -124,6 +136,7 @@ impl Proposal {
         let (mut strictest, mut effect) = (policy(view, &operations[0].operation), Effect::None);
         for Queued { operation, .. } in &operations {
             strictest.w = strictest.w.max(policy(view, operation).w);
+            strictest.dw = strictest.dw.max(policy(view, operation).dw);
             effect = effect.max(effect_of(operation));
         }
         let steps = operations.iter_mut().map(|queued| (&queued.operation, &mut queued.outcome));
@@ -133,18 +146,40 @@ impl Proposal {
             return None;
         };
         let effect = if offer.state.is_some() { effect } else { Effect::None };
-        Some(Proposal { key, offer, effect, votes, policy: strictest, is_stored: None, open: Some(open), operations })
+        let record =
+            |queued: &Queued| Some(record(queued.ticket.as_ref()?.id_of(&queued.operation)?, queued.outcome.as_ref()?));
+        let records: Vec<Record> = operations.iter().filter(|_| effect != Effect::None).filter_map(record).collect();
+        if coordinator.participant.ledger.admit(&records, None).is_err() {
+            declined.decline(operations);
+            return None;
+        }
+        Some(Proposal {
+            key,
+            offer,
+            effect,
+            votes,
+            records,
+            is_being_settled: false,
+            last_resort: None,
+            policy: strictest,
+            is_stored: None,
+            open: Some(open),
+            operations,
+        })
     }
 
     /// Acts on a vote, or on the result of this node's commit. `at` is the proposal's position in its round.
     pub fn advance(&mut self, (coordinator, view): (&Coordinator, &View), at: u32, actions: &mut Actions, now_ms: u64) {
         if self.open.is_some() {
-            let Some(decision) = self.votes.decision(self.effect) else { return };
+            let Some(decision) = self.votes.decision(self.effect).or(self.last_resort) else { return };
             self.close((coordinator, view), decision, at, actions, now_ms);
             self.offer.discard();
         }
         let acknowledged = self.votes.count(Vote::Accepted) + u8::from(self.is_stored == Some(true));
-        if !self.operations.is_empty() && (acknowledged >= self.policy.w || self.effect == Effect::None) {
+        // With DW 1, only this node fsyncs the draft.
+        let is_durable = self.policy.dw != 1 || self.is_stored == Some(true);
+        if !self.operations.is_empty() && ((acknowledged >= self.policy.w && is_durable) || self.effect == Effect::None)
+        {
             coordinator.stats.drafted.add(self.operations.len() as u64);
             actions.replies.succeed(std::mem::take(&mut self.operations));
         }
@@ -178,12 +213,15 @@ impl Proposal {
         let _open = self.open.take();
         let replica = &coordinator.replica;
         actions.has_closed = true;
+        let has_run = matches!(decision, Decision::Commit | Decision::Retry).then_some(decision == Decision::Commit);
+        coordinator.participant.ledger.end_draft(&self.records, has_run);
         match decision {
             Decision::Retry => return actions.replies.decline(self.operations.drain(..)),
             Decision::Abandon if is_broken(Mutation::DraftInDoubtRetried) => {
                 return actions.replies.decline(self.operations.drain(..));
             }
             Decision::Abandon => {
+                coordinator.locks.drafts.abandon(self.key.token(), replica.clock.last());
                 if !is_broken(Mutation::AbandonedDraftKeepsActor) {
                     replica.retire_actor(&mut actions.batch, &self.key, now_ms);
                 }
@@ -208,6 +246,7 @@ impl Proposal {
         }
         if self.offer.store(replica, &mut actions.batch, &self.key, now_ms) {
             actions.committing.push(at);
+            actions.sync |= self.policy.dw > 0;
         } else {
             replica.retire_all_actors();
             self.is_stored = Some(false);

@@ -1,5 +1,7 @@
 //! The I/O of the drafts that start together: one frame for each peer, and one storage batch for each response.
 
+mod settling;
+
 use super::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
 use crate::coordinator::Coordinator;
 use crate::coordinator::first_homes::TakeoverGuard;
@@ -13,6 +15,7 @@ use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
 use crate::dynamo::message::data::{Refusal, Response, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
+use crate::dynamo::message::failover::put_trailer;
 use crate::dynamo::message::operation::Outcome;
 use crate::dynamo::message::transaction::NewState;
 use crate::dynamo::quorum::draft::{Effect, Vote, Votes};
@@ -40,6 +43,8 @@ pub struct Round {
     epoch: EpochGuard,
     /// The watermark that is sent with the drafts, from before any key was read.
     gc_watermark: Hlc,
+    /// A timestamp below those of the drafts.
+    started: Hlc,
     /// The store's thread has no runtime of its own.
     runtime: Handle,
     state: Mutex<State>,
@@ -59,6 +64,7 @@ impl Round {
         // The epoch must be entered before anything is read or gets a timestamp.
         let (epoch, view) = (coordinator.replica.in_flight.enter(), coordinator.view());
         let (gc_watermark, now_ms) = (coordinator.replica.gc_watermark_sent(), coordinator.now_ms());
+        let started = coordinator.replica.clock.last();
         let newest = keys.iter().flat_map(|key| &key.operations).filter_map(|queued| queued.generation).max();
         let turn = newest.and_then(|generation| coordinator.first_homes.resume(generation));
         let may_run = |Queued { generation, operation, .. }: &Queued| {
@@ -79,7 +85,15 @@ impl Round {
                 }));
             let voting = votes.count(Vote::Pending);
             // The general path refuses a write that cannot reach W nodes before it changes anything.
-            let has_quorum = |queued: &Queued| voting > 0 && voting + 1 >= policy(&view, &queued.operation).w;
+            let has_quorum = |Queued { operation, .. }: &Queued| {
+                let (policy, reachable) =
+                    (policy(&view, operation), view.nodes.iter().filter(|node| node.is_reachable()));
+                voting > 0
+                    && (voting + 1 >= policy.w
+                        || (policy.sloppy
+                            && view.nodes.len() > policy.n.into()
+                            && reachable.count() >= policy.w.into()))
+            };
             if !is_home || budget == 0 || !queue.operations.iter().all(|queued| may_run(queued) && has_quorum(queued)) {
                 declined.decline(queue.operations);
             } else if let Some(proposal) =
@@ -99,29 +113,32 @@ impl Round {
         if proposals.len() < count {
             coordinator.schedule_drafts();
         }
-        // A mergeable write must leave time to try fallback nodes. Other writes cannot use them, so they wait longer.
-        let has_fallback = |proposal: &Proposal| {
-            proposal.effect != Effect::Computes
-                && proposal.policy.sloppy
-                && view.nodes.len() > usize::from(proposal.policy.n)
+        let timeout = coordinator.peers.time_for((ROUND_BYTES_MAX - budget) as usize);
+        let frame = |(node, Frame { requests, ops, .. }): (u16, Frame)| {
+            let mut body = requests.into_body_as(RequestKind::Draft);
+            let records = || ops.iter().map(|at| &proposals[*at as usize].records);
+            if records().any(|records| !records.is_empty()) {
+                put_trailer(&mut body, RequestKind::RecordedDraft, &&records().collect::<SmallVec<[_; 8]>>()[..]);
+            }
+            (node, body, ops)
         };
-        let time = coordinator.peers.time_for((ROUND_BYTES_MAX - budget) as usize);
-        let timeout = if proposals.iter().all(has_fallback) { time * 2 / 5 } else { time };
+        let frames: Vec<_> = outbound.frames.into_iter().map(frame).collect();
         let state = Mutex::new(State { proposals, turn });
         let round = Arc::new(Round {
             coordinator: coordinator.clone(),
             view,
             epoch,
             gc_watermark,
+            started,
             runtime: Handle::current(),
             state,
         });
         let sent = Instant::now();
-        for (node, Frame { requests, ops, .. }) in outbound.frames {
+        for (node, body, ops) in frames {
             let waiting = round.clone();
             let done = move |result: Result<Bytes, CallError>| waiting.responded(node, &ops, result, sent);
             match &round.view.nodes[usize::from(node)].link {
-                Some(link) => link.call_from(sent, requests.into_body_as(RequestKind::Draft), timeout, Box::new(done)),
+                Some(link) => link.call_from(sent, body, timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
             }
         }
@@ -138,7 +155,7 @@ impl Round {
         if matches!(result, Ok(_) | Err(CallError::Late)) {
             health.heard(now - sent);
         }
-        let missing = if matches!(result, Err(CallError::NotSent)) { Vote::NotSent } else { Vote::Unknown };
+        let missing = missing_vote(&result);
         let mut responses =
             result.ok().and_then(|body| read_responses(&body, positions.len()).ok()).into_iter().flatten();
         self.event(positions, &[Cause::Peer(*tag, Some(now))], &mut |proposal| {
@@ -146,10 +163,17 @@ impl Round {
                 None => missing,
                 Some(Response::Same | Response::Applied { .. }) => Vote::Accepted,
                 Some(Response::Refused(Refusal::Storage)) => Vote::Unknown,
-                Some(_) => {
+                Some(refusal) => {
                     self.coordinator.stats.drafts_refused.fetch_add(1, Relaxed);
                     self.coordinator.suspend_drafts(proposal.key.token());
-                    Vote::Refused
+                    match refusal {
+                        Response::Refused(Refusal::Ahead | Refusal::Locked | Refusal::Lacks) => Vote::Deferred,
+                        Response::Behind(watermark) => {
+                            self.coordinator.replica.pass(watermark);
+                            Vote::Refused
+                        }
+                        _ => Vote::Refused,
+                    }
                 }
             };
             proposal.votes.record(node, vote);
@@ -164,24 +188,31 @@ impl Round {
             replies: Replies::default(),
             unreplicated: Vec::new(),
             has_closed: false,
+            sync: false,
         };
         let (now_ms, mut state) = (self.coordinator.now_ms(), self.state.lock());
         for at in positions {
             let proposal = &mut state.proposals[*at as usize];
             apply(proposal);
             proposal.advance((&self.coordinator, &self.view), *at, &mut actions, now_ms);
+            if proposal.open.is_some()
+                && proposal.effect != Effect::None
+                && !std::mem::replace(&mut proposal.is_being_settled, true)
+            {
+                self.start_settling(*at);
+            }
         }
         if state.proposals.iter().all(|proposal| proposal.operations.is_empty()) {
             state.turn = None;
         }
         drop(state);
-        let Actions { batch, committing, replies, unreplicated, has_closed } = actions;
+        let Actions { batch, committing, replies, unreplicated, has_closed, sync } = actions;
         if !unreplicated.is_empty() {
             self.replicate(unreplicated);
         }
         if !committing.is_empty() || !batch.is_empty() {
             let (round, peer) = (self.clone(), causes[0]);
-            self.coordinator.replica.submit(batch, false, move |result| {
+            self.coordinator.replica.submit(batch, sync, move |result| {
                 let own = Cause::Own { fsync_us: result.as_ref().map_or(0, |committed| committed.fsync_us) };
                 round.event(&committing, &[peer, own], &mut |proposal| proposal.is_stored = Some(result.is_ok()));
             });
@@ -223,18 +254,26 @@ impl Drop for Round {
     }
 }
 
+/// The vote of a node whose response has none. A node that is still starting sends an empty one.
+fn missing_vote(result: &Result<Bytes, CallError>) -> Vote {
+    if matches!(result.as_deref(), Ok([]) | Err(CallError::NotSent)) { Vote::Deferred } else { Vote::Unknown }
+}
+
 /// Whether to offer drafts to a node. A silent node gets none, because its missing vote would leave a draft in doubt
 /// whenever the other nodes refuse it.
 fn can_vote(coordinator: &Coordinator, view: &View, node: u16) -> bool {
     let peer = &view.nodes[usize::from(node)];
-    peer.link.is_some() && peer.is_reachable() && !coordinator.first_homes.is_skipped(view, node)
+    peer.link.is_some()
+        && peer.is_reachable()
+        && !peer.health.is_stalled()
+        && !coordinator.first_homes.is_skipped(view, node)
 }
 
 /// Adds a proposal to the frames of its voters, and returns its size.
 fn add_offer(
     outbound: &mut Outbound,
     replica: &Replica,
-    Proposal { key, offer, votes, effect, .. }: &Proposal,
+    Proposal { key, offer, votes, effect, policy, .. }: &Proposal,
     at: u32,
     gc_watermark: Hlc,
 ) -> u64 {
@@ -245,9 +284,11 @@ fn add_offer(
         frame.requests.read(key, offer.base);
         match &offer.state {
             Some(NewState::Object(object)) => {
-                frame.requests.write(key, patch.as_ref().unwrap_or(object), false, None, gc_watermark)
+                frame.requests.write(key, patch.as_ref().unwrap_or(object), policy.dw > 1, None, gc_watermark)
             }
-            Some(NewState::Changes(changes)) => frame.requests.write_changes(key, changes, false, None, gc_watermark),
+            Some(NewState::Changes(changes)) => {
+                frame.requests.write_changes(key, changes, policy.dw > 1, None, gc_watermark)
+            }
             None => {}
         }
     }

@@ -61,6 +61,7 @@ impl InFlightBatch {
             generation: None,
             may_leave: false,
             holds_locks: false,
+            ticket: None,
             only_reads: false,
             reads_long: false,
             read_budget: None,

@@ -1,7 +1,6 @@
 //! The I/O of a batch in flight: commits its local writes, sends its frames, and turns the responses into events.
 
 use super::InFlightBatch;
-use crate::coordinator::request::op::OpState;
 use crate::coordinator::request::outbound::{Frame, Outbound};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
@@ -9,8 +8,6 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::data_plane::RequestKind;
-use crate::dynamo::message::forward;
-use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::peer::link::CallError;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
@@ -165,64 +162,5 @@ impl InFlightBatch {
             }
             Err(sent) => self.event(ops, cause, |op, ctx, outbound, at| op.failed(node, sent, at, ctx, outbound)),
         }
-    }
-
-    /// Forwards operations to another coordinator.
-    fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
-        self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
-        let mut body = {
-            let state = self.state.lock();
-            let operations = ops.iter().filter_map(|at| match &state.ops[*at as usize].state {
-                OpState::Forwarded { operation, .. } => operation.as_deref(),
-                _ => None,
-            });
-            forward::shared_request_body(operations)
-        };
-        if self.holds_locks {
-            body.end()[1] = RequestKind::ForwardLocked as u8;
-        }
-        let health = self.view.nodes[usize::from(node)].health.clone();
-        let (in_flight, tag, sent) = (self.clone(), self.ctx().tag(node), Instant::now());
-        let epoch = self.epoch.upgrade();
-        let done = move |result: Result<Bytes, CallError>| {
-            let _epoch = epoch;
-            let outcomes = match result {
-                Ok(body) => {
-                    health.answered();
-                    forward::read_answer(&body, ops.len()).map_err(|_| CallError::Lost)
-                }
-                Err(error) => {
-                    if matches!(error, CallError::Late) {
-                        health.late();
-                        health.heard(sent.elapsed());
-                    }
-                    Err(error)
-                }
-            };
-            let mut outcomes = outcomes.map(Vec::into_iter);
-            in_flight.event(&ops, Cause::Peer(tag, None), |op, ctx, _, _| match &mut outcomes {
-                Ok(outcomes) => match outcomes.next().unwrap_or(Outcome::Failed(Failure::ForwardLost)) {
-                    // The write did not start there, so it counts as not sent.
-                    Outcome::Failed(Failure::NotHome | Failure::ClockSpent | Failure::Storage(_)) => {
-                        op.unforwarded(tag, &CallError::NotSent)
-                    }
-                    // Nothing was applied, and the next home node may do better than the first.
-                    Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. }) if op.is_at_first_home() => {
-                        op.unforwarded(tag, &CallError::NotSent)
-                    }
-                    Outcome::Failed(Failure::Deferred) => op.wait_for_memory(),
-                    outcome => op.end(outcome, ctx),
-                },
-                Err(error) => op.unforwarded(tag, error),
-            });
-        };
-        match &self.view.nodes[usize::from(node)].link {
-            Some(link) => link.call(body, self.left(), Box::new(done)),
-            None => done(Err(CallError::NotSent)),
-        }
-    }
-
-    fn left(&self) -> Duration {
-        self.deadline().saturating_duration_since(Instant::now())
     }
 }

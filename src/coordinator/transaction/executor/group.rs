@@ -11,7 +11,7 @@ use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
-use crate::dynamo::message::transaction::{GroupHeader, GroupId};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, Record};
 use crate::dynamo::transaction::locked_key::{LockedKey, LockedKeys, SharedSummary};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -77,6 +77,8 @@ pub struct RunningGroup {
     pub is_closed: bool,
     /// Whether the group has several transactions, which wait for each other.
     pub is_shared: bool,
+    /// The forwarded requests among the transactions that are kept.
+    pub records: Vec<Record>,
     /// The highest W of the transactions that are kept.
     w: u8,
     /// The result of the group's commit, once that has been attempted.
@@ -124,6 +126,7 @@ impl RunningGroup {
             is_broken: false,
             is_closed: false,
             is_shared: false,
+            records: Vec::new(),
             w: 0,
             outcome: None,
             holds_locks: false,
@@ -135,6 +138,11 @@ impl RunningGroup {
     /// Whether the current transaction may use a key.
     pub fn covers(&self, key: &StorageKey) -> bool {
         self.keys.contains_key(key) || self.optimistic.contains_key(key)
+    }
+
+    /// Whether a single node decides the group's outcome, so that no other node may have its records.
+    pub fn has_one_acceptor(&self) -> bool {
+        self.header.acceptors.len() == 1
     }
 
     /// The locked and the optimistic keys.

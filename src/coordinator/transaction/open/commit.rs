@@ -4,8 +4,10 @@ use super::{Alone, Commit, Open, State};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::op::lone_failure;
 use crate::coordinator::transaction::executor::group::{Replication, RunningGroup};
+use crate::coordinator::transaction::mode::TransactionKind;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::transaction::Record;
 use crate::dynamo::transaction::homes::are_spread;
 use crate::dynamo::transaction::receipt::Receipt;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -47,6 +49,37 @@ impl Open {
         }
     }
 
+    /// Adds the records of a forwarded transaction to its group. One that has written nothing can simply be repeated.
+    pub(in crate::coordinator::transaction) async fn add_records(
+        &self,
+        coordinator: &Coordinator,
+        state: &mut State,
+        mut records: Vec<Record>,
+    ) {
+        let (Some(ticket), State::Member(turn, written), None) = (&self.ticket, state, self.failure()) else { return };
+        if written.is_empty() || turn.group().has_outcome() {
+            return;
+        }
+        if turn.group().has_one_acceptor() {
+            // A refusal makes the transaction fail.
+            return drop(Box::pin(self.claim(coordinator)).await);
+        }
+        if records.is_empty() {
+            records.push(Record { id: ticket.id, reply: None });
+        }
+        turn.group().records.extend(records);
+    }
+
+    /// Gets the permission that a forwarded transaction needs in order to write without a record.
+    async fn claim(&self, coordinator: &Coordinator) -> Result<(), Failure> {
+        let Some(ticket) = &self.ticket else { return Ok(()) };
+        if ticket.claim(&coordinator.peers).await {
+            return Ok(());
+        }
+        ticket.is_declined.store(true, Relaxed);
+        Err(self.fail_with(Failure::Aborted))
+    }
+
     /// Commits the writes so far, and keeps the locks. Returns the result of that [`Commit`].
     pub(in crate::coordinator::transaction) async fn continue_in_place(
         &self,
@@ -57,7 +90,8 @@ impl Open {
         if self.is_in_place.load(Relaxed) {
             return Ok(None);
         }
-        coordinator.stats.transactions_in_place.fetch_add(1, Relaxed);
+        self.claim(coordinator).await?;
+        coordinator.stats.transactions_in_place.fetch_add((self.kind != TransactionKind::PlainWrites).into(), Relaxed);
         if let State::Alone(alone) = state {
             alone.commit_guard = Some(coordinator.write_gate.commit().await);
         }

@@ -7,7 +7,7 @@ use crate::coordinator::transaction::locks::LockSet;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Response, Write, encode};
+use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Record, Response, Write, encode};
 use crate::dynamo::paxos::Acceptor;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
@@ -21,7 +21,7 @@ impl Participant {
         group: GroupHeader,
         ballot: Ballot,
         decision: Option<Decision>,
-        replies_early: bool,
+        (replies_early, records): (bool, &[Record]),
         respond: Respond,
     ) {
         // The writes may be large, so they are encoded before the state is locked.
@@ -34,6 +34,13 @@ impl Participant {
         }
         if memory.is_some() && ballot == Ballot::default() && state.released.contains(&group.id) {
             return respond(Response::Refused);
+        }
+        // A late recovery must not abort a forgotten group, because a node that missed its release would drop the records.
+        if ballot.round > 0 && self.ledger.lock().is_committed(group.id) {
+            return respond(Response::Ended(true));
+        }
+        if let Err(fenced) = self.ledger.admit(records, Some(group.id)) {
+            return respond(Response::Fenced(fenced));
         }
         let had_accepted = state.votes.open.get(&group.id).is_some_and(|acceptor| acceptor.accepted.is_some());
         let response = state.votes.vote(group.id, ballot, decision.clone());

@@ -125,7 +125,7 @@ impl Participant {
 
     /// Catches up with these copies, and responds with [`Response::Done`] once this node has logged everything that
     /// they contain.
-    pub(super) async fn catch_up_with(&self, sources: Vec<Source>) -> Response {
+    pub async fn catch_up_with(&self, sources: Vec<Source>) -> Response {
         offload::begin_if(offload::is_large(sources.len(), 0)).await;
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
         for source in &sources {

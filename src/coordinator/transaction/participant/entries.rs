@@ -64,6 +64,8 @@ impl Participant {
 
     pub(super) fn release(self: &Arc<Self>, group: &GroupHeader, ending: Ending) {
         let (view, mut state) = (self.peers.view(), self.state.lock());
+        // An executor releases a group that it has proposed only after the commit.
+        self.ledger.lock().end_group(group.id, ending != Ending::Recovered { is_committed: false });
         state.released.truncate(RELEASED_MAX - 1);
         state.released.push_front(group.id);
         let missed = match ending {

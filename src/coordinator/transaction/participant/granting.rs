@@ -57,6 +57,9 @@ impl Participant {
             {
                 return respond(response);
             }
+            if participant.locks.drafts.would_hide(keys.iter().map(StorageKey::token), group.id.timestamp) {
+                return respond(Response::Refused);
+            }
             let after_ms = participant.replica.clock.now_ms().saturating_sub(CLOCK_SKEW_MS);
             let (copies, deadline) = participant.inspect_with_deadline(&keys, after_ms).await;
             // A transaction's clock is frozen, so it may still extend a key or a field after its deadline. No read may

@@ -55,6 +55,7 @@ impl Participant {
 
     /// Restores the locks and votes from before a restart. Call it before anything else uses the coordinator.
     pub fn restore_groups(&self) -> Result<(), StorageError> {
+        self.ledger.restore()?;
         let mut notes = Vec::new();
         self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |key, note| {
             if !key.starts_with(PREFIX) {

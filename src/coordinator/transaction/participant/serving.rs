@@ -11,7 +11,9 @@ impl Participant {
     pub fn serve(self: &Arc<Self>, request: Request, respond: Respond) {
         let participant = self.clone();
         match request {
-            Request::Vote(group, ..) | Request::Propose(group, _) if self.abstains_from(group.id) => {
+            Request::Vote(group, ..) | Request::Propose(group, _) | Request::ProposeRecorded(group, ..)
+                if self.abstains_from(group.id) =>
+            {
                 respond(Response::Abstained)
             }
             Request::Lock(group, keys, _) | Request::LockAndFetch(group, keys, ..) if self.abstains_from(group.id) => {
@@ -26,6 +28,7 @@ impl Participant {
             | Request::LockAndFetch(..)
             | Request::Vote(..)
             | Request::Propose(..)
+            | Request::ProposeRecorded(..)
             | Request::Apply(..)
             | Request::ApplyVote { .. }
             | Request::CatchUp(_)
@@ -37,9 +40,12 @@ impl Participant {
             Request::ListGroups => respond(self.list_groups()),
             Request::Lock(group, keys, may_wait) => self.lock(group, keys, may_wait, Vec::new(), respond),
             Request::LockAndFetch(group, keys, may_wait, fetched) => self.lock(group, keys, may_wait, fetched, respond),
-            Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, false, respond),
+            Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, (false, &[]), respond),
             Request::Propose(group, writes) => {
-                self.vote(group, Ballot::default(), Some(Decision::Commit(writes)), true, respond)
+                self.vote(group, Ballot::default(), Some(Decision::Commit(writes)), (true, &[]), respond)
+            }
+            Request::ProposeRecorded(group, writes, replies_early, records) => {
+                self.vote(group, Ballot::default(), Some(Decision::Commit(writes)), (replies_early, &records), respond)
             }
             Request::ApplyVote { id, positions, unlocks } => {
                 spawn_work(async move { respond(participant.apply_vote(id, &positions, unlocks).await) })

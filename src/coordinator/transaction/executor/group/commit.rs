@@ -82,6 +82,7 @@ impl RunningGroup {
     fn release(&self) {
         match &self.outcome {
             Some(Ok(Replication::Applied(missed))) if self.holds_locks() => {
+                self.participant.ledger.lock().end_group(self.header.id, true);
                 self.release_at(self.asked.iter().copied(), missed)
             }
             // This node's watermark must not pass the group before a recovery has ended it.
@@ -112,6 +113,10 @@ impl RunningGroup {
             self.participant.merge_writes(own.cloned().collect(), false).await;
         }
         let proposal = self.proposal(writes, keeps_locks);
+        if self.participant.ledger.admit(&proposal.records, Some(header.id)).is_err() {
+            self.abort();
+            return Err(Failure::Aborted);
+        }
         if is_broken(Mutation::RepliesBeforeDecision) {
             report_early(Ok(Replication::Logged(header.id)));
         }
@@ -132,7 +137,10 @@ impl RunningGroup {
             // The nodes that have neither a vote nor a write are no longer needed.
             let is_idle =
                 |node: &u16| proposal.placement.share(*node).is_empty() && !header.acceptors.contains(&self.tag(*node));
-            let idle: Nodes = self.asked.iter().copied().filter(is_idle).collect();
+            // This node's ledger takes a release to mean that the writes are on a majority.
+            let others =
+                self.asked.iter().copied().filter(|node| usize::from(*node) != view.me || proposal.records.is_empty());
+            let idle: Nodes = others.filter(is_idle).collect();
             self.asked.retain(|node| !idle.contains(node));
             self.release_at(idle.into_iter(), &[]);
             self.participant.own_groups.applies.lock().begin(header.id.timestamp);
@@ -149,6 +157,9 @@ impl RunningGroup {
     fn proposal(&mut self, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {
         let reply = if !keeps_locks && self.may_reply_early(&writes) { Reply::WhenDecided } else { Reply::WhenApplied };
         let mut proposal = Proposal::new(&self.view, writes, reply);
+        if !self.records.is_empty() && !proposal.writes.is_empty() {
+            proposal.records = std::mem::take(&mut self.records).into();
+        }
         if keeps_locks {
             // The transaction may go on to write any key, so every node has to fence its locks.
             for node in 0..self.view.nodes.len() as u16 {

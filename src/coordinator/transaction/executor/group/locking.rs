@@ -75,7 +75,10 @@ impl RunningGroup {
         let (started, time_for_keys) = (Instant::now(), TIME_PER_KEY * round.wanted.len() as u32);
         let conditions = Conditions {
             may_be_first: &|homes, node| first_homes.may_be_first(view, homes, node),
-            is_in_service: &|node| view.nodes[usize::from(node)].is_in_service(),
+            is_in_service: &|node| {
+                let node = &view.nodes[usize::from(node)];
+                node.is_in_service() && !first_homes.is_silent(node.tag)
+            },
             silence_max: peers.straggler_wait() + time_for_keys,
             timeout: peers.request_timeout() + time_for_keys,
         };

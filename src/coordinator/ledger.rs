@@ -1,0 +1,136 @@
+//! The driver of the [ledger](crate::dynamo::ledger) at a target or an acceptor.
+//!
+//! Records are kept only in memory, because a report says how far back it is complete. Fences are fsynced, because a
+//! paused target can outlast a restart of this node.
+//!
+//! # Format
+//! The `Meta` keyspace holds the streams and their highest fenced numbers under `fences`, encoded with postcard.
+
+use super::peers::Peers;
+use crate::domain::causality::NodeTag;
+use crate::dynamo::ledger::{Attempt, Ledger, REPLY_BYTES_MAX};
+use crate::dynamo::message::failover::{Report, Request};
+use crate::dynamo::message::forward::answer_body;
+use crate::dynamo::message::operation::{Operation, Outcome};
+use crate::dynamo::message::transaction::{Record, RequestId, decode, encode};
+use crate::replica::Replica;
+use crate::storage::commit::batch::Batch;
+use crate::storage::engine::Keyspace;
+use crate::storage::error::StorageError;
+use bytes::Bytes;
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+const FENCES: &[u8] = b"fences";
+
+/// The most memory that records may take. They pile up only while an origin waits for a much older request.
+const BYTES_MAX: usize = 8 << 20;
+
+/// Identifies a forwarded batch or transaction at its target.
+pub struct Ticket {
+    pub(super) origin: NodeTag,
+    /// The ID of the first operation. The others have consecutive numbers.
+    pub id: RequestId,
+    /// Set if a transaction could not start here, so that its origin should run it.
+    pub is_declined: AtomicBool,
+}
+
+impl Ticket {
+    pub(super) fn new(origin: NodeTag, id: RequestId) -> Arc<Ticket> {
+        Arc::new(Ticket { origin, id, is_declined: AtomicBool::new(false) })
+    }
+
+    /// The ID of an operation, unless it is a read.
+    pub(super) fn id_of(&self, Operation { kind, local, .. }: &Operation) -> Option<RequestId> {
+        (!kind.is_read()).then(|| RequestId { number: self.id.number + u64::from(local.position), ..self.id })
+    }
+
+    /// Asks the origin for permission to write without a record. Returns false if it has stopped waiting.
+    pub(super) async fn claim(&self, peers: &Peers) -> bool {
+        let view = peers.view();
+        let Some(link) = view.index_of_tag(self.origin).and_then(|at| view.nodes[at].link.as_ref()) else {
+            return false;
+        };
+        let response = link.ask(Request::Claim(self.id).body(), peers.request_timeout()).await;
+        response.is_ok_and(|body| decode(&body) == Some(true))
+    }
+}
+
+/// The record of a plain write.
+pub(super) fn record(id: RequestId, outcome: &Outcome) -> Record {
+    let fits = outcome.bytes() <= REPLY_BYTES_MAX as u64;
+    Record { id, reply: fits.then(|| answer_body(std::slice::from_ref(outcome)).into()) }
+}
+
+/// This node's ledger.
+pub struct SharedLedger {
+    replica: Arc<Replica>,
+    /// The ledger, and since when it has kept all records.
+    state: Mutex<(Ledger, Instant)>,
+    /// The fences that are on disk. The lock is held while they are saved.
+    saved: tokio::sync::Mutex<Vec<(u64, u64)>>,
+}
+
+impl SharedLedger {
+    pub(super) fn new(replica: Arc<Replica>) -> Arc<SharedLedger> {
+        let state = Mutex::new((Ledger::default(), Instant::now()));
+        Arc::new(SharedLedger { replica, state, saved: Default::default() })
+    }
+
+    /// Restores the fences from before a restart.
+    pub(super) fn restore(&self) -> Result<(), StorageError> {
+        let saved = self.replica.store().get_other(Keyspace::Meta, FENCES)?;
+        let fences: Vec<(u64, u64)> = saved.and_then(|saved| decode(&saved)).unwrap_or_default();
+        fences.into_iter().for_each(|(stream, number)| self.lock().fence(stream, number));
+        Ok(())
+    }
+
+    pub(super) fn lock(&self) -> MappedMutexGuard<'_, Ledger> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.0)
+    }
+
+    /// Calls [`Ledger::admit`], and keeps the records within their memory limit.
+    pub(super) fn admit(&self, records: &[Record], attempt: Attempt) -> Result<(), RequestId> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        let (ledger, complete_since) = &mut *self.state.lock();
+        if ledger.bytes() > BYTES_MAX {
+            ledger.forget_records();
+            *complete_since = Instant::now();
+        }
+        ledger.admit(records, attempt)
+    }
+
+    /// See [`Ledger::end_draft`].
+    pub(super) fn end_draft(&self, records: &[Record], has_run: Option<bool>) {
+        if !records.is_empty() {
+            self.lock().end_draft(records, has_run);
+        }
+    }
+
+    /// Fences a stream, and reports its records. Returns `None` if the fence could not be saved. The caller has to bound
+    /// the wait for the disk.
+    pub(super) async fn fence(&self, last: RequestId) -> Option<Report> {
+        self.lock().fence(last.stream, last.number);
+        let mut saved = self.saved.lock().await;
+        if !saved.iter().any(|(stream, number)| *stream == last.stream && *number >= last.number) {
+            let fences = self.lock().fences();
+            let (mut batch, (report, logged)) = (Batch::new(), oneshot::channel());
+            self.replica.store().put_meta(
+                &mut batch,
+                Keyspace::Meta,
+                Bytes::from_static(FENCES),
+                Some(encode(&fences).into()),
+            );
+            self.replica.submit(batch, true, move |result| drop(report.send(result)));
+            logged.await.ok()?.ok()?;
+            *saved = fences;
+        }
+        let (ledger, complete_since) = &*self.state.lock();
+        Some(Report { complete_for: complete_since.elapsed(), fates: ledger.fates(last) })
+    }
+}

@@ -1,0 +1,107 @@
+//! Settles a draft that is [in doubt](crate::dynamo::quorum::draft), by offering it again to the nodes that respond.
+
+use super::{Round, can_vote, missing_vote};
+use crate::coordinator::peers::RETRY_PAUSE;
+use crate::coordinator::request::drafting::proposal::Proposal;
+use crate::coordinator::request::evidence::Evidence;
+use crate::coordinator::request::placement::has_lost_home;
+use crate::coordinator::request::waits::Cause;
+use crate::domain::causality::Dot;
+use crate::domain::object::summary::Summary;
+use crate::dynamo::message::failover::{Reoffer, Request};
+use crate::dynamo::message::transaction::{Write, decode};
+use crate::dynamo::quorum::draft::{Decision, Vote};
+use crate::peer::handshake::Level;
+use crate::peer::link::CallError;
+use crate::runtime::env::boxed;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use std::sync::Arc;
+use tokio::time::{Instant, sleep};
+
+impl Round {
+    /// Starts the task that ends the draft at a position, unless the outstanding votes do.
+    pub(super) fn start_settling(self: &Arc<Self>, at: u32) {
+        let round = self.clone();
+        self.runtime.spawn(boxed(async move {
+            if let Some(decision) = round.settle(at).await {
+                round
+                    .event(&[at], &[Cause::Own { fsync_us: 0 }], &mut |proposal| proposal.last_resort = Some(decision));
+            }
+        }));
+    }
+
+    /// Calls a function on a proposal, unless it has been decided.
+    fn if_open<T>(&self, at: u32, visit: impl FnOnce(&mut Proposal) -> T) -> Option<T> {
+        Some(&mut self.state.lock().proposals[at as usize]).filter(|proposal| proposal.open.is_some()).map(visit)
+    }
+
+    /// Returns `None` once the votes have decided, and otherwise the last resort.
+    async fn settle(self: &Arc<Self>, at: u32) -> Option<Decision> {
+        let (coordinator, view, since) = (&self.coordinator, &*self.view, Instant::now());
+        sleep(RETRY_PAUSE + coordinator.peers.round_trip()).await;
+        let (key, policy) = self.if_open(at, |proposal| (proposal.key.clone(), proposal.policy))?;
+        let own = coordinator.participant.inspect(std::slice::from_ref(&key)).await.summaries.pop().flatten();
+        let body = self.if_open(at, |proposal| self.reoffer(proposal, own))??.body();
+        let link = |node: u16| view.nodes[usize::from(node)].link.as_ref().filter(|link| link.supports(Level::V5));
+        let has_fallback = policy.sloppy && view.nodes.len() > usize::from(policy.n);
+        loop {
+            let is_in_time = since.elapsed() < coordinator.lock_wait_max() * 3 / 4;
+            let responds = |node| is_in_time && link(node).is_some() && can_vote(coordinator, view, node);
+            let (nodes, is_pending, merges) = self.if_open(at, |Proposal { votes, effect, .. }| {
+                (votes.reoffer(responds), votes.count(Vote::Pending) > 0, votes.allows_unchecked(*effect))
+            })?;
+            for node in nodes {
+                let round = self.clone();
+                let done = move |result| round.voted_again(at, node, result);
+                link(node)?.call(body.clone(), coordinator.request_timeout(), Box::new(done));
+            }
+            if !is_pending {
+                if !merges || !has_fallback {
+                    return Some(Decision::Abandon);
+                } else if has_lost_home(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy) {
+                    return Some(if self.claim(at).await? { Decision::CommitUnchecked } else { Decision::Abandon });
+                } else if since.elapsed() >= coordinator.request_timeout() {
+                    return Some(Decision::Abandon);
+                }
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// The second offer of a draft, given the summary of this node's stored copy.
+    fn reoffer(&self, proposal: &Proposal, own: Option<Summary>) -> Option<Request> {
+        let mut dots = Vec::new();
+        for evidence in proposal.operations.iter().filter_map(|queued| Evidence::of(queued.outcome.as_ref()?)) {
+            dots.extend(evidence.context.entries().iter().map(|&(actor, hlc)| Dot { hlc, actor }));
+            dots.extend(evidence.entry.map(|entry| Dot { hlc: entry.hlc, actor: entry.actor }));
+        }
+        let mark = dots.into_iter().filter(|dot| dot.actor.node == self.view.own().tag && dot.hlc > self.started).max();
+        // Repair may have changed the copy. It is then a valid base only if it has brought the draft itself.
+        let base =
+            own.filter(|own| own.digest == proposal.offer.base || mark.is_some_and(|mark| own.seen.covers(&mark)));
+        let (key, state) = (proposal.key.clone(), proposal.offer.state.clone()?);
+        Some(Request::Reoffer(Box::new(Reoffer {
+            write: Write { key, state, gc_watermark: self.gc_watermark },
+            base: base.unwrap_or_default(),
+            mark,
+            records: proposal.records.clone(),
+            sync: proposal.policy.dw > 1,
+        })))
+    }
+
+    fn voted_again(self: &Arc<Self>, at: u32, node: u16, result: Result<Bytes, CallError>) {
+        let vote = result.as_ref().ok().and_then(|body| decode(body)).unwrap_or(missing_vote(&result));
+        let cause = Cause::Peer(self.view.nodes[usize::from(node)].tag, None);
+        self.event(&[at], &[cause], &mut |proposal| proposal.votes.record(node, vote));
+    }
+
+    /// Whether the origins of all forwarded writes in a draft are still waiting, and will not repeat them.
+    async fn claim(&self, at: u32) -> Option<bool> {
+        let tickets =
+            |proposal: &mut Proposal| proposal.operations.iter().filter_map(|one| one.ticket.clone()).collect();
+        let tickets: Vec<_> = self.if_open(at, tickets)?;
+        let claims: Vec<_> = tickets.iter().map(|ticket| ticket.claim(&self.coordinator.peers)).collect();
+        Some(!join_all(claims).await.contains(&false))
+    }
+}

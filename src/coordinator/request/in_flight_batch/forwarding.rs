@@ -1,0 +1,105 @@
+//! Forwards operations to another coordinator, and takes their outcomes from its response or from the
+//! [ledger](crate::dynamo::ledger).
+
+use super::InFlightBatch;
+use crate::coordinator::forwards::{Effects, Forwarded};
+use crate::coordinator::request::op::{Op, OpState};
+use crate::coordinator::request::placement::policy;
+use crate::coordinator::request::waits::Cause;
+use crate::domain::causality::NodeTag;
+use crate::dynamo::message::data_plane::RequestKind;
+use crate::dynamo::message::failover::Fate;
+use crate::dynamo::message::forward;
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::runtime::env::spawn;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::time::Instant;
+
+fn forwarded(op: &Op) -> Option<&Operation> {
+    if let OpState::Forwarded { operation, .. } = &op.state { operation.as_deref() } else { None }
+}
+
+impl InFlightBatch {
+    /// Forwards the operations at some positions.
+    pub(super) fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
+        self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
+        let (mut body, effects) = {
+            let state = self.state.lock();
+            let operations = || ops.iter().filter_map(|at| forwarded(&state.ops[*at as usize]));
+            let is_recorded = |operation: &Operation| {
+                let policy = policy(&self.view, operation);
+                operation.kind.needs_first_home()
+                    && policy.uses_majorities()
+                    && policy.tolerates_a_failure()
+                    && !self.holds_locks
+            };
+            let effects = if operations().any(is_recorded) {
+                Effects::Recorded(RequestKind::TaggedForward)
+            } else if operations().all(|one| one.kind.is_read() && policy(&self.view, one).tolerates_a_failure()) {
+                Effects::None
+            } else {
+                Effects::Unrecorded
+            };
+            (forward::shared_request_body(operations()), effects)
+        };
+        if self.holds_locks {
+            body.end()[1] = RequestKind::ForwardLocked as u8;
+        }
+        let (in_flight, epoch, count) = (self.clone(), self.epoch.upgrade(), ops.len());
+        let done = move |result| match result {
+            Forwarded::Answered(body) => {
+                in_flight.view.nodes[usize::from(node)].health.answered();
+                in_flight.take_outcomes(node, &ops, forward::read_answer(&body, count).unwrap_or_default());
+            }
+            Forwarded::Lost(fates, holders) => drop(spawn(async move {
+                let (_epoch, outcomes) = (epoch, in_flight.recover_outcomes(&ops, fates, &holders).await);
+                in_flight.take_outcomes(node, &ops, outcomes);
+            })),
+        };
+        let time = self.deadline().saturating_duration_since(Instant::now());
+        match &self.view.nodes[usize::from(node)].link {
+            Some(link) => _ = self.coordinator.forwards.send(link, (body, count, effects), time, Box::new(done)),
+            None => done(Forwarded::Lost(vec![Fate::NotRun; count], Vec::new())),
+        }
+    }
+
+    /// The outcomes of a forward that got no response. A write that has run may be on only one node, so it is first
+    /// brought to its quorum.
+    async fn recover_outcomes(&self, ops: &[u32], fates: Vec<Fate>, holders: &[NodeTag]) -> Vec<Outcome> {
+        let (mut keys, mut w, mut sync) = (Vec::new(), 0, false);
+        for (at, fate) in ops.iter().zip(&fates) {
+            if let (Some(operation), Fate::Ran(_)) = (forwarded(&self.state.lock().ops[*at as usize]), fate) {
+                let policy = policy(&self.view, operation);
+                (w, sync) = (w.max(policy.w), sync || policy.dw > 0);
+                keys.push(operation.key.clone());
+            }
+        }
+        let is_stored =
+            keys.is_empty() || self.coordinator.participant.spread(&self.view, &keys, holders, (w, sync)).await;
+        let outcome = |fate| match fate {
+            Fate::NotRun => Some(Outcome::Failed(Failure::NotHome)),
+            Fate::Ran(reply) if is_stored => forward::read_answer(&reply, 1).ok()?.pop(),
+            _ => None,
+        };
+        fates.into_iter().map(|fate| outcome(fate).unwrap_or(Outcome::Failed(Failure::ForwardLost))).collect()
+    }
+
+    fn take_outcomes(self: &Arc<Self>, node: u16, ops: &[u32], outcomes: Vec<Outcome>) {
+        let (tag, mut outcomes) = (self.ctx().tag(node), outcomes.into_iter());
+        self.event(ops, Cause::Peer(tag, None), |op, ctx, _, _| match outcomes.next() {
+            None | Some(Outcome::Failed(Failure::ForwardLost)) => op.unforwarded(tag, true),
+            Some(Outcome::Failed(Failure::NotHome | Failure::ClockSpent | Failure::Storage(_))) => {
+                op.unforwarded(tag, false)
+            }
+            // Nothing was applied, and the next home node may do better than the first.
+            Some(Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. } | Failure::Aborted))
+                if op.is_at_first_home() =>
+            {
+                op.unforwarded(tag, false)
+            }
+            Some(Outcome::Failed(Failure::Deferred)) => op.wait_for_memory(),
+            Some(outcome) => op.end(outcome, ctx),
+        });
+    }
+}

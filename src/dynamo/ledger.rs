@@ -1,0 +1,205 @@
+//! Exactly-once execution of forwarded requests, by completion records and fencing.
+//!
+//! The *origin* numbers the requests that it forwards to a *target*. The target sends each number and reply along with
+//! the draft or proposal in which the request takes effect, and the nodes that accept it keep that *record*. If the
+//! target falls silent, the origin *fences* the request at all nodes, which then report their records and accept no new
+//! ones. It either finds the reply, or knows that it can run the request elsewhere.
+//!
+//! # Contract
+//! - A target stores no draft and casts no vote before another node has accepted the same records. The other nodes'
+//!   reports therefore suffice, and so does the target's alone.
+//! - A write that takes any other route is first *claimed* at its origin, which then never repeats it.
+
+use super::message::failover::Fate;
+use super::message::transaction::{GroupId, Record, RequestId};
+use bytes::Bytes;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The largest reply that is recorded.
+pub const REPLY_BYTES_MAX: usize = 64 << 10;
+
+/// The number of fenced streams that a node remembers.
+const FENCES_MAX: usize = 1024;
+
+/// The approximate memory that a record takes in addition to its reply.
+const RECORD_BYTES: usize = 160;
+
+/// The group in which a request runs, or `None` for a draft. A request can make several attempts, one at a time.
+pub type Attempt = Option<GroupId>;
+
+/// One node's records and fences.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Ledger {
+    /// The attempts that have not failed, by stream and then by number.
+    streams: BTreeMap<u64, BTreeMap<(u64, Attempt), Entry>>,
+    /// The requests of the groups that have not ended.
+    groups: BTreeMap<GroupId, Vec<RequestId>>,
+    /// The highest fenced number of each stream.
+    fenced: BTreeMap<u64, u64>,
+    /// The keys of `fenced`, starting with the one that was fenced longest ago.
+    fence_order: VecDeque<u64>,
+    bytes: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Entry {
+    reply: Option<Bytes>,
+    is_pending: bool,
+    bytes: usize,
+}
+
+impl Ledger {
+    /// Adds the records of an attempt, unless one of its requests is fenced. That request is then the error.
+    pub fn admit(&mut self, records: &[Record], attempt: Attempt) -> Result<(), RequestId> {
+        if let Some(fenced) = records.iter().rfind(|record| self.is_fenced(record.id)) {
+            return Err(fenced.id);
+        }
+        for Record { id, reply } in records {
+            let stream = self.streams.entry(id.stream).or_default();
+            while let Some(old) = stream.first_entry().filter(|first| first.key().0 < id.floor) {
+                self.bytes -= old.remove().bytes;
+            }
+            stream.entry((id.number, attempt)).or_insert_with(|| {
+                let bytes = RECORD_BYTES + reply.as_ref().map_or(0, Bytes::len);
+                self.bytes += bytes;
+                Entry { reply: reply.clone(), is_pending: true, bytes }
+            });
+        }
+        self.groups.extend(attempt.map(|group| (group, records.iter().map(|record| record.id).collect())));
+        Ok(())
+    }
+
+    /// Records whether a draft has taken effect; `None` if that is unknown.
+    pub fn end_draft(&mut self, records: &[Record], has_run: Option<bool>) {
+        records.iter().for_each(|record| self.end(record.id, None, has_run));
+    }
+
+    /// Records the outcome of a group. The writes of a committed one must be on a majority.
+    pub fn end_group(&mut self, group: GroupId, is_committed: bool) {
+        for id in self.groups.remove(&group).unwrap_or_default() {
+            self.end(id, Some(group), Some(is_committed));
+        }
+    }
+
+    fn end(&mut self, id: RequestId, attempt: Attempt, has_run: Option<bool>) {
+        let Some(stream) = self.streams.get_mut(&id.stream) else { return };
+        let Some(entry) = stream.get_mut(&(id.number, attempt)).filter(|entry| entry.is_pending) else { return };
+        entry.is_pending = false;
+        match has_run {
+            Some(true) => {}
+            Some(false) => self.bytes -= stream.remove(&(id.number, attempt)).map_or(0, |entry| entry.bytes),
+            None => entry.reply = None,
+        }
+    }
+
+    /// Whether a record shows that a group was committed. This visits all records.
+    pub fn is_committed(&self, group: GroupId) -> bool {
+        self.streams.values().flatten().any(|((_, attempt), entry)| *attempt == Some(group) && !entry.is_pending)
+    }
+
+    /// Whether a request may no longer take effect through this node.
+    pub fn is_fenced(&self, id: RequestId) -> bool {
+        self.fenced.get(&id.stream).is_some_and(|highest| id.number <= *highest)
+    }
+
+    /// Fences the requests of a stream up to a number.
+    pub fn fence(&mut self, stream: u64, number: u64) {
+        if self.fenced.get(&stream) >= Some(&number) {
+            return;
+        }
+        self.fenced.insert(stream, number);
+        self.fence_order.retain(|other| *other != stream);
+        self.fence_order.push_back(stream);
+        if self.fence_order.len() > FENCES_MAX
+            && let Some(oldest) = self.fence_order.pop_front()
+        {
+            self.fenced.remove(&oldest);
+        }
+    }
+
+    /// The arguments with which [`Ledger::fence`] restores all fences.
+    pub fn fences(&self) -> Vec<(u64, u64)> {
+        self.fence_order.iter().map(|stream| (*stream, self.fenced[stream])).collect()
+    }
+
+    /// The fates of the recorded requests from the floor of `last` up to its number.
+    pub fn fates(&self, last: RequestId) -> Vec<(u64, Fate)> {
+        let mut fates = BTreeMap::new();
+        for ((number, _), entry) in self.streams.get(&last.stream).into_iter().flatten() {
+            if (last.floor..=last.number).contains(number) {
+                let fate = fates.entry(*number).or_insert(Fate::Pending);
+                if !entry.is_pending {
+                    *fate = entry.reply.clone().map_or(Fate::Unknown, Fate::Ran);
+                }
+            }
+        }
+        fates.into_iter().collect()
+    }
+
+    /// The approximate memory that the records take.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Drops all records, as a restart does. The node's reports then prove nothing about earlier requests.
+    pub fn forget_records(&mut self) {
+        (self.streams, self.groups, self.bytes) = Default::default();
+    }
+}
+
+/// Combines what the target and each other node have reported about a fenced request. `None` stands for a node that has
+/// not responded, or may have lost its record.
+pub fn conclude(target: Option<&Fate>, others: &[Option<&Fate>]) -> Fate {
+    if let Some(fate) = target {
+        return fate.clone();
+    }
+    if others.contains(&None) {
+        return Fate::Unknown;
+    }
+    let weight = |fate: &&Fate| match fate {
+        Fate::NotRun => 0,
+        Fate::Unknown => 1,
+        Fate::Pending => 2,
+        Fate::Ran(_) => 3,
+    };
+    others.iter().flatten().copied().max_by_key(weight).cloned().unwrap_or(Fate::Unknown)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::causality::{Hlc, NodeTag};
+
+    fn record(number: u64, floor: u64) -> [Record; 1] {
+        [Record { id: RequestId { stream: 7, number, floor }, reply: Some("reply".into()) }]
+    }
+
+    #[test]
+    fn records_below_the_floor_are_dropped() {
+        let mut ledger = Ledger::default();
+        (1..100).for_each(|number| ledger.admit(&record(number, number - 1), None).unwrap());
+        assert_eq!(ledger.fates(record(99, 0)[0].id), [(98, Fate::Pending), (99, Fate::Pending)]);
+        assert_eq!(ledger.bytes(), 2 * (RECORD_BYTES + 5));
+    }
+
+    #[test]
+    fn late_abort_of_an_earlier_attempt_keeps_the_reply() {
+        let (mut ledger, records) = (Ledger::default(), record(1, 1));
+        let [first, second] = [1, 2].map(|at| GroupId { timestamp: Hlc(at), executor: NodeTag(1) });
+        [first, second].into_iter().for_each(|group| ledger.admit(&records, Some(group)).unwrap());
+        ledger.end_group(second, true);
+        ledger.end_group(first, false);
+        assert_eq!(ledger.fates(records[0].id), [(1, Fate::Ran("reply".into()))]);
+        assert_eq!([first, second].map(|group| ledger.is_committed(group)), [false, true]);
+    }
+
+    #[test]
+    fn the_oldest_fence_is_forgotten_first() {
+        let mut ledger = Ledger::default();
+        (0..FENCES_MAX as u64).for_each(|stream| ledger.fence(stream, 5));
+        ledger.fence(0, 6);
+        ledger.fence(u64::MAX, 5);
+        let is_fenced = |(stream, number)| ledger.is_fenced(RequestId { stream, number, floor: 0 });
+        assert_eq!([(0, 6), (0, 7), (1, 5), (2, 5)].map(is_fenced), [true, false, false, true]);
+    }
+}

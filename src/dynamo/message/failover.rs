@@ -1,0 +1,105 @@
+//! The messages that find out what a silent node has done with a [forwarded request](crate::dynamo::ledger) or a
+//! [draft](crate::dynamo::quorum::draft). They are encoded with postcard.
+//!
+//! Request IDs and records travel as the *trailer* of another message, followed by their length as a `u32`.
+
+use super::data_plane::{DATA, RequestKind};
+use super::publish::Published;
+use super::transaction::{Record, RequestId, Write, decode};
+use crate::domain::causality::Dot;
+use crate::domain::object::summary::Summary;
+use crate::util::codec::Damaged;
+use crate::util::codec::body::Body;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// What a node knows about a forwarded request.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Fate {
+    /// The request has had no effect.
+    NotRun,
+    /// The request's draft or transaction has not been decided yet.
+    Pending,
+    /// The request may have had an effect, but its reply is not available.
+    Unknown,
+    /// The request has taken effect, with this encoded reply.
+    Ran(Bytes),
+}
+
+/// The reply in the record of a forwarded transaction.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RecordedReplies {
+    /// The messages that the client's node has to publish.
+    pub messages: Vec<Published>,
+    /// The replies, in the client's protocol.
+    pub replies: Vec<Bytes>,
+    /// The encoded elements that a blocking pop has removed.
+    pub popped: Option<Bytes>,
+}
+
+/// A request to a node.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Request {
+    /// Makes the node refuse this request and the earlier ones of its stream. The response is a [`Report`].
+    Fence(RequestId),
+    /// Asks the origin of a request for permission to run it without a record. The response is a `bool`.
+    Claim(RequestId),
+    /// Offers a draft again. The response is a [`Vote`](crate::dynamo::quorum::draft::Vote).
+    Reoffer(Box<Reoffer>),
+    /// Asks the origin of a blocking pop whether it has taken care of the elements. The response is an `Option<bool>`,
+    /// which is `None` if the origin does not know yet.
+    IsPopSettled(RequestId),
+}
+
+/// A node's records of one stream.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    /// How long ago the node last lost records, for example in a restart.
+    pub complete_for: Duration,
+    /// The fates by request number, in ascending order. The other requests have not run.
+    pub fates: Vec<(u64, Fate)>,
+}
+
+/// A draft whose first offer has left it in doubt.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Reoffer {
+    /// The draft.
+    pub write: Write,
+    /// The copy from which it was computed.
+    pub base: Summary,
+    /// A dot or increment by which a copy that contains the draft can be recognized.
+    pub mark: Option<Dot>,
+    /// The forwarded requests in the draft.
+    pub records: Vec<Record>,
+    /// Whether the draft is fsynced before it is acknowledged.
+    pub sync: bool,
+}
+
+impl Request {
+    /// Encodes the request as the body of a frame.
+    pub fn body(&self) -> Body {
+        Body::from(postcard::to_extend(self, vec![DATA, RequestKind::Failover as u8]).unwrap_or_default()).unordered()
+    }
+}
+
+/// Appends a trailer to a body, and changes the body's kind to one that has it.
+pub fn put_trailer(body: &mut Body, kind: RequestKind, trailer: &impl Serialize) {
+    let out = body.end();
+    let start = out.len();
+    out[1] = kind as u8;
+    *out = postcard::to_extend(trailer, std::mem::take(out)).unwrap_or_default();
+    out.extend((out.len().saturating_sub(start) as u32).to_le_bytes());
+}
+
+/// Removes the trailer from a body.
+pub fn take_trailer<T: DeserializeOwned>(body: &mut Bytes) -> Result<T, Damaged> {
+    let found = body.split_last_chunk().and_then(|(rest, length)| {
+        let start = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;
+        Some((start, decode(&rest[start..])?))
+    });
+    let (start, trailer) = found.ok_or(Damaged::Malformed("trailer"))?;
+    body.truncate(start);
+    Ok(trailer)
+}
