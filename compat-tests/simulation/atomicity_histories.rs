@@ -256,6 +256,8 @@ fn forwarded_transactions_stay_whole_beside_unisolated_ones_in_a_partition() {
         }
         run.end(&partition);
         ensure(run.wait(30_000, |_| sent.iter().all(|reply| reply.borrow().is_some()))?, "a client got no reply")?;
+        // Periodic anti-entropy is off, so the replicas compare only on demand.
+        run.ask(0, &["DYN.STABLE", "20000"])?;
         settle(&mut run, &keys)?;
         let (entries, members) = (run.ask(0, &["XRANGE", stream, "-", "+"])?, run.ask(0, &["SMEMBERS", set])?);
         let bits = run.ask(0, &["INCRBY", count, "0"])?.integer();

@@ -42,6 +42,7 @@ mod round_trips;
 mod routing_histories;
 mod run;
 mod serializability;
+mod takeover_model;
 mod transaction_histories;
 
 use dynamis::domain::fault_injection::Mutation;

@@ -13,7 +13,7 @@ use super::request::placement::{homes, other_homes, policy};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
-use crate::dynamo::first_home::{Choice, Generation, Home, Leases, TICK};
+use crate::dynamo::first_home::{Choice, Contact, Generation, Home, Leases, TICK};
 use crate::dynamo::message::operation::Operation;
 use crate::dynamo::message::probe::{Probe, ProbeReply};
 use crate::dynamo::transaction::homes::Homes;
@@ -48,6 +48,8 @@ pub struct FirstHomes {
     origin: Instant,
     /// How often this node has taken over the keys of a node that was unreachable or silent.
     pub takeovers: AtomicU64,
+    /// How often a peer has fallen silent.
+    pub(super) silences: AtomicU64,
 }
 
 struct State {
@@ -116,6 +118,7 @@ impl FirstHomes {
             changed: Notify::new(),
             origin: Instant::now(),
             takeovers: AtomicU64::new(0),
+            silences: AtomicU64::new(0),
         })
     }
 
@@ -217,6 +220,11 @@ impl FirstHomes {
     /// Whether a node is unreachable or silent. Each call may start a probe, whose result only a later call sees.
     pub(super) fn is_skipped(self: &Arc<Self>, view: &View, node: u16) -> bool {
         self.with_leases(|leases, now| leases.is_skipped(&home(view, node, &[]), now))
+    }
+
+    /// Like [`FirstHomes::is_skipped`], but also tells whether the node is overdue.
+    pub(super) fn contact(self: &Arc<Self>, view: &View, node: u16) -> Contact {
+        self.with_leases(|leases, now| leases.contact(&home(view, node, &[]), now))
     }
 
     /// See [`Leases::is_silent`].
@@ -344,6 +352,7 @@ impl FirstHomes {
             // A tick that takes much longer than planned means that this node was not running, which says nothing about
             // the peer.
             if self.state.lock().leases.waited(to, since.elapsed().min(2 * TICK)) {
+                self.silences.fetch_add(1, Relaxed);
                 self.changed.notify_waiters();
             }
         }

@@ -23,8 +23,9 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 /// The pause before the nodes are asked again about a request whose fate is open.
@@ -80,15 +81,26 @@ struct Waiting {
     sent: Instant,
     /// When the call failed.
     failed: Option<Instant>,
-    done: Box<dyn FnOnce(Forwarded) + Send>,
+    /// Weak, because the callback refers to the coordinator. The call owns it, and then a task if the call has failed.
+    done: Weak<Done>,
+    /// Ends that task when it is dropped.
+    _keeper: Option<oneshot::Sender<()>>,
 }
+
+type Done = Mutex<Option<Box<dyn FnOnce(Forwarded) + Send>>>;
 
 /// The nodes' responses to a fence, each with the time since which it is complete.
 type Reports = Vec<(NodeTag, Option<(Instant, Report)>)>;
 
 impl Waiting {
     fn end(self, fate: Fate) {
-        (self.done)(Forwarded::Lost(vec![fate; self.count as usize], Vec::new()));
+        self.finish(Forwarded::Lost(vec![fate; self.count as usize], Vec::new()));
+    }
+
+    fn finish(&self, result: Forwarded) {
+        if let Some(done) = self.done.upgrade().and_then(|done| done.lock().take()) {
+            done(result);
+        }
     }
 
     /// The fates of the requests from `first` on, and the nodes that have records of them.
@@ -128,24 +140,28 @@ impl Forwards {
             effects = Effects::Unrecorded;
         }
         let (target, sent, count) = (link.peer().tag(), Instant::now(), count as u64);
+        let done = Arc::new(Mutex::new(Some(done)));
         let id = {
             let mut streams = self.streams.lock();
             let stream = streams.entry(target).or_insert_with(|| Stream { id: random_u64(), ..Stream::default() });
             let number = stream.next;
             stream.next += count;
             let floor = stream.waiting.first_key_value().map_or(number, |(first, _)| *first);
-            stream.waiting.insert(number, Waiting { count, effects, sent, failed: None, done });
+            stream.waiting.insert(
+                number,
+                Waiting { count, effects, sent, failed: None, done: Arc::downgrade(&done), _keeper: None },
+            );
             RequestId { stream: stream.id, number, floor }
         };
         if let Effects::Recorded(kind) = effects {
             put_trailer(&mut body, kind, &id);
         }
         let forwards = self.clone();
-        link.call_from(sent, body, time, Box::new(move |result| forwards.responded(target, id.number, result)));
+        link.call_from(sent, body, time, Box::new(move |result| forwards.responded(target, id.number, result, done)));
         id
     }
 
-    fn responded(self: &Arc<Self>, target: NodeTag, number: u64, result: Result<Bytes, CallError>) {
+    fn responded(self: &Arc<Self>, target: NodeTag, number: u64, result: Result<Bytes, CallError>, done: Arc<Done>) {
         let mut streams = self.streams.lock();
         let Some(stream) = streams.get_mut(&target) else { return };
         let Some(waiting) = stream.waiting.remove(&number) else { return };
@@ -156,13 +172,15 @@ impl Forwards {
             node.health.heard(waiting.sent.elapsed());
         }
         if let (Err(CallError::Late | CallError::Lost), Effects::Recorded(_)) = (&result, waiting.effects) {
-            stream.waiting.insert(number, Waiting { failed: Some(Instant::now()), ..waiting });
+            let (keeper, ended) = oneshot::channel();
+            spawn(async move { drop((ended.await, done)) });
+            stream.waiting.insert(number, Waiting { failed: Some(Instant::now()), _keeper: Some(keeper), ..waiting });
             return self.start_resolving(target, stream);
         }
         drop(streams);
         match result {
             // A node that is still starting sends an empty response.
-            Ok(body) if !body.is_empty() => (waiting.done)(Forwarded::Answered(body)),
+            Ok(body) if !body.is_empty() => waiting.finish(Forwarded::Answered(body)),
             Err(CallError::Late | CallError::Lost) if waiting.effects != Effects::None => waiting.end(Fate::Unknown),
             _ => waiting.end(Fate::NotRun),
         }
@@ -249,11 +267,15 @@ impl Forwards {
                     None => fates.iter().all(|fate| matches!(fate, Fate::NotRun | Fate::Ran(_))),
                 };
                 if is_final {
-                    ended.extend(stream.waiting.remove(&number).zip(Some(Forwarded::Lost(fates, holders))));
+                    // Once the entry is gone, a late response would drop the callback.
+                    let done = waiting.done.upgrade();
+                    ended.extend(
+                        stream.waiting.remove(&number).map(|waiting| (waiting, Forwarded::Lost(fates, holders), done)),
+                    );
                 }
             }
         }
-        ended.into_iter().for_each(|(waiting, result)| (waiting.done)(result));
+        ended.into_iter().for_each(|(waiting, result, _done)| waiting.finish(result));
         true
     }
 

@@ -236,7 +236,7 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
         }),
         failover::Request::Reoffer(offer) => {
             node.write_gate.note_writer(from.tag());
-            spawn(async move { answer.send(encode(&drafts::vote_again(&node, from.tag(), *offer).await)) });
+            send_later(answer, async move { Some(encode(&drafts::vote_again(&node, from.tag(), *offer).await)) });
         }
     }
 }

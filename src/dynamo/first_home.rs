@@ -69,6 +69,17 @@ pub enum Choice {
     Wait,
 }
 
+/// How recently a peer has responded, from worst to best.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Contact {
+    /// The peer is unreachable or silent.
+    Skipped,
+    /// Half of its lease or more has passed without a response.
+    Overdue,
+    /// The peer responds.
+    Current,
+}
+
 /// Identifies the lease state under which a write started. It increases whenever another node may have become the first
 /// home of some of this node's keys.
 pub type Generation = u64;
@@ -252,6 +263,15 @@ impl Leases {
     /// Whether a node is unreachable or silent.
     pub fn is_skipped(&mut self, home: &Home, now: Duration) -> bool {
         self.standing(home, now) == Standing::Skipped
+    }
+
+    /// How recently a peer has responded.
+    pub fn contact(&mut self, home: &Home, now: Duration) -> Contact {
+        match self.standing(home, now) {
+            Standing::Skipped => Contact::Skipped,
+            Standing::Unknown | Standing::Overdue => Contact::Overdue,
+            Standing::Known { .. } => Contact::Current,
+        }
     }
 
     /// Whether a node is the first home among `homes`, or may turn out to be once the probes are answered.

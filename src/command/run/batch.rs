@@ -29,6 +29,7 @@ mod isolation;
 mod message;
 pub mod proxy;
 mod segment;
+mod retry;
 mod lookups;
 mod fast_path;
 mod early_replies;
@@ -231,6 +232,8 @@ struct RequestBatch<'a, P> {
     delivery: Option<Delivery>,
     /// The shape of the segment, if this batch is the [proxy] of another.
     proxied: Option<Shape>,
+    /// The open transaction, if it may run again after an abort.
+    repeatable: Option<retry::Repeatable>,
     /// The first position at which a mixed segment may start. It moves past a segment that had to be split.
     mixes_from: usize,
     /// The first position at which forwarded scripts may share a transaction.
@@ -280,6 +283,7 @@ impl<'a, P> RequestBatch<'a, P> {
             ready_replies: VecDeque::new(),
             delivery: None,
             proxied: None,
+            repeatable: None,
             mixes_from: 0,
             shares_scripts_from: 0,
             is_retry: false,

@@ -12,7 +12,7 @@ use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::data::{Refusal, Request, Response, responses_body};
 use crate::dynamo::message::failover::Reoffer;
 use crate::dynamo::message::transaction::{self, NewState, Record, Source};
-use crate::dynamo::quorum::draft::{Vote, may_accept};
+use crate::dynamo::quorum::draft::{Vote, is_superseded, may_accept};
 use crate::peer::listener::Responder;
 use crate::replica::serve::Terms;
 use crate::runtime::env::spawn;
@@ -120,8 +120,8 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, records: Vec<Vec<Reco
 /// Votes on a draft that is in doubt. Unlike the first vote, this one queues for the key's lock, and catches up with the
 /// draft's base.
 pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: Reoffer) -> Vote {
-    let (Reoffer { write, base, mark, records, sync }, participant) = (offer, &coordinator.participant);
-    let (_epoch, time) = (coordinator.replica.in_flight.enter(), coordinator.request_timeout() / 2);
+    let (Reoffer { write, base, mark, is_traceable, records, sync }, participant) = (offer, &coordinator.participant);
+    let (_epoch, time) = (coordinator.replica.in_flight.enter(), coordinator.lock_wait_max() * 3 / 4);
     if participant.is_unsure() || coordinator.replica.is_stalled() {
         return Vote::Refused;
     }
@@ -135,6 +135,9 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
     if mark.is_some_and(|mark| own.seen.covers(&mark)) {
         let is_logged = participant.merge_writes(Vec::new(), sync).await == transaction::Response::Done;
         return if is_logged { Vote::Accepted } else { Vote::Unknown };
+    }
+    if is_traceable && own.digest != base.digest && is_superseded(&own, &base, write.gc_watermark) {
+        return Vote::Superseded;
     }
     let timestamp = mark.map_or(write.gc_watermark, |mark| mark.hlc);
     if !may_accept(&own, &base, write.gc_watermark)

@@ -96,12 +96,6 @@ impl Routing {
         })
     }
 
-    /// Whether this node is a home node of all these keys, so that no other node has to hold a draft.
-    pub fn stores_all(&self, keys: &[Token], policy: Policy) -> bool {
-        let view = self.participant.peers.glance();
-        keys.iter().all(|key| homes(&view, *key, policy).contains(&(view.me as u16)))
-    }
-
     /// The link to the executor for these keys, or `None` if the transaction runs on this node.
     pub async fn choose_executor(&self, keys: &[Token], policy: Policy) -> Option<Arc<Link>> {
         let (lowest, view) = (*keys.iter().min()?, self.participant.peers.view());

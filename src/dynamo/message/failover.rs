@@ -71,6 +71,8 @@ pub struct Reoffer {
     pub base: Summary,
     /// A dot or increment by which a copy that contains the draft can be recognized.
     pub mark: Option<Dot>,
+    /// Whether the base is exact, and the mark is a dot. Unlike an increment, a dot leaves a trace when it is overwritten.
+    pub is_traceable: bool,
     /// The forwarded requests in the draft.
     pub records: Vec<Record>,
     /// Whether the draft is fsynced before it is acknowledged.

@@ -7,9 +7,10 @@
 //! - An open draft is its node's own vote: that node grants no lock and accepts no rival draft until it is decided. With
 //!   one acceptance, two of three home nodes have then chosen it, and no other write can be chosen on the same base.
 //! - A draft that a silent node may have accepted is *in doubt*. It cannot be discarded, because repair would spread it,
-//!   so it is offered again until some node accepts it.
+//!   so it is offered again until some node accepts it or proves that it has lost.
 
 use crate::domain::causality::Hlc;
+use crate::domain::object::request::TRANSACTIONS;
 use crate::domain::object::summary::Summary;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -25,6 +26,8 @@ pub enum Vote {
     Deferred,
     /// The node has stored nothing, and never will.
     Refused,
+    /// The node has a transaction that was chosen instead of the draft, so no node has stored the draft or ever will.
+    Superseded,
     /// The node may have stored the draft, or may still do so.
     Unknown,
 }
@@ -114,6 +117,7 @@ impl Votes {
     pub fn decision(&self, effect: Effect) -> Option<Decision> {
         match effect {
             _ if self.count(Vote::Accepted) > 0 => Some(Decision::Commit),
+            _ if self.count(Vote::Superseded) > 0 => Some(Decision::Retry),
             Effect::None if self.count(Vote::Refused) > 0 || self.count(Vote::Pending) == 0 => Some(Decision::Retry),
             _ => (usize::from(self.count(Vote::Refused)) == self.0.len()).then_some(Decision::Retry),
         }
@@ -143,6 +147,13 @@ impl Votes {
 /// garbage up to `collected`.
 pub fn may_accept(own: &Summary, base: &Summary, collected: Hlc) -> bool {
     base.includes(own) || (base.includes_above(own, collected) && own.newest <= base.newest.max((collected, None)))
+}
+
+/// Whether a copy that has not seen a draft has a transaction that the draft's base lacks. That transaction has locked both
+/// voters, and would have seen the draft if either had accepted it.
+pub fn is_superseded(own: &Summary, base: &Summary, collected: Hlc) -> bool {
+    let mut entries = own.seen.entries().iter();
+    entries.any(|(actor, hlc)| actor.node == TRANSACTIONS && *hlc > collected && base.seen.get(actor) < Some(*hlc))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use super::admit::admit;
 use super::blocking::{self, Attempt};
+use super::retry::Repeatable;
 use super::{Presence, RequestBatch, isolation};
 use crate::command::run::scheduler::Host;
 use crate::command::script;
@@ -47,7 +48,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 blocking::finish(server, session, isolation, pending, (position, line), delivery.take()).await;
             return;
         }
-        self.isolation.commit(&mut self.pending).await;
+        self.commit_or_retry().await;
         if next >= self.count() || self.is_closing(next) || self.is_held(next) {
             return;
         }
@@ -77,6 +78,9 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         }
         if self.may_delegate() && self.delegate(next).await {
             return;
+        }
+        if self.pending[first].is(flag::READONLY) && self.may_delegate() {
+            self.repeatable = Some(Repeatable::COMMANDS);
         }
         let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
         let kind = self.transaction_kind(next);

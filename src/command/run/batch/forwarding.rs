@@ -10,11 +10,10 @@
 
 use super::message::{self, Header, Ran, Shape, Verdict};
 use super::segment::Segment;
-use super::{Presence, RequestBatch, proxy};
+use super::{Presence, RequestBatch};
 use crate::command::table::{self, Found, flag};
 use crate::command::{failure, script};
 use crate::coordinator::forwards::{Effects, Forwarded};
-use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data_plane::RequestKind;
@@ -51,11 +50,8 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             && let Some(segment) = self.segment(first)
         {
             let executor = coordinator.routing.choose_executor(&segment.keys, policy).await;
-            // The failure of a node that holds a draft aborts the transaction, which then needs another attempt.
-            let needs_copy = segment.shape == Shape::Mixed
-                || (matches!(segment.shape, Shape::Commands | Shape::Exec)
-                    && (executor.is_some() || !coordinator.routing.stores_all(&segment.keys, policy)));
-            if executor.is_none() && !needs_copy {
+            if executor.is_none() && segment.shape != Shape::Mixed {
+                self.keep_for_retry(&segment);
                 break;
             }
             self.timings.read();
@@ -65,14 +61,16 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 Some(executor) if is_runnable => self.forward(&executor, &segment, policy).await,
                 _ => Verdict::Declined,
             };
-            if matches!(verdict, Verdict::Declined) && needs_copy && is_runnable {
-                verdict = Box::pin(self.run_here(&segment)).await;
-            } else if matches!(verdict, Verdict::Declined) && segment.shape == Shape::Mixed {
-                verdict = Verdict::Split;
+            if matches!(verdict, Verdict::Declined) && segment.shape == Shape::Mixed {
+                verdict =
+                    if is_runnable { Box::pin(self.run_here(self.copy_of(&segment))).await } else { Verdict::Split };
             }
             self.now_ms = coordinator.now_ms();
             match verdict {
-                Verdict::Declined => break,
+                Verdict::Declined => {
+                    self.keep_for_retry(&segment);
+                    break;
+                }
                 Verdict::Split => {
                     self.mixes_from = self.mixes_from.max(segment.positions.end);
                     if segment.shape == Shape::Scripts {
@@ -174,16 +172,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         message::encode_request(&header, &requests)
     }
 
-    /// Runs a segment in a copy of the session, so that it can run again if it aborts.
-    async fn run_here(&self, segment: &Segment) -> Verdict {
-        let mut session = self.session.for_script();
-        (session.is_script, session.read_budget) = (false, ReadBudget::new(self.session.read_budget.holder.clone()));
-        session.watches.replace(self.watched_by(segment));
-        let requests = self.requests_of(segment).into_iter().cloned().collect();
-        proxy::run(self.server, &mut session, segment.shape, requests).await
-    }
-
-    fn watched_by(&self, segment: &Segment) -> Vec<Watched> {
+    pub(super) fn watched_by(&self, segment: &Segment) -> Vec<Watched> {
         if segment.totals.has_exec { self.session.watches.to_vec() } else { Vec::new() }
     }
 

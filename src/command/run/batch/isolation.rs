@@ -124,6 +124,11 @@ impl Isolation {
         self.open.is_some()
     }
 
+    /// The positions of the open transaction's requests.
+    pub fn positions(&self) -> Option<Range<usize>> {
+        self.open.as_ref().map(|(positions, _)| positions.clone())
+    }
+
     /// Starts the transaction of the requests at some positions. An error refuses them.
     pub async fn begin(
         &mut self,

@@ -13,6 +13,7 @@ use crate::coordinator::request::placement::{homes, policy};
 use crate::coordinator::request::plan::fits_draft;
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
+use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::data::{Refusal, Response, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::put_trailer;
@@ -45,6 +46,7 @@ pub struct Round {
     gc_watermark: Hlc,
     /// A timestamp below those of the drafts.
     started: Hlc,
+    sent: Instant,
     /// The store's thread has no runtime of its own.
     runtime: Handle,
     state: Mutex<State>,
@@ -72,24 +74,26 @@ impl Round {
                 && fits_draft(&view, operation)
                 && coordinator.replica.takes(&operation.kind)
         };
-        let mut voters: SmallVec<[Option<bool>; 16]> = smallvec![None; view.nodes.len()];
+        let mut voters: SmallVec<[Option<Contact>; 16]> = smallvec![None; view.nodes.len()];
         let (count, mut budget) = (keys.len(), ROUND_BYTES_MAX);
         let (mut proposals, mut outbound, mut declined) =
             (Vec::with_capacity(count), Outbound::default(), Replies::default());
         for queue in keys {
             let nodes = || homes(&view, queue.key(), view.policies[usize::from(queue.key().database())].n);
             let is_home = nodes().any(|node| usize::from(node) == view.me);
-            let votes =
-                Votes::new(nodes().filter(|node| {
-                    *voters[usize::from(*node)].get_or_insert_with(|| can_vote(coordinator, &view, *node))
-                }));
+            let mut contact =
+                |node: u16| *voters[usize::from(node)].get_or_insert_with(|| contact(coordinator, &view, node));
+            // An overdue node may be about to take over, which could leave the draft in doubt for good.
+            let best = nodes().map(&mut contact).fold(Contact::Overdue, Contact::max);
+            let votes = Votes::new(nodes().filter(|node| contact(*node) == best));
             let voting = votes.count(Vote::Pending);
             // The general path refuses a write that cannot reach W nodes before it changes anything.
             let has_quorum = |Queued { operation, .. }: &Queued| {
                 let (policy, reachable) =
                     (policy(&view, operation), view.nodes.iter().filter(|node| node.is_reachable()));
                 voting > 0
-                    && (voting + 1 >= policy.w
+                    && (policy.w <= 2
+                        || nodes().all(|node| view.nodes[usize::from(node)].is_reachable())
                         || (policy.sloppy
                             && view.nodes.len() > policy.n.into()
                             && reachable.count() >= policy.w.into()))
@@ -130,22 +134,22 @@ impl Round {
             epoch,
             gc_watermark,
             started,
+            sent: Instant::now(),
             runtime: Handle::current(),
             state,
         });
-        let sent = Instant::now();
         for (node, body, ops) in frames {
             let waiting = round.clone();
-            let done = move |result: Result<Bytes, CallError>| waiting.responded(node, &ops, result, sent);
+            let done = move |result: Result<Bytes, CallError>| waiting.responded(node, &ops, result);
             match &round.view.nodes[usize::from(node)].link {
-                Some(link) => link.call_from(sent, body, timeout, Box::new(done)),
+                Some(link) => link.call_from(round.sent, body, timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
             }
         }
     }
 
     /// Handles a peer's votes on the proposals at `positions`, or the failure of the call.
-    fn responded(self: &Arc<Self>, node: u16, positions: &[u32], result: Result<Bytes, CallError>, sent: Instant) {
+    fn responded(self: &Arc<Self>, node: u16, positions: &[u32], result: Result<Bytes, CallError>) {
         let (Node { health, tag, .. }, now) = (&self.view.nodes[usize::from(node)], Instant::now());
         match &result {
             Ok(_) => health.answered(),
@@ -153,7 +157,7 @@ impl Round {
             Err(_) => {}
         }
         if matches!(result, Ok(_) | Err(CallError::Late)) {
-            health.heard(now - sent);
+            health.heard(now - self.sent);
         }
         let missing = missing_vote(&result);
         let mut responses =
@@ -259,14 +263,12 @@ fn missing_vote(result: &Result<Bytes, CallError>) -> Vote {
     if matches!(result.as_deref(), Ok([]) | Err(CallError::NotSent)) { Vote::Deferred } else { Vote::Unknown }
 }
 
-/// Whether to offer drafts to a node. A silent node gets none, because its missing vote would leave a draft in doubt
-/// whenever the other nodes refuse it.
-fn can_vote(coordinator: &Coordinator, view: &View, node: u16) -> bool {
+/// How well a node can vote. A silent node gets no offer, because its missing vote would leave a draft in doubt whenever
+/// the other node refuses it.
+fn contact(coordinator: &Coordinator, view: &View, node: u16) -> Contact {
     let peer = &view.nodes[usize::from(node)];
-    peer.link.is_some()
-        && peer.is_reachable()
-        && !peer.health.is_stalled()
-        && !coordinator.first_homes.is_skipped(view, node)
+    let is_up = peer.link.is_some() && peer.is_reachable() && !peer.health.is_stalled();
+    if is_up { coordinator.first_homes.contact(view, node) } else { Contact::Skipped }
 }
 
 /// Adds a proposal to the frames of its voters, and returns its size.

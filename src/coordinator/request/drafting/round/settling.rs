@@ -1,6 +1,6 @@
 //! Settles a draft that is [in doubt](crate::dynamo::quorum::draft), by offering it again to the nodes that respond.
 
-use super::{Round, can_vote, missing_vote};
+use super::{Round, contact, missing_vote};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::drafting::proposal::Proposal;
 use crate::coordinator::request::evidence::Evidence;
@@ -8,6 +8,7 @@ use crate::coordinator::request::placement::has_lost_home;
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Dot;
 use crate::domain::object::summary::Summary;
+use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::failover::{Reoffer, Request};
 use crate::dynamo::message::transaction::{Write, decode};
 use crate::dynamo::quorum::draft::{Decision, Vote};
@@ -47,7 +48,8 @@ impl Round {
         let has_fallback = policy.sloppy && view.nodes.len() > usize::from(policy.n);
         loop {
             let is_in_time = since.elapsed() < coordinator.lock_wait_max() * 3 / 4;
-            let responds = |node| is_in_time && link(node).is_some() && can_vote(coordinator, view, node);
+            let responds =
+                |node| is_in_time && link(node).is_some() && contact(coordinator, view, node) != Contact::Skipped;
             let (nodes, is_pending, merges) = self.if_open(at, |Proposal { votes, effect, .. }| {
                 (votes.reoffer(responds), votes.count(Vote::Pending) > 0, votes.allows_unchecked(*effect))
             })?;
@@ -56,14 +58,17 @@ impl Round {
                 let done = move |result| round.voted_again(at, node, result);
                 link(node)?.call(body.clone(), coordinator.request_timeout(), Box::new(done));
             }
-            if !is_pending {
-                if !merges || !has_fallback {
-                    return Some(Decision::Abandon);
-                } else if has_lost_home(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy) {
-                    return Some(if self.claim(at).await? { Decision::CommitUnchecked } else { Decision::Abandon });
-                } else if since.elapsed() >= coordinator.request_timeout() {
-                    return Some(Decision::Abandon);
-                }
+            let may_commit = merges && has_fallback;
+            if !is_pending
+                && may_commit
+                && (has_lost_home(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy))
+            {
+                return Some(if self.claim(at).await? { Decision::CommitUnchecked } else { Decision::Abandon });
+            }
+            // A broken link may return, and an origin that is recovering the draft relies on this node's vote.
+            let time = if may_commit { coordinator.peers.partition_wait_max() } else { coordinator.request_timeout() };
+            if !is_pending && self.sent.elapsed() >= time {
+                return Some(Decision::Abandon);
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -73,16 +78,20 @@ impl Round {
     fn reoffer(&self, proposal: &Proposal, own: Option<Summary>) -> Option<Request> {
         let mut dots = Vec::new();
         for evidence in proposal.operations.iter().filter_map(|queued| Evidence::of(queued.outcome.as_ref()?)) {
-            dots.extend(evidence.context.entries().iter().map(|&(actor, hlc)| Dot { hlc, actor }));
-            dots.extend(evidence.entry.map(|entry| Dot { hlc: entry.hlc, actor: entry.actor }));
+            dots.extend(evidence.context.entries().iter().map(|&(actor, hlc)| (true, Dot { hlc, actor })));
+            dots.extend(evidence.entry.map(|entry| (false, Dot { hlc: entry.hlc, actor: entry.actor })));
         }
-        let mark = dots.into_iter().filter(|dot| dot.actor.node == self.view.own().tag && dot.hlc > self.started).max();
+        let is_new = |(_, dot): &(bool, Dot)| dot.actor.node == self.view.own().tag && dot.hlc > self.started;
+        let (is_dot, mark) = dots.into_iter().filter(is_new).max().unzip();
         // Repair may have changed the copy. It is then a valid base only if it has brought the draft itself.
         let base =
             own.filter(|own| own.digest == proposal.offer.base || mark.is_some_and(|mark| own.seen.covers(&mark)));
         let (key, state) = (proposal.key.clone(), proposal.offer.state.clone()?);
         Some(Request::Reoffer(Box::new(Reoffer {
             write: Write { key, state, gc_watermark: self.gc_watermark },
+            is_traceable: is_dot == Some(true)
+                && base.as_ref().is_some_and(|base| base.digest == proposal.offer.base)
+                && !self.coordinator.participant.is_unsure(),
             base: base.unwrap_or_default(),
             mark,
             records: proposal.records.clone(),

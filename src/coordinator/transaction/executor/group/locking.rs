@@ -8,6 +8,7 @@ use crate::dynamo::message::transaction::Response;
 use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::dynamo::transaction::lock_round::{Conditions, LockRound, Locking, NotLocked};
 use crate::runtime::offload;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,7 +22,18 @@ impl RunningGroup {
     /// Locks keys that the group does not hold yet. After an error, some nodes keep their locks until the group ends.
     pub async fn lock(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
         let mut round = self.plan_round(keys, locking);
+        let silences = self.participant.first_homes.silences.load(Relaxed);
         self.collect_grants(&mut round, locking.patience()).await?;
+        // A first home that has just fallen silent may have a draft in doubt, whose second offer is queued behind these
+        // locks. Asking again lets that offer go first.
+        let first_homes = &self.participant.first_homes;
+        if first_homes.silences.load(Relaxed) != silences
+            && !matches!(locking, Locking::Within(_))
+            && !round.awaits_stragglers
+            && round.nodes().any(|node| first_homes.is_silent(self.tag(node)))
+        {
+            return Err(NotLocked::Contended);
+        }
         self.choose_hosts(round.wanted.iter_mut()).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
         for (node, at, object) in round.fetched {
             if let Some((key, locked)) = round.wanted.get_index(at)
