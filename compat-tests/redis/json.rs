@@ -251,6 +251,7 @@ fn edits_on_both_sides_of_a_partition_become_siblings_that_resolve_to_a_document
     let keys = [("{k}small", 1), ("{k}paged", 20_000)];
     let document = |items: &str, padding| format!(r#"{{"items":[{items}],"padding":"{}"}}"#, "x".repeat(padding));
     let client = &mut cluster.connect(homes[0]);
+    client.done("DYN.DATABASE 0 BEST-EFFORT yes");
     client.done("DYN.QUORUM W 3");
     for (key, padding) in keys {
         expect(client, &["JSON.SET", key, "$", &document("", padding)], "+OK");

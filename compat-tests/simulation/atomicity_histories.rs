@@ -4,7 +4,7 @@ use crate::checker;
 use crate::clients::PORT;
 use crate::connection::{Connection, split};
 use crate::faults::{End, Fault};
-use crate::histories::{History, run_history, with_defaults};
+use crate::histories::{History, run_history, with_anti_entropy, with_defaults};
 use crate::machine::name;
 use crate::resp::Value;
 use crate::round_trips::commands;
@@ -235,7 +235,7 @@ fn rebooted_nodes_wait_longer_for_an_absent_one_if_it_may_have_the_only_durable_
 #[test]
 fn forwarded_transactions_stay_whole_beside_unisolated_ones_in_a_partition() {
     with_seeds(6, || {
-        let (mut random, mut run) = (StdRng::seed_from_u64(TIMING.get()), with_defaults(5)?);
+        let (mut random, mut run) = (StdRng::seed_from_u64(TIMING.get()), with_anti_entropy(5, 1_000)?);
         let keys = ["stream", "count", "set"].map(|name| format!("{name}{}", TIMING.get()));
         let [stream, count, set] = &keys;
         let members: Vec<String> = (0..100).map(|at| format!("{at:0100}")).collect();
@@ -256,8 +256,6 @@ fn forwarded_transactions_stay_whole_beside_unisolated_ones_in_a_partition() {
         }
         run.end(&partition);
         ensure(run.wait(30_000, |_| sent.iter().all(|reply| reply.borrow().is_some()))?, "a client got no reply")?;
-        // Periodic anti-entropy is off, so the replicas compare only on demand.
-        run.ask(0, &["DYN.STABLE", "20000"])?;
         settle(&mut run, &keys)?;
         let (entries, members) = (run.ask(0, &["XRANGE", stream, "-", "+"])?, run.ask(0, &["SMEMBERS", set])?);
         let bits = run.ask(0, &["INCRBY", count, "0"])?.integer();

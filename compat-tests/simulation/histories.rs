@@ -5,7 +5,7 @@ use crate::availability::{PERMANENT, PROBES, check_probe};
 use crate::faults::{End, Fault, Plan};
 use crate::resp::Value;
 use crate::run::Run;
-use dynamis::domain::fault_injection::{Mutation, mutate};
+use dynamis::domain::fault_injection::{Mutation, mutate, treat_writes_as_large};
 use dynamis::domain::key::StorageKey;
 use dynamis::runtime::env::simulation;
 use std::sync::atomic::Ordering;
@@ -177,11 +177,16 @@ fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
 
 /// A cluster with default quorums, in which periodic anti-entropy repairs nothing.
 pub fn with_defaults(nodes: usize) -> Result<Run, String> {
+    with_anti_entropy(nodes, 3_600_000)
+}
+
+/// Like [`with_defaults`], but runs anti-entropy at this interval.
+pub fn with_anti_entropy(nodes: usize, exchange_ms: u64) -> Result<Run, String> {
     Run::new(Plan {
         nodes,
         appendfsync: "everysec",
         sloppy: true,
-        exchange_ms: 3_600_000,
+        exchange_ms,
         doubled: 0,
         faults: Vec::new(),
         ..Plan::draw(0)
@@ -190,6 +195,7 @@ pub fn with_defaults(nodes: usize) -> Result<Run, String> {
 
 /// If the second `SET` left the first value as a sibling, that value would return when the second one expires.
 pub fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
+    treat_writes_as_large();
     let mut run = with_defaults(3)?;
     let homes = run.preference_list("k");
     run.begin(&Fault::Cut(homes[0], homes[1]));
@@ -206,9 +212,12 @@ pub fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
 /// `SET` reads before it writes. The only home node that the first home node can reach responds too late for the read,
 /// but in time for the write.
 fn the_read_of_a_set_times_out() -> Result<(), String> {
+    treat_writes_as_large();
     let mut run = with_defaults(3)?;
     let (homes, key) = (run.preference_list("k"), StorageKey::new(0, b"k").expect("a short name"));
     let first_home = run.machines[homes[0]].node.borrow().clone().expect("the node is running");
+    // Otherwise the `SET` would be refused.
+    run.ask(homes[0], &["DYN.DATABASE", "0", "BEST-EFFORT", "yes"])?;
     run.begin(&Fault::Cut(homes[0], homes[1]));
     run.pass(4_000)?;
     run.ask(homes[1], &["SET", "k", "old"])?;

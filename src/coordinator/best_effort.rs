@@ -4,6 +4,7 @@
 
 use super::Coordinator;
 use crate::config::BestEffort;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Operation;
 use crate::dynamo::transaction::homes::majority;
@@ -26,6 +27,7 @@ impl Coordinator {
     /// Whether a request with these quorums continues where it would otherwise be refused.
     pub(super) fn is_best_effort(&self, database: u8, policy: Policy) -> bool {
         match self.best_effort(database) {
+            _ if is_broken(Mutation::RunsWithoutMajority) => true,
             BestEffort::Auto => usize::from(policy.r.min(policy.w)) < majority(policy.n.into()),
             setting => setting == BestEffort::Yes,
         }

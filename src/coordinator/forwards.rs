@@ -156,8 +156,13 @@ impl Forwards {
         if let Effects::Recorded(kind) = effects {
             put_trailer(&mut body, kind, &id);
         }
-        let forwards = self.clone();
-        link.call_from(sent, body, time, Box::new(move |result| forwards.responded(target, id.number, result, done)));
+        let forwards = Arc::downgrade(self);
+        let responded = move |result| {
+            if let Some(forwards) = forwards.upgrade() {
+                forwards.responded(target, id.number, result, done);
+            }
+        };
+        link.call_from(sent, body, time, Box::new(responded));
         id
     }
 

@@ -300,11 +300,24 @@ impl Mutation {
 
 thread_local! {
     static MUTATION: Cell<Option<Mutation>> = const { Cell::new(None) };
+    static ARE_WRITES_LARGE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Sets the active mutation of this thread.
 pub fn mutate(mutation: Option<Mutation>) {
     MUTATION.set(mutation);
+    ARE_WRITES_LARGE.set(false);
+}
+
+/// Makes every write without a draft take the route of large writes, until the next call of [`mutate`].
+pub fn treat_writes_as_large() {
+    ARE_WRITES_LARGE.set(true);
+}
+
+/// Whether a simulation has called [`treat_writes_as_large`].
+#[inline]
+pub fn are_writes_large() -> bool {
+    is_simulated() && ARE_WRITES_LARGE.get()
 }
 
 /// Whether this mutation is active.

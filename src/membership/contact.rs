@@ -62,10 +62,10 @@ impl Symptoms {
 }
 
 fn send_heartbeat(view: &Arc<View>, link: &Link) {
-    let (view, peer) = (view.clone(), link.peer());
+    let (view, peer) = (Arc::downgrade(view), link.peer());
     let done = move |response: Result<Bytes, CallError>| {
         let Ok(Ok(response)) = response.map(|body| Control::decode(&body)) else { return };
-        for node in view.nodes.iter().filter(|node| node.id != peer) {
+        for node in view.upgrade().iter().flat_map(|view| &view.nodes).filter(|node| node.id != peer) {
             // A node of 0.4 has no list, so this node has to trust its own observations.
             let is_heard = matches!(&response, Control::Unheard(nodes) if !nodes.contains(&node.tag));
             node.health.set_unheard_by_peer(!is_heard);

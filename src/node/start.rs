@@ -324,11 +324,8 @@ fn serving_tasks(
     tasks.push(spawn_supervised("watching rates", move || watched.clone().watch_rates()));
     let watched = server.clone();
     tasks.push(spawn_supervised("watching alerts", move || status::watch_alerts(watched.clone())));
-    // Heartbeats only decide where clients are sent, and simulated clients choose their own nodes.
-    if !is_simulated() {
-        let watched = membership.clone();
-        tasks.push(spawn_supervised("sending heartbeats", move || watched.clone().watch_contact()));
-    }
+    let watched = membership.clone();
+    tasks.push(spawn_supervised("sending heartbeats", move || watched.clone().watch_contact()));
     tasks
 }
 

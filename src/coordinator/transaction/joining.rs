@@ -8,7 +8,6 @@ use super::open::State;
 use crate::coordinator::Coordinator;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::peers::RETRY_PAUSE;
-use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::homes::majority;
@@ -107,8 +106,7 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
             has_plain_quorums: policies()
                 .all(|policy| needs_no_majority(&view, policy) || (has_lost_data && policy.sloppy)),
             is_best_effort: no_majority.is_some()
-                && (is_broken(Mutation::RunsWithoutMajority)
-                    || databases.iter().all(|database| coordinator.is_best_effort(*database, policy(*database)))),
+                && databases.iter().all(|database| coordinator.is_best_effort(*database, policy(*database))),
             may_be_cut_off: no_majority.is_some()
                 && !has_lost_data
                 && policies().any(|policy| policy.uses_majorities())

@@ -9,6 +9,7 @@ use super::fast_path::PackedChange;
 use super::{NotStored, Stored, keyed};
 use crate::domain::causality::Hlc;
 use crate::domain::collection::AccessPattern;
+use crate::domain::fault_injection::are_writes_large;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -213,7 +214,7 @@ impl Replica {
     /// Whether a write or its key is so large that a transaction, which logs and sends whole values, would multiply its
     /// cost.
     pub fn is_large_write(&self, key: &StorageKey, kind: &OperationKind) -> bool {
-        if kind.written_bytes() >= DRAFT_BYTES_MAX {
+        if kind.written_bytes() >= DRAFT_BYTES_MAX || are_writes_large() {
             return true;
         }
         if !self.has_index(key) {

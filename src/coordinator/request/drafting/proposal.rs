@@ -217,9 +217,6 @@ impl Proposal {
         coordinator.participant.ledger.end_draft(&self.records, has_run);
         match decision {
             Decision::Retry => return actions.replies.decline(self.operations.drain(..)),
-            Decision::Abandon if is_broken(Mutation::DraftInDoubtRetried) => {
-                return actions.replies.decline(self.operations.drain(..));
-            }
             Decision::Abandon => {
                 coordinator.locks.drafts.abandon(self.key.token(), replica.clock.last());
                 if !is_broken(Mutation::AbandonedDraftKeepsActor) {

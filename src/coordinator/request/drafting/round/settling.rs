@@ -7,6 +7,7 @@ use crate::coordinator::request::evidence::Evidence;
 use crate::coordinator::request::placement::has_lost_home;
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Dot;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::summary::Summary;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::failover::{Reoffer, Request};
@@ -41,6 +42,9 @@ impl Round {
     async fn settle(self: &Arc<Self>, at: u32) -> Option<Decision> {
         let (coordinator, view, since) = (&self.coordinator, &*self.view, Instant::now());
         sleep(RETRY_PAUSE + coordinator.peers.round_trip()).await;
+        if is_broken(Mutation::DraftInDoubtRetried) {
+            return Some(Decision::Retry);
+        }
         let (key, policy) = self.if_open(at, |proposal| (proposal.key.clone(), proposal.policy))?;
         let own = coordinator.participant.inspect(std::slice::from_ref(&key)).await.summaries.pop().flatten();
         let body = self.if_open(at, |proposal| self.reoffer(proposal, own))??.body();
@@ -59,10 +63,10 @@ impl Round {
                 link(node)?.call(body.clone(), coordinator.request_timeout(), Box::new(done));
             }
             let may_commit = merges && has_fallback;
-            if !is_pending
-                && may_commit
-                && (has_lost_home(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy))
-            {
+            let is_split = has_lost_home(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy);
+            // A node of 0.4 takes no second offer.
+            let is_upgrading = !coordinator.membership().all_support(Level::V5);
+            if !is_pending && ((may_commit && is_split) || (merges && is_upgrading)) {
                 return Some(if self.claim(at).await? { Decision::CommitUnchecked } else { Decision::Abandon });
             }
             // A broken link may return, and an origin that is recovering the draft relies on this node's vote.
