@@ -49,7 +49,6 @@ use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::{Record, encode};
 use crate::dynamo::transaction::queue::Sharing;
 use crate::replica::write::workspace::Workspace;
-use crate::runtime::memory_budget::Holder;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use bytes::Bytes;
@@ -62,27 +61,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::{Instant, sleep};
 
+pub use joining::TransactionOptions;
+
 /// A transaction borrows the copies of its keys from other nodes if its commands repeat keys at least this many times
 /// in total.
 const MANY_REPEATS: usize = 1024;
-
-/// The keys and options with which a transaction begins.
-pub struct TransactionOptions {
-    /// The keys that the commands declare.
-    pub keys: Vec<StorageKey>,
-    /// The kind of commands that the transaction runs.
-    pub kind: TransactionKind,
-    /// The connection's R and W. With `None`, the database's value applies.
-    pub quorums: (Option<u8>, Option<u8>),
-    /// Whether the transaction may write, and so needs W home nodes if that is more than a majority.
-    pub writes: bool,
-    /// Which other transactions may join the same group.
-    pub sharing: Sharing,
-    /// When the first attempt started. In a cluster, this lets a restarted transaction keep its place in the queue.
-    pub first_attempt: Option<Instant>,
-    /// The client's memory account.
-    pub holder: Arc<Holder>,
-}
 
 /// The open transaction of a connection. It covers every operation that is run with the connection's [`AckLog`].
 pub struct Transaction {

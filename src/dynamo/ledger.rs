@@ -10,8 +10,8 @@
 //!   reports therefore suffice, and so does the target's alone.
 //! - A write that takes any other route is first *claimed* at its origin, which then never repeats it.
 
-use super::message::failover::Fate;
-use super::message::transaction::{GroupId, Record, RequestId};
+use crate::dynamo::message::failover::Fate;
+use crate::dynamo::message::transaction::{GroupId, Record, RequestId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 

@@ -233,7 +233,7 @@ struct RequestBatch<'a, P> {
     /// The shape of the segment, if this batch is the [proxy] of another.
     proxied: Option<Shape>,
     /// The open transaction, if it may run again after an abort.
-    repeatable: Option<retry::Repeatable>,
+    repeatable: Option<message::Repeatable>,
     /// The first position at which a mixed segment may start. It moves past a segment that had to be split.
     mixes_from: usize,
     /// The first position at which forwarded scripts may share a transaction.

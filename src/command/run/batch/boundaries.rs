@@ -6,7 +6,7 @@
 
 use super::admit::admit;
 use super::blocking::{self, Attempt};
-use super::retry::Repeatable;
+use super::message::Repeatable;
 use super::{Presence, RequestBatch, isolation};
 use crate::command::run::scheduler::Host;
 use crate::command::script;

@@ -53,6 +53,20 @@ pub struct Header {
     pub watched: Vec<Watched>,
 }
 
+/// A transaction that can run in a copy of its session.
+#[derive(Clone)]
+pub struct Repeatable {
+    pub shape: Shape,
+    /// The requests. They are copied only after an abort if the batch still has them then.
+    pub requests: Vec<Request>,
+    pub watched: Vec<Watched>,
+}
+
+impl Repeatable {
+    /// Commands outside `MULTI`.
+    pub const COMMANDS: Repeatable = Repeatable { shape: Shape::Commands, requests: Vec::new(), watched: Vec::new() };
+}
+
 /// The result of running a segment. Only [`Verdict::Ran`] and [`Verdict::InDoubt`] may have changed anything.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Verdict {

@@ -2,30 +2,14 @@
 //!
 //! The batch has consumed its session's queue and watches by then, so further attempts run in a [proxy].
 
-use super::message::{Ran, Shape, Verdict};
+use super::message::{Ran, Repeatable, Shape, Verdict};
 use super::segment::Segment;
 use super::{Presence, RequestBatch, proxy};
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::dynamo::message::operation::Failure;
 use crate::resp::reply::Reply;
-use crate::resp::request::Request;
-use crate::session::transaction::Watched;
 use std::ops::Range;
 use tokio::time::Instant;
-
-/// A transaction that can run in a copy of its session.
-#[derive(Clone)]
-pub struct Repeatable {
-    shape: Shape,
-    /// The requests. They are copied only after an abort if the batch still has them then.
-    requests: Vec<Request>,
-    watched: Vec<Watched>,
-}
-
-impl Repeatable {
-    /// Commands outside `MULTI`.
-    pub const COMMANDS: Repeatable = Repeatable { shape: Shape::Commands, requests: Vec::new(), watched: Vec::new() };
-}
 
 impl<P: Presence + Sync> RequestBatch<'_, P> {
     pub(super) fn copy_of(&self, segment: &Segment) -> Repeatable {
