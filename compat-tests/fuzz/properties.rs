@@ -114,6 +114,9 @@ fn message(bytes: &Bytes) {
     let _ = data::read_responses(bytes, 3);
     let _ = reconcile::ReconcileRequest::read(bytes);
     let _ = reconcile::read_difference(bytes);
+    let _ = dynamis::dynamo::message::failover::take_trailer::<Vec<Vec<dynamis::dynamo::message::transaction::Record>>>(
+        &mut bytes.clone(),
+    );
     let _ = forward::read_request(bytes);
     let _ = forward::read_answer(bytes, 3);
 }

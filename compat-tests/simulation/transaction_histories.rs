@@ -388,6 +388,8 @@ fn the_executor_has_missed_a_transaction() -> Result<(), String> {
 /// A fetches one key from B after another transaction has changed both.
 fn a_reader_loses_its_locks_while_it_catches_up() -> Result<(), String> {
     let mut script = behind_on_one_key()?;
+    // B must have deleted the notes of the first transaction.
+    script.pass(300)?;
     script.slow_down(&[(A, B)], 60);
     script.send(A, BOTH, (false, false));
     script.until_logged(B, false)?;

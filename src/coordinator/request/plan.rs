@@ -206,6 +206,8 @@ mod tests {
             Plan::Read(_) => "read".to_owned(),
             Plan::Write(_) => "write".to_owned(),
             Plan::Draft => "draft".to_owned(),
+            Plan::Transaction => "transaction".to_owned(),
+            Plan::Claim => "claim".to_owned(),
             Plan::WriteAlone(_) => "alone".to_owned(),
             Plan::ReadThenWrite(_) => "read, write".to_owned(),
             Plan::Forward(node) => format!("to {}", place(node)),
@@ -219,6 +221,10 @@ mod tests {
         let plain: Facts = |_| KeyFacts::default();
         let runs: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), ..KeyFacts::default() };
         let current: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), is_current: true, ..KeyFacts::default() };
+        let small: Facts =
+            |nodes| KeyFacts { first_home: Some(nodes[0]), needs_transaction: true, ..KeyFacts::default() };
+        let recorded: Facts =
+            |nodes| KeyFacts { first_home: Some(nodes[0]), needs_record: true, ..KeyFacts::default() };
         let follows: Facts = |nodes| KeyFacts { followed: Some(nodes[2]), ..KeyFacts::default() };
         let paged: Facts = |_| KeyFacts { uses_index: true, ..KeyFacts::default() };
         let quiet: Facts = |_| KeyFacts { uses_index: true, is_quiet: true, ..KeyFacts::default() };
@@ -235,6 +241,9 @@ mod tests {
             (0, "set R 1", runs, Once, "write"),
             (0, "set nx", runs, Once, "read, write"),
             (0, "incr", runs, Once, "read, write"),
+            (0, "incr", small, Once, "transaction"),
+            (1, "incr", small, Once, "to 0"),
+            (1, "incr", recorded, Never, "claim"),
             (1, "incr", runs, Once, "to 0"),
             (1, "incr", runs, Never, "to 0"),
             (1, "incr", plain, Once, "read, write"),

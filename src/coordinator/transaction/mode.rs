@@ -129,15 +129,20 @@ mod tests {
     #[test]
     fn nothing_is_downgraded_while_a_majority_is_left() {
         let no_majority = Some(Failure::NoReplicas { reachable: 2, needed: 3 });
-        let facts = Facts {
-            quorums_overlap: true,
-            no_majority,
-            can_lock: true,
-            has_plain_quorums: true,
-            is_best_effort: false,
-        };
+        let facts =
+            Facts { quorums_overlap: true, no_majority, can_lock: true, has_plain_quorums: true, ..Facts::default() };
         assert_eq!(mode(MultiKey, facts.clone()), Mode::InPlace);
         assert_eq!(modes(facts), "IIRRRR");
+    }
+
+    #[test]
+    fn a_node_that_may_be_cut_off_downgrades_nothing() {
+        let no_majority = Some(Failure::NoReplicas { reachable: 1, needed: 2 });
+        let strict = Facts { quorums_overlap: true, no_majority, may_be_cut_off: true, ..Facts::default() };
+        let sloppy = Facts { has_plain_quorums: true, ..strict.clone() };
+        assert_eq!(modes(strict), "RRRRRR");
+        assert_eq!(modes(sloppy.clone()), "WWRRRR");
+        assert_eq!(modes(Facts { is_best_effort: true, ..sloppy }), "DDDRRR");
     }
 
     #[test]
