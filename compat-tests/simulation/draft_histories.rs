@@ -28,7 +28,7 @@ fn a_transaction_cannot_reach_the_first_home() -> Result<(), String> {
     run.begin(&Fault::Slow(second, third, 20));
     run.begin(&Fault::Cut(first, third));
     run.pass(4_000)?;
-    race_increments(&mut run, 30)
+    [30, 15, 45, 0].into_iter().try_for_each(|delay_ms| race_increments(&mut run, delay_ms))
 }
 
 fn a_transaction_locks_only_the_nodes_that_lack_a_draft() -> Result<(), String> {
@@ -53,6 +53,9 @@ fn race_increments(run: &mut Run, delay_ms: u64) -> Result<(), String> {
             Value::Array(replies) if !replies.contains(&plain) => run.pass(600)?,
             replies => return Err(format!("INCR returned {plain:?}, and the transaction returned {replies:?}")),
         }
+        // An executor that is behind fetches the key after locking it, and would find the plain increment by luck.
+        run.ask(third, &["GET", "k"])?;
+        run.pass(200)?;
     }
     Ok(())
 }

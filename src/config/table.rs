@@ -212,8 +212,8 @@ settings! {
              collection that it finds there.";
         first_home_timeout_ms("first-home-timeout-ms"): u64 = "200", "ms", Range::Between(20, 60_000), mutable,
             "How long a key's first home may be silent before the next home node takes over its writes. A lower value \
-             fails over sooner when a node hangs, but a node that only stalls for this long may then run a command at \
-             the same time as its successor. Three measured round trips between nodes are added to this. A write \
+             fails over sooner when a node hangs, but causes more needless takeovers under load, which cost time but \
+             change no answer. Three measured round trips between nodes are added to this. A write \
              never waits for more than half of request-timeout-ms. Use the same value on every node.";
         script_timeout_ms("script-timeout-ms"): u64 = "30000", "ms", Range::Between(100, 86_400_000), mutable,
             "How long a Lua script may run before it is stopped. It then returns an error and changes nothing. A script \

@@ -398,7 +398,11 @@ impl Request {
     pub fn commutes(&self) -> bool {
         let is = |name: &str| self.arguments.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()));
         let is_integer = |amount: &Bytes| str::from_utf8(amount).is_ok_and(|amount| amount.parse::<i64>().is_ok());
+        let has = |at: usize, word: &[u8]| self.arguments.get(at).is_some_and(|found| found.eq_ignore_ascii_case(word));
+        // With a deadline that has passed, this form of `HSETEX` is a deletion.
+        let has_only_deadline = || has(4, b"fields") && self.arguments.get(3).is_some_and(is_integer);
         self.merges
+            || (is("hsetex") && has_only_deadline())
             || ["hdel", "srem", "zrem", "hincrby"].into_iter().any(is)
             || ["hexpire", "hpexpire", "hexpireat", "hpexpireat", "hpersist"].into_iter().any(is)
             || (is("zincrby") && self.arguments.get(2).is_some_and(is_integer))

@@ -2,7 +2,7 @@
 //!
 //! A write that is stored directly reaches its coordinator's disk first. If that node then fails, no other node can know
 //! whether the write will turn up later. That route is therefore left to large writes, for which a transaction costs too
-//! much, and to the minority side of a network partition.
+//! much, and to network partitions.
 
 use super::placement::{homes, policy};
 use super::plan::is_unconditional_write;
@@ -24,7 +24,10 @@ pub fn is_needed(coordinator: &Coordinator, view: &View, operation: &Operation) 
     let policy = policy(view, operation);
     // A node that grants this one no lease, but is not down, may be writing the key too.
     let is_rival = |node| coordinator.first_homes.is_skipped(view, node) && !view.nodes[usize::from(node)].is_lost();
+    // The key may be locked by a transaction that only the other side of a partition can decide.
+    let may_be_split = view.nodes.iter().filter(|node| node.is_lost()).count() > 1;
     policy.uses_majorities()
+        && (!may_be_split || coordinator.needs_majority(operation, policy))
         && replica.takes(kind)
         && (!replica.is_large_write(key, kind) || (kind.needs_majority() && homes(view, key, policy.n).any(is_rival)))
 }
