@@ -59,7 +59,7 @@ test("a healthy cluster shows its ring, traffic, slow log and backup", async () 
   await see("tr", new RegExp(`${nodes[1].address}.*up.*north.*33%`));
   await look("ring");
   await open("nodes");
-  await see("tr", new RegExp(`${nodes[2].address}.*0\\.1\\.0.*used.*free.*MiB`));
+  await see("tr", new RegExp(`${nodes[2].address}.*\\d+\\.\\d+\\.\\d+.*used.*free.*MiB`));
   await until("the writes are in the latency chart", async () => Boolean(await page.getAttribute(".chart .series-2", "d")));
   await look("nodes");
   await nodes[1].client.config("SET", "slowlog-log-slower-than", 0);
