@@ -42,6 +42,9 @@ const PROBES_MAX: usize = 1000;
 /// The first pause between attempts while the keys are unavailable. It grows to [`SWEEP_INTERVAL`].
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long a failed attempt is repeated even after the command's timeout, because it has not seen that the keys are empty.
+const RETRY_TIME_MIN: Duration = Duration::from_millis(500);
+
 /// The shortest pause between the attempts of a client that waits for pending entries to become idle.
 const CLAIM_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
@@ -262,13 +265,14 @@ impl Waiter {
                 self.signal.notify.notified().await;
             }
         };
-        let alarm = self.failing.map(|(_, retry)| retry).into_iter().chain(self.deadline).min();
+        let deadline = self.deadline.map(|at| self.failing.map_or(at, |(since, _)| at.max(since + RETRY_TIME_MIN)));
+        let alarm = self.failing.map(|(_, retry)| retry).into_iter().chain(deadline).min();
         self.ended = tokio::select! {
             biased;
             how = blocked.ended() => Some(how),
             // Check the timer before the signal, so that constant changes cannot postpone the timeout.
             () = sleep_until(alarm.unwrap_or_else(Instant::now)), if alarm.is_some() => {
-                (alarm == self.deadline).then_some(Unblock::TimedOut)
+                (alarm == deadline).then_some(Unblock::TimedOut)
             }
             () = signalled => None,
             () = self.claim_is_due() => None,

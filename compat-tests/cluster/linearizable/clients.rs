@@ -260,7 +260,10 @@ impl Team {
     fn errand(&mut self, pair: usize, sequence: Sequence) -> Errand {
         let Pair { workload, checker, sequences, .. } = &mut self.pairs[pair];
         let may_write = checker.in_doubt().count() < IN_DOUBT_MAX && variable("LINEARIZABLE_FAULTY_WRITES") > 0;
-        let may_fail = sequence.actions.iter().all(|action| action.is_read() || may_write && !action.is_random());
+        let may_fail = sequence
+            .actions
+            .iter()
+            .all(|action| action.is_read() || may_write && !action.is_random() && !action.may_be_put_back());
         let healthy: Vec<usize> = (0..self.nodes.len()).filter(|node| self.faulty != Some(*node)).collect();
         let preferred = match self.faulty {
             Some(node) if may_fail && self.at_faulty_node.is_none() && workload.random.below(3) == 0 => node,

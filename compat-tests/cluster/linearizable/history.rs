@@ -41,6 +41,11 @@ impl Action {
         matches!(self.form, Form::Read | Form::Write) && is_blocking(&self.to_string())
     }
 
+    /// Whether this is a pop that its node undoes if it cannot deliver the reply.
+    pub fn may_be_put_back(&self) -> bool {
+        self.blocks() && !matches!(&self.commands[0][0][..], b"BLMOVE" | b"BRPOPLPUSH" | b"XREAD")
+    }
+
     /// Whether only the reply reveals what the action has changed.
     pub fn is_random(&self) -> bool {
         self.commands[0][0] == b"SPOP"

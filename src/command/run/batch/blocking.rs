@@ -94,8 +94,9 @@ pub async fn finish(
         delivery = Some(server.coordinator.deliveries.begin(popped, session.acks.ticket().as_deref()).await);
     }
     let found_nothing = is_null(&pending[position]);
-    // An empty result is never sent, so it needs no commit. `XREADGROUP` may have created its consumer, though.
-    if found_nothing && matches!(line, Line::List | Line::SortedSet) {
+    // An empty result needs no commit, unless another member of the group may have emptied the key. `XREADGROUP` may have
+    // created its consumer, too.
+    if found_nothing && matches!(line, Line::List | Line::SortedSet) && !isolation.shares_group().await {
         isolation.abort();
     }
     isolation.commit(pending).await;

@@ -183,6 +183,14 @@ impl Isolation {
         }
     }
 
+    /// Whether the open transaction may have read the uncommitted writes of others in its group.
+    pub async fn shares_group(&mut self) -> bool {
+        match &self.open {
+            Some((_, transaction)) => transaction.shares_group().await,
+            None => false,
+        }
+    }
+
     /// Discards the open transaction, if there is one.
     pub fn abort(&mut self) {
         self.open = None;

@@ -98,6 +98,10 @@ impl InFlightBatch {
             {
                 op.unforwarded(tag, false)
             }
+            // A node that has just started may not have its links yet.
+            Some(Outcome::Failed(Failure::NoReplicas { .. })) if op.forwarded_read().is_some() => {
+                op.unforwarded(tag, false)
+            }
             Some(Outcome::Failed(Failure::Deferred)) => op.wait_for_memory(),
             Some(outcome) => op.end(outcome, ctx),
         });
