@@ -146,3 +146,50 @@ fn an_abandoned_draft_returns_after_a_later_write() -> Result<(), String> {
         _ => Ok(()),
     }
 }
+
+/// Makes the two other nodes' links to a node carry nothing, without closing them.
+fn silence(run: &mut Run, node: usize) {
+    (0..3).filter(|other| *other != node).for_each(|other| run.begin(&Fault::Hold(node, other)));
+}
+
+#[test]
+fn late_node_settles_a_draft_whose_only_voter_has_failed() {
+    let history = || {
+        let mut run = with_defaults(3)?;
+        let [first, second, third] = homes(&run);
+        run.ask(first, &["SET", "k", "a"])?;
+        run.pass(300)?;
+        run.begin(&Fault::Hold(first, third));
+        run.pass(125)?;
+        silence(&mut run, second);
+        let append = run.send(first, &["APPEND", "k", "b"]);
+        run.pass(30)?;
+        run.end(&Fault::Hold(first, third));
+        assert_eq!(run.reply(&append)?, Value::Integer(2));
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
+
+#[test]
+fn transaction_does_not_wait_for_a_node_that_fails_while_it_catches_up() {
+    let history = || {
+        let mut run = with_defaults(3)?;
+        let [first, second, third] = homes(&run);
+        run.begin(&Fault::Cut(first, third));
+        run.ask(first, &["SET", "k", "1"])?;
+        run.pass(1_500)?;
+        run.end(&Fault::Cut(first, third));
+        // The node that has missed the write grants its lock first.
+        run.begin(&Fault::Slow(first, second, 40));
+        run.begin(&Fault::Slow(first, third, 20));
+        run.pass(4_000)?;
+        let transaction = run.send_all(first, commands(&["MULTI", "SELECT 0", "INCR k", "EXEC"]));
+        run.pass(75)?;
+        silence(&mut run, third);
+        assert!(run.wait(1_000, |_| transaction.borrow().is_some())?, "the transaction is still waiting");
+        assert_eq!(run.ask(second, &["GET", "k"])?.text(), "2");
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}

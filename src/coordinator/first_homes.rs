@@ -18,7 +18,7 @@ use crate::dynamo::message::operation::Operation;
 use crate::dynamo::message::probe::{Probe, ProbeReply};
 use crate::dynamo::transaction::homes::Homes;
 use crate::membership::Membership;
-use crate::membership::view::View;
+use crate::membership::view::{Node, View};
 use crate::replica::Replica;
 use crate::runtime::env::{random_u64, spawn};
 use crate::util::codec::body::Body;
@@ -37,6 +37,9 @@ const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a restarted node waits before it acts as a first home, in addition to a few round trips. Until the other
 /// nodes have reconnected, their transactions do not lock keys here.
 const RETURN_DELAY: Duration = Duration::from_millis(300);
+
+/// How often work that depends on another node checks whether that node still responds.
+const REPLACEMENT_CHECK: Duration = Duration::from_millis(100);
 
 /// This node's part in choosing first homes.
 pub struct FirstHomes {
@@ -230,6 +233,27 @@ impl FirstHomes {
     /// See [`Leases::is_silent`].
     pub(super) fn is_silent(&self, node: NodeTag) -> bool {
         self.state.lock().leases.is_silent(node)
+    }
+
+    /// Whether a node is silent or has a stalled disk, and all other nodes are up.
+    pub(super) fn is_replaceable(&self, target: NodeTag) -> bool {
+        let view = self.membership.glance();
+        let is_stuck = |node: &Node| self.is_silent(node.tag) || node.health.is_stalled();
+        let is_up = |node: &Node| node.is_reachable() && !is_stuck(node);
+        view.index_of_tag(target).is_some_and(|at| is_stuck(&view.nodes[at]))
+            && view.nodes.iter().all(|node| node.tag == target || node.is_dead || is_up(node))
+    }
+
+    /// Runs work that depends on particular nodes, and cancels it if one of them becomes replaceable. Work that holds a
+    /// lock would otherwise delay the other nodes until its calls time out.
+    pub(super) async fn unless_replaced<T>(&self, nodes: &[NodeTag], work: impl Future<Output = T>) -> Option<T> {
+        let mut work = Box::pin(work);
+        loop {
+            match timeout(REPLACEMENT_CHECK, &mut work).await {
+                Err(_) if !nodes.iter().any(|node| self.is_replaceable(*node)) => {}
+                result => return result.ok(),
+            }
+        }
     }
 
     /// Sets whether this node abstains from transactions. Transactions do not read the copies of an abstaining node, so

@@ -14,7 +14,6 @@ use crate::dynamo::ledger::conclude;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::{Fate, Report, Request, put_trailer};
 use crate::dynamo::message::transaction::{RequestId, decode};
-use crate::membership::view::Node;
 use crate::peer::handshake::Level;
 use crate::peer::link::{CallError, Link};
 use crate::runtime::env::{catch_panic, random_u64, spawn};
@@ -223,21 +222,12 @@ impl Forwards {
         loop {
             let changed = self.first_homes.changed.notified();
             for (target, stream) in &mut *self.streams.lock() {
-                if !stream.waiting.is_empty() && self.is_replaceable(*target) {
+                if !stream.waiting.is_empty() && self.first_homes.is_replaceable(*target) {
                     self.start_resolving(*target, stream);
                 }
             }
             changed.await;
         }
-    }
-
-    /// Whether a target is silent or has a stalled disk, and all other nodes are up.
-    fn is_replaceable(&self, target: NodeTag) -> bool {
-        let view = self.peers.glance();
-        let is_stuck = |node: &Node| self.first_homes.is_silent(node.tag) || node.health.is_stalled();
-        let is_up = |node: &Node| node.is_reachable() && !is_stuck(node);
-        view.index_of_tag(target).is_some_and(|at| is_stuck(&view.nodes[at]))
-            && view.nodes.iter().all(|node| node.tag == target || node.is_dead || is_up(node))
     }
 
     fn start_resolving(self: &Arc<Self>, target: NodeTag, stream: &mut Stream) {
@@ -286,7 +276,7 @@ impl Forwards {
 
     /// The last request to resolve, and when the oldest recorded write up to it was sent.
     fn choose_fence(&self, target: NodeTag) -> Option<(RequestId, Option<Instant>)> {
-        let (is_replaceable, mut streams) = (self.is_replaceable(target), self.streams.lock());
+        let (is_replaceable, mut streams) = (self.first_homes.is_replaceable(target), self.streams.lock());
         let stream = streams.get_mut(&target)?;
         let is_due = |one: &Waiting| one.failed.is_some() || (is_replaceable && one.effects != Effects::Unrecorded);
         let end = stream.waiting.iter().rfind(|(_, waiting)| is_due(waiting)).map(|(first, last)| first + last.count);

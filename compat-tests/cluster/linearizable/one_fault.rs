@@ -122,9 +122,7 @@ impl Test {
         let has_passed = report.violations.is_empty() && report.errors_at_healthy_nodes() == 0;
         let line = format!("{} {step}: {report}", if has_passed { "passed" } else { "FAILED" });
         println!("{line}");
-        if !has_passed {
-            println!("{}", report.details(|key| format!("{key} (home nodes {:?})", self.cluster.homes(0, 0, key))));
-        }
+        println!("{}", report.details(|key| format!("{key} (home nodes {:?})", self.cluster.homes(0, 0, key))));
         self.results.push((line, has_passed));
         has_passed
     }

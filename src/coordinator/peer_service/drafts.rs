@@ -149,7 +149,8 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
     }
     if matches!(write.state, NewState::Changes(_)) && !own.includes(&base) {
         let source = Source { key: write.key.clone(), node: from, summary: base };
-        if participant.catch_up_with(vec![source]).await != transaction::Response::Done {
+        let caught_up = coordinator.first_homes.unless_replaced(&[from], participant.catch_up_with(vec![source])).await;
+        if caught_up != Some(transaction::Response::Done) {
             return Vote::Deferred;
         }
     }

@@ -90,6 +90,13 @@ impl Votes {
         Votes(nodes.map(voter).collect())
     }
 
+    /// Adds a home node that got no first offer, unless it votes already. It may get a second one.
+    pub fn invite(&mut self, node: u16) {
+        if self.nodes().all(|voter| voter != node) {
+            self.0.push(Voter { node, vote: Vote::Deferred, has_responded: true, may_have_stored: false });
+        }
+    }
+
     /// The nodes that vote.
     pub fn nodes(&self) -> impl Iterator<Item = u16> {
         self.0.iter().map(|voter| voter.node)

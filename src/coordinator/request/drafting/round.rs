@@ -75,7 +75,7 @@ impl Round {
                 && coordinator.replica.takes(&operation.kind)
         };
         let mut voters: SmallVec<[Option<Contact>; 16]> = smallvec![None; view.nodes.len()];
-        let (count, mut budget) = (keys.len(), ROUND_BYTES_MAX);
+        let (count, mut budget, mut leaves_out) = (keys.len(), ROUND_BYTES_MAX, false);
         let (mut proposals, mut outbound, mut declined) =
             (Vec::with_capacity(count), Outbound::default(), Replies::default());
         for queue in keys {
@@ -86,6 +86,7 @@ impl Round {
             // An overdue node may be about to take over, which could leave the draft in doubt for good.
             let best = nodes().map(&mut contact).fold(Contact::Overdue, Contact::max);
             let votes = Votes::new(nodes().filter(|node| contact(*node) == best));
+            leaves_out |= best == Contact::Current && nodes().any(|node| contact(node) == Contact::Overdue);
             let voting = votes.count(Vote::Pending);
             // The general path refuses a write that cannot reach W nodes before it changes anything.
             let has_quorum = |Queued { operation, .. }: &Queued| {
@@ -127,6 +128,7 @@ impl Round {
             (node, body, ops)
         };
         let frames: Vec<_> = outbound.frames.into_iter().map(frame).collect();
+        let offered = 0..proposals.len() as u32;
         let state = Mutex::new(State { proposals, turn });
         let round = Arc::new(Round {
             coordinator: coordinator.clone(),
@@ -144,6 +146,12 @@ impl Round {
             match &round.view.nodes[usize::from(node)].link {
                 Some(link) => link.call_from(round.sent, body, timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
+            }
+        }
+        if leaves_out {
+            // If a draft's only voter fails, no response arrives that would start the settling.
+            for at in offered {
+                round.start_settling(at, &mut round.state.lock().proposals[at as usize]);
             }
         }
     }
@@ -199,12 +207,7 @@ impl Round {
             let proposal = &mut state.proposals[*at as usize];
             apply(proposal);
             proposal.advance((&self.coordinator, &self.view), *at, &mut actions, now_ms);
-            if proposal.open.is_some()
-                && proposal.effect != Effect::None
-                && !std::mem::replace(&mut proposal.is_being_settled, true)
-            {
-                self.start_settling(*at);
-            }
+            self.start_settling(*at, proposal);
         }
         if state.proposals.iter().all(|proposal| proposal.operations.is_empty()) {
             state.turn = None;

@@ -16,7 +16,7 @@ use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -180,7 +180,8 @@ impl Participant {
                 }
             }
         }
-        self.catch_up_with(sources).await == Response::Done
+        let nodes = Vec::from_iter(sources.iter().map(|source| source.node).collect::<BTreeSet<_>>());
+        self.first_homes.unless_replaced(&nodes, self.catch_up_with(sources)).await == Some(Response::Done)
     }
 
     /// Responds [`Response::Done`] once the batch is logged.

@@ -4,7 +4,7 @@ use super::{Round, contact, missing_vote};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::drafting::proposal::Proposal;
 use crate::coordinator::request::evidence::Evidence;
-use crate::coordinator::request::placement::has_lost_home;
+use crate::coordinator::request::placement::{has_lost_home, homes};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -12,7 +12,7 @@ use crate::domain::object::summary::Summary;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::failover::{Reoffer, Request};
 use crate::dynamo::message::transaction::{Write, decode};
-use crate::dynamo::quorum::draft::{Decision, Vote};
+use crate::dynamo::quorum::draft::{Decision, Effect, Vote};
 use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::runtime::env::boxed;
@@ -23,7 +23,13 @@ use tokio::time::{Instant, sleep};
 
 impl Round {
     /// Starts the task that ends the draft at a position, unless the outstanding votes do.
-    pub(super) fn start_settling(self: &Arc<Self>, at: u32) {
+    pub(super) fn start_settling(self: &Arc<Self>, at: u32, proposal: &mut Proposal) {
+        if proposal.open.is_none()
+            || proposal.effect == Effect::None
+            || std::mem::replace(&mut proposal.is_being_settled, true)
+        {
+            return;
+        }
         let round = self.clone();
         self.runtime.spawn(boxed(async move {
             if let Some(decision) = round.settle(at).await {
@@ -54,7 +60,12 @@ impl Round {
             let is_in_time = since.elapsed() < coordinator.lock_wait_max() * 3 / 4;
             let responds =
                 |node| is_in_time && link(node).is_some() && contact(coordinator, view, node) != Contact::Skipped;
+            let is_current = |node: &u16| responds(*node) && contact(coordinator, view, *node) == Contact::Current;
             let (nodes, is_pending, merges) = self.if_open(at, |Proposal { votes, effect, .. }| {
+                // The node that was left out may have been merely late, and the only voter may be the one that has failed.
+                if !votes.nodes().any(|node| is_current(&node)) {
+                    homes(view, &key, policy.n).filter(is_current).for_each(|node| votes.invite(node));
+                }
                 (votes.reoffer(responds), votes.count(Vote::Pending) > 0, votes.allows_unchecked(*effect))
             })?;
             for node in nodes {

@@ -17,6 +17,7 @@ use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::{NewState, Request, Response, Source, Step, Write};
 use crate::dynamo::transaction::homes::majority;
+use crate::dynamo::transaction::lock_round::NotLocked;
 use crate::dynamo::transaction::locked_key::LockedKey;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::replica::write::workspace::Workspace;
@@ -36,12 +37,13 @@ impl RunningGroup {
     pub(super) async fn choose_hosts(
         &self,
         keys: impl Iterator<Item = (&StorageKey, &mut LockedKey)>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), NotLocked> {
+        const ABORTED: NotLocked = NotLocked::TooFew(Failure::Aborted, false);
         let (mut sources, mut lagging_hosts) = (BTreeMap::<u16, Vec<Source>>::new(), BTreeSet::new());
         for (key, locked) in keys {
             locked.ignore_leaving_nodes(|node| self.view.nodes[usize::from(node)].is_leaving());
             let mut candidates = [self.view.me as u16].into_iter().chain(locked.homes.read.iter().copied());
-            locked.host = candidates.find(|node| locked.copy_at(*node).is_some()).ok_or(Failure::Aborted)?;
+            locked.host = candidates.find(|node| locked.copy_at(*node).is_some()).ok_or(ABORTED)?;
             let copies = || locked.grants.iter().filter_map(|(node, copy)| Some((*node, copy.as_deref()?)));
             let mut lagging: SmallVec<[_; 3]> =
                 copies().filter(|(_, own)| copies().any(|(_, other)| !own.includes(other))).collect();
@@ -63,8 +65,17 @@ impl RunningGroup {
                 }
             }
         }
-        let failed = self.catch_up(sources, |_| false).await;
-        if failed.iter().any(|node| lagging_hosts.contains(node)) { Err(Failure::Aborted) } else { Ok(()) }
+        if sources.is_empty() {
+            return Ok(());
+        }
+        let ahead = sources.values().flatten().map(|source| source.node);
+        let nodes = Vec::from_iter(ahead.chain(sources.keys().map(|node| self.tag(*node))).collect::<BTreeSet<_>>());
+        match self.participant.first_homes.unless_replaced(&nodes, self.catch_up(sources, |_| false)).await {
+            // Another attempt finds a majority without the node that has failed.
+            None => Err(NotLocked::Contended),
+            Some(failed) if failed.iter().any(|node| lagging_hosts.contains(node)) => Err(ABORTED),
+            Some(_) => Ok(()),
+        }
     }
 
     /// Asks nodes to catch up, and returns those that still lag. Stops early once `is_enough` accepts that list.

@@ -34,7 +34,7 @@ impl RunningGroup {
         {
             return Err(NotLocked::Contended);
         }
-        self.choose_hosts(round.wanted.iter_mut()).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
+        self.choose_hosts(round.wanted.iter_mut()).await?;
         for (node, at, object) in round.fetched {
             if let Some((key, locked)) = round.wanted.get_index(at)
                 && locked.is_newest_at(node)
