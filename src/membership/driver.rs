@@ -211,7 +211,6 @@ impl Driver {
             Event::Ping => {
                 self.summarize_links();
                 self.peers.ping_suspects();
-                self.peers.iter().for_each(|peer| peer.health.rotate_heard());
                 self.drive_change();
             }
             Event::Command(command) => self.carry_out(*command).await,

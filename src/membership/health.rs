@@ -1,8 +1,8 @@
 //! The health of one peer: whether it is reachable now, and how fast it responds (Dynamo paper §4.8.3).
 //!
 //! Direct evidence overrides gossip, because a node with a bad network reports healthy nodes as down. This node
-//! therefore treats a peer as reachable, whatever other nodes report, if the peer has just responded to it or responds
-//! to a probe. This node keeps probing the peer until the report is withdrawn or a probe goes unanswered. A peer that
+//! therefore treats a peer as reachable, whatever other nodes report, until the peer has missed its own heartbeats or
+//! a probe. This node keeps probing the peer until the report is withdrawn or a probe goes unanswered. A peer that
 //! announced its own shutdown is marked as down without a probe.
 //!
 //! Two weaker states affect only where cluster clients are redirected: the peer is suspected, or it has announced that
@@ -38,8 +38,6 @@ pub struct Health {
     disputed: AtomicBool,
     /// The failure detector reports the node as down, but it responds to this node.
     vouched: AtomicBool,
-    /// Whether the node has responded in the current interval, and in the previous one.
-    heard: [AtomicBool; 2],
     suspected: AtomicBool,
     silent: AtomicBool,
     unheard_by_peer: AtomicBool,
@@ -72,7 +70,6 @@ impl Default for Health {
             swim_up: AtomicBool::new(true),
             disputed: AtomicBool::new(false),
             vouched: AtomicBool::new(false),
-            heard: Default::default(),
             suspected: AtomicBool::new(false),
             silent: AtomicBool::new(false),
             unheard_by_peer: AtomicBool::new(false),
@@ -182,14 +179,6 @@ impl Health {
         if self.late_in_a_row.load(Ordering::Relaxed) != 0 {
             self.late_in_a_row.store(0, Ordering::Relaxed);
         }
-        if !self.heard[0].load(Ordering::Relaxed) {
-            self.heard[0].store(true, Ordering::Relaxed);
-        }
-    }
-
-    /// Starts a new interval, and forgets the responses from before the previous call. Call this periodically.
-    pub fn rotate_heard(&self) {
-        self.heard[1].store(self.heard[0].swap(false, Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// Records a request that has timed out.
@@ -271,7 +260,7 @@ impl Health {
     /// its own shutdown. Otherwise a ping checks whether it is really down.
     pub fn swim(&self, up: bool, left: bool) {
         let disputed = !up && !left;
-        let vouched = disputed && self.heard.iter().any(|heard| heard.load(Ordering::Relaxed));
+        let vouched = disputed && self.responds();
         self.disputed.store(disputed, Ordering::Relaxed);
         self.vouched.store(vouched, Ordering::Relaxed);
         if self.swim_up.swap(up, Ordering::Relaxed) && !up && !vouched {
@@ -313,6 +302,7 @@ mod tests {
     fn each_outage_is_counted_once_and_the_tail_tracks_reads() {
         let health = Health::default();
         health.link(true, 0);
+        health.set_contact(true, false);
         (0..2).for_each(|_| health.swim(false, false));
         health.swim(true, false);
         (0..9).for_each(|_| health.late());
@@ -343,7 +333,7 @@ mod tests {
         assert!(!health.is_reachable(), "no link yet");
         health.link(true, 0);
         assert!(health.is_reachable());
-        health.swim(false, false);
+        health.swim(false, true);
         assert!(!health.is_reachable());
         health.swim(true, false);
         health.link(false, 0);
@@ -354,10 +344,8 @@ mod tests {
     fn a_responding_node_stays_reachable_when_others_report_it_down() {
         let health = Health::default();
         health.link(true, 0);
-        health.answered();
-        health.rotate_heard();
         health.swim(false, false);
-        assert!(health.is_reachable() && health.is_suspected(), "it answered a moment ago");
+        assert!(health.is_reachable() && health.is_suspected(), "it has missed no heartbeat");
         for _ in 0..3 {
             assert!(health.wants_ping());
             health.pinged(true);
@@ -375,8 +363,7 @@ mod tests {
     fn a_silent_node_reported_down_is_unreachable_until_it_answers_a_ping() {
         let health = Health::default();
         health.link(true, 0);
-        health.answered();
-        (0..2).for_each(|_| health.rotate_heard());
+        health.set_contact(true, false);
         health.swim(false, false);
         assert!(!health.is_reachable());
         assert_eq!(health.fallen(), (1, 0));
