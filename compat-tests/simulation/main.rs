@@ -33,6 +33,7 @@ mod histories;
 mod latency_histories;
 mod machine;
 mod moves;
+mod one_fault;
 mod panics;
 #[path = "../harness/resp.rs"]
 #[expect(dead_code, reason = "the black box tests use more of it")]

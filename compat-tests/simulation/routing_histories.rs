@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RepeatsLostForward, the_executor_dies_before_its_response_arrives),
-    (Mutation::HandsOverUnconfirmed, the_response_to_a_blocking_pop_is_lost),
+    (Mutation::HandsOverUnconfirmed, the_node_of_a_blocked_client_dies_before_its_element_arrives),
 ];
 
 /// Commands are split at spaces, so scripts use tabs.
@@ -41,24 +41,40 @@ fn the_executor_dies_before_its_response_arrives() -> Result<(), String> {
     let reply = run.reply(&reply)?;
     run.pass(6_000)?;
     match (reply, run.ask(nodes[3], &["LLEN", "{jobs}active"])?) {
-        (Value::Error(line), Value::Integer(1)) if line.starts_with("NOQUORUM ") => Ok(()),
+        (Value::Bulk(element), Value::Integer(1)) if element == b"first" => Ok(()),
         (reply, moved) => Err(format!("one LMOVE returned {reply} and moved {moved} elements")),
     }
 }
 
-fn the_response_to_a_blocking_pop_is_lost() -> Result<(), String> {
+fn the_node_of_a_blocked_client_dies_before_its_element_arrives() -> Result<(), String> {
     let mut run = cluster(4)?;
     let nodes = run.preference_list("jobs");
-    let reply = commit_elsewhere(&mut run, &["BLPOP", "jobs", "0"])?;
-    run.begin(&Fault::Cut(nodes[0], nodes[3]));
-    run.end(&Fault::Cut(nodes[0], nodes[3]));
-    let reply = run.reply(&reply)?.to_string();
+    commit_elsewhere(&mut run, &["BLPOP", "jobs", "0"])?;
+    let crash = Fault::Down(nodes[3], End::Crashed(0.0));
+    run.begin(&crash);
+    run.pass(1_000)?;
+    run.end(&crash);
     run.pass(12_000)?;
-    let left = run.ask(nodes[3], &["LRANGE", "jobs", "0", "-1"])?.to_string();
-    match (reply.as_str(), left.as_str()) {
-        (r#"["jobs", "second"]"#, r#"["first"]"#) => Ok(()),
-        _ => Err(format!("BLPOP returned {reply} and left {left}")),
+    match run.ask(nodes[0], &["LLEN", "jobs"])? {
+        Value::Integer(2) => Ok(()),
+        length => Err(format!("no client has received an element, but {length} of two are left")),
     }
+}
+
+#[test]
+fn blocking_pop_whose_response_is_lost_delivers_its_element_once() {
+    let history = || {
+        let mut run = cluster(4)?;
+        let nodes = run.preference_list("jobs");
+        let reply = commit_elsewhere(&mut run, &["BLPOP", "jobs", "0"])?;
+        run.begin(&Fault::Cut(nodes[0], nodes[3]));
+        run.end(&Fault::Cut(nodes[0], nodes[3]));
+        assert_eq!(run.reply(&reply)?.to_string(), r#"["jobs", "first"]"#);
+        run.pass(12_000)?;
+        assert_eq!(run.ask(nodes[3], &["LRANGE", "jobs", "0", "-1"])?.to_string(), r#"["second"]"#);
+        Ok(())
+    };
+    run_history(history, None).unwrap();
 }
 
 fn check_round_trips(nodes: usize) -> Result<(), String> {

@@ -125,10 +125,7 @@ impl Node {
             config.request_timeout_ms,
             registers,
         );
-        // Simulated nodes all run the same release.
-        if !is_simulated() {
-            upgrade::follow(&coordinator);
-        }
+        upgrade::follow(&coordinator);
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
@@ -173,9 +170,9 @@ impl Node {
 
         if !is_simulated() {
             tasks.extend(disk_tasks(&server, &data_dir));
-            let watched = server.clone();
-            tasks.push(spawn_supervised("watching the upgrade", move || upgrade::watch(watched.clone())));
         }
+        let watched = server.clone();
+        tasks.push(spawn_supervised("watching the upgrade", move || upgrade::watch(watched.clone())));
         tasks.extend(repairs(&membership, &replica, &data_dir, stability.clone(), exchange_interval));
         tasks.extend(serving_tasks(&server, users, stability, &data_dir));
         let serving = server.clone();
