@@ -86,6 +86,7 @@ mod storage {
     mod full_disk;
     mod large;
     mod memory;
+    mod outage;
     mod overload;
 }
 

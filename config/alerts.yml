@@ -52,7 +52,9 @@ groups:
         expr: dynamis_cluster_watermark_lag_seconds > 6 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "Tombstones are not being garbage-collected; bring back the node named in cluster_watermark_held_by in the INFO of {{ $labels.instance }}"
+          summary: >-
+            Tombstones at {{ $labels.instance }} are not being garbage-collected; bring back, free the disk of, or remove
+            {{ with printf "dynamis_member_awaited{instance='%s'}" $labels.instance | query }}the node at {{ . | first | label "address" }}{{ else }}the node that INFO names in cluster_watermark_held_by{{ end }}
       - alert: DynamisClockWrong
         expr: dynamis_clocks_wrong > 0
         for: 5m

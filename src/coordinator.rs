@@ -19,8 +19,8 @@
 //!
 //! # Parts
 //! [`Coordinator`] itself runs batches and opens transactions. Jobs that have their own state belong to parts that do
-//! not know the coordinator, such as [`Participant`], [`Snapshots`] and [`Interests`]. Scans, the rounds of eviction
-//! and expiry events run batches as a client does.
+//! not know the coordinator, such as [`Participant`], [`Snapshots`] and [`Interests`]. Scans, the rounds of eviction,
+//! expiry events and the replacement of expired values run batches as a client does.
 //!
 //! # Out of scope
 //! Only a [transaction] is isolated across keys.
@@ -54,6 +54,7 @@ pub mod peer_service;
 mod peers;
 pub mod stats;
 pub mod eviction;
+mod expired_values;
 pub mod expiry_events;
 pub mod explain;
 mod wait;

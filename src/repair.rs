@@ -9,6 +9,7 @@
 //! - [`reconcile`] repairs the differences within one large collection, and [`pieces`] transfers an entire large
 //!   collection.
 //! - [`flush_purge`] reclaims the space of flushed databases.
+//! - [`reclaim`] compacts the store before deleted values fill the disk, and after they have.
 //! - [`backfill`] recounts the records after an unclean shutdown, while the node serves clients.
 //! - [`transfer`] copies partitions to this node, or hands them over, when the ring changes.
 //! - [`scrub`] reads all data periodically to find bit rot, and [`damage`] drops what is damaged so that it is rebuilt.
@@ -42,6 +43,7 @@ pub mod handoff;
 pub mod hint_limits;
 pub mod flush_purge;
 pub mod reap;
+pub mod reclaim;
 pub mod pauses;
 pub mod damage;
 pub mod scrub;

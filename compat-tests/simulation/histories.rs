@@ -258,6 +258,39 @@ fn two_fallback_nodes_are_cut_off_from_all_home_nodes() -> Result<(), String> {
     PROBES.into_iter().try_for_each(|probe| check_probe(probe, &run.ask(0, probe.0)?))
 }
 
+#[test]
+fn a_long_partition_frees_expired_values_and_keeps_extended_ones() {
+    run_history(keys_expire_during_a_long_partition, None).unwrap();
+}
+
+/// One home node is cut off with a fallback node, and misses that the others make a key permanent. They replace another
+/// key's expired value with a tombstone meanwhile.
+fn keys_expire_during_a_long_partition() -> Result<(), String> {
+    let mut run = with_defaults(5)?;
+    let nodes = run.preference_list("{k}");
+    run.ask(nodes[0], &["SET", "{k}kept", "v", "PX", "6000"])?;
+    run.ask(nodes[0], &["SET", "{k}gone", "v", "PX", "6000"])?;
+    run.pass(500)?;
+    let partition = Fault::Split(vec![nodes[2], nodes[3]]);
+    run.begin(&partition);
+    run.pass(3_000)?;
+    run.ask(nodes[0], &["PERSIST", "{k}kept"])?;
+    run.pass(68_000)?;
+    let info = run.ask(nodes[0], &["INFO", "dynamo"])?;
+    if !matches!(&info, Value::Bulk(text) if String::from_utf8_lossy(text).contains("\ntombstones:1\r")) {
+        return Err("the expired value was not replaced during the partition".to_owned());
+    }
+    run.end(&partition);
+    run.pass(10_000)?;
+    for node in nodes {
+        let shown = [run.ask(node, &["GET", "{k}kept"])?, run.ask(node, &["GET", "{k}gone"])?];
+        if shown != [Value::Bulk(b"v".to_vec()), Value::Nil] {
+            return Err(format!("n{node} returned {shown:?} for a permanent key and an expired one"));
+        }
+    }
+    Ok(())
+}
+
 fn a_replica_loses_a_delete_in_a_crash() -> Result<(), String> {
     check_missed_delete(|run, replica| {
         // A background fsync may save the tombstone just before the crash, so retry until none has.

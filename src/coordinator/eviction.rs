@@ -15,8 +15,8 @@ use crate::dynamo::eviction::accesses::{Accesses, Measure, key_hash};
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::transaction::{decode, encode};
 use parking_lot::Mutex;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -30,6 +30,7 @@ pub struct Eviction {
     pub evicted: AtomicU64,
     /// The keys that this node's clients have used.
     pub accesses: Accesses,
+    is_enabled: AtomicBool,
     /// The bytes per second that clients may write; 0 stands for no limit.
     write_rate: AtomicU64,
     /// The time by which the writes so far would have finished at `write_rate`.
@@ -38,8 +39,13 @@ pub struct Eviction {
 
 impl Eviction {
     pub(super) fn new(peers: Peers) -> Eviction {
-        let (evicted, accesses, write_rate, paid_at) = Default::default();
-        Eviction { peers, evicted, accesses, write_rate, paid_at }
+        let (evicted, accesses, is_enabled, write_rate, paid_at) = Default::default();
+        Eviction { peers, evicted, accesses, is_enabled, write_rate, paid_at }
+    }
+
+    /// Whether the settings allow keys to be evicted.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Relaxed)
     }
 
     /// Whether writes have to be [delayed](Eviction::delay).

@@ -125,6 +125,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
 fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::membership::Responder) {
     match Control::decode(body) {
         Ok(Control::Report(report)) => coordinator.stability.heard(from, report),
+        Ok(Control::Unable) => coordinator.stability.heard_unable(from),
         Ok(message @ (Control::Registers(_) | Control::SetRegisters(_))) => {
             coordinator.registers.handle(from, message, answer)
         }

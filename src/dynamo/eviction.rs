@@ -108,6 +108,12 @@ impl Rounds {
     }
 }
 
+/// The limit to use for the [cutoff](Rounds::cutoff) while tombstones cannot be collected, so that they and the live data
+/// together meet the target. Evicting makes more tombstones, so the live data always keeps a quarter of its share.
+pub fn live_limit(limit: u64, tombstone_bytes: u64) -> u64 {
+    limit.saturating_sub(tombstone_bytes / TARGET_PERCENT * 100).max(limit / 4)
+}
+
 /// The maximum write rate for clients, in bytes per second, during a round that began at a disk usage of `start_bytes`.
 /// Returns `None` if there is no limit.
 pub fn write_rate(disk_bytes: u64, start_bytes: u64, limit: u64) -> Option<u64> {
@@ -155,6 +161,13 @@ mod tests {
         assert_eq!(evicted(AllKeysRandom, 1_000_000, 1_000_000).len(), 400);
         assert_eq!(evicted(VolatileRandom, 1_000_000, 100_000).len(), 500);
         assert!(evicted(NoEviction, 1_000_000, 100_000).is_empty());
+    }
+
+    #[test]
+    fn tombstones_that_cannot_be_collected_count_towards_the_target() {
+        let kept =
+            |tombstone_bytes| 1000 - evicted(AllKeysLru, 2_000_000, live_limit(1_000_000, tombstone_bytes)).len();
+        assert_eq!([0, 300_000, 900_000].map(kept), [600, 300, 150]);
     }
 
     #[test]

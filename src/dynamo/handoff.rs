@@ -147,6 +147,11 @@ impl Handoff {
         }
     }
 
+    /// Whether hints for this home node may remain.
+    pub fn has_hints(&self, home: NodeTag) -> bool {
+        self.homes.contains_key(&home)
+    }
+
     /// Whether there are no known hints to deliver.
     pub fn is_idle(&self) -> bool {
         self.homes.is_empty()

@@ -42,6 +42,7 @@ mod tests;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::dynamo::message::stability::{Report, Stage};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// The driver's observations for one step.
 #[derive(Clone, Debug, Default)]
@@ -85,6 +86,12 @@ pub enum ClockGoal {
     Present,
     /// As far as another member's watermark.
     Watermark(Hlc),
+}
+
+/// How often a node raises its watermark and repeats its report. A cycle costs messages to every node, so it grows beyond
+/// 100 nodes, which keeps each node's messages per second constant.
+pub fn cycle(nodes: usize) -> Duration {
+    Duration::from_millis(10 * nodes.max(100) as u64)
 }
 
 /// Whether `own` starts the comparison with `other`. Each node starts about half of its comparisons.
@@ -322,14 +329,24 @@ impl StabilityTracker {
     /// An upper bound on the cluster watermark that any node has computed, because this node's watermark limits them
     /// all. The bound can be too low after a restart, while the previous incarnation's watermarks are still in flight.
     pub fn cluster_watermark_max(&self) -> Hlc {
-        self.watermark.max(self.cluster_watermark().0)
+        self.watermark.max(self.cluster_watermark())
     }
 
-    /// Returns the cluster watermark, raised to the highest reported GC watermark, and the node with the lowest
-    /// watermark.
-    pub fn cluster_watermark(&self) -> (Hlc, NodeTag) {
-        let watermarks = self.others.iter().chain([&self.me]).map(|node| (self.watermark_of(*node), *node));
-        let (least, holder) = watermarks.min().unwrap_or((self.watermark, self.me));
-        (self.gc_watermarks().fold(least, Hlc::max), holder)
+    /// Returns the cluster watermark, raised to the highest reported GC watermark.
+    pub fn cluster_watermark(&self) -> Hlc {
+        let least = self.others.iter().map(|node| self.watermark_of(*node)).fold(self.watermark, Hlc::min);
+        self.gc_watermarks().fold(least, Hlc::max)
+    }
+
+    /// The node that the cluster watermark waits for. A node that is down or cannot store copies stops the watermarks of
+    /// all others, so the first member among `unable` is named if there is one. Otherwise it is the node that is furthest
+    /// behind in the round, or has the lowest watermark.
+    pub fn awaited(&self, mut unable: impl Iterator<Item = NodeTag>) -> NodeTag {
+        let progress = |node: &NodeTag| {
+            let reported = || self.reports.get(node).filter(|report| report.tag == self.tag).map(|report| report.stage);
+            (if *node == self.me { Some(self.stage()) } else { reported() }, self.watermark_of(*node))
+        };
+        let furthest_behind = || self.others.iter().copied().chain([self.me]).min_by_key(progress);
+        unable.find(|node| *node == self.me || self.others.contains(node)).or_else(furthest_behind).unwrap_or(self.me)
     }
 }

@@ -25,7 +25,7 @@ use crate::membership::view;
 use crate::peer::listener;
 use crate::repair::rebuild::{self, Rebuilder};
 use crate::repair::stability::{self, StabilityDriver};
-use crate::repair::{backfill, damage, exchange, flush_purge, handoff, pauses, reap, scrub, transfer};
+use crate::repair::{backfill, damage, exchange, flush_purge, handoff, pauses, reap, reclaim, scrub, transfer};
 use crate::replica::Replica;
 use crate::replica::clock::LEASE_RENEW_MS;
 use crate::runtime::env::{restart_on_panic, spawn, spawn_blocking};
@@ -282,7 +282,7 @@ fn register_callbacks(server: &Arc<Server>) {
     }));
 }
 
-/// Spawns the scrub and eviction, which need real files.
+/// Spawns the scrub, eviction and full compactions, which need real files.
 fn disk_tasks(server: &Arc<Server>, data_dir: &Arc<DataDir>) -> Vec<JoinHandle<()>> {
     let replica = server.coordinator.replica();
     let mut tasks = Vec::new();
@@ -293,6 +293,8 @@ fn disk_tasks(server: &Arc<Server>, data_dir: &Arc<DataDir>) -> Vec<JoinHandle<(
     }));
     let evicting = server.clone();
     tasks.push(spawn_supervised("evicting", move || evict(evicting.clone())));
+    let (compacted, stability) = (replica.clone(), server.coordinator.stability().clone());
+    tasks.push(spawn_supervised("reclaiming space", move || reclaim::run(compacted.clone(), stability.clone())));
     tasks
 }
 
@@ -317,6 +319,8 @@ fn serving_tasks(
     tasks.push(spawn_supervised("publishing expiry events", move || {
         coordinating.clone().publish_expired(on_expired.clone())
     }));
+    let replacing = coordinator.clone();
+    tasks.push(spawn_supervised("replacing expired values", move || replacing.clone().replace_expired_values()));
     let watched = server.clone();
     tasks.push(spawn_supervised("watching rates", move || watched.clone().watch_rates()));
     let watched = server.clone();

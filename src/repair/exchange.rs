@@ -17,8 +17,10 @@
 //!   ([`RepairLock`](crate::replica::repair_lock::RepairLock)), so that two nodes do not both send a third the same
 //!   data.
 //! - No comparison runs while either node is in one of these states: rebuilding, which copies everything anyway;
-//!   refusing writes, in which case the nodes are compared as soon as that ends; purging flushed data, which is not
-//!   worth comparing; or recomputing its Merkle sums after an unclean shutdown, because the sums are not valid yet.
+//!   having a failed disk, in which case the nodes are compared as soon as that ends; purging flushed data, which is
+//!   not worth comparing; or recomputing its Merkle sums after an unclean shutdown, because the sums are not valid yet.
+//! - A node whose disk is full still compares, because garbage collection waits for that. The comparison ends at the
+//!   first copy that [does not fit](crate::replica::gc::reserve), and is retried later.
 //!
 //! During a ring change, comparisons use the ring that serves reads. New home nodes copy their partitions, and former
 //! home nodes hand theirs over, by running the same mechanism in one direction only ([`super::transfer`],
@@ -48,6 +50,9 @@ use std::time::Duration;
 
 /// The pause before retrying a failed comparison that causal stability is waiting for.
 const RETRY_PAUSE: Duration = Duration::from_millis(400);
+
+/// The pause if a disk was full, because each attempt sends copies that are refused.
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(2);
 
 /// The maximum number of intervals for which a failing node is skipped. The backoff starts at one and doubles.
 const BACKOFF_INTERVALS_MAX: u32 = 32;
@@ -103,7 +108,7 @@ pub async fn run(
         if replica.throttle.is_paused(Task::Exchange) {
             continue;
         }
-        if replica.is_rebuilding() || replica.is_backfilling() || !replica.is_writable() {
+        if replica.is_rebuilding() || replica.is_backfilling() || !replica.store().takes_removals() {
             round = Round::default();
             continue;
         }
@@ -122,7 +127,7 @@ pub async fn run(
                         tracing::info!(%id, keys = repaired, "repaired keys that differed between this node and another");
                     }
                 }
-                Err(Broken::Moot) => next = tokio::time::Instant::now() + interval.jittered(),
+                Err(Broken::Moot | Broken::Unwritable) => next = tokio::time::Instant::now() + interval.jittered(),
                 Err(error) => tracing::info!(%id, %error, "anti-entropy exchange interrupted; will retry"),
             }
         }
@@ -148,7 +153,8 @@ async fn compare_wanted(membership: &Membership, stability: &StabilityDriver, re
             }
             Err(error) => {
                 tracing::debug!(id = %view.nodes[peer].id, %error, "anti-entropy exchange did not complete; will retry");
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(if matches!(error, Broken::Unwritable) { FULL_DISK_PAUSE } else { RETRY_PAUSE })
+                    .await;
             }
         }
     }
@@ -190,7 +196,7 @@ impl Round {
                 self.backoff.remove(&node);
             }
             // Treat the node as having been unreachable, so that it is retried at the next interval.
-            Err(Broken::Moot) => {
+            Err(Broken::Moot | Broken::Unwritable) => {
                 self.reachable.remove(&node);
             }
             Err(_) => {

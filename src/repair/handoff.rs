@@ -1,7 +1,8 @@
 //! Hinted handoff (Dynamo paper §4.6): delivers hinted copies to home nodes that have returned, then deletes them here.
 //!
 //! # Contract
-//! - INFO and DYN.MEMBERS show the progress for each home node, and each pass over its hints is logged.
+//! - INFO and DYN.MEMBERS show the progress for each home node. The log has one line when a delivery starts and one
+//!   when no hint is left, however many attempts that takes.
 //! - Hints are reloaded at startup. No state is kept outside the store, so an interruption repeats at most one page.
 //! - A copy counts as delivered only when its home node has fsynced it. If that node is no longer a member, or no
 //!   longer a home node of the key, the copy goes to all of the key's home nodes instead, and is deleted when all of
@@ -27,7 +28,7 @@ use crate::runtime::env::{boxed, spawn_blocking, wall_ms};
 use crate::runtime::throttle::task::Task;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -65,6 +66,7 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
     let mut machine = Handoff::new(SETTINGS);
     let mut pages = JoinSet::new();
     let mut homes: HashMap<tokio::task::Id, NodeTag> = HashMap::new();
+    let mut started: BTreeSet<NodeTag> = BTreeSet::new();
     let mut polls = interval(POLL_INTERVAL);
     polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut poll_count = 0u32;
@@ -84,6 +86,9 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
                 };
                 if let Some(home) = homes.remove(&id) {
                     machine.page_ended(home, end, now_ms());
+                    if !machine.has_hints(home) && started.remove(&home) {
+                        tracing::info!(home = format!("{:016x}", home.0), "hinted handoff finished");
+                    }
                 }
             }
         }
@@ -93,7 +98,7 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
         let view = membership.view();
         for page in machine.next(now_ms(), |home| is_reachable(&view, home)) {
             let home = page.home;
-            if page.after.is_none() && replica.hinted_bytes(home) > 0 {
+            if replica.hinted_bytes(home) > 0 && started.insert(home) {
                 let bytes = replica.hinted_bytes(home);
                 tracing::info!(home = format!("{:016x}", home.0), bytes, "hinted handoff started");
             }
@@ -157,7 +162,7 @@ async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: 
         Ok(gone) => {
             let left = damaged || gone < taken || sent.failed;
             if last.is_none() {
-                pass_ended(&replica, page.home, left).await;
+                recount(&replica, page.home).await;
             }
             End::Tried { left, last }
         }
@@ -259,13 +264,11 @@ fn targets(view: &View, copy: &HintedCopy) -> Vec<usize> {
     targets.into_iter().filter(|node| *node != view.me).collect()
 }
 
-/// Counts and logs the hints that remain after a full pass over one home node's hints.
-async fn pass_ended(replica: &Arc<Replica>, home: NodeTag, left: bool) {
+/// Counts the hints that remain after a full pass over one home node's hints.
+async fn recount(replica: &Arc<Replica>, home: NodeTag) {
     let counter = replica.clone();
     // If the count fails, it is repeated when new hints arrive.
     let _ = spawn_blocking(move || counter.recount_hints(home, wall_ms())).await;
-    let bytes = replica.hinted_bytes(home);
-    tracing::info!(home = format!("{:016x}", home.0), left, bytes, "hinted handoff finished");
 }
 
 /// Deletes the delivered copies, and returns the number of hints removed.

@@ -8,10 +8,9 @@
 //!   ([`crate::repair::transfer`]).
 //! - It pauses while the candidates are being recomputed after an unclean shutdown
 //!   ([`crate::replica::summary::backfill`]).
-//! - It runs a pass when something becomes collectable
-//!   ([`GcCandidates::collectable_from`](crate::replica::gc::candidates::GcCandidates::collectable_from)), and
-//!   periodically for candidates that had to wait. It uses the background budget, and sleeps for as long as it has
-//!   worked.
+//! - Each pass reads only the leaves that are [due](crate::replica::gc::candidates::state), so its cost follows the
+//!   garbage and not the number of keys. It uses the background budget, and sleeps for as long as it has worked.
+//! - It also runs on a full disk.
 
 use crate::domain::causality::{Actor, Hlc};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -32,8 +31,8 @@ use tokio::time::{Instant, sleep};
 
 /// The shortest pause between two passes.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause between two passes, provided that the GC watermark has risen.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The pause after a pass has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// The number of leaves processed in one step.
 const LEAVES: usize = 256;
 /// How long a request id is kept after its write is causally stable, so that a late retry does not write twice.
@@ -41,33 +40,27 @@ pub const ID_MEMORY_MS: u64 = 60 * 60 * 1000;
 
 /// Runs the reaper. Never returns.
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
-    let (mut pass_ended, mut gc_watermark) = (Instant::now(), Hlc(0));
     loop {
         sleep(PAUSE).await;
         if is_broken(Mutation::ReapsByTimer) {
             replica.raise_gc_watermark(Hlc::from_ms(crate::runtime::env::wall_ms().saturating_sub(500)));
         }
-        let is_collectable = replica.gc_watermark() >= replica.gc_candidates.collectable_from();
-        let due = is_collectable || (pass_ended.elapsed() >= PAUSE_MAX && replica.gc_watermark() > gc_watermark);
         let is_stable = membership.view().phase == Phase::Stable;
         let knows_all = is_stable && !replica.is_rebuilding() && !replica.is_backfilling();
-        if !due || replica.gc_candidates.is_resting() || !knows_all || replica.keeps_copies() {
+        if replica.gc_candidates.is_resting() || !knows_all || replica.keeps_copies() {
             continue;
         }
-        gc_watermark = replica.gc_watermark();
-        replica.gc_candidates.begin_pass();
-        if let Err(error) = pass(&membership, &replica, gc_watermark).await {
+        if let Err(error) = pass(&membership, &replica, replica.gc_watermark()).await {
             tracing::warn!(%error, "could not remove deleted keys from the disk; will retry in a minute; check this node's disk");
-            gc_watermark = Hlc(0);
+            sleep(RETRY_PAUSE).await;
         }
-        pass_ended = Instant::now();
     }
 }
 
-/// Visits every marked leaf once.
+/// Visits every due leaf once.
 async fn pass(membership: &Membership, replica: &Arc<Replica>, gc_watermark: Hlc) -> Result<(), StorageError> {
     for database in 0..DATABASES {
-        for leaves in replica.gc_candidates.leaves(database).chunks(LEAVES) {
+        for leaves in replica.gc_candidates.collectable_leaves(database, gc_watermark).chunks(LEAVES) {
             replica.throttle.allowed(Task::Reap).await;
             replica.writable().await;
             let begun = Instant::now();

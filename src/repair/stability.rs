@@ -8,7 +8,8 @@
 //! - When another node asks whether this node has everything on disk, the confirmation also waits for the requests that
 //!   were running when it first asked. Such a request may hold a copy that predates a deletion. If the tombstone were
 //!   collected first, nothing would supersede that copy.
-//! - The cost is one report per second to each node, and about one fsync per second on each, which `appendfsync
+//! - Garbage collection is *stalled* if this node has garbage and the cluster watermark has not risen for five cycles.
+//! - The cost is one report per [`cycle`] to each node, and about one fsync per second on each, which `appendfsync
 //!   everysec` performs anyway.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
@@ -17,9 +18,10 @@ use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::Control;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::stability::{Report, Stage};
-use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker};
+use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker, cycle};
 use crate::membership::Membership;
 use crate::membership::view::View;
+use crate::peer::handshake::Level;
 use crate::peer::settings::PeerSettings;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EarlierEpochs;
@@ -40,8 +42,10 @@ pub const GC_WATERMARK_FILE: &str = "floor";
 
 /// How often the state machine takes a step.
 const STEP_EVERY: Duration = Duration::from_millis(50);
-/// How often an idle node raises its watermark, repeats its report and saves the cluster watermark.
-const CYCLE: Duration = Duration::from_secs(1);
+/// After this many cycles without a higher cluster watermark, garbage collection counts as stalled.
+const STALL_CYCLES: u32 = 5;
+/// For this many cycles, a node counts as unable after it has said so.
+const UNABLE_CYCLES: u32 = 3;
 /// How long another node may take to fsync, which it does once a second anyway.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a confirmation checks whether the requests that it is waiting for have ended.
@@ -61,6 +65,10 @@ pub struct StabilityDriver {
     compare: Notify,
     /// For each node that awaits a durability confirmation, the requests that were running when it first asked.
     asked: Mutex<BTreeMap<NodeId, Asked>>,
+    /// When each node last said that it cannot store or compare copies.
+    unable: Mutex<BTreeMap<NodeTag, Instant>>,
+    /// The status as of the driver's last step.
+    status: Mutex<StabilityStatus>,
 }
 
 /// A pending durability confirmation. While the membership tag stays the same, a node repeats its request until it gets
@@ -75,8 +83,10 @@ struct Asked {
 pub struct StabilityStatus {
     /// All writes up to this timestamp are on disk on all of their home nodes. Zero means that it is not known yet.
     pub cluster_watermark: Hlc,
-    /// The node with the lowest watermark.
+    /// The node that the cluster watermark [waits for](StabilityTracker::awaited).
     pub holder: NodeTag,
+    /// Whether garbage has been waiting for several cycles, in which the cluster watermark has not risen.
+    pub is_stalled: bool,
     /// Whether the watermarks are frozen until every pair of home nodes has compared.
     pub in_round: bool,
 }
@@ -85,12 +95,20 @@ impl StabilityDriver {
     /// Creates the state of a node that has not yet sent a report in this incarnation.
     pub fn new(me: NodeTag, peers: Arc<PeerSettings>, replica: Arc<Replica>) -> Arc<StabilityDriver> {
         let machine = Mutex::new(StabilityTracker::new(me));
-        Arc::new(StabilityDriver { machine, peers, replica, compare: Notify::new(), asked: Mutex::default() })
+        let status =
+            Mutex::new(StabilityStatus { cluster_watermark: Hlc(0), holder: me, is_stalled: false, in_round: true });
+        let (compare, asked, unable) = Default::default();
+        Arc::new(StabilityDriver { machine, peers, replica, compare, asked, unable, status })
     }
 
     /// Records another node's report.
     pub fn heard(&self, from: NodeId, report: Report) {
         self.machine.lock().heard(from.tag(), report);
+    }
+
+    /// Records that another node cannot store or compare copies.
+    pub fn heard_unable(&self, from: NodeId) {
+        self.unable.lock().insert(from.tag(), Instant::now());
     }
 
     /// Waits until a comparison with other home nodes is needed.
@@ -118,9 +136,7 @@ impl StabilityDriver {
 
     /// Returns the current status.
     pub fn status(&self) -> StabilityStatus {
-        let machine = self.machine.lock();
-        let (cluster_watermark, holder) = machine.cluster_watermark();
-        StabilityStatus { cluster_watermark, holder, in_round: machine.in_round() }
+        *self.status.lock()
     }
 
     /// Confirms that everything `from` has sent so far is applied and fsynced here, and that all requests that may have
@@ -224,6 +240,8 @@ pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, d
         last_sent: None,
         raised: Instant::now(),
         written: Instant::now(),
+        progressed: Instant::now(),
+        cycle: cycle(1),
     };
     loop {
         sleep(STEP_EVERY).await;
@@ -247,11 +265,15 @@ struct Driver {
     raised: Instant,
     /// When a cluster watermark was last saved.
     written: Instant,
+    /// When the cluster watermark last rose, or no garbage was waiting for it.
+    progressed: Instant,
+    cycle: Duration,
 }
 
 impl Driver {
     fn step(&mut self) {
         let view = self.membership.view();
+        self.cycle = cycle(view.nodes.len());
         let replica = self.stability.replica.clone();
         while let Some(ended) = self.syncs.try_join_next() {
             let Ok((generation, node, done)) = ended else { continue };
@@ -315,12 +337,34 @@ impl Driver {
         // it.
         replica.raise_gc_watermark_max(machine.cluster_watermark_max());
         // From now on, this node's timestamps are above everything that other nodes consider stable.
-        replica.raise_cluster_watermark(machine.cluster_watermark().0);
+        replica.raise_cluster_watermark(machine.cluster_watermark());
+        self.update_status(&view, &machine);
         drop(machine);
         if report.watermark > watermark {
             self.raised = Instant::now();
         }
         self.tell(&view, report);
+    }
+
+    fn update_status(&mut self, view: &View, machine: &StabilityTracker) {
+        let cluster_watermark = machine.cluster_watermark();
+        let is_waiting = || self.progressed.elapsed() < self.cycle || self.stability.replica.gc_candidates.is_any();
+        if cluster_watermark > self.stability.status().cluster_watermark || !is_waiting() {
+            self.progressed = Instant::now();
+        }
+        let is_stalled = self.progressed.elapsed() >= STALL_CYCLES * self.cycle;
+        let mut unable = self.stability.unable.lock();
+        unable.retain(|_, said| said.elapsed() < UNABLE_CYCLES * self.cycle);
+        let down = view.nodes.iter().filter(|node| !node.is_heard()).map(|node| node.tag);
+        let own = self.is_unable().then(|| view.own().tag);
+        let holder = machine.awaited(down.chain(unable.keys().copied()).chain(own));
+        *self.stability.status.lock() =
+            StabilityStatus { cluster_watermark, holder, is_stalled, in_round: machine.in_round() };
+    }
+
+    fn is_unable(&self) -> bool {
+        let replica = &self.stability.replica;
+        !replica.is_writable() || replica.is_rebuilding() || replica.is_backfilling()
     }
 
     fn inputs(&self, view: &View) -> Inputs {
@@ -342,7 +386,7 @@ impl Driver {
             drained,
             missed: replica.in_flight.take_missed(),
             keeps_copies: replica.keeps_copies() || replica.may_keep_strays(view.version),
-            due: self.raised.elapsed() >= CYCLE,
+            due: self.raised.elapsed() >= self.cycle,
         }
     }
 
@@ -364,15 +408,19 @@ impl Driver {
         }
     }
 
-    /// Sends the report to all nodes when it changes, and otherwise once a second.
+    /// Sends the report to all nodes when it changes, and otherwise once per cycle.
     fn tell(&mut self, view: &View, report: Report) {
-        let fresh = self.last_sent.is_some_and(|(last_sent, at)| last_sent == report && at.elapsed() < CYCLE);
+        let fresh = self.last_sent.is_some_and(|(last_sent, at)| last_sent == report && at.elapsed() < self.cycle);
         if fresh {
             return;
         }
         self.last_sent = Some((report, Instant::now()));
         let body = Control::Report(report).encode();
-        view.nodes.iter().filter_map(|node| node.link.as_ref()).for_each(|link| link.tell(body.clone()));
+        let links = || view.nodes.iter().filter_map(|node| node.link.as_ref());
+        links().for_each(|link| link.tell(body.clone()));
+        if self.is_unable() {
+            links().filter(|link| link.supports(Level::V5)).for_each(|link| link.tell(Control::Unable.encode()));
+        }
     }
 
     /// Saves a higher cluster watermark if this node has something to garbage-collect, or if another node already uses
@@ -381,7 +429,7 @@ impl Driver {
         let replica = &self.stability.replica;
         let (cluster_watermark, of_all) = {
             let machine = self.stability.machine.lock();
-            (machine.cluster_watermark().0, machine.gc_watermark_of_all())
+            (machine.cluster_watermark(), machine.gc_watermark_of_all())
         };
         if self.gc_watermark_unknown {
             let Some(gc_watermark) = of_all else { return };
@@ -391,8 +439,9 @@ impl Driver {
             }
             return;
         }
-        let wanted =
-            cluster_watermark > replica.gc_watermark() && self.written.elapsed() >= CYCLE && !replica.is_rebuilding();
+        let wanted = cluster_watermark > replica.gc_watermark()
+            && self.written.elapsed() >= self.cycle
+            && !replica.is_rebuilding();
         if wanted
             && (replica.gc_candidates.is_any()
                 || of_all.is_some_and(|gc_watermark| gc_watermark > replica.gc_watermark()))

@@ -145,7 +145,16 @@ impl Replica {
         let store = self.store.clone();
         let given_back = spawn_blocking(move || store.give_back()).await;
         if let Ok(Err(error)) = given_back {
-            tracing::warn!(%error, "could not reclaim the space of flushed keys; will retry; check this node's disk");
+            tracing::warn!(%error, "could not reclaim the space of deleted keys; will retry; check this node's disk");
+        }
+    }
+
+    /// Flushes the memtables and compacts the whole store, so that deleted values leave the disk.
+    pub async fn compact(&self) {
+        self.reclaim().await;
+        self.store.compact_all();
+        while self.store.stats().background.is_compacting_all {
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     }
 

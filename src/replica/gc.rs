@@ -1,5 +1,8 @@
 //! Garbage collection of tombstones, expired values and old context entries. [`candidates`] tracks where they may be,
-//! and [`in_flight`] tracks the earlier requests that collection must wait for.
+//! and [`in_flight`] tracks the earlier requests that collection must wait for. [`expired`] and [`reserve`] keep a
+//! disk usable while collection is stalled.
 
 pub mod in_flight;
 pub mod candidates;
+pub mod expired;
+pub mod reserve;

@@ -90,7 +90,10 @@ impl Replica {
 
     /// The summary of any key, unless this node's copy is incomplete or damaged.
     pub fn summary_as_home(&self, key: &StorageKey) -> Result<Summary, Refusal> {
-        match self.summary_indexed(key, self.clock.now_ms()) {
+        // Unlike a read, this also uses the index of a collection that has expired.
+        let by_index =
+            || self.store.read_indexed(key.as_bytes(), |own| self.is_current(key, own, 0).then(|| own.summary(key)));
+        match (!self.is_incomplete(key) && self.has_index(key)).then(|| by_index().ok()??).flatten() {
             Some(own) => Ok(own),
             None => self.peek_as_home(key).map(|copy| Summary::of(&copy.into_metadata(), key)),
         }

@@ -13,6 +13,7 @@ use crate::command::arguments::integer;
 use crate::command::step::Step;
 use crate::command::{CommandContext, Server, done, help_lines, text};
 use crate::config::value::memory;
+use crate::dynamo::gossip::state::address;
 use crate::repair::pauses;
 use crate::replica::Replica;
 use crate::resp::reply::Reply;
@@ -102,10 +103,14 @@ pub struct Row {
     pub backlog: Option<u64>,
     /// The estimated time to completion, or `None` if there is no estimate.
     pub seconds_left: Option<u64>,
+    /// The client address of the node for which the task is waiting.
+    pub awaited: Option<String>,
 }
 
 /// A row for each task.
 pub fn rows(server: &Server) -> Vec<Row> {
+    let (stable, view) = (server.coordinator.stability().status(), server.coordinator.view());
+    let holder = view.nodes.iter().find(|node| stable.is_stalled && node.tag == stable.holder);
     let (replica, paces) = (server.coordinator.replica(), server.paces.lock());
     let row = |(task, pace): (Task, &Pace)| Row {
         task,
@@ -114,6 +119,7 @@ pub fn rows(server: &Server) -> Vec<Row> {
         bytes_per_s: pace.bytes_per_s(),
         backlog: pace.backlog(),
         seconds_left: pace.seconds_left(),
+        awaited: holder.filter(|_| task == Task::Reap).map(|node| address(&node.host, node.port)),
     };
     Task::ALL.into_iter().zip(&paces.0).map(row).collect()
 }
@@ -128,6 +134,7 @@ impl Row {
     fn state(&self) -> &'static str {
         match self.backlog {
             _ if self.stats.pause_left.is_some() => "paused",
+            _ if self.awaited.is_some() => "waiting",
             _ if self.bytes_per_s > 0 || self.seconds_left.is_some_and(|left| left > 0) => "running",
             Some(0) => "idle",
             _ => "waiting",
@@ -147,8 +154,10 @@ impl Row {
         };
         let pause_left = self.stats.pause_left;
         let remark = match self.task.pausing() {
-            Pausing::Free(why) | Pausing::WhileRoom(why) if pause_left.is_some() => why,
-            _ => "",
+            Pausing::Free(why) | Pausing::WhileRoom(why) if pause_left.is_some() => why.to_owned(),
+            _ => {
+                self.awaited.as_ref().map(|node| format!("tombstones wait for the node at {node}")).unwrap_or_default()
+            }
         };
         Reply::Map(vec![
             text("task", self.task.name()),
@@ -159,7 +168,7 @@ impl Row {
             text("unit", unit(self.task)),
             number("seconds-left", self.seconds_left),
             number("pause-ends-in-s", Some(pause_left.map_or(0, |left| left.as_secs() + 1))),
-            text("remark", remark),
+            text("remark", &remark),
         ])
     }
 }
@@ -292,7 +301,15 @@ mod tests {
     use super::*;
 
     fn row(task: Task) -> Row {
-        Row { task, stats: TaskStats::default(), bytes: 0, bytes_per_s: 0, backlog: Some(0), seconds_left: Some(0) }
+        Row {
+            task,
+            stats: TaskStats::default(),
+            bytes: 0,
+            bytes_per_s: 0,
+            backlog: Some(0),
+            seconds_left: Some(0),
+            awaited: None,
+        }
     }
 
     #[test]

@@ -16,6 +16,7 @@ use super::phases::Phase;
 use crate::command::table::{Entry, table as commands};
 use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
 use crate::domain::key::DATABASES;
+use crate::dynamo::gossip::state::address;
 use crate::membership::view::Node;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::{Display, Write};
@@ -167,6 +168,13 @@ fn write_members(server: &Server, page: &mut Page) {
         "dynamis_member_reachable",
         "Whether this node can reach the node with this ID (see DYN.MEMBERS).",
         view.nodes.iter().map(|node| (label(node), u64::from(node.is_reachable()))),
+    );
+    let stable = server.coordinator.stability().status();
+    let awaited = view.nodes.iter().filter(|node| stable.is_stalled && node.tag == stable.holder);
+    page.gauges(
+        "dynamis_member_awaited",
+        "Always 1; while garbage collection is stalled, the labels identify the node that it waits for.",
+        awaited.map(|node| (format!("{},address=\"{}\"", label(node), address(&node.host, node.port)), 1)),
     );
     page.gauges(
         "dynamis_member_answer_seconds",

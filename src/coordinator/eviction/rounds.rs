@@ -7,7 +7,7 @@ use crate::coordinator::request::acks::AckLog;
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::eviction::accesses::Measure;
-use crate::dynamo::eviction::{Rank, Rounds, Usage, write_rate};
+use crate::dynamo::eviction::{Rank, Rounds, Usage, live_limit, write_rate};
 use crate::dynamo::message::operation::{Basis, Edit, EditResult, Operation, OperationKind, Outcome, Put, Work};
 use crate::replica::eviction::{Candidate, usage_of};
 use crate::runtime::env::{random_u64, spawn_blocking, yield_to_ready};
@@ -52,6 +52,7 @@ impl Coordinator {
             let config = settings();
             let wanted = Some((config.maxmemory_policy, config.disk_limit()))
                 .filter(|(policy, limit)| *policy != EvictionPolicy::NoEviction && *limit > 0);
+            self.eviction.is_enabled.store(wanted.is_some(), Relaxed);
             if std::mem::replace(&mut applied, wanted) != wanted {
                 rounds = Rounds::default();
                 wanted.iter().for_each(|(policy, maxdisk)| {
@@ -90,7 +91,9 @@ impl Round<'_> {
         }
         self.acks.set_background();
         let flushed_before = replica.store().stats().background.flushed_bytes;
-        let cutoff = rounds.cutoff(&self.sample().await, self.policy, (replica.live_keys(), start_bytes), limit);
+        let is_stalled = coordinator.stability.status().is_stalled;
+        let live_limit = live_limit(limit, if is_stalled { replica.gc_candidates.tombstone_bytes() } else { 0 });
+        let cutoff = rounds.cutoff(&self.sample().await, self.policy, (replica.live_keys(), start_bytes), live_limit);
         // Nodes that evict at the same time start at different places, so that they share the work.
         let (start, mut evicted) = (Bytes::copy_from_slice(&random_u64().to_be_bytes()), 0);
         for (from, to) in [(start.clone(), None), (Bytes::new(), Some(start))] {
@@ -108,11 +111,7 @@ impl Round<'_> {
                 evicted += count;
             }
         }
-        replica.reclaim().await;
-        replica.store().compact_all();
-        while replica.store().stats().background.is_compacting_all {
-            sleep(CHECK_INTERVAL).await;
-        }
+        replica.compact().await;
         let disk_bytes = replica.store().disk_bytes();
         // What was written during the round has not been considered yet.
         let fresh_bytes = replica.store().stats().background.flushed_bytes.saturating_sub(flushed_before);

@@ -104,6 +104,9 @@ pub enum Control {
     Unheard(Vec<NodeTag>),
     /// The state of the sender's disk. Answered by the same message with the receiver's state. It needs level V5.
     Disk(DiskState),
+    /// The sender cannot store or compare copies at present, so it holds back garbage collection. It is repeated with
+    /// each [`Control::Report`] and has no response. It needs level V5.
+    Unable,
 }
 
 /// How a node's disk responds.

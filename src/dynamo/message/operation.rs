@@ -185,6 +185,18 @@ impl Work {
         Work::Write { writes: vec![Write::Replace(Held::Nothing)], expiry: None, if_absent: false }
     }
 
+    /// Replaces expired values with a tombstone, which a [deletion](Work::deletion) does not do. If the key has a live
+    /// value, the outcome is [`Outcome::Raced`].
+    pub fn clearing() -> Work {
+        let writes = [Held::String(Bytes::new()), Held::Nothing].map(Write::Replace);
+        Work::Write { writes: writes.into(), expiry: None, if_absent: true }
+    }
+
+    /// Whether the work is a [clearing](Work::clearing).
+    pub fn clears(&self) -> bool {
+        matches!(self, Work::Write { writes, if_absent: true, .. } if matches!(writes[..], [_, Write::Replace(Held::Nothing)]))
+    }
+
     /// Whether the work is a [deletion](Work::deletion).
     pub fn deletes(&self) -> bool {
         matches!(self, Work::Write { writes, if_absent: false, .. } if writes[..] == [Write::Replace(Held::Nothing)])
@@ -228,7 +240,7 @@ impl Edit {
     pub fn frees_space(&self) -> bool {
         match &self.work {
             Work::Run(requests) => requests.iter().all(|request| request.frees_space),
-            Work::Write { writes, .. } => writes.iter().all(Write::frees_space),
+            Work::Write { writes, .. } => writes.iter().all(Write::frees_space) || self.work.clears(),
             Work::Resolve { .. } => false,
             Work::Update(requests) => requests.iter().all(|request| request.frees_space),
             Work::Expire(expiry) => *expiry != NewExpiry::Never,

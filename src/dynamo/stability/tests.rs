@@ -1,5 +1,7 @@
 //! Compares watermarks with a naive model that records exactly which node has fsynced which write.
 
+mod large_cluster;
+
 use super::*;
 use proptest::prelude::*;
 
@@ -84,20 +86,31 @@ fn exactly_one_node_of_each_pair_starts_the_comparison() {
 #[test]
 fn cluster_watermark_is_the_minimum_over_all_nodes() {
     let mut a = settled_tracker();
-    assert_eq!(a.cluster_watermark(), (Hlc(0), B));
+    assert_eq!((a.cluster_watermark(), a.awaited(std::iter::empty())), (Hlc(0), B));
     a.heard(B, report(7, Stage::Compared, 4));
-    assert_eq!(a.cluster_watermark(), (Hlc(4), B));
+    assert_eq!((a.cluster_watermark(), a.awaited(std::iter::empty())), (Hlc(4), B));
     a.heard(B, report(7, Stage::Compared, 20));
-    assert_eq!(a.cluster_watermark(), (Hlc(10), A));
+    assert_eq!((a.cluster_watermark(), a.awaited(std::iter::empty())), (Hlc(10), A));
     a.heard(B, report(7, Stage::Compared, 3));
-    assert_eq!(a.cluster_watermark(), (Hlc(10), A), "a watermark never decreases");
+    assert_eq!((a.cluster_watermark(), a.awaited(std::iter::empty())), (Hlc(10), A), "a watermark never decreases");
+}
+
+#[test]
+fn the_awaited_node_is_one_that_is_unable_or_behind_in_the_round_whatever_its_watermark() {
+    let mut a = settled_tracker();
+    a.heard(B, report(7, Stage::Compared, 20));
+    assert_eq!(a.awaited([NodeTag(99), B].into_iter()), B, "the first one is no member");
+    a.step(inputs(8, &[B]));
+    assert_eq!(a.awaited(std::iter::empty()), B, "B has not begun the round");
+    a.heard(B, report(8, Stage::Closed, 20));
+    assert_eq!(a.awaited(std::iter::empty()), A);
 }
 
 #[test]
 fn peer_gc_watermark_raises_the_cluster_watermark() {
     let mut a = settled_tracker();
     a.heard(B, Report { gc_watermark: Hlc(6), ..report(7, Stage::Compared, 4) });
-    assert_eq!(a.cluster_watermark(), (Hlc(6), B));
+    assert_eq!((a.cluster_watermark(), a.awaited(std::iter::empty())), (Hlc(6), B));
 }
 
 #[test]
@@ -178,7 +191,7 @@ fn single_node_advances_its_watermark_alone() {
         a.step(Inputs { due: false, ..alone.clone() });
         finish_cycle(&mut a, &alone);
     }
-    assert_eq!(a.cluster_watermark(), (Hlc(5), A));
+    assert_eq!((a.cluster_watermark(), a.awaited(std::iter::empty())), (Hlc(5), A));
     assert_eq!(a.gc_watermark_of_all(), Some(Hlc(0)));
 }
 
@@ -323,7 +336,7 @@ impl Cluster {
 
     fn check(&self) {
         for (at, machine) in self.machines.iter().enumerate() {
-            let cluster_watermark = machine.cluster_watermark().0;
+            let cluster_watermark = machine.cluster_watermark();
             for other in (0..3).filter(|other| self.incarnations[*other] == 1) {
                 assert!(
                     cluster_watermark <= self.machines[other].cluster_watermark_max(),
@@ -376,7 +389,7 @@ proptest! {
             }
         }
         for machine in &cluster.machines {
-            prop_assert!(machine.cluster_watermark().0 > Hlc(before));
+            prop_assert!(machine.cluster_watermark() > Hlc(before));
         }
     }
 }

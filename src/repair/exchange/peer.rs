@@ -28,6 +28,8 @@ pub(in crate::repair) enum Broken {
     Storage(#[from] crate::storage::error::StorageError),
     #[error("the other node could not read or store its copies")]
     Refused,
+    #[error("one of the two nodes cannot store a copy that it lacks, because its disk is full or has failed")]
+    Unwritable,
     #[error(
         "one of the two nodes is rebuilding, purging, recounting or comparing with another node, or the membership \
          changed"

@@ -205,6 +205,7 @@ fn merge(replica: &Arc<Replica>, differing: Vec<Differing>, conflict: Conflict) 
                 match refusal {
                     // The GC watermark has risen since the request, so the keys must be reread.
                     Refusal::Old => Broken::Moot,
+                    Refusal::Unwritable => Broken::Unwritable,
                     _ => Broken::Refused,
                 }
             })?;
@@ -244,6 +245,9 @@ async fn give(
     }
     let count = requests.count();
     let answers = read_responses(&peer.ask(requests.into_body()).await?, count)?;
+    if answers.contains(&Response::Refused(Refusal::Unwritable)) {
+        return Err(Broken::Unwritable);
+    }
     if !answers.iter().all(|answer| matches!(answer, Response::Applied { durable } if *durable || !sync)) {
         return Err(Broken::Refused);
     }

@@ -34,7 +34,7 @@ pub async fn serve(replica: Arc<Replica>, from: NodeId, request: ExchangeRequest
 fn standing(replica: &Replica, from: NodeId, asker: Caller) -> Standing {
     let now = Instant::now();
     let free = match asker {
-        // Copying only reads from this node, so it works even when the disk is full.
+        // Copying only reads from this node, so it works even when the disk has failed.
         Caller::Copies => true,
         Caller::Repairs => replica.repair_lock.acquire(from, now),
         Caller::Looks => {
@@ -44,7 +44,7 @@ fn standing(replica: &Replica, from: NodeId, asker: Caller) -> Standing {
     };
     match free {
         _ if replica.is_rebuilding() => Standing::Rebuilding,
-        true if (replica.is_writable() || asker == Caller::Copies)
+        true if (replica.store().takes_removals() || asker == Caller::Copies)
             && !replica.is_purging()
             && !replica.is_backfilling() =>
         {

@@ -1,8 +1,8 @@
-//! Finds and collects garbage, using one candidate bit for each Merkle leaf that may hold a tombstone, an expiry or a
-//! long context.
+//! Finds and collects garbage, using a [due time](state) for each Merkle leaf that may hold a tombstone, an expiry
+//! or a long context.
 //!
 //! # Contract
-//! - A leaf whose bit is clear holds no garbage. The exception is a leaf that a
+//! - A leaf that is not due holds no collectable garbage. The exception is a leaf that a
 //!   [backfill](crate::replica::summary::backfill) has not reached yet, so the collector waits for the backfill.
 //! - [`Object::collect_garbage`] decides what to remove. The record, the key counters and the Merkle trees change
 //!   atomically under the key's lock. Deleting a record also discards the actor under which this node wrote the key.
@@ -34,6 +34,9 @@ const FIELD_STEPS_MAX: usize = 512;
 /// marked leaves if the gap holds fewer records.
 const GAP_RECORDS_MAX: u64 = 16;
 
+/// Scans some leaves that are near each other.
+type ScanNear<'a> = dyn FnMut(&[u32]) -> Result<(), StorageError> + 'a;
+
 /// The result of reaping some leaves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reaped {
@@ -53,8 +56,8 @@ impl Replica {
     }
 
     /// Collects the garbage in the given marked leaves, which must be in ascending order. `may` selects the keys that
-    /// may be reaped, namely those of which this node is a complete home node. A leaf stays marked if it still holds
-    /// garbage. Reads the disk.
+    /// may be reaped, namely those of which this node is a complete home node. A leaf that still holds garbage gets
+    /// a new due time. Reads the disk.
     pub fn reap(
         &self,
         database: u8,
@@ -63,23 +66,43 @@ impl Replica {
         may: &dyn Fn(&StorageKey) -> bool,
     ) -> Result<(Batch, Reaped), StorageError> {
         leaves.iter().for_each(|leaf| self.gc_candidates.unmark(database, *leaf));
-        // Unmark before the barrier. Earlier writes are then visible to the scan, and later ones mark their leaf again.
+        let (mut batch, mut reaped) = (Batch::freeing_space(), Reaped::default());
+        self.scan_unmarked(database, leaves, &mut |mut near| {
+            while !near.is_empty() {
+                near = self.reap_range(&mut batch, &mut reaped, (database, near), below, may)?;
+            }
+            Ok(())
+        })?;
+        Ok((batch, reaped))
+    }
+
+    /// Calls `scan` for each group of nearby leaves, whose due times the caller has just cleared. No write is missed:
+    /// the scan sees it, or its leaf is marked again. After an error, all the leaves are marked again.
+    pub(super) fn scan_unmarked(
+        &self,
+        database: u8,
+        leaves: &[u32],
+        scan: &mut ScanNear<'_>,
+    ) -> Result<(), StorageError> {
+        let (Some(first), Some(last)) = (leaves.first(), leaves.last()) else { return Ok(()) };
         let settled = self.store.commit_barrier();
-        let (mut batch, mut reaped) = (Batch::new(), Reaped::default());
+        // These writes may have set their due times before the caller cleared them, and the scan cannot see them yet.
+        let (from, to) = Run::range_of_leaves(*first, last - first + 1);
+        let uncommitted = self.store.changed_keys(&from, to.as_ref().map(|to| to.as_slice()));
+        for key in uncommitted.into_iter().filter_map(StorageKey::from_bytes) {
+            let leaf = Run::leaf_of(key.token());
+            if key.database() == database && leaves.binary_search(&leaf).is_ok() {
+                self.gc_candidates.mark(database, leaf);
+            }
+        }
         let records = self.live_keys() + self.gc_candidates.tombstones().max(0).unsigned_abs();
         let gap_max = (GAP_RECORDS_MAX << LEAF_BITS) / records.max(1);
-        let result = settled.and_then(|()| {
-            leaves.chunk_by(|leaf, next| u64::from(next - leaf - 1) <= gap_max).try_for_each(|mut near| {
-                while !near.is_empty() {
-                    near = self.reap_range(&mut batch, &mut reaped, (database, near), below, may)?;
-                }
-                Ok(())
-            })
-        });
+        let mut groups = leaves.chunk_by(|leaf, next| u64::from(next - leaf - 1) <= gap_max);
+        let result = settled.and_then(|()| groups.try_for_each(scan));
         if result.is_err() {
             leaves.iter().for_each(|leaf| self.gc_candidates.mark(database, *leaf));
         }
-        result.map(|()| (batch, reaped))
+        result
     }
 
     /// Reaps the given leaves, which are in ascending order, with one scan, and marks those that still hold garbage.
@@ -93,7 +116,6 @@ impl Replica {
         may: &dyn Fn(&StorageKey) -> bool,
     ) -> Result<&'a [u32], StorageError> {
         let (Some(first), Some(last)) = (leaves.first(), leaves.last()) else { return Ok(leaves) };
-        let keep_marked = |key: &StorageKey| self.gc_candidates.mark(database, Run::leaf_of(key.token()));
         let mut collectable = Vec::new();
         let (from, to) = Run::range_of_leaves(*first, last - first + 1);
         self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
@@ -103,22 +125,22 @@ impl Replica {
             let Some(key) = key else { return ControlFlow::Continue(()) };
             // A damaged record is left to anti-entropy.
             match value.map(|value| Record::decode(&Bytes::copy_from_slice(value))) {
-                None => match self.indexed_collectable_from(&key) {
-                    // The collection has changed recently, or has not expired yet.
-                    Some(from) if from > below.gc_watermark => {
-                        keep_marked(&key);
-                        self.gc_candidates.expect(from);
+                None => {
+                    let (from, end_ms) = self.indexed_due_times(&key);
+                    end_ms.into_iter().for_each(|end_ms| self.gc_candidates.note_expiry(&key, end_ms));
+                    match from {
+                        // The collection has changed recently, or has not expired yet.
+                        Some(from) if from > below.gc_watermark => self.gc_candidates.note_from(&key, from, None),
+                        Some(_) if may(&key) => collectable.push(key),
+                        Some(_) => self.gc_candidates.revisit(&key, below),
+                        None => {}
                     }
-                    Some(_) if may(&key) => collectable.push(key),
-                    Some(_) => keep_marked(&key),
-                    None => {}
-                },
+                }
                 Some(Ok(Record { object, .. })) if object.may_have_garbage() => {
                     if may(&key) && object.clone().collect_garbage(below) {
                         collectable.push(key);
                     } else {
-                        keep_marked(&key);
-                        self.gc_candidates.expect_after(below, &object);
+                        self.gc_candidates.note_after(&key, below, &object);
                     }
                 }
                 Some(_) => {}
@@ -128,23 +150,20 @@ impl Replica {
         let mut reached = leaves.len();
         if let Some(key) = collectable.get(REAPED_MAX - 1) {
             // The rest of this key's leaf waits for the next pass.
-            keep_marked(key);
-            self.gc_candidates.expect(below.gc_watermark);
+            self.gc_candidates.mark(database, Run::leaf_of(key.token()));
             reached = leaves.partition_point(|leaf| *leaf <= Run::leaf_of(key.token()));
         }
         for key in collectable {
-            let (changed, may_have_garbage) = self.collect_garbage(batch, &key, below)?;
-            reaped.records += u64::from(changed);
-            if may_have_garbage {
-                keep_marked(&key);
-            }
+            reaped.records += u64::from(self.collect_garbage(batch, &key, below)?);
         }
         Ok(&leaves[reached..])
     }
 
-    /// Returns [`Indexed::collectable_from`] for a large collection, or zero if its index is unavailable.
-    fn indexed_collectable_from(&self, key: &StorageKey) -> Option<Hlc> {
-        self.store.read_indexed(key.as_bytes(), Indexed::collectable_from).ok().flatten().unwrap_or(Some(Hlc(0)))
+    /// Returns [`Indexed::collectable_from`] and [`Indexed::end`] for a large collection, or zeros if its index is
+    /// unavailable.
+    fn indexed_due_times(&self, key: &StorageKey) -> (Option<Hlc>, Option<u64>) {
+        let times = self.store.read_indexed(key.as_bytes(), |indexed| (indexed.collectable_from(), indexed.end()));
+        times.ok().flatten().unwrap_or((Some(Hlc(0)), Some(0)))
     }
 
     /// Returns the keys in a range that have a sibling to drop. Such a sibling is causally stable at `gc_watermark`,
@@ -242,58 +261,50 @@ impl Replica {
         Ok(steps > 0)
     }
 
-    /// Collects one key's garbage. Returns whether the record changed, and whether garbage remains for a later pass.
-    fn collect_garbage(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        below: &GcBounds<'_>,
-    ) -> Result<(bool, bool), StorageError> {
+    /// Collects one key's garbage, and records when the rest is due. Returns whether the record changed.
+    fn collect_garbage(&self, batch: &mut Batch, key: &StorageKey, below: &GcBounds<'_>) -> Result<bool, StorageError> {
         if self.has_index(key)
             && let Some(remains) = self.clear_indexed(batch, key, |indexed| indexed.remains(below))?
         {
             self.stats.expired.fetch_add(1, Ordering::Relaxed);
             self.stats.tombstones_reaped.fetch_add(u64::from(remains.is_empty()), Ordering::Relaxed);
-            return Ok((true, remains.may_have_garbage()));
+            return Ok(true);
         }
         let has_lost_fields = self.collect_fields(batch, key, below)?;
         let by_index = |indexed: &mut Indexed| {
             let too_early = indexed.removable_from(below).filter(|from| *from > below.gc_watermark);
             if let Some(from) = too_early.filter(|_| indexed.is_over(below.gc_watermark.ms())) {
-                self.gc_candidates.expect(from);
-                return Some(((false, true), Vec::new()));
+                self.gc_candidates.note_from(key, from, None);
+                return Some((false, Vec::new()));
             }
             let before = indexed.summary(key);
             let deltas = indexed.collect_garbage(below)?;
             self.note_changes(key, (&before, indexed), &deltas)?;
-            let left = indexed.collectable_from().inspect(|from| self.gc_candidates.expect(*from));
-            Some(((has_lost_fields || !deltas.is_empty(), left.is_some()), deltas))
+            indexed.collectable_from().into_iter().for_each(|from| self.gc_candidates.note_from(key, from, None));
+            Some((has_lost_fields || !deltas.is_empty(), deltas))
         };
         if self.has_index(key)
-            && let Some(collected) = self.store.edit_indexed(batch, key.as_bytes(), by_index)?
+            && let Some(is_changed) = self.store.edit_indexed(batch, key.as_bytes(), by_index)?
         {
-            return Ok(collected);
+            return Ok(is_changed);
         }
         self.store.edit(batch, key.as_bytes(), |old| {
-            let Some(Ok(mut record)) = old.as_ref().map(Record::decode) else { return ((false, false), Edit::Keep) };
+            let Some(Ok(mut record)) = old.as_ref().map(Record::decode) else { return (false, Edit::Keep) };
             let before = record.object.clone();
             if !record.object.collect_garbage(below) {
-                self.gc_candidates.expect_after(below, &record.object);
-                return ((false, true), Edit::Keep);
+                self.gc_candidates.note_after(key, below, &record.object);
+                return (false, Edit::Keep);
             }
+            // This also records when the remaining garbage is due.
             self.note_change(key, &before, &record.object);
             if before.has_value() && !record.object.has_value() {
                 self.stats.expired.fetch_add(1, Ordering::Relaxed);
             }
             if record.object.is_empty() {
                 self.stats.tombstones_reaped.fetch_add(1, Ordering::Relaxed);
-                return ((true, false), Edit::Remove);
+                return (true, Edit::Remove);
             }
-            let may_have_garbage = record.object.may_have_garbage();
-            if may_have_garbage {
-                self.gc_candidates.expect_after(below, &record.object);
-            }
-            ((true, may_have_garbage), Edit::Put(keyed(key, &record)))
+            (true, Edit::Put(keyed(key, &record)))
         })
     }
 }

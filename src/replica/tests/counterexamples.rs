@@ -46,7 +46,7 @@ fn settled() -> StabilityTracker {
     a.step(all.clone());
     a.clock_read(Hlc(10));
     finish(&mut a, &all, &[]);
-    assert_eq!(a.cluster_watermark().0, Hlc(10));
+    assert_eq!(a.cluster_watermark(), Hlc(10));
     a
 }
 
@@ -239,7 +239,7 @@ fn a_new_node_blocks_the_watermark_and_adopts_it_only_after_all_nodes_see_the_jo
     assert_eq!(newcomer.gc_watermark_of_all(), Some(Hlc(40)), "the new node's timestamps start above this watermark");
     let mut c = settled();
     c.step(Inputs { others: BTreeSet::from([B, C, NodeTag(9)]), ..inputs(10) });
-    assert_eq!(c.cluster_watermark(), (Hlc(0), NodeTag(9)));
+    assert_eq!(c.cluster_watermark(), Hlc(0));
 }
 
 #[test]

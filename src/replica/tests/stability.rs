@@ -73,7 +73,7 @@ pub(super) fn reap(replica: &Arc<Replica>, gc_watermark: Hlc, may: bool) -> Reap
 }
 
 fn marked(replica: &Replica) -> bool {
-    replica.gc_candidates.leaves(0).contains(&Run::leaf_of(key().token()))
+    replica.gc_candidates.collectable_leaves(0, Hlc(u64::MAX)).contains(&Run::leaf_of(key().token()))
 }
 
 fn sums(replica: &Replica) -> (u64, (u64, u64), i64) {
@@ -95,17 +95,56 @@ fn after_a_pass_only_leaves_with_garbage_stay_marked() {
     let below =
         GcBounds { gc_watermark: replica.clock.last(), drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0) };
     let spared = &keys[..100];
-    let (batch, reaped) =
-        replica.reap(0, &replica.gc_candidates.leaves(0), &below, &|key| !spared.contains(key)).unwrap();
+    let (batch, reaped) = replica
+        .reap(0, &replica.gc_candidates.collectable_leaves(0, Hlc(u64::MAX)), &below, &|key| !spared.contains(key))
+        .unwrap();
     replica.submit(batch, false, |result| assert!(result.is_ok()));
 
     let left: Vec<_> = keys.iter().filter(|key| replica.store().get(key.as_bytes()).unwrap().is_some()).collect();
     assert_eq!(reaped.records as usize + left.len(), keys.len());
     // Each of the five scans that stop early may leave the rest of one leaf, and keeps that leaf marked.
     assert!((100..=105).contains(&left.len()), "{} keys are left", left.len());
-    let marked = replica.gc_candidates.leaves(0);
+    let marked = replica.gc_candidates.collectable_leaves(0, Hlc(u64::MAX));
     assert!(left.iter().all(|key| marked.contains(&Run::leaf_of(key.token()))));
     assert!(marked.len() <= 105, "{} leaves are marked", marked.len());
+}
+
+#[test]
+fn one_delete_makes_only_its_own_leaf_due() {
+    let (replica, mut batch) = (replica(), Batch::new());
+    let session = Put { expiry: Some(wall_ms() + 3_600_000), ..value("v", Basis::Local) };
+    for number in 0..1000 {
+        let key = StorageKey::new(0, format!("session:{number}").as_bytes()).unwrap();
+        replica.put(&mut batch, &key, &session, Conflict::Siblings, None, wall_ms()).unwrap();
+    }
+    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    delete(&replica);
+    let due = |gc_watermark| replica.gc_candidates.collectable_leaves(0, gc_watermark);
+    assert_eq!(due(replica.clock.last()), [Run::leaf_of(key().token())]);
+    reap(&replica, replica.clock.last(), true);
+    assert!(due(replica.clock.last()).is_empty());
+    assert!(due(Hlc::from_ms(wall_ms() + 7_200_000)).len() > 900);
+}
+
+#[test]
+fn an_expired_copy_is_found_once_it_is_due_even_after_the_reaper_has_scanned_its_leaf() {
+    let (replica, at) = (replica(), wall_ms() + 60_000);
+    put(&replica, &Put { expiry: Some(at), ..value("a", Basis::Local) }).unwrap();
+    reap(&replica, replica.clock.last(), true);
+    let search = |until_ms| {
+        let leaves = replica.gc_candidates.expired_leaves(0, until_ms);
+        (leaves.len(), replica.expired_copies((0, &leaves), until_ms, &|copy| copy.expired_ms + 5).unwrap().len())
+    };
+    assert_eq!([at - 1, at, at + 4, at + 5, at + 6].map(search), [(0, 0), (1, 0), (0, 0), (1, 1), (0, 0)]);
+}
+
+#[test]
+fn a_write_that_is_uncommitted_during_a_scan_keeps_its_leaf_due() {
+    let (replica, mut batch) = (replica(), Batch::new());
+    let delete = Put { value: None, ..value("", Basis::Local) };
+    replica.put(&mut batch, &key(), &delete, Conflict::Siblings, None, wall_ms()).unwrap();
+    assert_eq!(reap(&replica, replica.clock.last(), true).records, 0);
+    assert!(marked(&replica));
 }
 
 #[test]

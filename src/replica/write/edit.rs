@@ -193,7 +193,7 @@ impl Replica {
         };
         let work = decided.as_ref().unwrap_or(&edit.work);
         let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
-        if !object.has_members() && object.value_bytes() >= patched_bytes_min() && !work.deletes() {
+        if !object.has_members() && object.value_bytes() >= patched_bytes_min() && !work.deletes() && !work.clears() {
             self.store.expect_edit(key.as_bytes());
         }
         // The old state of a large collection is kept, so that other replicas can be sent only a delta.
@@ -211,8 +211,10 @@ impl Replica {
             is_changed: false,
             entry: None,
         };
-        let found = (is_simulated() && matches!(work, Work::Write { .. }) && (work.deletes() || decided.is_some()))
-            .then(|| editing.object.clone());
+        let found = (is_simulated()
+            && matches!(work, Work::Write { .. })
+            && (work.deletes() || work.clears() || decided.is_some()))
+        .then(|| editing.object.clone());
         let work_replies = editing.apply(work)?;
         if let Some(found) = found.filter(|found| editing.is_changed && !found.has_members()) {
             crate::replica::inspection::note_minted(key, &editing.object.siblings[0], &found, None);

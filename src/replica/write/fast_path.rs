@@ -25,6 +25,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::field_expiry::FieldExpiry;
+use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::packed::{Packed, PackedEdit, Totals, put_string, string_bytes};
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{self, Record, whole_behind};
@@ -374,7 +375,8 @@ impl Replica {
             self.trees.replace(key, digest_before, after.digest);
         }
         if after.may_have_garbage() {
-            self.gc_candidates.note_from(key, after.collectable_from(self.clock.drift_ms_max()));
+            let expires_ms = earlier(after.expiry, after.first_field_deadline);
+            self.gc_candidates.note_from(key, after.collectable_from(self.clock.drift_ms_max()), expires_ms);
         }
     }
 }

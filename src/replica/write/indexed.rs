@@ -290,7 +290,10 @@ impl Replica {
             self.counts.change(key, KeyState::until(before.newest.1), state);
         }
         if let Some(deadline) = first_field_deadline {
-            self.gc_candidates.note_from(key, gone(deadline, self.clock.drift_ms_max()));
+            self.gc_candidates.note_from(key, gone(deadline, self.clock.drift_ms_max()), Some(deadline));
+        }
+        if let Some(expiry) = indexed.expiry() {
+            self.gc_candidates.note_expiry(key, expiry);
         }
         for Delta { written, .. } in deltas {
             self.flushes.seen.note(key.database(), written, self.tag);

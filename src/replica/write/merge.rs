@@ -185,7 +185,7 @@ impl Replica {
         if !terms.is_put && copy.highest().ms() + LATE_MS < self.clock.now_ms() {
             self.on_late_copy.get().into_iter().for_each(|callback| callback(key));
         }
-        batch.removing(!copy.has_value() || (terms.is_put && copy.has_just_freed_space()));
+        batch.removing(self.may_use_reserve(key, copy, terms.is_put));
         Ok(())
     }
 

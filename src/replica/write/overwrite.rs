@@ -5,7 +5,8 @@
 //! # Contract
 //! Records, outcomes, Merkle trees and key counters are the same as on the general path; the tests run both. This
 //! module changes nothing and falls back to the general path if the collection has neither a loaded index nor pages, or
-//! if anything has expired, was flushed or may be garbage-collected.
+//! if anything was flushed or may be garbage-collected. It also does so if the collection has expired, unless a delete
+//! covers all of it.
 
 use super::edit::Size;
 use super::{NotStored, Stored, keyed, stored};
@@ -42,7 +43,7 @@ impl Replica {
             (Basis::Given(context), None) if context.highest().ms() <= now_ms + FUTURE_MS_MAX => Some(&**context),
             _ => return None,
         };
-        self.overwrite(batch, key, now_ms, |indexed| {
+        self.overwrite(batch, key, (now_ms, given.filter(|_| put.value.is_none())), |indexed| {
             let seen = given.unwrap_or(indexed.context());
             let mut object = indexed.unseen_by(seen)?;
             let (dot, actor_epoch) = self.dot_above(indexed, seen, now_ms)?;
@@ -69,7 +70,7 @@ impl Replica {
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
         let mut first = Hlc(0);
-        let deleted = self.overwrite(batch, key, now_ms, |indexed| {
+        let deleted = self.overwrite(batch, key, (now_ms, None), |indexed| {
             if watched.is_some_and(|watched| watched.is_touched_by(&indexed.watch_version(key, now_ms))) {
                 return None;
             }
@@ -91,7 +92,7 @@ impl Replica {
     ) -> Option<Result<Stored, NotStored>> {
         let Work::Write { writes, expiry, .. } = &edit.work else { return None };
         let mut first = None;
-        let replaced = self.overwrite(batch, key, now_ms, |indexed| {
+        let replaced = self.overwrite(batch, key, (now_ms, None), |indexed| {
             let is_touched =
                 edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key, now_ms)));
             // The new value must supersede every expiry register whose time has passed, including those of the members
@@ -133,7 +134,8 @@ impl Replica {
             return false;
         }
         let now_ms = self.clock.now_ms();
-        let merged = self.overwrite(batch, key, now_ms, |indexed| {
+        let deleted = (!copy.has_value()).then_some(&copy.context);
+        let merged = self.overwrite(batch, key, (now_ms, deleted), |indexed| {
             // A member that both copies contain would not be loaded here, and would look removed.
             if copy.siblings.iter().any(|sibling| indexed.context().covers(&sibling.dot)) {
                 return None;
@@ -197,18 +199,22 @@ impl Replica {
     }
 
     /// Replaces a large collection with the record that `replace` returns. Returns `None` if there is no such record.
+    /// `deleted` is the context of a write that only deletes.
     fn overwrite(
         &self,
         batch: &mut Batch,
         key: &StorageKey,
-        now_ms: u64,
+        (now_ms, deleted): (u64, Option<&Context>),
         replace: impl FnOnce(&Indexed) -> Option<Record>,
     ) -> Result<Option<Stored>, StorageError> {
         let flushed = self.flushes.version();
         let replaced = self.store.replace_indexed(batch, key.as_bytes(), |indexed| {
-            let before =
-                indexed.part(&[]).filter(|_| !self.is_incomplete(key) && self.is_current(key, indexed, now_ms))?;
+            // If no member remains, it does not matter whether they have expired.
+            let removes_all = deleted.is_some_and(|deleted| deleted.descends(indexed.context()));
+            let is_current = self.is_current(key, indexed, if removes_all { 0 } else { now_ms });
+            let before = indexed.part(&[]).filter(|_| !self.is_incomplete(key) && is_current)?;
             let new = replace(indexed)?;
+            self.gc_candidates.note_freed(indexed.bytes());
             self.note_change_from(key, (&before, indexed.summary(key).digest), (&new.object, None));
             let keyed = keyed(key, &new);
             Some((stored(&keyed.shared_value().unwrap_or_default(), new), keyed))

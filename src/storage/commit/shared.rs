@@ -186,6 +186,17 @@ impl Shared {
         self.free_bytes.load(Ordering::Relaxed) < floor.saturating_mul(2).max(ROOM_BYTES_MIN)
     }
 
+    /// The free space above the configured minimum.
+    pub(super) fn headroom_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed).saturating_sub(self.free_bytes_min.load(Ordering::Relaxed))
+    }
+
+    /// See [`Store::reserve_used_bytes`](super::store::Store::reserve_used_bytes).
+    pub(super) fn reserve_used_bytes(&self) -> Option<u64> {
+        let (free, floor) = (self.free_bytes.load(Ordering::Relaxed), self.free_bytes_min.load(Ordering::Relaxed));
+        (free >= (floor / 2).min(ROOM_BYTES_MIN)).then(|| floor.saturating_sub(free))
+    }
+
     /// Whether the last check found at least `bytes`, and at least the configured minimum, of free space.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
         self.free_bytes.load(Ordering::Relaxed) >= self.free_bytes_min.load(Ordering::Relaxed).max(bytes)

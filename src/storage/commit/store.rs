@@ -451,6 +451,17 @@ impl Store {
         self.shared.is_low_on_space()
     }
 
+    /// How much the store can grow before it refuses writes.
+    pub fn headroom_bytes(&self) -> u64 {
+        self.shared.headroom_bytes()
+    }
+
+    /// How far the free space is below its minimum. Returns `None` if the rest has to be kept for compaction, which
+    /// gets half of the reserve, but at most 64 MiB.
+    pub fn reserve_used_bytes(&self) -> Option<u64> {
+        self.shared.reserve_used_bytes()
+    }
+
     /// Returns the engine's original failure if `error` is only a consequence of it. Otherwise returns `error`.
     pub fn cause_of(&self, error: StorageError) -> StorageError {
         match error {

@@ -110,7 +110,7 @@ pub const RULES: &[Rule] = &[
         severity: "warning",
         conditions: &[Condition::Above("dynamis_cluster_watermark_lag_seconds", 6.0 * 3600.0)],
         problem: "{culprit} has held back the garbage collection of tombstones for more than 6 hours.",
-        remedy: "Bring it back, or remove it with CLUSTER FORGET.",
+        remedy: "Bring it back, free its disk, or remove it with CLUSTER FORGET.",
     },
     Rule {
         name: CLOCK_WRONG,

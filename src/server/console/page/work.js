@@ -54,8 +54,9 @@ function tasks({ nodes }) {
 
 /** @param {Task} task */
 function stateOf({ state, remark, "pause-ends-in-s": left }) {
-  if (state !== "paused") return state === "running" ? badge("busy", state) : state;
-  return [badge("warning", `paused for ${duration(left)}`), html("small", {}, remark)];
+  if (state === "running") return badge("busy", state);
+  if (state !== "paused" && !remark) return state;
+  return [badge("warning", state === "paused" ? `paused for ${duration(left)}` : state), html("small", {}, remark)];
 }
 
 /** @param {Task} task */

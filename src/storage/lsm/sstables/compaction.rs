@@ -10,7 +10,8 @@
 //! - While paused by an operator, the thread merges only partitions with enough runs that writes would soon stall. The
 //!   rate limit does not apply to those partitions either.
 //! - A full compaction visits each partition once, even during a pause. If a partition's merge fails, it continues with
-//!   the next partition.
+//!   the next partition. It is requested when much of the data is garbage, so it tries a merge even if the input would
+//!   not fit on the disk, and splits the partition only if the output turns out too large.
 //! - When the [`Compactor`] is dropped, a merge in progress is abandoned within a thousand entries.
 
 use std::collections::HashMap;
@@ -38,7 +39,7 @@ const ROUND: Duration = Duration::from_millis(200);
 /// How often an idle thread checks for work.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// The disk space that a merge always leaves free.
+/// The disk space that a merge leaves free. A full compaction may use half of it, because nothing else could free space.
 const SPARE_BYTES: u64 = 32 << 20;
 
 /// A run is small if it has less than `1 / SMALL_SHARE` of its partition's bytes.
@@ -179,17 +180,9 @@ impl Worker {
 
     fn work(&mut self, version: &Version, job: Job) {
         let (partition, done) = match job {
-            Job::Sweep { partition } => {
-                if let runs @ 2.. = version.partitions[partition].runs.len() {
-                    self.work(version, Job::Merge { partition, runs });
-                }
-                return *self.tree.sweep.lock() = version.end_of(partition).map(Bytes::copy_from_slice);
-            }
+            Job::Sweep { partition } => (partition, self.sweep(version, partition)),
             Job::Split { partition } => (partition, self.split(version, partition)),
-            Job::Merge { partition, runs } => {
-                let merge = || self.merge(version, partition, runs);
-                (partition, catch_unwind(AssertUnwindSafe(merge)).unwrap_or(Err(Failed::Panicked)))
-            }
+            Job::Merge { partition, runs } => (partition, self.merge(version, partition, runs)),
         };
         let from = &version.partitions[partition].from;
         match done {
@@ -220,6 +213,25 @@ impl Worker {
         })?)
     }
 
+    /// Merges all runs of a partition and moves the full compaction on, or splits the partition for another attempt.
+    fn sweep(&self, version: &Version, at: usize) -> Result<(), Failed> {
+        let (partition, to) = (&version.partitions[at], version.end_of(at));
+        let (count, can_split) = (partition.runs.len(), partition.split(to).is_some());
+        // A large output would push the free space below the minimum, and writes would be refused meanwhile.
+        let room = |free: u64| if can_split { free / 3 } else { free - SPARE_BYTES.min(free / 2) };
+        let bytes_max = (self.free_bytes)().map_or(u64::MAX, room);
+        let done = match if count < 2 { Ok(()) } else { self.rewrite(version, at, count, bytes_max) } {
+            Err(Failed::NoSpace) if can_split => match self.split(version, at) {
+                Ok(()) => return Ok(()),
+                failed => failed,
+            },
+            Err(Failed::NoSpace) => self.merge(version, at, count),
+            done => done,
+        };
+        *self.tree.sweep.lock() = to.map(Bytes::copy_from_slice);
+        done
+    }
+
     fn merge(&self, version: &Version, at: usize, count: usize) -> Result<(), Failed> {
         let (partition, to) = (&version.partitions[at], version.end_of(at));
         let free = (self.free_bytes)().map(|free| free.saturating_sub(SPARE_BYTES));
@@ -229,6 +241,17 @@ impl Worker {
             return self.split(version, at);
         }
         let count = (count.min(2)..=count).rev().find(fits).ok_or(Failed::NoSpace)?;
+        self.rewrite(version, at, count, u64::MAX)
+    }
+
+    /// Replaces the newest `count` runs of a partition with one run of at most `bytes_max` bytes.
+    fn rewrite(&self, version: &Version, at: usize, count: usize, bytes_max: u64) -> Result<(), Failed> {
+        let write = || self.write_run(version, at, count, bytes_max);
+        catch_unwind(AssertUnwindSafe(write)).unwrap_or(Err(Failed::Panicked))
+    }
+
+    fn write_run(&self, version: &Version, at: usize, count: usize, bytes_max: u64) -> Result<(), Failed> {
+        let (partition, to) = (&version.partitions[at], version.end_of(at));
         let runs = &partition.runs[..count];
         let is_oldest = count == partition.runs.len();
         let entries = |run: &Run| -> Result<Entries, lsm_tree::Error> {
@@ -237,7 +260,8 @@ impl Worker {
             Ok(Box::new(read.collect::<Result<Vec<_>, _>>()?.into_iter().flatten()))
         };
         let merge = Merge::new(runs.iter().map(entries).collect::<Result<_, _>>()?);
-        let tier = if bytes(count) < partition.bytes() / SMALL_SHARE { Tier::Small } else { Tier::Large };
+        let bytes: u64 = runs.iter().map(|run| run.size.bytes).sum();
+        let tier = if bytes < partition.bytes() / SMALL_SHARE { Tier::Small } else { Tier::Large };
         let mut writer = RunWriter::new(&self.tree, self.tree.settings.table_bytes, tier);
         let mut size = RunSize::default();
         let (mut looked, mut counted_bytes) = (Instant::now(), 0);
@@ -257,6 +281,9 @@ impl Worker {
             }
             let is_removed = value.is_none();
             size.add(writer.add(key, value)?, is_removed);
+            if size.bytes > bytes_max {
+                return Err(Failed::NoSpace);
+            }
         }
         let tables = writer.finish()?;
         let merged = (!tables.is_empty()).then(|| Run { tables: tables.clone().into(), size });

@@ -150,6 +150,19 @@ fn compaction_splits_partitions_when_disk_space_is_low() {
 }
 
 #[test]
+fn a_full_compaction_frees_a_disk_that_has_no_room_for_its_input() {
+    let folder = tempfile::tempdir().unwrap();
+    let (tree, mut model) = (create(folder.path()), Model::new());
+    ingest(&tree, &mut model, &numbered(0, 3000, Some(200)));
+    ingest(&tree, &mut model, &numbered(0, 3000, Some(1)));
+    let _compactor = Compactor::start(tree.clone(), Box::new(|| Some(20_000))).unwrap();
+    tree.compact_all();
+    wait_until("the compaction ends", || !tree.background().is_compacting_all);
+    assert_eq!(tree.background().runs_most, 1);
+    assert_eq!(listing(&tree, &[], None), model.into_iter().collect::<Vec<_>>());
+}
+
+#[test]
 fn a_failed_merge_loses_nothing_and_is_retried() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());

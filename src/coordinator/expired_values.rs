@@ -1,0 +1,243 @@
+//! Replaces expired values with tombstones while garbage collection is [stalled](crate::repair::stability), so that
+//! they free their space although a node is down.
+//!
+//! # Contract
+//! - A value is replaced only if a majority of its home nodes has no live value of the key. With N = 2, the reachable
+//!   home nodes suffice. An extension that only the other nodes have is therefore lost. That needs W nodes behind a
+//!   network partition, so values wait [longer](SPLIT_PATIENCE) while one is possible.
+//! - The tombstone is an ordinary write, which takes effect only if the key is still absent when its first home node
+//!   runs it. It therefore never replaces a value or an extension that was written meanwhile.
+//! - A collection that is too large to load is deleted by its context instead, which also spares later writes.
+//! - Every node searches its own copies, because the first home node may lack one. The others wait a little, and
+//!   usually receive the tombstone meanwhile.
+//! - The work does not use the background budget, because it has to keep up with the clients.
+//!
+//! # Out of scope
+//! The expired fields of a hash that still has live ones wait for garbage collection.
+
+use super::Coordinator;
+use super::request::acks::AckLog;
+use super::request::placement::homes;
+use crate::domain::key::{DATABASES, StorageKey};
+use crate::domain::object::indexed::pieces::whole_bytes_max;
+use crate::domain::object::summary::Summary;
+use crate::domain::policy::{Conflict, Policy};
+use crate::dynamo::message::data::{Requests, Response, read_responses};
+use crate::dynamo::message::data_plane::RequestKind;
+use crate::dynamo::message::operation::{
+    Basis, Edit, EditResult, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome, Put, Work,
+};
+use crate::membership::view::View;
+use crate::replica::gc::expired::ExpiredCopy;
+use crate::runtime::env::{spawn_blocking, yield_to_ready};
+use crate::runtime::throttle::task::Task;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The pause between two searches.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// How long expired values stay while the unreachable nodes could acknowledge writes by themselves, and how long that
+/// rule outlasts their return. It does not apply if the disk is nearly full, or if the keys may be evicted anyway.
+const SPLIT_PATIENCE: Duration = Duration::from_secs(60);
+
+/// How much longer each home node waits than the one before it. A node that is not a home node comes last.
+const TURN_MS: u64 = 1_000;
+
+/// How long a copy waits after it could not be replaced.
+const RETRY_MS: u64 = 10_000;
+
+/// The number of leaves that are searched at a time.
+const LEAVES: usize = 256;
+
+/// The limits of one batch of writes.
+const BATCH_KEYS: usize = 256;
+const BATCH_BYTES: usize = 4 << 20;
+
+impl Coordinator {
+    /// Runs forever.
+    pub async fn replace_expired_values(self: Arc<Self>) {
+        let (replica, acks) = (&self.replica, AckLog::default());
+        acks.set_background();
+        let mut patient_until = [Instant::now(); DATABASES as usize];
+        loop {
+            sleep(PAUSE).await;
+            let view = self.view();
+            let absent = view.nodes.iter().filter(|node| !node.is_dead && !node.is_heard()).count();
+            for (policy, until) in view.policies.iter().zip(&mut patient_until) {
+                if absent >= usize::from(policy.w) {
+                    *until = Instant::now() + SPLIT_PATIENCE;
+                }
+            }
+            let is_urgent = replica.store().is_low_on_space() || self.eviction.is_enabled();
+            for (database, patient_until) in (0..DATABASES).zip(patient_until) {
+                let is_patient = !is_urgent && Instant::now() < patient_until;
+                let patience_ms = if is_patient { SPLIT_PATIENCE.as_millis() as u64 } else { 0 };
+                if self.may_replace_expired() {
+                    self.replace_in(database, patience_ms + replica.clock.drift_ms_max(), &acks).await;
+                }
+            }
+        }
+    }
+
+    fn may_replace_expired(&self) -> bool {
+        let (replica, view) = (&self.replica, self.glance());
+        self.stability.status().is_stalled
+            && view.is_in_ring(view.me)
+            && replica.store().takes_removals()
+            && !replica.is_rebuilding()
+            && !replica.gc_candidates.is_resting()
+            && !replica.throttle.is_paused(Task::Reap)
+    }
+
+    /// Replaces the values of one database that expired at least `age_ms` ago.
+    async fn replace_in(self: &Arc<Self>, database: u8, age_ms: u64, acks: &AckLog) {
+        let until_ms = || self.now_ms().saturating_sub(age_ms);
+        for leaves in self.replica.gc_candidates.expired_leaves(database, until_ms()).chunks(LEAVES) {
+            if !self.may_replace_expired() {
+                return;
+            }
+            self.replica.writable().await;
+            let (replica, view, leaves, until_ms) = (self.replica.clone(), self.view(), leaves.to_vec(), until_ms());
+            let timeout_ms = self.peers.request_timeout().as_millis() as u64;
+            let search = move || {
+                let due_ms = |copy: &ExpiredCopy| match confirming_r(&view, &copy.key) {
+                    None => until_ms + RETRY_MS,
+                    // A delete by context is not ordered after an `EXPIRE` that is still in flight.
+                    Some(_) if large_summary(&view, copy).is_some() => turn_ms(&view, copy) + 2 * timeout_ms,
+                    Some(_) => turn_ms(&view, copy),
+                };
+                replica.expired_copies((database, &leaves), until_ms, &due_ms)
+            };
+            let mut found = match spawn_blocking(search).await {
+                Ok(Ok(found)) => found,
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "could not search for expired values; will retry; check this node's disk");
+                    return sleep(Duration::from_millis(RETRY_MS)).await;
+                }
+                Err(_) => return,
+            };
+            while !found.is_empty() {
+                let batch = found.drain(..batch_len(&found)).collect();
+                for key in self.replace(batch, acks).await {
+                    self.replica.gc_candidates.note_expiry(&key, until_ms + RETRY_MS);
+                }
+                yield_to_ready().await;
+            }
+        }
+    }
+
+    /// Confirms the expiries and writes the tombstones. Returns the keys that have to be examined again.
+    async fn replace(self: &Arc<Self>, copies: Vec<ExpiredCopy>, acks: &AckLog) -> Vec<StorageKey> {
+        let view = self.view();
+        let (mut reads, mut writes, mut left) = (Vec::new(), Vec::new(), Vec::new());
+        for copy in copies {
+            match (confirming_r(&view, &copy.key), large_summary(&view, &copy)) {
+                (Some(r), None) => {
+                    reads.push(Operation { r: Some(r), ..Operation::new(copy.key, OperationKind::GetMetadata) })
+                }
+                (Some(_), Some(summary)) if self.is_confirmed(&view, &copy.key, summary).await => {
+                    let delete = Put { value: None, expiry: None, basis: Basis::given(summary.seen.clone()), id: None };
+                    writes.push(Operation::new(copy.key.clone(), OperationKind::Put(delete)));
+                }
+                _ => left.push(copy.key),
+            }
+        }
+        for (key, outcome) in self.run_keyed(reads, acks).await {
+            match outcome {
+                // The tombstone exists, and repair brings it to a home node. A fallback node gets only new writes.
+                Outcome::GotMetadata(head) if !head.has_value() && rank(&view, &key).is_some() => left.push(key),
+                Outcome::GotMetadata(head) if head.shown(self.now_ms()).is_none() => {
+                    writes.push(Operation::new(key, Edit::kind(Work::clearing())))
+                }
+                _ => left.push(key),
+            }
+        }
+        for (key, outcome) in self.run_keyed(writes, acks).await {
+            if matches!(&outcome, Outcome::Written(_))
+                || matches!(&outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)
+            {
+                self.replica.stats.expired.fetch_add(1, Relaxed);
+            } else {
+                left.push(key);
+            }
+        }
+        left
+    }
+
+    async fn run_keyed(self: &Arc<Self>, operations: Vec<Operation>, acks: &AckLog) -> Vec<(StorageKey, Outcome)> {
+        if operations.is_empty() {
+            return Vec::new();
+        }
+        let keys: Vec<StorageKey> = operations.iter().map(|operation| operation.key.clone()).collect();
+        keys.into_iter().zip(self.run(operations, acks).await).collect()
+    }
+
+    /// Whether enough home nodes have nothing that this node's copy of a large collection lacks, and none has more.
+    async fn is_confirmed(&self, view: &View, key: &StorageKey, summary: &Summary) -> bool {
+        let (n, mut confirmations) = (policy_of(view, key).n, 0);
+        for home in reachable_homes(view, key) {
+            if let Some(link) = &view.nodes[home].link {
+                let mut requests = Requests::default();
+                requests.compare(key, summary);
+                let body = link.ask(requests.into_body_as(RequestKind::ReadOnly), self.peers.request_timeout()).await;
+                if body.ok().and_then(|body| read_responses(&body, 1).ok()) != Some(vec![Response::Same]) {
+                    return false;
+                }
+            }
+            confirmations += 1;
+        }
+        confirmations >= confirmations_min(n)
+    }
+}
+
+fn policy_of(view: &View, key: &StorageKey) -> Policy {
+    view.policies[usize::from(key.database())]
+}
+
+fn reachable_homes(view: &View, key: &StorageKey) -> Vec<usize> {
+    homes(view, key, policy_of(view, key).n).map(usize::from).filter(|home| view.nodes[*home].is_heard()).collect()
+}
+
+/// This node's position among the key's reachable home nodes.
+fn rank(view: &View, key: &StorageKey) -> Option<usize> {
+    reachable_homes(view, key).into_iter().position(|home| home == view.me)
+}
+
+/// When it is this node's turn to replace a copy.
+fn turn_ms(view: &View, copy: &ExpiredCopy) -> u64 {
+    copy.expired_ms + TURN_MS * rank(view, &copy.key).unwrap_or(usize::from(policy_of(view, &copy.key).n)) as u64
+}
+
+/// A majority of two home nodes would never be reachable while one of them is down.
+fn confirmations_min(n: u8) -> usize {
+    if n == 2 { 1 } else { usize::from(n / 2 + 1) }
+}
+
+/// The R of the read that confirms an expiry, or `None` if too few home nodes are reachable.
+fn confirming_r(view: &View, key: &StorageKey) -> Option<u8> {
+    let (n, reachable) = (policy_of(view, key).n, reachable_homes(view, key).len());
+    let r = if reachable > usize::from(n / 2) { MAJORITY_OF_HOMES } else { reachable as u8 };
+    (reachable >= confirmations_min(n)).then_some(r)
+}
+
+/// The summary of a collection that this home node deletes by its context. Under `conflict newest`, such a tombstone
+/// would replace a string that was written meanwhile.
+fn large_summary<'a>(view: &View, copy: &'a ExpiredCopy) -> Option<&'a Summary> {
+    let keeps_siblings = policy_of(view, &copy.key).conflict != Conflict::Newest;
+    copy.summary
+        .as_ref()
+        .filter(|_| copy.bytes > whole_bytes_max() && keeps_siblings && rank(view, &copy.key).is_some())
+}
+
+/// How many of the first copies form a batch.
+fn batch_len(copies: &[ExpiredCopy]) -> usize {
+    let mut bytes = 0;
+    let fits = |copy: &&ExpiredCopy| {
+        bytes += copy.bytes;
+        bytes <= BATCH_BYTES
+    };
+    copies.iter().take(BATCH_KEYS).take_while(fits).count().max(1)
+}

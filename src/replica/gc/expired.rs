@@ -1,0 +1,77 @@
+//! Finds the copies whose values have all expired, so that they can be replaced by tombstones while garbage collection
+//! is stalled.
+
+use super::candidates::state::end_of;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::record::Record;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Held;
+use crate::dynamo::merkle::tree::Run;
+use crate::replica::Replica;
+use crate::storage::commit::paged::deltas::Skip;
+use crate::storage::error::StorageError;
+use bytes::Bytes;
+use std::ops::ControlFlow;
+
+/// The maximum number of copies that one search returns.
+const FOUND_MAX: usize = 4096;
+
+/// A local copy that has no live value.
+#[derive(Clone, Debug)]
+pub struct ExpiredCopy {
+    /// The key.
+    pub key: StorageKey,
+    /// When its last value expired, in Unix milliseconds.
+    pub expired_ms: u64,
+    /// The size of its values.
+    pub bytes: usize,
+    /// The summary of a collection that has an index.
+    pub summary: Option<Summary>,
+}
+
+impl Replica {
+    /// Returns the copies in these leaves, which must be in ascending order, that are due by `until_ms`. `due_ms`
+    /// returns when a copy is due, which may be later than its expiry. The caller must
+    /// [note](super::candidates::state::GcCandidates::note_expiry) the copies that it wants to get again. Reads the
+    /// disk.
+    pub fn expired_copies(
+        &self,
+        (database, leaves): (u8, &[u32]),
+        until_ms: u64,
+        due_ms: &dyn Fn(&ExpiredCopy) -> u64,
+    ) -> Result<Vec<ExpiredCopy>, StorageError> {
+        leaves.iter().for_each(|leaf| self.gc_candidates.unmark_expiry(database, *leaf));
+        let mut found = Vec::new();
+        self.scan_unmarked(database, leaves, &mut |near| {
+            let (from, to) = Run::range_of_leaves(near[0], near[near.len() - 1] - near[0] + 1);
+            self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
+                let key = StorageKey::from_bytes(Bytes::copy_from_slice(key))
+                    .filter(|key| key.database() == database && near.binary_search(&Run::leaf_of(key.token())).is_ok());
+                if let Some(copy) = key.and_then(|key| self.expiring_copy(key, value)) {
+                    match if copy.expired_ms > until_ms { copy.expired_ms } else { due_ms(&copy) } {
+                        at_ms if at_ms <= until_ms && found.len() < FOUND_MAX => found.push(copy),
+                        at_ms => self.gc_candidates.note_expiry(&copy.key, at_ms),
+                    }
+                }
+                ControlFlow::Continue(())
+            })
+        })?;
+        Ok(found)
+    }
+
+    /// Describes a scanned record if all its values have an expiry. A damaged record is left to anti-entropy.
+    fn expiring_copy(&self, key: StorageKey, record: Option<&[u8]>) -> Option<ExpiredCopy> {
+        let of_object = |object: &Object<Held>| Some((end_of(object)?, object.value_bytes(), None));
+        let of_index = |indexed: &Indexed| Some((indexed.end()?, indexed.bytes(), Some(indexed.summary(&key))));
+        let decoded = |record: &Bytes| of_object(&Record::decode(record).ok()?.object);
+        let (expired_ms, bytes, summary) = match record {
+            Some(record) => decoded(&Bytes::copy_from_slice(record))?,
+            None => {
+                self.inspect_index(&key, of_index).unwrap_or_else(|| decoded(&self.store.get(key.as_bytes()).ok()??))?
+            }
+        };
+        Some(ExpiredCopy { key, expired_ms, bytes, summary })
+    }
+}
