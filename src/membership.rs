@@ -44,6 +44,7 @@ pub mod contact;
 pub mod announced_address;
 pub mod change;
 pub mod desired_state;
+pub mod healing;
 pub mod meeting;
 
 mod swap_databases;
@@ -66,7 +67,7 @@ use crate::domain::policy::Policy;
 use crate::domain::ring_config::Quorums;
 use crate::dynamo::gossip::detector;
 use crate::dynamo::gossip::state::StateError;
-use crate::dynamo::message::change::{Ballot, Progress, Proposal, VoteRequest, VoteResponse};
+use crate::dynamo::message::change::{Ballot, OutageReport, Progress, Proposal, VoteRequest, VoteResponse};
 use crate::dynamo::message::control::{Control, DiskState, JoinRequest, Reached, Refusal};
 use crate::peer::handshake::Level;
 use crate::peer::settings::PeerSettings;
@@ -193,6 +194,8 @@ pub struct Membership {
     cut_off: watch::Sender<bool>,
     /// This node's progress in the current ring change.
     progress: Mutex<Progress>,
+    /// This node's latest observation for [`healing`].
+    outage: Mutex<OutageReport>,
     detector: detector::Settings,
     counters: Counters,
     leaving: AtomicBool,

@@ -1,14 +1,17 @@
 //! Tests ring changes while clients read and write: nodes join, leave, die and are replaced (§4.8, §4.9).
 //!
-//! No acknowledged write may be lost, or missed by a read at any time. Clients may see errors only on connections to a
-//! node that was killed. `MOVING_RING_KEYS=200000` runs the same tests with that many additional keys.
+//! No acknowledged write may be lost, or missed by a read at any time, and transactions stay atomic. Clients may see
+//! errors only on connections to a node that was killed.
+//! `MOVING_RING_KEYS=200000` runs the same tests with that many additional keys.
 
+mod dead_nodes;
 mod load;
 mod queued_writes;
+mod transfers;
 
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::disk::BadDisk;
-use crate::harness::resp::Connection;
+use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
 use load::{Load, Observations};
 use std::net::SocketAddr;
@@ -20,7 +23,10 @@ fn keys() -> usize {
 
 /// Starts a cluster with those keys, and a load on it.
 fn loaded(nodes: usize) -> (Cluster, Load) {
-    let cluster = Cluster::start(nodes, &[]);
+    with_load(Cluster::start(nodes, &[]))
+}
+
+fn with_load(cluster: Cluster) -> (Cluster, Load) {
     let mut connection = cluster.connect(0);
     let all: Vec<usize> = (0..keys()).collect();
     for numbers in all.chunks(500) {
@@ -29,7 +35,7 @@ fn loaded(nodes: usize) -> (Cluster, Load) {
             .for_each(|n| connection.send(&["SET", &format!("old:{n}"), &n.to_string()]).expect("send succeeds"));
         numbers.iter().for_each(|_| assert_eq!(connection.receive().expect("it answers").to_string(), "+OK"));
     }
-    let load = Load::start(addresses(&cluster, &(0..nodes).collect::<Vec<_>>()));
+    let load = Load::start(addresses(&cluster, &(0..cluster.nodes.len()).collect::<Vec<_>>()));
     load.wait_for(200);
     (cluster, load)
 }
@@ -48,6 +54,8 @@ fn info(connection: &mut Connection, name: &str) -> String {
 fn check(cluster: &Cluster, nodes: &[usize], observed: &Observations) {
     assert_eq!(observed.errors, [""; 0], "clients saw errors");
     assert_eq!(observed.hidden, [""; 0], "acknowledged writes were hidden");
+    assert_eq!(observed.ledger.errors, [""; 0], "transactions failed");
+    observed.ledger.check(&mut cluster.connect(nodes[0]));
     let old = (0..keys()).map(|n| (format!("old:{n}"), n as u64));
     let all: Vec<(String, u64)> = old.chain(observed.acknowledged.clone()).collect();
     for at in nodes {
@@ -84,7 +92,7 @@ fn a_node_joins_under_load() {
         let held = |at: usize| cluster.connect(at).run("INFO keyspace").text();
         let held: Vec<usize> = (0..4).map(|at| keys_of(&held(at))).collect();
         let all: usize = held.iter().sum();
-        all == 3 * (keys() + observed.acknowledged.len()) && held.iter().all(|keys| *keys > 0)
+        all == 3 * (keys() + transfers::KEYS + observed.acknowledged.len()) && held.iter().all(|keys| *keys > 0)
     });
 }
 
@@ -209,6 +217,40 @@ fn a_dead_node_is_replaced() {
         let wanted: Vec<usize> = before.iter().map(|home| if *home == 3 { 4 } else { *home }).collect();
         assert_eq!(cluster.homes(0, 0, &format!("old:{n}")), wanted, "old:{n}");
     }
+}
+
+/// The changes that need no new node follow each other, and the first one is cancelled while it is copying.
+#[test]
+fn weights_zones_quorums_and_partitions_change_under_load() {
+    let (cluster, load) = loaded(4);
+    let all = [0, 1, 2, 3];
+    let change = |command: &str, phase: &str| {
+        let before = cluster.info(0, "ring_version");
+        cluster.connect(0).done(command);
+        wait::until(&format!("the ring is in phase {phase} after {command}"), CHANGE_SECONDS, || {
+            let has_arrived = |at: &usize| {
+                cluster.info(*at, "ring_version") > before && info(&mut cluster.connect(*at), "ring_phase") == phase
+            };
+            all.iter().all(has_arrived)
+        });
+        load.wait_for(50);
+    };
+    let own = |name: &str| {
+        let members = cluster.connect(0).run("DYN.MEMBERS");
+        let is_own = |member: &&Value| cluster.node_at(&member.field("address").text()) == 0;
+        members.items().iter().find(is_own).expect("the node lists itself").field(name).clone()
+    };
+    cluster.connect(0).done("DYN.BACKGROUND PAUSE transfer");
+    change("CONFIG SET weight 3", "transfer");
+    change("DYN.CANCEL", "stable");
+    assert_eq!(own("weight").integer(), 1);
+    cluster.connect(0).done("DYN.BACKGROUND RESUME transfer");
+    change("CONFIG SET weight 2 zone attic", "stable");
+    assert_eq!((own("weight").integer(), own("zone").text()), (2, "attic".to_owned()));
+    change("DYN.SPLIT", "stable");
+    change("DYN.DATABASE 0 N 4 R 3 W 3", "stable");
+    assert_eq!(own("home-of-partitions").integer(), 512);
+    check(&cluster, &all, &load.stop());
 }
 
 /// Each half of an evenly partitioned cluster receives a requested change. Nothing happens until the partition heals,

@@ -18,6 +18,7 @@ use dynamis::domain::ring_config::desired_state::{DesiredState, RequestedPositio
 use dynamis::runtime::env::simulation::all_minted;
 use dynamis::storage::engine::{Engine, Keyspace, Write};
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// Mutations, each with a history that detects it.
@@ -42,6 +43,9 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::UnplacedServes, a_node_receives_a_write_after_leaving),
     (Mutation::DeadMayReturn, copies_of_a_dead_member_are_still_on_their_way),
     (Mutation::TwoDeadAtOnce, two_partitioned_nodes_are_forgotten_at_once),
+    (Mutation::RecoveryWaitsForDead, a_majority_dies_while_a_transaction_is_open),
+    (Mutation::DeadHaveNoFallbacks, two_of_four_nodes_are_forgotten_with_sloppy_quorums),
+    (Mutation::QuorumsCountDead, two_of_four_nodes_are_forgotten_with_strict_quorums),
     (Mutation::WatermarksRiseInChange, keys_are_deleted_while_a_new_home_copies),
     (Mutation::NewcomerTimestampsLow, the_clock_of_a_newcomer_is_behind),
 ];
@@ -593,7 +597,7 @@ fn copies_of_a_dead_member_are_still_on_their_way() -> Result<(), String> {
 }
 
 /// Two of three home nodes are cut off, and accept a write. On the other side, two nodes are each asked at the same
-/// time to forget one of them. Only one may be declared dead, so that the other keeps the write.
+/// time to forget one of them. They must not both be declared dead, or the write would be lost.
 fn two_partitioned_nodes_are_forgotten_at_once() -> Result<(), String> {
     let mut run = filled(5, &[])?;
     let Some(place) = places(&run, 0, RequestedPosition::None).first().cloned() else { return no_such_key() };
@@ -632,6 +636,78 @@ fn two_partitioned_nodes_are_forgotten_at_once() -> Result<(), String> {
         }
     }
     Err(format!("{} was acknowledged by two nodes that were both declared dead, and is lost", place.key))
+}
+
+/// Kills nodes, and returns the command that forgets them by force once the others have noticed.
+fn destroy(run: &mut Run, dead: &[usize]) -> Result<Vec<String>, String> {
+    let ids = dead.iter().map(|node| id(run, *node).to_string());
+    let command =
+        ["CLUSTER".to_owned(), "FORGET".to_owned()].into_iter().chain(ids).chain(["FORCE".to_owned()]).collect();
+    dead.iter().for_each(|node| run.begin(&Fault::Down(*node, End::Crashed(0.0))));
+    run.pass(4_000)?;
+    Ok(command)
+}
+
+/// The only surviving home node has voted for a transaction, but has not applied it. The ring change waits for that
+/// transaction, so the transaction must not wait for the dead nodes.
+fn a_majority_dies_while_a_transaction_is_open() -> Result<(), String> {
+    let mut run = filled(3, &[])?;
+    let [executor, other, survivor] = run.preference_list("k0")[..] else { unreachable!("three nodes") };
+    run.pass(500)?;
+    run.send(executor, &["MSET", "k0", "proposed", "k1", "proposed"]);
+    reach(&mut run, "the survivor has voted", |run| {
+        let mut has_voted = false;
+        let mut visit = |_: &[u8], note: &[u8]| {
+            has_voted |= note.windows(8).any(|part| part == b"proposed");
+            ControlFlow::Continue(())
+        };
+        run.machines[survivor].disk.scan(Keyspace::Meta, b"t", None, &mut visit).is_ok() && has_voted
+    })?;
+    let forget = destroy(&mut run, &[executor, other])?;
+    run.ask(survivor, &forget.iter().map(String::as_str).collect::<Vec<_>>())?;
+    if !run.wait(CHANGE_MS, |run| is_in(run, survivor, Phase::Stable))? {
+        return Err("the ring change does not end".to_owned());
+    }
+    match run.ask(survivor, &["MGET", "k0", "k1"])? {
+        Value::Array(values) if values == vec![Value::Bulk("proposed".into()); 2] => Ok(()),
+        values => Err(format!("the transaction has left {values:?}")),
+    }
+}
+
+fn two_of_four_nodes_are_forgotten_with_sloppy_quorums() -> Result<(), String> {
+    requests_succeed_while_two_of_four_nodes_are_forgotten("yes")
+}
+
+fn two_of_four_nodes_are_forgotten_with_strict_quorums() -> Result<(), String> {
+    requests_succeed_while_two_of_four_nodes_are_forgotten("no")
+}
+
+/// Half of the keys have one home node left. Their fallback node is a home node of the next ring, and is still copying.
+fn requests_succeed_while_two_of_four_nodes_are_forgotten(sloppy: &'static str) -> Result<(), String> {
+    let mut run = filled(4, &[("sloppy", sloppy)])?;
+    run.pass(500)?;
+    let forget = destroy(&mut run, &[2, 3])?;
+    (0..2).try_for_each(|node| run.ask(node, &["DYN.BACKGROUND", "PAUSE", "transfer"]).map(drop))?;
+    run.ask(0, &forget.iter().map(String::as_str).collect::<Vec<_>>())?;
+    reach(&mut run, "both nodes are forgotten", |run| (0..2).all(|node| is_in(run, node, Phase::Transfer)))?;
+    for (key, at) in (0..20).map(|number| (format!("k{number}"), number % 2)) {
+        for (command, expected) in [
+            (&["GET", &key][..], Value::Bulk("old".into())),
+            (&["SET", &key, "new"], Value::Simple("OK".into())),
+            (&["GET", &key], Value::Bulk("new".into())),
+        ] {
+            let reply = run.attempt(at, command, REPLY_MS)?;
+            if reply != Some(expected) {
+                return Err(format!("{command:?} returned {reply:?}"));
+            }
+        }
+    }
+    if !is_in(&run, 0, Phase::Transfer) {
+        return Err("setup failed: all is copied already".to_owned());
+    }
+    (0..2).try_for_each(|node| run.ask(node, &["DYN.BACKGROUND", "RESUME", "transfer"]).map(drop))?;
+    reach(&mut run, "the ring becomes stable", |run| (0..2).all(|node| is_in(run, node, Phase::Stable)))?;
+    (0..20).try_for_each(|number| shows(&mut run, number % 2, &format!("k{number}"), Some("new")))
 }
 
 /// A node that is declared dead may have been the only node that held the watermarks back for a missed write. The

@@ -534,6 +534,11 @@ settings! {
              unresponsive nodes sooner; a higher one tolerates longer pauses and flapping links. After half of this \
              time without a quorum, but at least 500 ms, a node reports that it is not ready. Use the same value on \
              all nodes.";
+        auto_forget_after_ms("auto-forget-after-ms"): u64 = "0", "ms", Range::Between(0, 2_592_000_000), mutable,
+            "How long a node may be down before the others forget it and restore its copies. 0 means never. They do so \
+             only if no other node is down, it is not the last of its zone, no acknowledged write is lost, and N nodes \
+             with enough disk space remain. A forgotten node cannot return, so allow for your longest maintenance. Use \
+             the same value on all nodes.";
         hint_ttl_ms("hint-ttl-ms"): u64 = "10800000", "ms", Range::Between(100, 2_592_000_000), mutable,
             "How long this node keeps a hint, the per-key record of a copy that it holds for a home node that is \
              down. The copy itself stays after its hint expires, but must be found by scanning all copies when the \

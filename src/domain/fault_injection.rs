@@ -74,8 +74,14 @@ pub enum Mutation {
     UnplacedServes,
     /// Messages from a node that was declared dead are accepted (rule 18).
     DeadMayReturn,
-    /// A second node is declared dead before all nodes know of the first (rule 19).
+    /// Nodes are declared dead although too few home nodes remain (rule 19).
     TwoDeadAtOnce,
+    /// The recovery of a transaction waits for a majority that includes dead nodes.
+    RecoveryWaitsForDead,
+    /// The next ring's home nodes do not count as fallback nodes for a dead node.
+    DeadHaveNoFallbacks,
+    /// A strict quorum needs more nodes than remain.
+    QuorumsCountDead,
     /// Watermarks advance during a ring change (rule 20).
     WatermarksRiseInChange,
     /// A new node takes its timestamps only from its own clock (rule 21).
@@ -201,7 +207,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 93] = [
+    pub const ALL: [Mutation; 96] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -235,6 +241,9 @@ impl Mutation {
         Mutation::UnplacedServes,
         Mutation::DeadMayReturn,
         Mutation::TwoDeadAtOnce,
+        Mutation::RecoveryWaitsForDead,
+        Mutation::DeadHaveNoFallbacks,
+        Mutation::QuorumsCountDead,
         Mutation::WatermarksRiseInChange,
         Mutation::NewcomerTimestampsLow,
         Mutation::ChangesAppliedUnseen,

@@ -34,7 +34,8 @@
 //! n ≤ Z, no zone can hold more than Q.
 //!
 //! - **Order.** Each preference list contains every current node exactly once. The order of the input does not matter.
-//! - **Zones.** For every n, the first min(n, Z) entries are in distinct zones.
+//! - **Zones.** For every n, the first min(n, Z) entries are in distinct zones. After [`Ring::evened_out`], a zone
+//!   has two more of the first n entries than another only if the other has no more nodes.
 //! - **Balance.** See [`Ring::homes`].
 //! - **Movement.** See [`Ring::new`].
 //!
@@ -61,6 +62,7 @@ mod tests;
 
 use crate::domain::causality::NodeId;
 use crate::domain::key::{Partition, Partitions};
+use std::collections::BTreeMap;
 
 pub use assignment::RANKS;
 pub use member::RingMember;
@@ -116,6 +118,31 @@ impl Ring {
         }
         let members: Vec<NodeId> = present.iter().map(|&node| history[node].id).collect();
         Ring { partitions, width: members.len(), members, lists }
+    }
+
+    /// Reorders each preference list so that the zones take turns: every zone's first node precedes any zone's second,
+    /// and so on. With three zones, five replicas are then placed as 2 + 2 + 1. `members` is the ring's input.
+    ///
+    /// This moves no data for N ≤ Z + 1, and so never for N ≤ 3. For a larger N, the nodes of a zone are only about as
+    /// balanced as by a hash.
+    pub fn evened_out(mut self, members: &[RingMember]) -> Ring {
+        // A zone is identified by the index of one of its nodes.
+        let (mut zones, mut named) = (Vec::from_iter(0..self.members.len()), BTreeMap::new());
+        for member in members.iter().filter(|member| !member.zone.is_empty()) {
+            if let Ok(at) = self.members.binary_search(&member.id) {
+                zones[at] = *named.entry(&member.zone).or_insert(at);
+            }
+        }
+        let (mut counts, mut turns) = (vec![0u16; zones.len()], vec![0; zones.len()]);
+        for list in self.lists.chunks_mut(self.width.max(1)) {
+            counts.fill(0);
+            for node in list.iter().map(|node| usize::from(*node)) {
+                turns[node] = counts[zones[node]];
+                counts[zones[node]] += 1;
+            }
+            list.sort_by_key(|node| turns[usize::from(*node)]);
+        }
+        self
     }
 
     /// Renumbers the preference lists to index into `members`. `index` returns each current node's position there; a

@@ -15,6 +15,7 @@
 //!   proposers propose the same change.
 
 mod quorums;
+mod encoding;
 pub mod plan;
 pub mod desired_state;
 
@@ -61,7 +62,7 @@ pub struct RingPosition {
 }
 
 /// The inputs from which a ring is computed, and the quorum sizes to use with it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberList {
     /// All current and former positions, in join order.
     pub positions: Vec<RingPosition>,
@@ -69,6 +70,9 @@ pub struct MemberList {
     pub splits: Vec<u64>,
     /// The configured quorum sizes of each database.
     pub quorums: [Quorums; DATABASES as usize],
+    /// Whether the ring is [spread evenly](Ring::evened_out) over the zones. Release 0.4 cannot compute such a ring, or
+    /// decode such a list.
+    pub is_even: bool,
 }
 
 /// One version of the ring configuration that the nodes have agreed on.
@@ -86,7 +90,7 @@ pub struct Configuration {
     pub other: Option<MemberList>,
     /// The nodes that were declared dead or removed after leaving. They can never rejoin.
     pub removed: BTreeSet<NodeId>,
-    /// The most recent version that declared a node dead, or 0 if none did.
+    /// The most recent version that declared a node dead, or 0 if none did. Only release 0.4 uses it.
     pub last_death: u64,
 }
 
@@ -124,8 +128,17 @@ impl MemberList {
         let members: Vec<RingMember> = self.positions.iter().map(member).collect();
         let holders: BTreeMap<NodeId, NodeId> = self.taken().map(|position| (position.id, position.node)).collect();
         let index = |position: &NodeId| holders.get(position).and_then(|node| nodes.binary_search(node).ok());
-        Ring::with_splits(&members, founded, &self.splits)
-            .indexed(nodes, |position| index(position).unwrap_or(usize::MAX))
+        let ring = Ring::with_splits(&members, founded, &self.splits);
+        let ring = if self.is_even { ring.evened_out(&members) } else { ring };
+        ring.indexed(nodes, |position| index(position).unwrap_or(usize::MAX))
+    }
+
+    /// Makes this list [even](MemberList::is_even) if it has zones, and the change from `before` redistributes data
+    /// anyway. A replacement or a split does not.
+    pub fn even_out(&mut self, before: &MemberList) {
+        let layout = |list: &MemberList| (list.positions.len(), list.taken().count(), list.quorums.map(|of| of.n));
+        let has_zones = self.taken().any(|position| !position.zone.is_empty());
+        self.is_even |= has_zones && layout(self) != layout(before);
     }
 
     /// The highest sequence number of any join, leave or split.
@@ -327,9 +340,9 @@ impl MemberList {
 }
 
 impl DesiredState {
-    /// The node with the lowest id among those waiting to be declared dead or replaced.
-    pub fn death(&self, configuration: &Configuration) -> Option<NodeId> {
-        self.dead().filter(|dead| !configuration.removed.contains(dead)).min()
+    /// The nodes that are waiting to be declared dead or replaced.
+    pub fn deaths(&self, configuration: &Configuration) -> BTreeSet<NodeId> {
+        self.dead().filter(|dead| !configuration.removed.contains(dead)).collect()
     }
 
     /// Cancels all pending requests by making the desired state match the read ring.

@@ -8,6 +8,9 @@
 //! - [`detector`]: SWIM failure detection (§4.8.3) as a state machine.
 //! - [`median_clock`]: the median of all clocks that can be read.
 //! - [`vote`], [`change`]: how nodes agree on the next ring configuration, and how they compute it.
+//! - [`loss`]: which data is lost if some nodes are declared dead.
+//! - [`reminders`]: to which nodes an unchanged progress report is repeated.
+//! - [`healing`]: when the cluster forgets a dead node by itself.
 //! - [`registers`]: small values that are replicated to every node, separately from the cluster state.
 //! - [`swaps`]: the stored database that each index refers to, after `SWAPDB` commands on any nodes.
 //!
@@ -23,4 +26,7 @@ pub mod bootstrap;
 pub mod detector;
 pub mod median_clock;
 pub mod vote;
+pub mod loss;
 pub mod change;
+pub mod reminders;
+pub mod healing;

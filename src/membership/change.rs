@@ -139,9 +139,13 @@ impl Driver {
             && self.is_at_rest()
             && last_sent.is_some_and(|(last_sent, _)| *last_sent == report);
         if !is_fresh && !is_quiet {
+            let is_reminder = self.is_at_rest() && last_sent.is_some_and(|(last_sent, _)| *last_sent == report);
+            let peers: Vec<NodeId> = self.peers.iter().map(|peer| peer.id).collect();
+            let recipients =
+                if is_reminder { self.changes.reminders.recipients(&peers) } else { BTreeSet::from_iter(peers) };
             self.changes.last_sent = Some((report.clone(), Instant::now()));
             let body = Control::Progress(report).encode();
-            self.peers.iter().for_each(|peer| peer.link.tell(body.clone()));
+            recipients.iter().filter_map(|id| self.peers.get(id)).for_each(|peer| peer.link.tell(body.clone()));
         }
         self.propose_if_due(&configuration);
     }
@@ -156,18 +160,15 @@ impl Driver {
 
     /// Returns the next configuration, or the condition that it is waiting for.
     fn due(&self) -> Option<Result<Configuration, Waiting>> {
-        self.due_of(self.state.as_ref()?)
-    }
-
-    /// Like [`Self::due`], but for a state that may not have been adopted yet.
-    pub(super) fn due_of(&self, state: &ClusterState) -> Option<Result<Configuration, Waiting>> {
+        let state = self.state.as_ref()?;
         let members: BTreeSet<NodeId> = state.present().map(|member| member.id).collect();
         let due = change::next(Facts {
             configuration: &state.configuration(),
             desired_state: &state.desired_state,
             members: &members,
             reports: &self.changes.reports,
-            founded: state.founded()?,
+            ring: self.rings.as_ref()?.read(),
+            may_even_out: self.is_upgraded(),
             forced: &self.changes.forced,
         });
         if is_broken(Mutation::CancelLate)
@@ -296,6 +297,12 @@ impl Driver {
         }
         state.desired_state.join(&proposal.desired_state);
         state.configuration = Some(proposal.configuration);
+        // Pruning changes the membership fingerprint, so it costs an extra stability round at any other time.
+        if self.is_upgraded() {
+            state.prune()
+        } else {
+            state.discard_pruned()
+        }
         // Include the nodes that this step removes, because no node contacts them afterwards.
         let all: Vec<Peer> = self.reachable();
         match self.adopt(state).await {

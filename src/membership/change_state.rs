@@ -2,6 +2,7 @@
 
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::change::Waiting;
+use crate::dynamo::gossip::reminders::Reminders;
 use crate::dynamo::gossip::vote::Acceptor;
 use crate::dynamo::message::change::{Ballot, ChangeReport, Progress};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,8 @@ pub(super) struct Changes {
     pub(super) reports: BTreeMap<NodeId, ChangeReport>,
     /// The last report sent to the other nodes, and when it was sent.
     pub(super) last_sent: Option<(ChangeReport, Instant)>,
+    /// Chooses the nodes to which that report is repeated.
+    pub(super) reminders: Reminders,
     /// When the next step became due.
     pub(super) due_since: Option<Instant>,
     /// Whether a vote on this node's proposal is in progress.

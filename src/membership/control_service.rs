@@ -24,6 +24,7 @@ impl Membership {
         match message {
             Control::Ping => return answer(Control::Pong.encode()),
             Control::Disk(state) => return answer(self.heard_disk(from, state).encode()),
+            Control::AskOutage => return answer(Control::Outage(*self.outage.lock()).encode()),
             Control::Heartbeat => {
                 let unheard = self.glance().nodes.iter().filter(|node| !node.is_heard()).map(|node| node.tag).collect();
                 return answer(Control::Unheard(unheard).encode());

@@ -13,7 +13,7 @@ use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::{Configuration, Phase, Quorums};
-use crate::dynamo::gossip::change::Waiting;
+use crate::dynamo::gossip::loss::Loss;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::control::{Control, PlaceRequest, Refusal};
 use crate::runtime::env::spawn;
@@ -90,14 +90,11 @@ impl Driver {
             self.is_weighed = true;
             return Ok(());
         }
-        let dead = match &request {
-            RingRequest::Forget { id, .. } | RingRequest::Replace(id) => Some(*id),
-            _ => None,
-        };
         self.validate(&state, &request)?;
-        if let RingRequest::Forget { id, force: true } = &request {
-            self.changes.forced.insert(*id);
-        }
+        let forced = match &request {
+            RingRequest::Forget { ids, force: true } => ids.clone(),
+            _ => BTreeSet::new(),
+        };
         state.fix_configuration();
         let configuration = state.configuration();
         let is_weighed = matches!(request, RingRequest::Weigh { .. });
@@ -109,26 +106,13 @@ impl Driver {
             let target = configuration.ring.with(&state.desired_state, &configuration.removed, planned);
             target.check().map_err(|why| Refusal::Impossible(why.to_owned()))?;
         }
-        if let Some(dead) = dead.filter(|dead| !self.changes.forced.contains(dead)) {
-            match self.due_of(&state) {
-                Some(Err(Waiting::ForTheLastDeath { behind, .. })) => {
-                    let behind: Vec<String> = behind.iter().map(NodeId::to_string).collect();
-                    return impossible(format!(
-                        "{dead} cannot be declared dead until all other nodes know about the previous dead node; \
-                         still waiting for {}",
-                        behind.join(", ")
-                    ));
-                }
-                Some(Err(Waiting::TooFewHomes { .. })) => {
-                    return impossible(format!(
-                        "without {dead}, some keys would have fewer than N - W + 1 home nodes left, and acknowledged \
-                         writes may be lost"
-                    ));
-                }
-                _ => {}
-            }
-        }
+        let loss = if forced.is_empty() { None } else { self.loss(&state, &forced) };
         self.adopt(state).await?;
+        if let Some(loss) = loss {
+            tracing::warn!(nodes = ?forced, "forgetting nodes with FORCE: {loss}");
+        }
+        self.changes.forced.extend(forced);
+        self.refresh_change_status();
         self.is_weighed |= is_weighed;
         spawn(broadcast::push(self.reachable(), self.news()));
         Ok(())
@@ -184,20 +168,41 @@ impl Driver {
         2 * voters.iter().filter(is_up).count() > voters.len()
     }
 
+    /// The data that is lost with these nodes, and with those whose removal was requested earlier.
+    fn loss(&self, state: &ClusterState, dead: &BTreeSet<NodeId>) -> Option<Loss> {
+        let configuration = state.configuration();
+        Loss::of(&configuration, self.rings.as_ref()?.read(), &(dead | &state.desired_state.deaths(&configuration)))
+    }
+
+    /// Refuses to declare nodes dead if that needs `FORCE`, and says what forcing it would cost.
+    fn validate_unforced(&self, state: &ClusterState, dead: &BTreeSet<NodeId>) -> Result<(), Refusal> {
+        match (self.loss(state, dead), self.can_vote(&state.configuration())) {
+            (None, true) => Ok(()),
+            (Some(loss), true) => impossible(format!(
+                "data may be lost: {loss}; start one of the nodes again, or accept the loss with CLUSTER FORGET ... FORCE"
+            )),
+            (loss, false) => impossible(format!(
+                "more than half of the nodes that serve reads must agree, and too few are reachable; if the others are \
+                 permanently gone, CLUSTER FORGET ... FORCE proceeds without them (running it on both sides of a network \
+                 partition creates two clusters); {}",
+                loss.map_or("every partition would keep enough home nodes".to_owned(), |loss| format!(
+                    "data may be lost: {loss}"
+                ))
+            )),
+        }
+    }
+
     /// Refuses a request that cannot be carried out.
     fn validate(&self, state: &ClusterState, request: &RingRequest) -> Result<(), Refusal> {
         let configuration = state.configuration();
+        let is_member = |id: &NodeId| state.present().any(|member| member.id == *id);
         let is_down = |id: &NodeId| self.peers.get(id).is_some_and(|peer| !peer.health.is_reachable());
         if is_broken(Mutation::CancelLate) && *request == RingRequest::Cancel && configuration.phase == Phase::Switched
         {
             return Ok(());
         }
         match request {
-            RingRequest::Leave(id) | RingRequest::Forget { id, .. }
-                if !state.present().any(|member| member.id == *id) =>
-            {
-                impossible(format!("{id} is not a member"))
-            }
+            RingRequest::Leave(id) if !is_member(id) => impossible(format!("{id} is not a member")),
             RingRequest::Leave(id) if is_down(id) => impossible(format!(
                 "{id} is down and cannot hand over its data; if it is permanently dead, CLUSTER FORGET it"
             )),
@@ -211,23 +216,24 @@ impl Driver {
                 }
                 Ok(())
             }
-            RingRequest::Forget { id, .. } if *id == self.me.id => {
-                impossible("this node is not dead; use DYN.LEAVE to make it hand over its data and leave")
-            }
-            RingRequest::Forget { id, .. } if !is_down(id) => {
-                impossible(format!("{id} is not down; use DYN.LEAVE to make it hand over its data and leave"))
-            }
-            RingRequest::Forget { force: false, .. } | RingRequest::Replace(_) if !self.can_vote(&configuration) => {
-                impossible(
-                    "more than half of the nodes that serve reads must agree, and too few are reachable; if the \
-                     others are permanently gone, CLUSTER FORGET id FORCE proceeds without them (running it on both \
-                     sides of a network partition creates two clusters)",
-                )
-            }
+            RingRequest::Forget { ids, force } => match ids.iter().find(|id| !is_down(id)) {
+                Some(id) if !is_member(id) => impossible(format!("{id} is not a member")),
+                Some(id) if *id == self.me.id => {
+                    impossible("this node is not dead; use DYN.LEAVE to make it hand over its data and leave")
+                }
+                Some(id) => {
+                    impossible(format!("{id} is not down; use DYN.LEAVE to make it hand over its data and leave"))
+                }
+                None if *force => Ok(()),
+                None => self.validate_unforced(state, ids),
+            },
             RingRequest::Replace(id) if !is_down(id) => {
                 impossible(format!("{id} is not down; only a dead node can be replaced"))
             }
-            RingRequest::Replace(id) => state.check_replaceable(self.me.id, *id),
+            RingRequest::Replace(id) => {
+                state.check_replaceable(self.me.id, *id)?;
+                self.validate_unforced(state, &[*id].into())
+            }
             RingRequest::Weigh { .. } if place_wanted(&state.desired_state, &configuration, self.me.id).is_none() => {
                 impossible("this node is leaving, so it has no share of the data to change")
             }
@@ -261,6 +267,9 @@ impl Driver {
         {
             return impossible(format!("{dead} is not down; only a dead node can be replaced"));
         }
+        // The cluster may hold data, so its ring must not change to suit the new node.
+        state.fix_configuration();
+        self.check_release(&mut state, &request.joiner)?;
         let admitted = state.admit_for_place(request)?;
         let joiner = &request.joiner;
         tracing::info!(member = %joiner.id, address = joiner.host, port = joiner.cluster_port, ?admitted, "a node requested a place in the ring");
@@ -285,7 +294,9 @@ fn place_wanted(desired_state: &DesiredState, configuration: &Configuration, id:
 pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configuration, me: NodeId, request: RingRequest) {
     match request {
         RingRequest::Leave(id) => desired_state.place(id, RequestedPosition::None),
-        RingRequest::Forget { id, .. } => desired_state.place(id, RequestedPosition::Dead),
+        RingRequest::Forget { ids, .. } => {
+            ids.into_iter().for_each(|id| desired_state.place(id, RequestedPosition::Dead))
+        }
         RingRequest::Replace(dead) => {
             let known = configuration.position_of(&me).map(|position| (position.zone.clone(), position.weight));
             let (zone, weight) = known.unwrap_or((String::new(), 1));

@@ -12,6 +12,7 @@ use crate::membership::peer_table::{Peer, PeerTable};
 use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
 use crate::membership::{Command, Counters, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
+use crate::peer::handshake::Level;
 use crate::peer::own_address::OwnAddress;
 use crate::runtime::env::{catch_panic, restart_on_panic, spawn};
 use arc_swap::ArcSwap;
@@ -88,6 +89,7 @@ impl Membership {
             gone: watch::Sender::new(false),
             cut_off: watch::Sender::new(false),
             progress: Mutex::default(),
+            outage: Mutex::default(),
             detector: settings.detector,
             counters: Counters::default(),
             leaving: AtomicBool::new(false),
@@ -338,6 +340,7 @@ impl Driver {
             Command::VoteEnded(outcome) => self.voted(outcome).await,
             Command::IsLatest { version, done } => self.ask_latest(version, done),
             Command::LinkUp(id) => {
+                self.changes.reminders.connected(id);
                 self.summarize_links();
                 let effects = self.detector.announce_to(id);
                 self.effect(effects);
@@ -385,12 +388,26 @@ impl Driver {
     /// Admits a node, notifies the others, and returns the encoded state.
     pub(super) async fn admit(&mut self, request: &JoinRequest, holds_data: bool) -> Result<Vec<u8>, Refusal> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
+        self.check_release(&mut state, request)?;
         // Data that was written here while the other nodes were being asked also counts.
         let admitted = state.admit(request, holds_data || (self.hooks.holds_data)())?;
         tracing::info!(member = %request.id, address = request.host, port = request.cluster_port, ?admitted, "join");
         self.adopt(state).await?;
         spawn(broadcast::push(self.reachable(), self.news()));
         Ok(self.encoded())
+    }
+
+    /// Ensures that a new node can decode the state that it is about to receive.
+    pub(super) fn check_release(&self, state: &mut ClusterState, request: &JoinRequest) -> Result<(), Refusal> {
+        if state.is_stranger(request) && self.settings.peers.inbound.is_below(request.id, Level::V5) {
+            return state.accommodate_previous_release();
+        }
+        Ok(())
+    }
+
+    /// Whether every node runs release 0.5 or later.
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.membership.upgrade().is_some_and(|membership| membership.all_support(Level::V5))
     }
 
     async fn found(&mut self) -> Result<(), Refusal> {
@@ -401,6 +418,7 @@ impl Driver {
         let Settings { partitions, policies, .. } = &self.settings;
         let id = self.random.random::<u64>().max(1);
         let mut state = ClusterState::found(&self.me.cluster_name, id, *partitions, policies, self.me.id.tag());
+        state.is_founded_even = !self.me.zone.is_empty();
         state.admit(&self.me, false)?;
         self.adopt(state).await?;
         tracing::info!(cluster = format!("{id:016x}"), name = self.me.cluster_name, "founded a cluster");
@@ -508,6 +526,7 @@ impl Driver {
         if let Some(now) = &state.configuration {
             self.announce_configuration(before.map(ClusterState::configuration).as_ref(), now);
         }
+        self.changes.reports.retain(|id, _| state.members.contains_key(id));
         self.before = self.encoded();
         self.state = Some(state);
         let effects = self.detector.set_members(present);

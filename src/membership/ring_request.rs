@@ -2,17 +2,18 @@
 
 use crate::domain::causality::NodeId;
 use crate::domain::ring_config::Quorums;
+use std::collections::BTreeSet;
 
 /// A requested change to the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RingRequest {
     /// The node hands over its data and leaves the cluster.
     Leave(NodeId),
-    /// Declares an unreachable node permanently dead. With `force`, it counts as agreeing in every vote, and any loss
-    /// of data is accepted. Without that, no vote could pass once half of the nodes are gone.
+    /// Declares unreachable nodes permanently dead. With `force`, they do not count as voters, and any loss of data is
+    /// accepted. Without that, no vote could pass once half of the nodes are gone.
     Forget {
-        /// The dead node.
-        id: NodeId,
+        /// The dead nodes.
+        ids: BTreeSet<NodeId>,
         /// Whether to proceed even without a majority, or if data is lost.
         force: bool,
     },

@@ -112,9 +112,9 @@ impl Node {
     }
 
     /// Whether neither this node nor the peer that it asked last has contact with the node. The fault is then not just
-    /// this node's own.
+    /// this node's own. A node that was declared dead is lost too.
     pub fn is_lost(&self) -> bool {
-        self.health.is_unheard_by_peer() && !self.is_heard()
+        self.is_dead || (self.health.is_unheard_by_peer() && !self.is_heard())
     }
 
     /// Whether the node has said that it is about to stop.
@@ -144,7 +144,7 @@ impl View {
         let position =
             RingPosition { joined: 1, id: me.id, left: None, node: me.id, zone: me.zone.clone(), weight: me.weight };
         let quorums = policies.map(|policy| Quorums::of(&policy));
-        let list = MemberList { positions: vec![position], splits: Vec::new(), quorums };
+        let list = MemberList { positions: vec![position], splits: Vec::new(), quorums, is_even: false };
         let node = Node {
             id: me.id,
             incarnation: me.start_number,
@@ -295,11 +295,18 @@ impl Rings {
         Some(Rings { configuration: Arc::new(configuration), founded, nodes, read, other })
     }
 
+    /// The ring that serves reads.
+    pub(super) fn read(&self) -> &Ring {
+        &self.read
+    }
+
     /// The ring that has already been computed for a list's positions, if any.
     fn ring_of(&self, list: &MemberList) -> Option<&Arc<Ring>> {
         let other = self.configuration.other.as_ref().zip(self.other.as_ref());
         let mut rings = [(&self.configuration.ring, &self.read)].into_iter().chain(other);
-        let is_same = |known: &MemberList| (&known.positions, &known.splits) == (&list.positions, &list.splits);
+        let is_same = |known: &MemberList| {
+            (&known.positions, &known.splits, known.is_even) == (&list.positions, &list.splits, list.is_even)
+        };
         rings.find(|(known, _)| is_same(known)).map(|(_, ring)| ring)
     }
 }
@@ -342,7 +349,8 @@ impl View {
         let position =
             |id: &NodeId| RingPosition { joined: 1, id: *id, left: None, node: *id, zone: String::new(), weight: 1 };
         let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
-        let list = MemberList { positions: ids.iter().map(position).collect(), splits: Vec::new(), quorums };
+        let list =
+            MemberList { positions: ids.iter().map(position).collect(), splits: Vec::new(), quorums, is_even: false };
         let founded = Partitions::new(16).unwrap();
         let node = |id: NodeId| Node {
             id,

@@ -21,6 +21,7 @@ use crate::coordinator::peer_service::PeerService;
 use crate::domain::collection::Evaluator;
 use crate::dynamo::handoff::hint_limits::HintLimits;
 use crate::membership::Membership;
+use crate::membership::healing::HealingInputs;
 use crate::membership::view;
 use crate::peer::listener;
 use crate::repair::rebuild::{self, Rebuilder};
@@ -323,7 +324,21 @@ fn serving_tasks(
     tasks.push(spawn_supervised("watching alerts", move || status::watch_alerts(watched.clone())));
     let watched = membership.clone();
     tasks.push(spawn_supervised("sending heartbeats", move || watched.clone().watch_contact()));
+    let (healed, watched) = (membership.clone(), server.clone());
+    tasks.push(spawn_supervised("self-healing", move || {
+        let watched = watched.clone();
+        healed.clone().heal(move || healing_inputs(&watched))
+    }));
     tasks
+}
+
+fn healing_inputs(server: &Server) -> HealingInputs {
+    let (config, store) = (server.config.load(), server.coordinator.replica().store().stats());
+    HealingInputs {
+        delay: Duration::from_millis(config.auto_forget_after_ms),
+        used_bytes: store.disk_bytes,
+        spare_bytes: store.free_bytes.saturating_sub(config.free_space_min_bytes),
+    }
 }
 
 /// Takes the zone and weight from this node's entry in the ring, unless they were set explicitly.

@@ -1,4 +1,5 @@
-//! Clients that write and immediately read back each acknowledged write, through any available node.
+//! Clients that write and immediately read back each acknowledged write, through any available node, beside
+//! clients that run [transactions](super::transfers).
 //!
 //! # Contract
 //! - Each worker has its own keys and sets each key to increasing numbers. A read must therefore return the last
@@ -9,6 +10,7 @@
 //! - A broken connection does not count as an error of the node, and its write may have been applied. An error reply
 //!   counts as an error, and is recorded with the node's index.
 
+use super::transfers::{Ledger, Transfers};
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
@@ -47,33 +49,39 @@ pub struct Observations {
     pub hidden: Vec<String>,
     /// The last acknowledged number of each key.
     pub acknowledged: BTreeMap<String, u64>,
+    /// The results of the transactions.
+    pub ledger: Ledger,
 }
 
 /// A load on a changing set of nodes.
 pub struct Load {
     shared: Arc<Shared>,
     workers: Vec<JoinHandle<()>>,
+    transfers: Transfers,
 }
 
 impl Load {
     /// Starts clients that use these nodes.
     pub fn start(nodes: Vec<SocketAddr>) -> Load {
+        let transfers = Transfers::start(nodes.clone());
         let shared = Arc::new(Shared { nodes: Mutex::new(nodes), ..Shared::default() });
         let worker = |number: usize| {
             let shared = shared.clone();
             std::thread::spawn(move || Worker::new(shared, number).work())
         };
-        Load { workers: (0..WORKERS).map(worker).collect(), shared }
+        Load { workers: (0..WORKERS).map(worker).collect(), shared, transfers }
     }
 
     /// Directs new connections to these nodes. Open connections are used until they break.
     pub fn turn_to(&self, nodes: Vec<SocketAddr>) {
+        self.transfers.turn_to(nodes.clone());
         *self.shared.nodes.lock().expect("no worker panicked") = nodes;
     }
 
-    /// Waits until this many more writes were acknowledged.
+    /// Waits until this many more writes were acknowledged, and some transactions.
     pub fn wait_for(&self, writes: u64) {
         let goal = self.shared.writes.load(Ordering::Relaxed) + writes;
+        self.transfers.wait_for(10);
         let reached = || self.shared.writes.load(Ordering::Relaxed) >= goal;
         wait::until(&format!("{writes} more writes are acknowledged"), 60, reached);
     }
@@ -82,7 +90,8 @@ impl Load {
     pub fn stop(self) -> Observations {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.workers.into_iter().for_each(|worker| worker.join().expect("a worker does not panic"));
-        std::mem::take(&mut self.shared.observed.lock().expect("no worker panicked"))
+        let observed = std::mem::take(&mut *self.shared.observed.lock().expect("no worker panicked"));
+        Observations { ledger: self.transfers.stop(), ..observed }
     }
 }
 

@@ -24,6 +24,7 @@ use crate::membership::NotDone;
 use crate::membership::change_state::ChangeStatus;
 use crate::membership::ring_request::RingRequest;
 use crate::membership::view::{Node, View};
+use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -70,16 +71,35 @@ pub fn leave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     id.map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Leave(id)))
 }
 
-/// `CLUSTER FORGET node-id [FORCE]`: declares a node permanently dead. `FORCE` works even if no majority is possible
-/// without that node. Using it on both sides of a network partition splits the cluster in two.
+/// `CLUSTER FORGET node-id [node-id ...] | ZONE name [FORCE]`: declares nodes permanently dead. `FORCE` works even if
+/// data is lost, or no majority is possible without those nodes. Using it on both sides of a network partition splits
+/// the cluster in two.
 pub fn forget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let force = match &arguments[3..] {
-        [] => false,
-        [argument] if is(argument, "FORCE") => true,
-        _ => return Step::Reply(syntax_error()),
+    let (ids, force) = match &arguments[2..] {
+        [word, options @ ..] if is(word, "ZONE") => match options {
+            [zone] => (ids_in_zone(context, zone), false),
+            [zone, last] if is(last, "FORCE") => (ids_in_zone(context, zone), true),
+            _ => return Step::Reply(syntax_error()),
+        },
+        [ids @ .., last] if !ids.is_empty() && is(last, "FORCE") => (known_ids(context, ids), true),
+        ids => (known_ids(context, ids), false),
     };
-    known_id(context, &arguments[2])
-        .map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Forget { id, force }))
+    ids.map_or_else(Step::Reply, |ids| requested_change(context, RingRequest::Forget { ids, force }))
+}
+
+fn known_ids(context: &CommandContext, arguments: &[Bytes]) -> Result<BTreeSet<NodeId>, Reply> {
+    arguments.iter().map(|argument| known_id(context, argument)).collect()
+}
+
+/// The nodes of a zone that have not been declared dead yet. Nodes without a zone are in none.
+fn ids_in_zone(context: &CommandContext, zone: &[u8]) -> Result<BTreeSet<NodeId>, Reply> {
+    let view = context.server.coordinator.view();
+    let is_inside = |node: &&Node| !node.is_dead && !zone.is_empty() && node.zone.as_bytes() == zone;
+    let ids: BTreeSet<NodeId> = view.nodes.iter().filter(is_inside).map(|node| node.id).collect();
+    if ids.is_empty() {
+        return Err(Reply::error("ERR no node is in that zone; nothing changed; DYN.MEMBERS lists the zones"));
+    }
+    Ok(ids)
 }
 
 /// `CLUSTER MEET ip port [bus-port]`: joins this node and the given one into one cluster. As in Redis, the bus port
@@ -179,8 +199,7 @@ fn state(phase: Phase, waits_for: Option<&Waiting>, is_handing_over: bool) -> &'
 fn waited_for(waiting: Option<&Waiting>) -> BTreeSet<NodeId> {
     match waiting {
         Some(Waiting::ToKnow(nodes) | Waiting::ToCopy(nodes) | Waiting::ToHandOver(nodes)) => nodes.clone(),
-        Some(Waiting::ForTheLastDeath { behind, .. }) => behind.clone(),
-        Some(Waiting::Nothing | Waiting::TooFewHomes { .. }) | None => BTreeSet::new(),
+        Some(Waiting::Nothing | Waiting::TooFewHomes(..)) | None => BTreeSet::new(),
     }
 }
 
@@ -195,10 +214,10 @@ fn reason(waiting: Option<&Waiting>) -> String {
         }
         Some(Waiting::ToCopy(_)) => "the new home nodes are copying their data".to_owned(),
         Some(Waiting::ToHandOver(_)) => "former home nodes are handing over their remaining data".to_owned(),
-        Some(Waiting::ForTheLastDeath { dead, .. }) => {
-            format!("{dead} cannot be declared dead until all other nodes know about the previous dead node")
+        Some(Waiting::TooFewHomes(dead, loss)) => {
+            let dead = dead.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ");
+            format!("data may be lost: {loss}; run DYN.CANCEL, or accept the loss with CLUSTER FORGET {dead} FORCE")
         }
-        Some(Waiting::TooFewHomes { dead }) => format!("without {dead}, some keys would have too few home nodes left"),
     }
 }
 
@@ -231,7 +250,8 @@ pub fn plan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let replica = context.server.coordinator.replica().clone();
     let copies = policy::in_force(context, database).n;
     let configured = policy::configured(context, database);
-    let work = move || plan_reply(&view, &desired_state, database, (copies, configured.n), &replica);
+    let may_even_out = context.server.coordinator.membership().all_support(Level::V5);
+    let work = move || plan_reply(&view, (&desired_state, may_even_out), database, (copies, configured.n), &replica);
     Step::Wait(Box::pin(async move {
         crate::runtime::env::spawn_blocking(work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
     }))
@@ -288,13 +308,16 @@ fn parse_planned_change(
 
 fn plan_reply(
     view: &View,
-    desired_state: &DesiredState,
+    (desired_state, may_even_out): (&DesiredState, bool),
     database: u8,
     (copies, configured): (u8, u8),
     replica: &Replica,
 ) -> Reply {
     let now: &MemberList = view.configuration.target();
-    let after = now.with(desired_state, &view.configuration.removed, None);
+    let mut after = now.with(desired_state, &view.configuration.removed, None);
+    if may_even_out {
+        after.even_out(now);
+    }
     if after.taken().next().is_none() {
         return Reply::error("ERR no nodes would be left; nothing would move");
     }

@@ -37,8 +37,11 @@ const SUBCOMMANDS: &[Command] = &[
         .help("3.0.0", "Counts the keys of a slot that this node holds.")
         .takes_arguments(&[integer("slot")]),
     command("forget", -3, CHANGES, Group::Cluster)
-        .help("3.0.0", "Declares an unreachable node permanently dead.")
-        .takes_arguments(&[string("node-id"), token("force", "FORCE").optional()]),
+        .help("3.0.0", "Declares unreachable nodes permanently dead.")
+        .takes_arguments(&[
+            one_of("nodes", &[string("node-id").multiple(), string("zone").after("ZONE")]),
+            token("force", "FORCE").optional(),
+        ]),
     command("getkeysinslot", 4, STALE, Group::Cluster)
         .tips(CHANGING)
         .costs("O(N) in the number of keys asked for")

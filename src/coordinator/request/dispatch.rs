@@ -6,7 +6,7 @@ use super::last_coordinators::ShortTag;
 use super::op::{Ended, Need, Op, OpState};
 use super::ordered_write;
 use super::outbound::{Behind, Next, Outbound, Ready, UNPLACED};
-use super::placement::{Forwarding, candidates, homes, policy, readable, typical_us, wanted};
+use super::placement::{Forwarding, candidates, homes, policy, read_quorum, readable, typical_us, wanted};
 use super::plan::{KeyFacts, Plan, Readers, is_unconditional_write, plan};
 use super::read_op::{Purpose, ReadOp, ReadValue};
 use super::route::may_be_isolated;
@@ -460,7 +460,7 @@ impl<'a> Dispatch<'a> {
 
         let wanted = get::Wanted {
             n: policy.n,
-            r: if is_unread { 1 } else { policy.r },
+            r: if is_unread { 1 } else { read_quorum(self.ctx.view, &candidates, policy) },
             sloppy: policy.sloppy,
             conflict: policy.conflict,
             gc_watermark: if is_broken(Mutation::OldCopiesTaken) { Hlc(0) } else { self.gc_watermark },

@@ -462,7 +462,12 @@ mod tests {
     fn a_failed_commit_reports_no_change_only_if_that_is_certain() {
         let failure = |error: StorageError| {
             let alone = [Candidate { node: 0, home: true, other_home: false, reachable: true }].into_iter().collect();
-            let wanted = put::Wanted { needs: put::Thresholds { n: 1, w: 1, dw: 0 }, other: None, sloppy: true };
+            let wanted = put::Wanted {
+                needs: put::Thresholds { n: 1, w: 1, dw: 0 },
+                other: None,
+                sloppy: true,
+                has_dead_home: false,
+            };
             let (mut machine, _) = put::Put::start(0, alone, wanted).unwrap();
             machine.failed(0, error.is_in_doubt());
             let failure = put_failure(&machine, Some(&error.to_string()));

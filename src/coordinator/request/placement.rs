@@ -3,11 +3,15 @@
 //! During a ring change, a read uses one ring and a write uses both: see [`crate::dynamo::quorum`]. Only a home node in
 //! the ring that serves reads coordinates writes, because it holds the values that they overwrite. A node that is in
 //! neither ring coordinates no writes and takes part in none.
+//!
+//! A node that was declared dead keeps its place until the change ends. Meanwhile, the next ring's home nodes still act
+//! as its fallback nodes, and R and W are capped at the nodes that remain.
 
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{Partition, StorageKey};
 use crate::domain::policy::Policy;
+use crate::domain::ring::Ring;
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::operation::{MAJORITY_OF_HOMES, Operation};
 use crate::dynamo::quorum::latency::rank;
@@ -46,15 +50,40 @@ pub fn with_r(policy: Policy, r: Option<u8>) -> Policy {
 /// [`policy`].
 pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> put::Wanted {
     let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w, dw: policy.dw };
-    if is_broken(Mutation::WriteToOneRing) {
-        return put::Wanted { needs: needs(policy), other: None, sloppy: policy.sloppy };
+    let wanted = put::Wanted { needs: needs(policy), other: None, sloppy: policy.sloppy, has_dead_home: false };
+    let Some(other) = view.other.as_ref().filter(|_| !is_broken(Mutation::WriteToOneRing)) else { return wanted };
+    let (partition, mut has_dead_home) = (view.ring.partitions().of(key.token()), false);
+    let mut needs_in = |ring: &Ring, policy: Policy| {
+        let remaining = remaining(view, ring, ring.homes(partition, policy.n.into()).iter().copied(), policy.sloppy);
+        has_dead_home |= remaining.is_some() && !is_broken(Mutation::DeadHaveNoFallbacks);
+        let w = policy.w.min(policy.n).min(remaining.unwrap_or(u8::MAX));
+        needs(Policy { w, dw: policy.dw.min(w), ..policy })
+    };
+    let capped = other.policies[usize::from(key.database())];
+    let other = Some(needs_in(&other.ring, Policy { w: w.unwrap_or(capped.w), ..capped }));
+    let needs = needs_in(&view.ring, policy);
+    put::Wanted { needs, other, has_dead_home, ..wanted }
+}
+
+/// The number of responses that a read needs from these candidates.
+pub fn read_quorum(view: &View, candidates: &Candidates, policy: Policy) -> u8 {
+    let homes = candidates.iter().filter(|candidate| candidate.home).map(|candidate| candidate.node);
+    let remaining = view.other.as_ref().and_then(|_| remaining(view, &view.ring, homes, policy.sloppy));
+    remaining.map_or(policy.r, |remaining| policy.r.min(remaining))
+}
+
+/// If some of `homes` are dead, the number of nodes that can still count toward a quorum. It is at least 1, so that a
+/// request fails if none is left.
+fn remaining(view: &View, ring: &Ring, homes: impl Iterator<Item = u16> + Clone, sloppy: bool) -> Option<u8> {
+    let is_living = |node: &u16| !view.nodes[usize::from(*node)].is_dead;
+    if homes.clone().all(|home| is_living(&home)) || is_broken(Mutation::QuorumsCountDead) {
+        return None;
     }
-    let other = view.other.as_ref().map(|other| {
-        let capped = other.policies[usize::from(key.database())];
-        let w = w.unwrap_or(capped.w).min(capped.n);
-        needs(Policy { w, dw: capped.dw.min(w), ..capped })
-    });
-    put::Wanted { needs: needs(policy), other, sloppy: policy.sloppy }
+    let count = match sloppy {
+        true => ring.preference(Partition(0)).iter().copied().filter(is_living).count(),
+        false => homes.filter(is_living).count(),
+    };
+    Some(u8::try_from(count.max(1)).unwrap_or(u8::MAX))
 }
 
 /// Whether this node is the key's only home node, in every ring that takes writes.
@@ -147,12 +176,16 @@ pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8,
     candidates
 }
 
-/// Removes the home nodes of the next ring while they are still copying, because they must not be read.
+/// Removes the home nodes of the next ring while they are still copying, because they must not be read. They
+/// stay if a home node is dead, because they were its fallback nodes.
 pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
     if is_broken(Mutation::ReadWhileCopying) {
         return candidates;
     }
-    if view.phase == Phase::Transfer {
+    let is_dead_home = |candidate: &Candidate| {
+        candidate.home && view.nodes[usize::from(candidate.node)].is_dead && !is_broken(Mutation::DeadHaveNoFallbacks)
+    };
+    if view.phase == Phase::Transfer && !candidates.iter().any(is_dead_home) {
         candidates.retain(|candidate| candidate.home || !candidate.other_home);
     }
     candidates

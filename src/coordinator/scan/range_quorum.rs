@@ -1,6 +1,6 @@
 //! Queries nodes about ranges of the ring, by driving [`crate::dynamo::scan::range_quorum`].
 
-use crate::coordinator::request::placement::{candidates_in, readable, typical_us, with_r};
+use crate::coordinator::request::placement::{candidates_in, read_quorum, readable, typical_us, with_r};
 use crate::domain::causality::Hlc;
 use crate::domain::key::Slots;
 use crate::domain::policy::Policy;
@@ -80,8 +80,8 @@ fn start(
     let me = view.me as u16;
     quickest_first(&mut candidates, me, |node| typical_us(view, node), |_| false);
     // This machine merges no objects, so the GC watermark does not matter.
-    let wanted =
-        Wanted { n: policy.n, r: policy.r, sloppy: policy.sloppy, conflict: policy.conflict, gc_watermark: Hlc(0) };
+    let r = read_quorum(view, &candidates, policy);
+    let wanted = Wanted { n: policy.n, r, sloppy: policy.sloppy, conflict: policy.conflict, gc_watermark: Hlc(0) };
     Get::start(me, candidates, wanted)
         .map_err(|few| Failure::NoReplicas { reachable: few.reachable, needed: few.needed })
 }

@@ -68,7 +68,7 @@ impl<'a> Distribution<'a> {
     }
 
     /// Waits for a majority and at least `w` of each key's home nodes, and then briefly for the others. Returns the
-    /// nodes that have missed their writes, and whether every write is on a majority.
+    /// nodes that have missed their writes, and whether every write is on enough nodes to end the group.
     pub async fn finish(mut self, w: u8) -> (Vec<NodeTag>, bool) {
         let processing_time = time_to_process(size_of_writes(&self.proposal.writes));
         while let Some((from, response)) = self.calls.next().await {
@@ -84,7 +84,9 @@ impl<'a> Distribution<'a> {
         }
         let missed: Vec<NodeTag> = self.missing.iter().map(|node| self.view.nodes[usize::from(*node)].tag).collect();
         missed.iter().for_each(|node| self.participant.replica.in_flight.miss(*node));
-        (missed, self.has_quorums(0))
+        let (has_applied, is_dead) =
+            (|node: u16| !self.missing.contains(&node), |node: u16| self.view.nodes[usize::from(node)].is_dead);
+        (missed, self.proposal.placement.homes.iter().all(|homes| homes.can_end_group(has_applied, is_dead)))
     }
 
     fn has_quorums(&self, w: u8) -> bool {

@@ -3,7 +3,8 @@
 //! # Contract
 //! - A node that holds a lock or a vote asks the executor about the group after [`ASK_AFTER`], and recovers the group
 //!   unless the executor says that it is still running. A false suspicion only aborts the group.
-//! - A recovery unlocks no key before every write is on a majority of its home nodes.
+//! - A recovery unlocks no key before every write is on a majority of its home nodes, or on all those that were not
+//!   declared dead.
 //! - A failed recovery is repeated until the group has ended. A node does not interfere if another node is already
 //!   recovering the group.
 
@@ -55,9 +56,9 @@ impl Unresolved {
     /// The failure of a step that needed a majority of each of these sets.
     fn of(view: &View, mut sets: impl Iterator<Item = Homes>) -> Unresolved {
         let node = |at: u16| &view.nodes[usize::from(at)];
-        let short = sets.find(|homes| !homes.has_majority(|at| node(at).is_reachable()));
+        let short = sets.find(|homes| !homes.can_end_group(|at| node(at).is_reachable(), |at| node(at).is_dead));
         let nodes = short.iter().flat_map(Homes::all).map(node);
-        Unresolved(nodes.filter(|node| !node.is_reachable()).map(|node| node.tag).collect())
+        Unresolved(nodes.filter(|node| !node.is_reachable() && !node.is_dead).map(|node| node.tag).collect())
     }
 
     fn of_keys<'a>(view: &View, keys: impl Iterator<Item = &'a StorageKey>) -> Unresolved {

@@ -180,6 +180,24 @@ proptest! {
     }
 
     #[test]
+    fn an_even_ring_takes_each_replica_from_a_least_used_zone(history in histories(), bits in 0u32..=5) {
+        for (members, ..) in unfold(&history) {
+            let (plain, zones) = (ring(&members, 1 << bits), zones_of(&present(&members)));
+            let even = plain.clone().evened_out(&members);
+            check(&even, &members);
+            for partition in partitions(&even) {
+                prop_assert_eq!(even.homes(partition, 3), plain.homes(partition, 3));
+                let list = even.preference(partition);
+                for n in 0..list.len() {
+                    let is_in_zone_of = |one: u16, other: u16| zones[usize::from(one)] == zones[usize::from(other)];
+                    let used = |node: &u16| list[..n].iter().filter(|home| is_in_zone_of(**home, *node)).count();
+                    prop_assert_eq!(Some(used(&list[n])), list[n..].iter().map(used).min());
+                }
+            }
+        }
+    }
+
+    #[test]
     fn the_order_of_the_input_does_not_matter(history in histories(), seed in any::<u64>()) {
         let Some((members, ..)) = unfold(&history).pop() else { return Ok(()) };
         let mut shuffled = members.clone();
@@ -245,6 +263,18 @@ fn extra_movement_is_small_with_zones_or_fewer_replicas() {
     for (zone_count, n) in [(3, 3), (4, 3), (2, 3), (0, 2), (0, 1)] {
         let [joins, leaves] = total_movement(12, zone_count, n);
         assert!(joins.1 * 7 <= joins.0 && leaves.1 * 5 <= leaves.0, "{zone_count} {n} {joins:?} {leaves:?}");
+    }
+}
+
+#[test]
+fn an_even_ring_is_roughly_balanced_and_a_join_moves_little_else() {
+    for (size, zone_count, n) in [(9, 3, 5), (12, 3, 6), (8, 2, 4), (30, 3, 5)] {
+        let members: Vec<RingMember> = (0..=size).map(|number| member(number, 1 + number % zone_count, 1)).collect();
+        let [before, after] = [&members[..size as usize], &members[..]].map(|some| ring(some, 256).evened_out(some));
+        let most = loads(&before, n).into_values().max().unwrap() as f64 / (256.0 * n as f64 / size as f64);
+        let (own, others) = moved(&before, &after, n, id(size));
+        println!("{size} nodes, N = {n}: the highest load is {most:.2} of the mean; a join moves {own} + {others}");
+        assert!(most < 1.25 && others <= own / 2, "{size} {n}: {most}, {own} + {others}");
     }
 }
 

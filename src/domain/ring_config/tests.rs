@@ -25,6 +25,7 @@ fn list(nodes: std::ops::Range<u8>) -> MemberList {
         positions: nodes.map(position).collect(),
         splits: Vec::new(),
         quorums: [Quorums { n: 3, r: 2, w: 2 }; 16],
+        is_even: false,
     }
 }
 
@@ -159,4 +160,13 @@ proptest! {
     fn desired_state_is_a_semilattice(a in any_desired_state(), b in any_desired_state(), c in any_desired_state()) {
         crate::domain::causality::lattice::check(&a, &b, &c, |a: &mut DesiredState, b: &DesiredState| a.join(b));
     }
+}
+
+#[test]
+fn only_an_even_list_is_encoded_differently_from_release_0_4() {
+    let plain = list(0..3);
+    let released = postcard::to_allocvec(&(&plain.positions, &plain.splits, &plain.quorums)).unwrap();
+    assert_eq!(postcard::to_allocvec(&plain).unwrap(), released);
+    let lists = [MemberList { is_even: true, ..plain.clone() }, plain];
+    assert_eq!(postcard::from_bytes::<[MemberList; 2]>(&postcard::to_allocvec(&lists).unwrap()).unwrap(), lists);
 }

@@ -4,7 +4,7 @@
 //! ```text
 //!          requested changes       all know it, new homes complete        all know it
 //!   stable ---------> transfer --------------------------------> switched ------------> stable
-//!                      |  ^ more requests, a dead node            | ^ a dead node        then a node with no position
+//!                      |  ^ more requests, dead nodes             | ^ dead nodes         then a node with no position
 //!                      |  |                                       | |                    and no data is removed
 //!                      +--+---> stable, if all requests are withdrawn
 //! ```
@@ -75,12 +75,13 @@
 //! 17. A node that is in no ring coordinates no requests and accepts no copies. It stays in the cluster until it
 //!     reports that it is empty, for the version that removed its position. A final vote then removes it, and it stops.
 //!     *Without this rule,* it accepts a write after reporting that it is empty, and leaves with that copy.
-//! 18. Only an operator declares a node dead, by forgetting or replacing it, and a vote confirms this in any phase. The
-//!     other nodes close its links, accept nothing from it and stop waiting for it. Its id is never used again.
-//!     *Without this rule,* the node survives behind a network partition and keeps using the old ring.
-//! 19. Another node can be declared dead only when all remaining nodes know of the previous one, and only if every
-//!     partition keeps at least N − W + 1 home nodes. *Without this rule,* two nodes that were declared dead form a
-//!     quorum of the old ring, and the writes that they acknowledge are lost.
+//! 18. An operator declares nodes dead by forgetting or replacing them, or [self-healing](super::healing) does, and one
+//!     vote confirms all of them in any phase. The other nodes close their links, accept nothing from them and stop
+//!     waiting for them. Their ids are never used again. *Without this rule,* a node survives behind a network
+//!     partition and keeps using the old ring.
+//! 19. Unless the operator forces it, nodes are declared dead only if every partition keeps at least N − W + 1 home
+//!     nodes. Dead nodes could still form a sloppy quorum among themselves, so the operator vouches that they are off.
+//!     *Without this rule,* the dead nodes have the only copies of acknowledged writes.
 //!
 //! ## Garbage collection during a change
 //! 20. Each stability round belongs to one configuration version. Watermarks stop at the first version of a change.
@@ -92,8 +93,9 @@
 //! 22. A node confirms durability to another node only after the requests that it was running when asked have finished.
 //!     *Without this rule,* a slow read returns a value after its delete was acknowledged and garbage-collected.
 
+use super::loss::Loss;
 use crate::domain::causality::NodeId;
-use crate::domain::key::{Partition, Partitions};
+use crate::domain::ring::Ring;
 use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::{Configuration, MemberList, Phase};
 use crate::dynamo::message::change::ChangeReport;
@@ -113,8 +115,10 @@ pub struct Facts<'a> {
     pub members: &'a BTreeSet<NodeId>,
     /// The latest report from each member, including this node.
     pub reports: &'a BTreeMap<NodeId, ChangeReport>,
-    /// How many partitions the cluster was founded with.
-    pub founded: Partitions,
+    /// The configuration's ring that serves reads.
+    pub ring: &'a Ring,
+    /// Whether every node can compute a ring that is [spread evenly](MemberList::is_even) over the zones.
+    pub may_even_out: bool,
     /// Dead nodes whose removal an operator has forced, without waiting for other nodes and despite any data loss.
     pub forced: &'a BTreeSet<NodeId>,
 }
@@ -130,43 +134,25 @@ pub enum Waiting {
     ToCopy(BTreeSet<NodeId>),
     /// These nodes no longer have a position, but still hold data.
     ToHandOver(BTreeSet<NodeId>),
-    /// A node cannot be declared dead until all others know that the previous node was declared dead.
-    ForTheLastDeath {
-        /// The node to declare dead.
-        dead: NodeId,
-        /// The nodes that do not know yet that the previous node was declared dead.
-        behind: BTreeSet<NodeId>,
-    },
-    /// A node cannot be declared dead, because some keys would have too few home nodes left.
-    TooFewHomes {
-        /// The node to declare dead.
-        dead: NodeId,
-    },
+    /// These nodes cannot be declared dead, because acknowledged writes may be lost.
+    TooFewHomes(BTreeSet<NodeId>, Loss),
 }
 
 /// Returns the configuration to propose next, or the reason to wait.
 pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
     let present = facts.configuration;
-    let (death, refused) = match facts.death() {
-        Ok(death) => (death, None),
-        Err(waiting) => (None, Some(waiting)),
-    };
+    let (dead, refused) = facts.deaths();
     let mut following = present.successor();
-    if let Some(dead) = death {
-        following.removed.insert(dead);
+    if !dead.is_empty() {
+        following.removed.extend(&dead);
         following.last_death = following.version;
     }
     if present.phase != Phase::Switched {
-        let planned = present.other.as_ref();
-        let target = present.ring.with(facts.desired_state, &following.removed, planned);
-        // Never propose an invalid list. Requests from two sides of a network partition could together remove every
-        // node, and no node could decode a list that exceeds the limits.
-        let is_change = target != present.ring && target.check().is_ok();
-        (following.phase, following.other) =
-            if is_change { (Phase::Transfer, Some(target)) } else { (Phase::Stable, None) };
+        following.other = facts.target(&following.removed);
+        following.phase = if following.other.is_some() { Phase::Transfer } else { Phase::Stable };
     }
     let has_changed = (following.phase, &following.other) != (present.phase, &present.other);
-    if death.is_some() || has_changed {
+    if !dead.is_empty() || has_changed {
         // The first configuration was derived from the member list without a vote, so all nodes must confirm it first.
         let gone = &following.removed | facts.forced;
         let unsure = if present.version == 0 { facts.unconfirmed(&gone, |_| true) } else { BTreeSet::new() };
@@ -192,28 +178,32 @@ impl Facts<'_> {
         self.members.iter().filter(|id| !gone.contains(id) && !has_said(id)).copied().collect()
     }
 
-    /// The node to declare dead now, if any, or the reason why that must wait.
-    fn death(&self) -> Result<Option<NodeId>, Waiting> {
-        let configuration = self.configuration;
-        let Some(dead) = self.desired_state.death(configuration) else { return Ok(None) };
-        if self.forced.contains(&dead) {
-            return Ok(Some(dead));
+    /// The nodes to declare dead now, and the reason why any others must wait.
+    fn deaths(&self) -> (BTreeSet<NodeId>, Option<Waiting>) {
+        let requested = self.desired_state.deaths(self.configuration);
+        let unforced = &requested - self.forced;
+        if !unforced.is_empty()
+            && let Some(loss) = Loss::of(self.configuration, self.ring, &requested)
+        {
+            return (&requested & self.forced, Some(Waiting::TooFewHomes(unforced, loss)));
         }
-        if configuration.last_death > 0 {
-            let knows = |id: &&NodeId| {
-                let version = self.reports.get(id).map(|report| report.progress.version);
-                version.is_some_and(|version| version >= configuration.last_death)
-            };
-            let others = self.members.iter().filter(|id| **id != dead && !configuration.removed.contains(id));
-            let behind: BTreeSet<NodeId> = others.filter(|id| !knows(id)).copied().collect();
-            if !behind.is_empty() {
-                return Err(Waiting::ForTheLastDeath { dead, behind });
-            }
+        (requested, None)
+    }
+
+    /// The list that fulfils the requested changes, or `None` if the ring is to stay as it is.
+    fn target(&self, removed: &BTreeSet<NodeId>) -> Option<MemberList> {
+        let (ring, planned) = (&self.configuration.ring, self.configuration.other.as_ref());
+        let mut target = ring.with(self.desired_state, removed, planned);
+        // Never propose an invalid list. Requests from two sides of a network partition could together remove every
+        // node, and no node could decode a list that exceeds the limits.
+        if target == *ring || target.check().is_err() {
+            return None;
         }
-        match leaves_enough(configuration, dead, self.founded) {
-            true => Ok(Some(dead)),
-            false => Err(Waiting::TooFewHomes { dead }),
+        // A transfer in progress is not restarted just because the upgrade has ended.
+        if planned.is_some_and(|planned| planned.is_even) || (self.may_even_out && planned != Some(&target)) {
+            target.even_out(ring);
         }
+        Some(target)
     }
 
     /// In the stable phase, removes the leaving nodes that have neither a position nor any data.
@@ -259,26 +249,4 @@ impl Facts<'_> {
         let unaware = self.unconfirmed(&self.configuration.removed, |report| report.progress.knows);
         if unaware.is_empty() { Ok(()) } else { Err(Waiting::ToKnow(unaware)) }
     }
-}
-
-/// Whether every partition of the read ring keeps at least N − W + 1 home nodes if `dead` is also removed.
-fn leaves_enough(configuration: &Configuration, dead: NodeId, founded: Partitions) -> bool {
-    let list: &MemberList = &configuration.ring;
-    let nodes: Vec<NodeId> = list.nodes().into_iter().collect();
-    if !nodes.contains(&dead) {
-        return true;
-    }
-    let ring = list.ring(founded, &nodes);
-    let is_left = |home: &&u16| {
-        let node = nodes[usize::from(**home)];
-        node != dead && !configuration.removed.contains(&node)
-    };
-    let mut quorums = list.quorums.to_vec();
-    quorums.sort_unstable();
-    quorums.dedup();
-    quorums.iter().all(|quorums| {
-        let (n, w) = (usize::from(quorums.n).min(nodes.len()), usize::from(quorums.w).min(nodes.len()));
-        let partitions = (0..ring.partitions().count()).map(|number| Partition(number as u16));
-        partitions.into_iter().all(|partition| ring.homes(partition, n).iter().filter(is_left).count() > n - w)
-    })
 }

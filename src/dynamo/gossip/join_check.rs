@@ -20,7 +20,7 @@
 
 use crate::domain::causality::NodeId;
 use crate::domain::ring_config::desired_state::{RequestedChange, RequestedPosition};
-use crate::dynamo::gossip::state::{ClusterState, MEMBERS_MAX, Member, MemberState};
+use crate::dynamo::gossip::state::{ClusterState, IDS_MAX, MEMBERS_MAX, Member, MemberState};
 use crate::dynamo::message::control::{JoinRequest, PlaceRequest, Refusal};
 
 /// A request that was granted.
@@ -58,9 +58,13 @@ impl ClusterState {
         let entry = self.entry(request);
         entry.check().map_err(|what| Refusal::Malformed(what.to_owned()))?;
         let admitted = match self.members.get(&request.id) {
+            None if self.pruned.contains_key(&request.id) => return Err(Refusal::WasToldToLeave(request.id)),
             None if rejects_new_nodes => return Err(Refusal::HoldsData),
             None if self.members.len() >= MEMBERS_MAX => {
                 return Err(Refusal::Malformed(format!("a cluster can have at most {MEMBERS_MAX} nodes")));
+            }
+            None if self.ids().count() >= IDS_MAX => {
+                return Err(Refusal::Malformed(format!("at most {IDS_MAX} nodes can ever join a cluster")));
             }
             None => Admitted::New,
             Some(known) if !self.is_present(known) => return Err(Refusal::WasToldToLeave(known.id)),
@@ -93,6 +97,17 @@ impl ClusterState {
         Ok(admitted)
     }
 
+    /// Prepares this state for a new node of release 0.4. A cluster that is still forming gives up its even ring.
+    pub fn accommodate_previous_release(&mut self) -> Result<(), Refusal> {
+        self.is_founded_even &= self.configuration.is_some();
+        match self.needs_even_format() {
+            true => {
+                Err(Refusal::Impossible("release 0.4 can no longer join this cluster; upgrade the node".to_owned()))
+            }
+            false => Ok(()),
+        }
+    }
+
     /// Whether a node can take the place of a dead one.
     pub fn check_replaceable(&self, id: NodeId, dead: NodeId) -> Result<(), Refusal> {
         let impossible = |why: String| Err(Refusal::Impossible(why));
@@ -100,7 +115,7 @@ impl ClusterState {
             let takes = matches!(&requested_change.wanted, RequestedPosition::InsteadOf { dead: wanted, .. } if *wanted == dead);
             (takes && *other != id).then_some(*other)
         };
-        match self.members.get(&dead) {
+        match self.ids().find(|known| **known == dead) {
             None => impossible(format!("node {dead} cannot be replaced because it is not a member of this cluster")),
             Some(_) if self.configuration().ring.position_of(&id).is_some() => impossible(format!(
                 "node {id} already has a position in the ring; only a new node can replace a dead one"
@@ -113,12 +128,10 @@ impl ClusterState {
     }
 
     fn check_unique(&self, request: &JoinRequest) -> Result<(), Refusal> {
-        for other in self.members.values().filter(|other| other.id != request.id) {
-            if other.id.tag() == request.id.tag() {
-                return Err(Refusal::TagTaken(other.id));
-            }
+        if let Some(other) = self.ids().find(|other| **other != request.id && other.tag() == request.id.tag()) {
+            return Err(Refusal::TagTaken(*other));
         }
-        if self.is_stranger(request) { self.check_address(request) } else { Ok(()) }
+        if self.ids().any(|id| *id == request.id) { Ok(()) } else { self.check_address(request) }
     }
 
     /// Refuses an address that another current member uses.
@@ -216,6 +229,38 @@ mod tests {
     #[test]
     fn new_nodes_are_refused_once_the_cluster_holds_data() {
         assert_eq!(refused(&request(3), true), Refusal::HoldsData);
+    }
+
+    #[test]
+    fn the_previous_release_can_join_an_even_cluster_only_while_it_is_forming() {
+        let even = ClusterState { is_founded_even: true, ..state_of(&[1, 2]) };
+        let (mut forming, mut fixed) = (even.clone(), even);
+        assert_eq!((forming.accommodate_previous_release(), forming), (Ok(()), state_of(&[1, 2])));
+        fixed.fix_configuration();
+        assert!(matches!(fixed.accommodate_previous_release(), Err(Refusal::Impossible(_))));
+    }
+
+    #[test]
+    fn departed_nodes_do_not_count_toward_the_limit_and_cannot_return() {
+        let numbered = |n: usize| {
+            let mut joiner = request(3);
+            joiner.id.0[..2].copy_from_slice(&(n as u16 + 0x1000).to_be_bytes());
+            PlaceRequest { joiner, instead_of: None }
+        };
+        let mut state = state_of(&[1, 2]);
+        for n in 0..=MEMBERS_MAX {
+            assert_eq!(state.admit_for_place(&numbered(n)), Ok(Admitted::New));
+            state.configuration.as_mut().unwrap().removed.insert(numbered(n).joiner.id);
+            if n % 100 == 0 {
+                state.prune();
+            }
+        }
+        assert_eq!(ClusterState::decode(&state.encode()).unwrap().members.len(), 2);
+        let (first, mut twin) = (numbered(0), numbered(0));
+        assert_eq!(state.admit_for_place(&first), Err(Refusal::WasToldToLeave(first.joiner.id)));
+        twin.joiner.id.0[19] = 9;
+        assert_eq!(state.admit_for_place(&twin), Err(Refusal::TagTaken(first.joiner.id)));
+        assert_eq!(state.check_replaceable(NodeId([9; 20]), first.joiner.id), Ok(()));
     }
 
     #[test]

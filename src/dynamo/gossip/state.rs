@@ -7,7 +7,8 @@
 //!   database swaps by union. If two nodes change an entry concurrently, both results can have the same number; the
 //!   greater content then wins on every node.
 //! - [`ClusterState::epoch`] never decreases, and [`ClusterState::digest`] differs whenever the states differ.
-//! - A node that has left stays in the map, so that stale gossip cannot add it again.
+//! - The configuration keeps the id of every removed node, so that stale gossip cannot add it again.
+//!   [`ClusterState::prune`] discards the rest of its entry.
 //! - While the cluster is forming, every current member in the map has a ring position. From the first ring change of a
 //!   cluster that holds data, positions come from the [`Configuration`] that the nodes voted for, and the map only says
 //!   where to reach each node.
@@ -15,12 +16,14 @@
 //! # Encoding
 //! ```text
 //! 0    format version: 1 if nothing was ever flushed, otherwise 2; 3 if any node announces details of its own; 4 once
-//!      databases were swapped; 5 once a membership change was made or requested while the cluster held data
+//!      databases were swapped; 5 once a membership change was made or requested while the cluster held data;
+//!      6 once a ring is spread evenly over zones, or an entry was pruned
 //! 1..  postcard of `ClusterState` without its flush vectors, swaps and announcements; maps in ascending key order
 //! ..   (format 2 and above) postcard of the flush vectors
 //! ..   (format 3 and above) postcard of a map: id → `Announced`, for the nodes that announce something
 //! ..   (format 4 and above) postcard of the `Swaps`
 //! ..   (format 5) postcard of the `Configuration`, then of the `DesiredState`
+//! ..   (format 6) postcard of the same pair as an option, then of `is_founded_even` and `pruned`
 //! ```
 //!
 //! # Invalid input
@@ -29,7 +32,7 @@
 //! - a partition count that is not a power of two up to 16384;
 //! - a member entry that is stored under another node's id;
 //! - an inconsistent policy, an empty flush vector, or a policy or flush vector for a database that does not exist;
-//! - more than [`MEMBERS_MAX`] nodes in the member list or in a flush vector;
+//! - more than [`MEMBERS_MAX`] nodes in the member list, or [`IDS_MAX`] in a flush vector;
 //! - an [`Announced`] entry that is empty or belongs to no member;
 //! - [`Swaps`] that no node could have produced.
 
@@ -44,8 +47,12 @@ use crate::dynamo::message::control::{Announced, Summary};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The maximum number of current and former members. Every node stores the full list (Dynamo paper §6.6).
+/// The maximum number of entries in the member list. Every node stores the full list (Dynamo paper §6.6).
 pub const MEMBERS_MAX: usize = 1000;
+
+/// The maximum number of nodes that have ever joined. Their ids remain in the configuration and in flush vectors, and
+/// the whole state has to fit into one message.
+pub const IDS_MAX: usize = 10_000;
 
 /// The longest host or zone name in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
@@ -68,6 +75,9 @@ const SWAPPED_FORMAT: u8 = 4;
 /// Adds the ring configuration and the desired state.
 const CONFIGURED_FORMAT: u8 = 5;
 
+/// Adds even rings and pruned entries. Release 0.4 cannot read it.
+const EVEN_FORMAT: u8 = 6;
+
 /// Everything all members of a cluster agree on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterState {
@@ -77,7 +87,7 @@ pub struct ClusterState {
     pub cluster_id: u64,
     /// The partition count Q at the cluster's creation.
     pub partitions: u32,
-    /// All current and former members, by id.
+    /// The current members, and the former ones that have not been pruned, by id.
     pub members: BTreeMap<NodeId, Member>,
     /// The policy of each database that has one.
     pub policies: BTreeMap<u8, PolicyEntry>,
@@ -94,6 +104,13 @@ pub struct ClusterState {
     /// The requested changes to the configuration, which are empty until one exists. Encoded separately.
     #[serde(skip)]
     pub desired_state: DesiredState,
+    /// Whether the ring that is derived from `members` is [even](MemberList::is_even). False wins a merge, so that a
+    /// node of release 0.4 can join while the cluster is forming. Encoded separately.
+    #[serde(skip)]
+    pub is_founded_even: bool,
+    /// The last generation of each pruned entry, which keeps the epoch from falling. Encoded separately.
+    #[serde(skip)]
+    pub pruned: BTreeMap<NodeId, u64>,
 }
 
 /// One entry of the member list. A merge keeps the greater entry, comparing field by field from the generation on.
@@ -173,7 +190,7 @@ pub enum NotMerged {
 pub enum StateError {
     /// The format version is not supported.
     #[error(
-        "the cluster state has format {0:?}, but this release reads formats {FORMAT} to {CONFIGURED_FORMAT}; nothing \
+        "the cluster state has format {0:?}, but this release reads formats {FORMAT} to {EVEN_FORMAT}; nothing \
          changed; use the release that wrote it"
     )]
     Format(Option<u8>),
@@ -199,6 +216,8 @@ impl ClusterState {
             swaps: Swaps::default(),
             configuration: None,
             desired_state: DesiredState::default(),
+            is_founded_even: false,
+            pruned: BTreeMap::new(),
         }
     }
 
@@ -207,15 +226,58 @@ impl ClusterState {
         if self.cluster_id != other.cluster_id {
             return Err(NotMerged::OtherCluster { ours: self.cluster_id, theirs: other.cluster_id });
         }
-        let mut changed =
-            self.merge_configuration(other.configuration.as_ref())? | self.desired_state.join(&other.desired_state);
-        changed |= keep_greater(&mut self.members, &other.members, Member::clone);
+        let mut changed = self.merge_configuration(other.configuration.as_ref())?;
+        changed |= self.merge_members(other);
+        changed |= !other.is_founded_even && std::mem::take(&mut self.is_founded_even);
         changed |= keep_greater(&mut self.policies, &other.policies, PolicyEntry::order);
         for (database, vector) in &other.flushes {
             changed |= self.flushes.entry(*database).or_default().join(vector);
         }
         changed |= self.swaps.join(&other.swaps);
         Ok(changed)
+    }
+
+    /// Merges the entries and the requested changes, and returns whether any changed.
+    fn merge_members(&mut self, other: &ClusterState) -> bool {
+        let before = (self.members.clone(), self.desired_state.clone(), self.pruned.clone());
+        keep_greater(&mut self.members, &other.members, Member::clone);
+        keep_greater(&mut self.pruned, &other.pruned, u64::clone);
+        self.desired_state.join(&other.desired_state);
+        self.discard_pruned();
+        (&self.members, &self.desired_state, &self.pruned) != (&before.0, &before.1, &before.2)
+    }
+
+    /// Discards the entries of the removed nodes that are in neither ring. Every node has to support [`EVEN_FORMAT`].
+    pub fn prune(&mut self) {
+        for id in self.departed() {
+            self.pruned.entry(id).or_default();
+        }
+        self.discard_pruned();
+    }
+
+    /// Discards the pruned entries that another node has sent again.
+    pub fn discard_pruned(&mut self) {
+        for id in self.departed() {
+            let Some(generation) = self.pruned.get_mut(&id) else { continue };
+            *generation = self.members.remove(&id).map_or(0, |member| member.generation).max(*generation);
+            self.desired_state.members.remove(&id);
+        }
+    }
+
+    /// The removed nodes that are in neither ring.
+    fn departed(&self) -> BTreeSet<NodeId> {
+        self.configuration.as_ref().map(|known| &known.removed - &known.in_ring()).unwrap_or_default()
+    }
+
+    /// The id of every node that has ever joined.
+    pub fn ids(&self) -> impl Iterator<Item = &NodeId> {
+        self.members.keys().chain(self.pruned.keys())
+    }
+
+    /// Whether release 0.4 cannot decode this state.
+    pub fn needs_even_format(&self) -> bool {
+        let has_even_ring = |known: &Configuration| known.other.iter().chain([&known.ring]).any(|list| list.is_even);
+        self.is_founded_even || !self.pruned.is_empty() || self.configuration.as_ref().is_some_and(has_even_ring)
     }
 
     /// Adopts `other` if it is a later configuration, and returns whether it did.
@@ -290,7 +352,7 @@ impl ClusterState {
         let mut positions: Vec<RingPosition> = self.members.values().map(position).collect();
         positions.sort_unstable();
         let quorums = std::array::from_fn(|index| Quorums::of(&self.own_policy(index as u8)));
-        MemberList { positions, splits: Vec::new(), quorums }
+        MemberList { positions, splits: Vec::new(), quorums, is_even: self.is_founded_even }
     }
 
     /// How many partitions the cluster was founded with.
@@ -326,7 +388,7 @@ impl ClusterState {
 
     /// Raises the flush vectors by the given (database, writer, HLC) entries. Ignores unknown nodes and databases.
     pub fn flush(&mut self, entries: impl IntoIterator<Item = (u8, NodeTag, Hlc)>) {
-        let known: BTreeSet<NodeTag> = self.members.keys().map(NodeId::tag).collect();
+        let known: BTreeSet<NodeTag> = self.ids().map(NodeId::tag).collect();
         for (database, writer, up_to) in entries {
             if database < DATABASES && known.contains(&writer) && up_to > Hlc(0) {
                 self.flushes.entry(database).or_default().raise(writer, up_to);
@@ -349,7 +411,7 @@ impl ClusterState {
     /// The sum of all generations and the configuration's version: rises with every change of a member or of the ring.
     pub fn epoch(&self) -> u64 {
         let version = self.configuration.as_ref().map_or(0, |configuration| configuration.version);
-        self.members.values().map(|member| member.generation).sum::<u64>() + version
+        self.members.values().map(|member| &member.generation).chain(self.pruned.values()).sum::<u64>() + version
     }
 
     /// Hash of the encoding.
@@ -371,6 +433,7 @@ impl ClusterState {
             .filter(|(_, announced)| **announced != Announced::default())
             .collect();
         let format = match (announced.is_empty(), self.flushes.is_empty(), self.swaps.is_empty()) {
+            _ if self.needs_even_format() => EVEN_FORMAT,
             _ if self.configuration.is_some() => CONFIGURED_FORMAT,
             (_, _, false) => SWAPPED_FORMAT,
             (true, true, true) => FORMAT,
@@ -389,15 +452,18 @@ impl ClusterState {
         if format >= SWAPPED_FORMAT {
             bytes.extend(postcard::to_allocvec(&self.swaps).unwrap_or_default());
         }
-        if let Some(configuration) = &self.configuration {
-            bytes.extend(postcard::to_allocvec(&(configuration, &self.desired_state)).unwrap_or_default());
+        let voted = self.configuration.as_ref().map(|configuration| (configuration, &self.desired_state));
+        if format == EVEN_FORMAT {
+            bytes.extend(postcard::to_allocvec(&(voted, self.is_founded_even, &self.pruned)).unwrap_or_default());
+        } else if let Some(voted) = voted {
+            bytes.extend(postcard::to_allocvec(&voted).unwrap_or_default());
         }
         bytes
     }
 
     /// Reads what [`ClusterState::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<ClusterState, StateError> {
-        let Some((format @ &(FORMAT..=CONFIGURED_FORMAT), body)) = bytes.split_first() else {
+        let Some((format @ &(FORMAT..=EVEN_FORMAT), body)) = bytes.split_first() else {
             return Err(StateError::Format(bytes.first().copied()));
         };
         let (mut state, mut rest): (ClusterState, _) =
@@ -413,11 +479,17 @@ impl ClusterState {
         if *format >= SWAPPED_FORMAT {
             (state.swaps, rest) = postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
         }
-        if *format >= CONFIGURED_FORMAT {
-            let configuration: Configuration;
-            ((configuration, state.desired_state), rest) =
+        let mut voted: Option<(Configuration, DesiredState)> = None;
+        if *format == EVEN_FORMAT {
+            ((voted, state.is_founded_even, state.pruned), rest) =
                 postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
-            state.configuration = Some(configuration);
+        } else if *format == CONFIGURED_FORMAT {
+            let pair;
+            (pair, rest) = postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
+            voted = Some(pair);
+        }
+        if let Some((configuration, desired_state)) = voted {
+            (state.configuration, state.desired_state) = (Some(configuration), desired_state);
         }
         if !rest.is_empty() {
             return Err(StateError::Damaged);
@@ -439,14 +511,14 @@ impl ClusterState {
         if Partitions::new(self.partitions).is_none() {
             return wrong("the partition count is not a power of two up to 16384");
         }
-        if self.members.len() > MEMBERS_MAX {
+        if self.members.len() > MEMBERS_MAX || self.pruned.len() > IDS_MAX {
             return wrong("too many nodes");
         }
         if self.policies.iter().any(|(index, entry)| *index >= DATABASES || entry.policy.check().is_err()) {
             return wrong("a policy is invalid");
         }
         let possible = |(database, vector): (&u8, &FlushVector)| {
-            *database < DATABASES && !vector.is_empty() && vector.len() <= MEMBERS_MAX
+            *database < DATABASES && !vector.is_empty() && vector.len() <= IDS_MAX
         };
         if !self.flushes.iter().all(possible) {
             return wrong("a flush vector is invalid");
@@ -458,12 +530,13 @@ impl ClusterState {
                 return wrong("a ring position belongs to an unknown node");
             }
         }
+        let mut generations = self.members.values().map(|member| &member.generation).chain(self.pruned.values());
+        if generations.any(|generation| *generation > u64::MAX / (2 * IDS_MAX as u64)) {
+            return wrong("a generation number is invalid");
+        }
         for (id, member) in &self.members {
             if *id != member.id || (member.state == MemberState::Left) != member.left.is_some() {
                 return wrong("a node's entry is inconsistent");
-            }
-            if member.generation > u64::MAX / (2 * MEMBERS_MAX as u64) {
-                return wrong("a generation number is invalid");
             }
             if let Err(what) = member.check() {
                 return wrong(what);
@@ -570,8 +643,8 @@ pub(crate) mod tests {
         let policies = proptest::collection::btree_map(0u8..3, (1u64..3, 0u64..2, 1u8..4), 0..3);
         let flushes = proptest::collection::vec((0u8..2, 0u64..3, 1u64..4), 0..4);
         let swaps = prop_oneof![Just(Swaps::default()), any_swaps()];
-        (members, policies, flushes, swaps).prop_map(|(members, policies, flushes, swaps)| {
-            let mut state = ClusterState { swaps, ..state_of(&[]) };
+        (members, policies, flushes, swaps, any::<bool>()).prop_map(|(members, policies, flushes, swaps, is_even)| {
+            let mut state = ClusterState { swaps, is_founded_even: is_even, ..state_of(&[]) };
             for (n, (generation, host, gone, port)) in members {
                 let announced = Announced { port, hostname: if port == 2 { "h".into() } else { String::new() } };
                 let mut member = Member { generation, host: format!("h{host}"), announced, ..member(n) };
@@ -610,7 +683,7 @@ pub(crate) mod tests {
 
         #[test]
         fn any_bytes_are_refused_without_a_panic(
-            format in FORMAT..=CONFIGURED_FORMAT,
+            format in FORMAT..=EVEN_FORMAT,
             bytes in proptest::collection::vec(any::<u8>(), 0..60),
         ) {
             let mut framed = vec![format];
@@ -619,6 +692,27 @@ pub(crate) mod tests {
                 prop_assert!(state.check().is_ok());
             }
         }
+    }
+
+    #[test]
+    fn a_pruned_entry_stays_pruned_and_its_writes_can_still_be_flushed() {
+        let (mut stale, departed) = (state_of(&[1, 2]), member(3));
+        stale.fix_configuration();
+        stale.members.insert(departed.id, Member { generation: 5, ..departed.clone() });
+        stale.desired_state.place(departed.id, RequestedPosition::None);
+        let mut state = stale.clone();
+        // The second node is dead, but still has its position.
+        let removed = [member(2).id, departed.id].into();
+        state.configuration = Some(Configuration { removed, ..stale.configuration().successor() });
+        let unpruned = state.clone();
+        state.prune();
+        assert_eq!((state.members.len(), state.desired_state.members.len()), (2, 0));
+        assert_eq!((state.epoch(), unpruned.encode()[0]), (unpruned.epoch(), CONFIGURED_FORMAT));
+        assert_eq!(lattice::check(&stale, &state, &unpruned, merge), state);
+        assert!(!merge(&mut state, &stale));
+        state.flush([(0, departed.id.tag(), Hlc(9))]);
+        assert_eq!(state.flushes[&0].of(departed.id.tag()), Hlc(9));
+        assert_eq!(ClusterState::decode(&state.encode()), Ok(state));
     }
 
     #[test]

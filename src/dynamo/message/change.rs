@@ -2,7 +2,7 @@
 //!
 //! All of them are sent inside [`Control`](super::control::Control).
 
-use crate::domain::causality::NodeTag;
+use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::ring_config::Configuration;
 use crate::domain::ring_config::desired_state::DesiredState;
 use serde::{Deserialize, Serialize};
@@ -98,4 +98,17 @@ pub enum VoteResponse {
     Decided,
     /// The voter does not know the previous configuration yet.
     Behind,
+}
+
+/// What a node contributes to the decision to [forget a dead node automatically](crate::dynamo::gossip::healing).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutageReport {
+    /// The node that this one cannot reach, if there is exactly one.
+    pub missing: Option<NodeId>,
+    /// Whether self-healing is enabled here, and that node has been missing for the configured time.
+    pub is_overdue: bool,
+    /// The size of this node's store.
+    pub used_bytes: u64,
+    /// By how much the store can grow before it refuses writes.
+    pub spare_bytes: u64,
 }

@@ -12,7 +12,7 @@
 //! It never returns a partly decoded message.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
-use crate::dynamo::message::change::{ChangeReport, VoteRequest, VoteResponse};
+use crate::dynamo::message::change::{ChangeReport, OutageReport, VoteRequest, VoteResponse};
 use crate::dynamo::message::data_plane::CONTROL;
 use crate::dynamo::message::stability::Report;
 use crate::util::codec::body::Body;
@@ -104,6 +104,10 @@ pub enum Control {
     Unheard(Vec<NodeTag>),
     /// The state of the sender's disk. Answered by the same message with the receiver's state. It needs level V5.
     Disk(DiskState),
+    /// Asks whether a node should be forgotten automatically. Answered by [`Control::Outage`]. It needs level V5.
+    AskOutage,
+    /// The response to [`Control::AskOutage`].
+    Outage(OutageReport),
 }
 
 /// How a node's disk responds.

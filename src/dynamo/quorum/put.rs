@@ -25,6 +25,9 @@ pub struct Wanted {
     pub other: Option<Thresholds>,
     /// Whether fallbacks count.
     pub sloppy: bool,
+    /// Whether a home node was declared dead. Its fallback node has usually become a home node of the next ring. So that
+    /// the write can succeed whenever it could before, any node then counts in place of a ring's failed home nodes.
+    pub has_dead_home: bool,
 }
 
 /// A copy to be sent to a node (perhaps the coordinator's own store).
@@ -85,7 +88,9 @@ impl Put {
     /// home node, or keeps an extra copy if all are reachable.
     pub fn start(me: u16, candidates: Candidates, wanted: Wanted) -> Result<(Put, Sends), TooFew> {
         for (ring, needs) in wanted.rings() {
-            let may = |node: &Candidate| node.is_home_in(ring) || (wanted.sloppy && !node.is_home());
+            let may = |node: &Candidate| {
+                node.is_home_in(ring) || (wanted.sloppy && !node.is_home()) || wanted.shares_fallbacks()
+            };
             let reachable = countable(&candidates, needs.n, may);
             if reachable < needs.w {
                 return Err(TooFew { reachable, needed: needs.w });
@@ -276,14 +281,19 @@ impl Put {
 
     /// Counts nodes that may count towards the quorum of a ring.
     fn count(&self, ring: Ring, of: impl Fn(&State) -> bool) -> u8 {
-        let count = self.states.iter().enumerate().filter(|(at, state)| of(state) && self.counts(*at, ring));
-        u8::try_from(count.count()).unwrap_or(u8::MAX)
+        let nodes = self.states.iter().enumerate().filter(|(at, state)| of(state) && self.counts(*at, ring));
+        let mut count = nodes.count();
+        if self.wanted.shares_fallbacks() {
+            let homes = self.candidates.iter().zip(&self.states).filter(|(node, _)| node.is_home_in(ring));
+            count = count.min(homes.filter(|(_, state)| of(state) || **state == State::Failed).count());
+        }
+        u8::try_from(count).unwrap_or(u8::MAX)
     }
 
     /// Whether a node counts in a ring, because it is a home node there or the fallback node for one.
     fn counts(&self, at: usize, ring: Ring) -> bool {
         let candidate = &self.candidates[at];
-        if candidate.is_home_in(ring) {
+        if candidate.is_home_in(ring) || self.wanted.shares_fallbacks() {
             return true;
         }
         let is_fallback = self.wanted.sloppy && !candidate.is_home();
@@ -367,6 +377,11 @@ impl Wanted {
             .filter_map(|(ring, needs)| Some((ring, needs?)))
     }
 
+    /// Whether a node may count in a ring although it is a home node or fallback node for the other.
+    fn shares_fallbacks(&self) -> bool {
+        self.sloppy && self.has_dead_home
+    }
+
     /// The higher DW of the two rings.
     fn dw(&self) -> u8 {
         self.needs.dw.max(self.other.map_or(0, |needs| needs.dw))
@@ -384,13 +399,28 @@ mod tests {
     use proptest::prelude::*;
 
     fn wanted(w: u8, dw: u8, sloppy: bool) -> Wanted {
-        Wanted { needs: Thresholds { n: 3, w, dw }, other: None, sloppy }
+        Wanted { needs: Thresholds { n: 3, w, dw }, other: None, sloppy, has_dead_home: false }
     }
 
     /// As [`wanted`] in both rings.
     fn wanted_in_both(w: u8, dw: u8, sloppy: bool) -> Wanted {
         let needs = Thresholds { n: 3, w, dw };
-        Wanted { needs, other: Some(needs), sloppy }
+        Wanted { needs, other: Some(needs), sloppy, has_dead_home: false }
+    }
+
+    #[test]
+    fn a_home_node_of_the_next_ring_counts_once_for_a_dead_one() {
+        let wanted = |sloppy| Wanted { has_dead_home: true, ..wanted_in_both(2, 0, sloppy) };
+        assert!(Put::start(0, candidates("BhhOO"), wanted_in_both(2, 0, true)).is_err());
+        assert!(Put::start(0, candidates("BhhOO"), wanted(false)).is_err());
+        let (mut put, _) = Put::start(0, candidates("BhhOO"), wanted(true)).unwrap();
+        put.applied(0, false);
+        put.applied(3, false);
+        assert_eq!(put.verdict(), Verdict::Won);
+        let (mut put, _) = Put::start(0, candidates("BHhOO"), wanted(true)).unwrap();
+        put.applied(3, false);
+        put.applied(4, false);
+        assert_eq!(put.verdict(), Verdict::Pending, "only one home node of the old ring is missing");
     }
 
     fn send(to: u16, home: Option<u16>, sync: bool) -> Send {
@@ -506,7 +536,7 @@ mod tests {
         let (mut put, _) = Put::start(
             0,
             candidates("HH"),
-            Wanted { needs: Thresholds { n: 2, w: 1, dw: 1 }, other: None, sloppy: false },
+            Wanted { needs: Thresholds { n: 2, w: 1, dw: 1 }, other: None, sloppy: false, has_dead_home: false },
         )
         .unwrap();
         put.applied(1, false);
@@ -543,6 +573,7 @@ mod tests {
             needs: Thresholds { n: 3, w: 2, dw: 0 },
             other: Some(Thresholds { n: 2, w: 2, dw: 1 }),
             sloppy: false,
+            has_dead_home: false,
         };
         // The home nodes change from a, b and c to a and x.
         let (mut put, _) = Put::start(1, candidates("BHHO"), wanted).unwrap();
@@ -646,7 +677,7 @@ mod tests {
         ) {
             let all = candidates(&spec);
             let needs = |w| Thresholds { n: 6, w, dw: 0 };
-            let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sloppy: false };
+            let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sloppy: false, has_dead_home: false };
             let Ok((mut put, sends)) = Put::start(0, all.clone(), wanted) else { return Ok(()) };
             let (mut open, mut applied): (Vec<u16>, Vec<u16>) = (sends.iter().map(|send| send.to).collect(), vec![]);
             for (node, ok) in events {

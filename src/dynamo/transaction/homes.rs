@@ -2,6 +2,9 @@
 //!
 //! Any two such sets share a node, so two groups cannot both hold the key, and each sees the other's writes. Fallback
 //! nodes never count. While the ring changes, a set needs a majority in both rings.
+//!
+//! If most home nodes were declared dead, no group can lock the key. An open group must still end, because the ring
+//! change that replaces those nodes waits for it. All the remaining home nodes are then enough to end it.
 
 use crate::domain::fault_injection::{Mutation, is_broken};
 use smallvec::SmallVec;
@@ -21,6 +24,12 @@ pub struct Homes {
 /// The size of the smallest majority.
 pub fn majority(nodes: usize) -> usize {
     nodes / 2 + 1
+}
+
+/// How many of one ring's home nodes are enough to end an open group.
+pub fn enough_to_end(ring: &[u16], is_dead: impl Fn(u16) -> bool) -> usize {
+    let remains = |node: &&u16| !is_dead(**node) || is_broken(Mutation::RecoveryWaitsForDead);
+    majority(ring.len()).min(ring.iter().filter(remains).count())
 }
 
 /// Whether some lists of home nodes differ in more than their order.
@@ -46,6 +55,13 @@ impl Homes {
         let has_majority = |ring: &Nodes| ring.iter().filter(|node| is_in_set(**node)).count() >= majority(ring.len());
         has_majority(&self.read)
             && (self.other.is_empty() || has_majority(&self.other) || is_broken(Mutation::LocksInOneRing))
+    }
+
+    /// Whether a set is enough to end an open group.
+    pub fn can_end_group(&self, is_in_set: impl Fn(u16) -> bool, is_dead: impl Fn(u16) -> bool) -> bool {
+        let is_enough =
+            |ring: &Nodes| ring.iter().filter(|node| is_in_set(**node)).count() >= enough_to_end(ring, &is_dead);
+        is_enough(&self.read) && (is_enough(&self.other) || is_broken(Mutation::LocksInOneRing))
     }
 }
 

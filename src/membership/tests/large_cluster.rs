@@ -1,9 +1,12 @@
 //! Tests the cost of a change in a cluster of hundreds of nodes, where every node knows every other (Dynamo paper
 //! §6.6).
 
+mod outages;
+
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::Partitions;
 use crate::domain::policy::Policy;
+use crate::domain::ring::Ring;
 use crate::domain::ring_config::desired_state::RequestedPosition;
 use crate::domain::ring_config::{Configuration, Phase};
 use crate::dynamo::gossip::change::{Facts, next};
@@ -40,9 +43,11 @@ fn step(state: &ClusterState) -> Configuration {
     let progress = Progress { version: configuration.version, knows: true, complete: true, ..Progress::default() };
     let report = ChangeReport { digest: configuration.digest(), progress };
     let reports: BTreeMap<NodeId, ChangeReport> = members.iter().map(|id| (*id, report.clone())).collect();
-    let (desired_state, founded, forced) = (&state.desired_state, state.founded().unwrap(), &BTreeSet::new());
-    next(Facts { configuration: &configuration, desired_state, members: &members, reports: &reports, founded, forced })
-        .unwrap()
+    // No node is dead, so the ring is not consulted.
+    let (desired_state, ring, forced) =
+        (&state.desired_state, &Ring::new(&[], state.founded().unwrap()), &BTreeSet::new());
+    let (configuration, members, reports) = (&configuration, &members, &reports);
+    next(Facts { configuration, desired_state, members, reports, ring, may_even_out: true, forced }).unwrap()
 }
 
 #[test]

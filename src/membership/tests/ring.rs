@@ -127,7 +127,7 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
     let before = test_nodes[0].membership.view();
     let alive = test_nodes[0]
         .membership
-        .requested_change(RingRequest::Forget { id: test_nodes[2].id, force: false })
+        .requested_change(RingRequest::Forget { ids: [test_nodes[2].id].into(), force: false })
         .await
         .unwrap_err();
     assert!(alive.contains("is not down") && alive.contains("nothing changed"), "{alive}");
@@ -247,7 +247,7 @@ async fn forgetting_one_of_two_nodes_requires_force() {
     move_at_once(&one);
     two.close().await;
     until("the second node is marked as down", || one.reachable() == 1).await;
-    let forget = |force| one.membership.requested_change(RingRequest::Forget { id: two.id, force });
+    let forget = |force| one.membership.requested_change(RingRequest::Forget { ids: [two.id].into(), force });
     let refused = forget(false).await.unwrap_err();
     assert!(refused.contains("FORCE") && refused.contains("nothing changed"), "{refused}");
     forget(true).await.unwrap();
@@ -263,8 +263,9 @@ async fn cancelling_a_forced_removal_restores_the_nodes_vote() {
         away.close().await;
     }
     until("both other nodes are marked as down", || one.reachable() == 1).await;
-    let forget =
-        |of: usize| one.membership.requested_change(RingRequest::Forget { id: test_nodes[of].id, force: true });
+    let forget = |of: usize| {
+        one.membership.requested_change(RingRequest::Forget { ids: [test_nodes[of].id].into(), force: true })
+    };
     forget(1).await.unwrap();
     one.membership.requested_change(RingRequest::Cancel).await.unwrap();
     sleep(Duration::from_millis(300)).await;

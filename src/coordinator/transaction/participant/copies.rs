@@ -10,7 +10,7 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Value;
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::transaction::{Copies, Request, Response, Source};
-use crate::dynamo::transaction::homes::majority;
+use crate::dynamo::transaction::homes::enough_to_end;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::offload;
@@ -153,15 +153,17 @@ impl Participant {
         false
     }
 
-    /// Catches up with a majority of the home nodes of each key. Returns whether that has succeeded.
+    /// Catches up with a majority of the home nodes of each key, or with all that were not declared dead. Returns
+    /// whether that has succeeded.
     pub async fn catch_up_with_majority(self: &Arc<Self>, view: &View, keys: &[StorageKey]) -> bool {
         offload::begin_if(offload::is_large(keys.len(), 0)).await;
         let mut asked: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
         let mut missing = Vec::with_capacity(keys.len());
+        let is_dead = |node: u16| view.nodes[usize::from(node)].is_dead;
         for (at, key) in keys.iter().enumerate() {
             let homes = homes_of(view, key);
             let is_home = homes.all().any(|home| usize::from(home) == view.me);
-            missing.push(if is_home { majority(homes.read.len()) } else { 0 });
+            missing.push(if is_home { enough_to_end(&homes.read, is_dead) } else { 0 });
             homes.read.iter().filter(|_| is_home).for_each(|home| asked.entry(*home).or_default().push(at));
         }
         let (mut calls, mut sources) =

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::domain::causality::NodeId;
+use crate::domain::key::Partitions;
 use crate::domain::ring_config::{Quorums, RingPosition};
 use crate::dynamo::message::change::Progress;
 use proptest::prelude::*;
@@ -21,7 +22,16 @@ fn first(nodes: &[u8]) -> Configuration {
         weight: 1,
     };
     let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
-    Configuration::first(MemberList { positions: nodes.iter().map(position).collect(), splits: Vec::new(), quorums })
+    Configuration::first(MemberList {
+        positions: nodes.iter().map(position).collect(),
+        splits: Vec::new(),
+        quorums,
+        is_even: false,
+    })
+}
+
+fn ring_of(configuration: &Configuration) -> Ring {
+    configuration.ring.ring(Partitions::new(16).unwrap(), &Vec::from_iter(configuration.ring.nodes()))
 }
 
 fn own(weight: u32) -> RequestedPosition {
@@ -36,13 +46,25 @@ struct Table {
     members: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, ChangeReport>,
     forced: BTreeSet<NodeId>,
+    may_even_out: bool,
 }
 
 impl Table {
     fn new(nodes: &[u8]) -> Table {
         let members = nodes.iter().map(|n| id(*n)).collect();
         let (desired_state, reports, forced) = Default::default();
-        let mut table = Table { configuration: first(nodes), desired_state, members, reports, forced };
+        let mut table =
+            Table { configuration: first(nodes), desired_state, members, reports, forced, may_even_out: true };
+        table.all_say(true, false);
+        table
+    }
+
+    /// A cluster with one letter for each node's zone. The nodes are numbered from 1.
+    fn in_zones(zones: &str) -> Table {
+        let mut table = Table::new(&Vec::from_iter(1..=zones.len() as u8));
+        for (position, zone) in table.configuration.ring.positions.iter_mut().zip(zones.chars()) {
+            position.zone = zone.to_string();
+        }
         table.all_say(true, false);
         table
     }
@@ -53,7 +75,8 @@ impl Table {
             desired_state: &self.desired_state,
             members: &self.members,
             reports: &self.reports,
-            founded: Partitions::new(16).unwrap(),
+            ring: &ring_of(&self.configuration),
+            may_even_out: self.may_even_out,
             forced: &self.forced,
         })
     }
@@ -179,9 +202,9 @@ fn leaving_node_is_removed_once_it_reports_empty_after_losing_its_position() {
     assert_eq!(table.next(), Err(Waiting::Nothing));
 }
 
-/// Rules 18 and 19: nodes can be declared dead in any phase, but one at a time and only if enough home nodes remain.
+/// Rules 18 and 19: nodes can be declared dead in any phase, but only if enough home nodes remain.
 #[test]
-fn nodes_are_declared_dead_one_at_a_time_and_only_if_enough_home_nodes_remain() {
+fn nodes_are_declared_dead_only_if_enough_home_nodes_remain() {
     let mut table = Table::new(&[1, 2, 3, 4, 5]);
     table.join(6);
     table.advance();
@@ -191,12 +214,9 @@ fn nodes_are_declared_dead_one_at_a_time_and_only_if_enough_home_nodes_remain() 
     assert_eq!(table.advance(), Phase::Switched, "the change continues without the dead node");
     assert!(table.configuration.removed.contains(&id(2)) && !table.configuration.voters().contains(&id(2)));
     table.desired_state.place(id(3), RequestedPosition::Dead);
-    let waiting =
-        |behind: &[u8]| Err(Waiting::ForTheLastDeath { dead: id(3), behind: behind.iter().copied().map(id).collect() });
-    assert_eq!(table.next(), waiting(&[1, 4, 5, 6]));
     table.all_say(true, false);
     table.reports.remove(&id(3));
-    assert_eq!(table.next(), Err(Waiting::TooFewHomes { dead: id(3) }), "nodes 2 and 3 share some partitions");
+    assert!(matches!(table.next(), Err(Waiting::TooFewHomes(..))), "nodes 2 and 3 share some partitions");
     let mut forced = table.clone();
     forced.forced.insert(id(3));
     assert!(forced.next().unwrap().removed.contains(&id(3)), "a forced removal accepts data loss");
@@ -209,6 +229,57 @@ fn nodes_are_declared_dead_one_at_a_time_and_only_if_enough_home_nodes_remain() 
     }
     assert_eq!(table.advance(), Phase::Switched);
     assert!(table.configuration.removed.contains(&id(3)));
+}
+
+#[test]
+fn a_dead_zone_is_removed_in_one_vote_or_node_by_node_without_waiting_for_it() {
+    for step in [3, 1] {
+        let mut table = Table::in_zones("aaabbbccc");
+        for dead in [1, 2, 3].chunks(step) {
+            dead.iter().for_each(|n| table.desired_state.place(id(*n), RequestedPosition::Dead));
+            assert_eq!(table.advance(), Phase::Transfer);
+        }
+        assert_eq!(table.configuration.removed, [1, 2, 3].map(id).into());
+        assert_eq!((table.configuration.version, table.configuration.target().nodes().len()), (3 / step as u64, 6));
+    }
+}
+
+#[test]
+fn the_predicted_loss_matches_a_search_for_write_quorums_without_a_survivor() {
+    let configuration = Table::in_zones("aabbcc").configuration;
+    let ring = ring_of(&configuration);
+    for set in 0..64u8 {
+        let is_dead = |node: &u16| set >> node & 1 == 1;
+        let dead = (0..6).filter(is_dead).map(|node| ring.members()[usize::from(node)]).collect();
+        let homes = || (0..16).map(|number| ring.homes(crate::domain::key::Partition(number), 3));
+        let has_dead_pair = |homes: &&[u16]| (0..3).any(|at| is_dead(&homes[at]) && is_dead(&homes[(at + 1) % 3]));
+        let (affected, lost) =
+            (homes().filter(has_dead_pair).count(), homes().filter(|of| of.iter().all(is_dead)).count());
+        let loss = Loss { partitions: 16, lost: lost as u32, at_risk: (affected - lost) as u32 };
+        assert_eq!(Loss::of(&configuration, &ring, &dead), (affected > 0).then_some(loss), "{set:b}");
+    }
+}
+
+#[test]
+fn a_ring_is_evened_out_only_by_a_change_that_moves_data_and_only_after_the_upgrade() {
+    let is_even_after = |may_even_out: bool, request: &dyn Fn(&mut Table)| {
+        let mut table = Table { may_even_out, ..Table::in_zones("aaabbcc") };
+        assert_eq!(table.next(), Err(Waiting::Nothing));
+        request(&mut table);
+        assert_eq!(table.advance(), Phase::Transfer);
+        table.may_even_out = !may_even_out;
+        assert!(matches!(table.next(), Err(Waiting::ToKnow(_))), "the transfer is not restarted");
+        assert!(!table.configuration.ring.is_even);
+        table.configuration.target().is_even
+    };
+    assert!(is_even_after(true, &|table| table.join(8)));
+    assert!(is_even_after(true, &|table| table.desired_state.quorums(0, Quorums { n: 5, r: 3, w: 3 })));
+    assert!(!is_even_after(false, &|table| table.join(8)));
+    assert!(!is_even_after(true, &|table| table.desired_state.splits(1)));
+    assert!(!is_even_after(true, &|table| {
+        table.join(8);
+        table.desired_state.place(id(8), RequestedPosition::InsteadOf { dead: id(1), zone: String::new(), weight: 1 });
+    }));
 }
 
 #[test]
@@ -324,9 +395,17 @@ impl Model {
         reports.insert(id(by as u8), self.report(by));
         let members: BTreeSet<NodeId> =
             self.asked.iter().filter(|id| !configuration.removed.contains(id)).copied().collect();
-        let founded = Partitions::new(16).unwrap();
+        let ring = &ring_of(configuration);
         let (desired_state, forced) = (&actor.desired_state, &BTreeSet::new());
-        let facts = Facts { configuration, desired_state, members: &members, reports: &reports, founded, forced };
+        let facts = Facts {
+            configuration,
+            desired_state,
+            members: &members,
+            reports: &reports,
+            ring,
+            may_even_out: true,
+            forced,
+        };
         if let Ok(following) = next(facts) {
             assert_eq!((following.version, following.before), (configuration.version + 1, configuration.digest()));
             assert_eq!(following.check(), Ok(()));

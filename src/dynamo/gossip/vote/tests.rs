@@ -14,7 +14,12 @@ fn known(nodes: u8) -> Configuration {
     let position =
         |n: u8| RingPosition { joined: n.into(), id: id(n), left: None, node: id(n), zone: String::new(), weight: 1 };
     let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
-    Configuration::first(MemberList { positions: (1..=nodes).map(position).collect(), splits: Vec::new(), quorums })
+    Configuration::first(MemberList {
+        positions: (1..=nodes).map(position).collect(),
+        splits: Vec::new(),
+        quorums,
+        is_even: false,
+    })
 }
 
 /// A proposal that is unique to node `by`.

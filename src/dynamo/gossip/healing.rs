@@ -1,0 +1,178 @@
+//! Self-healing: decides when the cluster may forget a dead node without an operator.
+//!
+//! # Contract
+//! [`check`] allows it only if all of this holds:
+//! - Every other node reports that exactly this node is missing. A network partition or the loss of a zone therefore
+//!   never qualifies, and neither does a node that some peer still reaches.
+//! - A majority of the voters has missed it for the configured time.
+//! - No acknowledged write is lost, N nodes remain, and the node is not the last of its zone.
+//! - Every node has room for the partitions that it gains.
+//!
+//! The removal itself is an ordinary [ring change](super::change).
+
+use super::loss::Loss;
+use crate::domain::causality::NodeId;
+use crate::domain::key::Partitions;
+use crate::domain::ring::Ring;
+use crate::domain::ring_config::Configuration;
+use crate::domain::ring_config::desired_state::DesiredState;
+use crate::domain::ring_config::plan::Plan;
+use crate::dynamo::message::change::OutageReport;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A node needs this many times the estimated size of its new partitions, which leaves room for compaction.
+const SPACE_FACTOR: u64 = 2;
+
+/// Measures how long each node has been the only one that is down. After a larger outage, the last node to return thus
+/// gets the whole configured time.
+#[derive(Debug, Default)]
+pub struct Outages(BTreeMap<NodeId, Duration>);
+
+impl Outages {
+    /// Records which nodes have been down for the last `elapsed`. If there is only one, returns it with its total.
+    pub fn observe(&mut self, down: &[NodeId], elapsed: Duration) -> Option<(NodeId, Duration)> {
+        self.0.retain(|node, _| down.contains(node));
+        let &[node] = down else { return None };
+        let total = self.0.entry(node).or_default();
+        *total += elapsed;
+        Some((node, *total))
+    }
+}
+
+/// Why a node is not forgotten.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Obstacle {
+    /// This node has not responded, reaches the missing one, or misses several.
+    #[error("node {0} does not confirm that it is the only node that is down")]
+    Unconfirmed(NodeId),
+    /// Too few voters consider the node overdue.
+    #[error("auto-forget-after-ms is not set, or has not passed, on more than half of the nodes")]
+    NoMajority,
+    /// Another dead node is still being removed.
+    #[error("the copies of another dead node have not been restored yet")]
+    StillHealing,
+    /// Acknowledged writes may be lost.
+    #[error("{0}")]
+    Loss(Loss),
+    /// Fewer than N nodes would remain.
+    #[error("fewer than N = {0} nodes would remain")]
+    TooFewNodes(usize),
+    /// A zone would disappear.
+    #[error("it is the last node of zone {0:?}")]
+    LastOfZone(String),
+    /// This node has too little disk space.
+    #[error("node {0} has too little disk space for its share of the data")]
+    NoSpace(NodeId),
+}
+
+/// Checks whether `dead` may be forgotten. `ring` is the configuration's ring that serves reads, and indexes into all
+/// members. `reports` has the responses of the other members, including this node.
+pub fn check(
+    dead: NodeId,
+    configuration: &Configuration,
+    (ring, founded): (&Ring, Partitions),
+    reports: &BTreeMap<NodeId, OutageReport>,
+) -> Result<(), Obstacle> {
+    if !configuration.removed.is_disjoint(&configuration.in_ring()) {
+        return Err(Obstacle::StillHealing);
+    }
+    let confirms = |id: &NodeId| *id == dead || reports.get(id).is_some_and(|report| report.missing == Some(dead));
+    if let Some(id) = ring.members().iter().find(|id| !confirms(id)) {
+        return Err(Obstacle::Unconfirmed(*id));
+    }
+    let voters = configuration.voters();
+    let agrees = |id: &&NodeId| reports.get(id).is_some_and(|report| report.is_overdue);
+    if 2 * voters.iter().filter(agrees).count() <= voters.len() {
+        return Err(Obstacle::NoMajority);
+    }
+    let removed = BTreeSet::from([dead]);
+    if let Some(loss) = Loss::of(configuration, ring, &removed) {
+        return Err(Obstacle::Loss(loss));
+    }
+    let after = configuration.target().with(&DesiredState::default(), &removed, None);
+    let n = after.quorums.iter().map(|quorums| usize::from(quorums.n)).max().unwrap_or_default();
+    if after.taken().count() < n {
+        return Err(Obstacle::TooFewNodes(n));
+    }
+    if let Some(zone) = configuration.position_of(&dead).map(|position| &position.zone)
+        && !zone.is_empty()
+        && after.taken().all(|position| position.zone != *zone)
+    {
+        return Err(Obstacle::LastOfZone(zone.clone()));
+    }
+    let plan = Plan::between((ring, n), (&after.ring(founded, ring.members()).refined(ring.partitions()), n));
+    for (at, id) in (0u16..).zip(ring.members()) {
+        let Some(report) = reports.get(id) else { continue };
+        let gained: usize = plan.moves.iter().filter(|((_, to), _)| *to == at).map(|(_, moved)| moved.len()).sum();
+        let partition_bytes = report.used_bytes.checked_div(plan.homes[usize::from(at)].0.into()).unwrap_or_default();
+        if partition_bytes.saturating_mul(SPACE_FACTOR * gained as u64) > report.spare_bytes {
+            return Err(Obstacle::NoSpace(*id));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::ring_config::Quorums;
+    use crate::dynamo::gossip::state::tests::state_of;
+
+    fn id(n: u8) -> NodeId {
+        NodeId([n; 20])
+    }
+
+    type Reports = BTreeMap<NodeId, OutageReport>;
+
+    /// Checks node 1 in a cluster with one letter for each node's zone, after `change` has altered the facts.
+    fn checked(zones: &str, change: impl FnOnce(&mut Configuration, &mut Reports)) -> Result<(), Obstacle> {
+        let mut state = state_of(&Vec::from_iter(1..=zones.len() as u8));
+        for (member, zone) in state.members.values_mut().zip(zones.chars()) {
+            member.zone = zone.to_string().replace('-', "");
+        }
+        let (ids, founded) = (Vec::from_iter(state.members.keys().copied()), state.founded().unwrap());
+        let report = OutageReport { missing: Some(id(1)), is_overdue: true, used_bytes: 1 << 30, spare_bytes: 3 << 30 };
+        let (mut configuration, mut reports) =
+            (state.configuration(), ids[1..].iter().map(|id| (*id, report)).collect());
+        change(&mut configuration, &mut reports);
+        check(id(1), &configuration, (&configuration.ring.ring(founded, &ids), founded), &reports)
+    }
+
+    fn with_report(zones: &str, of: &[u8], change: impl Fn(&mut OutageReport)) -> Result<(), Obstacle> {
+        checked(zones, |_, reports| of.iter().for_each(|n| change(reports.get_mut(&id(*n)).unwrap())))
+    }
+
+    #[test]
+    fn all_nodes_must_confirm_the_outage_and_a_majority_its_duration() {
+        assert_eq!(with_report("-----", &[2], |report| report.is_overdue = false), Ok(()));
+        assert_eq!(with_report("-----", &[2, 3], |report| report.is_overdue = false), Err(Obstacle::NoMajority));
+        assert_eq!(with_report("-----", &[4], |report| report.missing = None), Err(Obstacle::Unconfirmed(id(4))));
+        assert_eq!(
+            checked("-----", |_, reports| reports.retain(|of, _| *of != id(5))),
+            Err(Obstacle::Unconfirmed(id(5)))
+        );
+        assert_eq!(checked("-----", |known, _| known.removed.extend([id(5)])), Err(Obstacle::StillHealing));
+    }
+
+    #[test]
+    fn enough_copies_nodes_zones_and_space_must_remain() {
+        let weak = checked("----", |known, _| known.ring.quorums[7] = Quorums { n: 3, r: 1, w: 1 });
+        assert!(matches!(weak, Err(Obstacle::Loss(_))), "{weak:?}");
+        assert_eq!(checked("---", |_, _| ()), Err(Obstacle::TooFewNodes(3)));
+        assert_eq!(checked("abbcc", |_, _| ()), Err(Obstacle::LastOfZone("a".to_owned())));
+        // Only the other node of the zone gains partitions, and its data doubles.
+        assert_eq!(with_report("aabbcc", &[3, 4, 5, 6], |report| report.spare_bytes = 0), Ok(()));
+        assert_eq!(with_report("aabbcc", &[2], |report| report.spare_bytes = 1 << 30), Err(Obstacle::NoSpace(id(2))));
+    }
+
+    #[test]
+    fn time_counts_only_while_no_other_node_is_down_and_restarts_after_a_return() {
+        let (mut outages, second) = (Outages::default(), Duration::from_secs(1));
+        assert_eq!(outages.observe(&[id(1)], second), Some((id(1), second)));
+        assert_eq!(outages.observe(&[id(1), id(2)], 100 * second), None);
+        assert_eq!(outages.observe(&[id(1)], second), Some((id(1), 2 * second)));
+        assert_eq!(outages.observe(&[], second), None);
+        assert_eq!(outages.observe(&[id(1)], second), Some((id(1), second)));
+    }
+}
