@@ -693,8 +693,8 @@ fn requests_succeed_while_two_of_four_nodes_are_forgotten(sloppy: &'static str) 
     for (key, at) in (0..20).map(|number| (format!("k{number}"), number % 2)) {
         for (command, expected) in [
             (&["GET", &key][..], Value::Bulk("old".into())),
-            (&["SET", &key, "new"], Value::Simple("OK".into())),
-            (&["GET", &key], Value::Bulk("new".into())),
+            (&["SET", &key, "new"][..], Value::Simple("OK".into())),
+            (&["GET", &key][..], Value::Bulk("new".into())),
         ] {
             let reply = run.attempt(at, command, REPLY_MS)?;
             if reply != Some(expected) {

@@ -16,7 +16,6 @@ use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::{Configuration, Phase};
 use crate::dynamo::gossip::change::{self, Facts, Waiting};
-use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::gossip::vote::{Counted, Proposer};
 use crate::dynamo::message::change::{
     Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteRequest, VoteResponse,

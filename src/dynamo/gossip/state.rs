@@ -247,7 +247,7 @@ impl ClusterState {
         (&self.members, &self.desired_state, &self.pruned) != (&before.0, &before.1, &before.2)
     }
 
-    /// Discards the entries of the removed nodes that are in neither ring. Every node has to support [`EVEN_FORMAT`].
+    /// Discards the entries of the removed nodes that are in neither ring. Release 0.4 cannot decode the result.
     pub fn prune(&mut self) {
         for id in self.departed() {
             self.pruned.entry(id).or_default();
