@@ -12,7 +12,7 @@
 //! It never returns a partly decoded message.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
-use crate::dynamo::message::change::{ChangeReport, VoteRequest, VoteResponse};
+use crate::dynamo::message::change::{ChangeReport, OutageReport, VoteRequest, VoteResponse};
 use crate::dynamo::message::data_plane::CONTROL;
 use crate::dynamo::message::stability::Report;
 use crate::util::codec::body::Body;
@@ -107,6 +107,10 @@ pub enum Control {
     /// The sender cannot store or compare copies at present, so it holds back garbage collection. It is repeated with
     /// each [`Control::Report`] and has no response. It needs level V5.
     Unable,
+    /// Asks whether a node should be forgotten automatically. Answered by [`Control::Outage`]. It needs level V5.
+    AskOutage,
+    /// The response to [`Control::AskOutage`].
+    Outage(OutageReport),
 }
 
 /// How a node's disk responds.
