@@ -29,11 +29,12 @@
 //! - A batch waits for its operations for `request-timeout-ms`, plus 6 s if only this node's disk is outstanding. A
 //!   watchdog abandons a request that nothing else ends. With N = 1, a write waits for as long as the disk takes.
 //! - Each step of a scan has `request-timeout-ms`, after which another node is asked. The same timeout applies to
-//!   `PUBLISH`, `DYN.EXPLAIN`, `DYN.STATUS`, and the check of a frame's copies that may predate garbage collection.
-//!   Four scans of all keys run at a time.
+//!   `PUBLISH`, `SUBSCRIBE`, `DYN.EXPLAIN`, `DYN.STATUS`, and the check of a frame's copies that may predate garbage
+//!   collection. Four scans of all keys run at a time.
 //! - Between 1 and 16 batches that write more than 64 KiB run at a time, and the others wait for them.
-//! - A writer waits for capacity in the store's queue until the store fails, and in a link's queue until the link
-//!   closes or its peer is marked as unreachable. It waits up to 10 s for a timestamp within the clock lease.
+//! - A writer waits for capacity in the store's queue until the store fails, and in the queue of a link that it
+//!   uses until the link closes or its peer is marked as unreachable. It waits up to 10 s for a timestamp within the
+//!   clock lease.
 //! - A request for a key that a transaction holds gets `BUSY` after at most 5 s plus 50 round trips.
 //! - A node that holds a lock or a vote asks the executor about the group after 100 ms of silence, and gives it
 //!   400 ms to respond. Unless the group is still running, the node recovers it, which needs a majority of the home nodes.
@@ -45,6 +46,7 @@
 
 pub mod request;
 pub mod first_homes;
+pub mod backlog;
 pub mod best_effort;
 pub mod deliveries;
 pub mod draft_gate;
@@ -73,7 +75,6 @@ use crate::dynamo::message::operation::Failure;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
-use crate::peer::outbox::Size;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
 use crate::runtime::env::boxed;
@@ -112,9 +113,6 @@ use transaction::participant::Participant;
 use transaction::routing::Routing;
 use write_gate::WriteGate;
 
-/// How often a client that waits for a peer's link checks whether that peer is still reachable.
-const HANGING_CHECK: Duration = Duration::from_millis(20);
-
 /// The caller of a batch, and its options.
 #[derive(Clone, Copy, Default)]
 pub struct Caller<'a> {
@@ -139,8 +137,8 @@ pub struct Coordinator {
     /// Hedges slow reads. [`Coordinator::watch`] drives it.
     pub hedge_timer: HedgeTimer,
     overdue: Overdue,
-    /// Publishes messages on all nodes.
-    pub pubsub: PubSub,
+    /// Carries messages to the nodes that have subscribers.
+    pub pubsub: Arc<PubSub>,
     /// Asks other nodes about their scripts and their status.
     pub inquiries: Inquiries,
     /// Reports changed keys to blocked clients and client-side caches.
@@ -252,6 +250,8 @@ impl Coordinator {
             self.first_homes.keep_renewing(),
             self.participant.watch_groups(&self.stability),
             self.participant.await_earlier_groups(),
+            self.participant.lift_bars(),
+            self.pubsub.repeat_announcements(),
             self.interests.watch()
         );
     }
@@ -337,24 +337,6 @@ impl Coordinator {
     /// The driver that tracks causal stability.
     pub fn stability(&self) -> &Arc<StabilityDriver> {
         &self.stability
-    }
-
-    /// Applies backpressure to a write: waits while this node's store, or the link to a reachable peer, has a backlog.
-    /// A stalled peer delays the write only until it is marked as unreachable.
-    pub async fn writable(&self, what: Size) {
-        self.replica.writable().await;
-        if self.glance().nodes.iter().all(|node| node.link.as_ref().is_none_or(|link| link.is_writable(what))) {
-            return;
-        }
-        let view = self.view();
-        for node in &view.nodes {
-            let Some(link) = &node.link else { continue };
-            // A timer reads the clock, so it is created only if the write has to wait.
-            while node.is_reachable()
-                && !link.is_writable(what)
-                && tokio::time::timeout(HANGING_CHECK, link.writable(what)).await.is_err()
-            {}
-        }
     }
 
     /// Sets `request-timeout-ms`.

@@ -19,3 +19,4 @@ pub mod transfer;
 pub mod eviction;
 pub mod expiry_events;
 pub mod interest;
+pub mod audience;

@@ -382,6 +382,11 @@ impl Replica {
         let _ = self.on_late_copy.set(callback);
     }
 
+    /// Reports that a write has become visible without its coordinator, which therefore has not reported it.
+    pub fn report_late_copy(&self, key: &StorageKey) {
+        self.on_late_copy.get().into_iter().for_each(|callback| callback(key));
+    }
+
     /// Sets `max-siblings`.
     pub fn set_siblings_max(&self, limit: u32) {
         self.siblings_max.store(limit, Ordering::Relaxed);

@@ -18,6 +18,7 @@
 //! - `admin-port` serves 64 connections at a time, each for 15 s, of which its request may take 5 s. The console runs
 //!   16 requests at a time, and refuses others with status 503.
 
+mod backlog;
 mod dismissal;
 mod ended;
 mod export;

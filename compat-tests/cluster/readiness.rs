@@ -1,15 +1,14 @@
-//! Tests how a node without `sentinel-port` behaves while it cannot reach a quorum.
+//! Tests `/readyz`, and how a node without `sentinel-port` behaves while it cannot reach a quorum.
 
 use crate::harness::cluster::{Cluster, VIEW_SECONDS, free_port};
 use crate::harness::http::get;
-use crate::harness::wait;
+use crate::harness::{info, wait};
 use std::net::SocketAddr;
 
 #[test]
 fn a_node_without_a_quorum_is_not_ready_and_keeps_its_blocked_clients_waiting() {
     let mut cluster = Cluster::prepared_linked(5, &[]);
-    let admin = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    cluster.nodes[0].set("admin-port", &admin.port().to_string());
+    let admin = admin_of(&mut cluster, 0);
     cluster.start_and_settle();
     cluster.links().set_round_trip(&[0], &[1, 2, 3, 4], 20);
     let mut client = cluster.connect(0);
@@ -45,4 +44,66 @@ fn a_node_without_a_quorum_is_not_ready_and_keeps_its_blocked_clients_waiting() 
     wait::until("the node is ready", VIEW_SECONDS, || get(admin, "/readyz", "").0 == 200);
     wait::until("a job is added", VIEW_SECONDS, || !cluster.connect(2).run("RPUSH jobs job").is_error());
     assert_eq!(worker.receive().unwrap().to_string(), r#"["jobs", "job"]"#);
+}
+
+/// Gives a node an admin port.
+fn admin_of(cluster: &mut Cluster, at: usize) -> SocketAddr {
+    let admin = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    cluster.nodes[at].set("admin-port", &admin.port().to_string());
+    admin
+}
+
+fn wipe(cluster: &mut Cluster, at: usize) {
+    cluster.nodes[at].kill9();
+    std::fs::remove_dir_all(cluster.nodes[at].dir.join("objects")).expect("the store can be removed");
+}
+
+fn wait_for_reason(admin: SocketAddr, reason: &str) {
+    wait::until(reason, VIEW_SECONDS, || matches!(get(admin, "/readyz", ""), (503, body) if body.contains(reason)));
+}
+
+/// Node 5 is in the same zone as node 2, so the two share no partition.
+#[test]
+fn a_node_that_has_lost_data_is_ready_once_the_next_node_may_be_stopped() {
+    let mut cluster = Cluster::prepared(6, &[("partitions", "32")], None);
+    (0..6).for_each(|at| cluster.nodes[at].set("zone", &format!("zone-{}", at % 3)));
+    let admin = admin_of(&mut cluster, 2);
+    cluster.start_and_settle();
+    let key = cluster.key_where("lock", |homes| homes.contains(&1) && homes.contains(&2));
+    cluster.connect(0).done(&format!("SET {key} first"));
+    cluster.nodes[5].kill9();
+    cluster.nodes[1].sigterm();
+    wipe(&mut cluster, 2);
+    cluster.nodes[2].restart();
+    wait_for_reason(admin, "the node is rebuilding lost data");
+    assert_eq!(info::number(&cluster, 2, "transactions_abstaining"), 1);
+
+    cluster.nodes[1].restart();
+    wait::until("the node is ready", VIEW_SECONDS, || get(admin, "/readyz", "").0 == 200);
+    assert_eq!(info::number(&cluster, 2, "transactions_abstaining"), 0);
+    cluster.nodes[1].sigterm();
+    assert_eq!(cluster.connect(0).run(&format!("SET {key} second XX GET")).to_string(), "\"first\"");
+}
+
+#[test]
+fn a_node_that_awaits_an_operator_is_alive_and_is_ready_only_if_it_is_alone() {
+    for count in [1, 2] {
+        let mut cluster = Cluster::prepared(count, &[("partitions", "32")], None);
+        let admin = admin_of(&mut cluster, 0);
+        cluster.start_and_settle();
+        cluster.connect(0).done("SET key value");
+        (0..count).for_each(|at| wipe(&mut cluster, at));
+        cluster.start_all();
+        wait::until("the loss is reported", VIEW_SECONDS, || info::number(&cluster, 0, "lost_slots") > 0);
+        if count == 1 {
+            assert_eq!(get(admin, "/readyz", "").0, 200);
+        } else {
+            wait_for_reason(admin, "DYN.ACCEPTLOSS");
+        }
+        assert_eq!(get(admin, "/healthz", "").0, 200);
+        wait::until("the node is ready", VIEW_SECONDS, || {
+            cluster.connect(0).run("DYN.ACCEPTLOSS");
+            info::total(&cluster, "rebuilding") == 0 && get(admin, "/readyz", "").0 == 200
+        });
+    }
 }

@@ -79,6 +79,60 @@ fn messages_from_any_node_reach_all_subscribers_in_order() {
     }
 }
 
+/// The traffic between the nodes is counted in whole copies of a large message, so that background traffic vanishes.
+#[test]
+fn messages_and_keyspace_events_go_only_to_nodes_with_subscribers() {
+    const MESSAGES: u64 = 200;
+    let cluster = Cluster::start_linked(4, &[PATIENT[0], PATIENT[1], ("notify-keyspace-events", "E$")], 0);
+    let (mut publisher, large) = (cluster.connect(0), "x".repeat(30_000));
+    let mut copies = |words: &[&str]| {
+        let mut send = |count| (0..count).for_each(|_| assert!(!publisher.ask(words).is_error()));
+        // A node stops sending to a former subscriber only after some messages.
+        send(100);
+        let before = cluster.links().bytes();
+        send(MESSAGES);
+        (cluster.links().bytes() - before) / (MESSAGES * large.len() as u64)
+    };
+    assert_eq!(copies(&["PUBLISH", "news", &large]), 0);
+    let mut subscriber = listener(&cluster, 1, 2, "SUBSCRIBE news");
+    assert_eq!(copies(&["PUBLISH", "news", &large]), 1);
+    assert_eq!(copies(&["PUBLISH", "weather", &large]), 0);
+    (0..100 + MESSAGES).for_each(|_| assert_eq!(message(&mut subscriber)[1], "news"));
+    subscriber.done("UNSUBSCRIBE");
+    assert_eq!(copies(&["PUBLISH", "news", &large]), 0);
+
+    // An event carries the key's name, like the write itself.
+    let unheard = copies(&["SET", &large, "value"]);
+    let _subscriber = listener(&cluster, 1, 2, "SUBSCRIBE __keyevent@0__:set");
+    assert_eq!(copies(&["SET", &large, "value"]), unheard + 1);
+}
+
+/// The client could publish long before a message from the subscriber's node arrives at the publisher's.
+#[test]
+fn a_subscription_is_in_force_on_all_nodes_when_it_is_confirmed() {
+    let cluster = Cluster::start_linked(2, &PATIENT, 60);
+    let mut publisher = cluster.connect(0);
+    (0..2).for_each(|_| assert_eq!(publish(&mut publisher, "nobody", "x"), 0));
+    for (subscription, request) in
+        [("SUBSCRIBE a", "PUBLISH a x"), ("SSUBSCRIBE b", "SPUBLISH b x"), ("PSUBSCRIBE c*", "PUBLISH cd x")]
+    {
+        let mut subscriber = listener(&cluster, 1, 2, subscription);
+        assert_eq!(publisher.done(request).integer(), 1, "{subscription}");
+        assert_eq!(message(&mut subscriber).last().unwrap(), "x");
+    }
+}
+
+#[test]
+fn a_paused_publisher_learns_of_the_subscriptions_that_it_has_missed() {
+    let cluster = Cluster::start(2, &[]);
+    let mut publisher = cluster.connect(0);
+    (0..10).for_each(|_| assert_eq!(publish(&mut publisher, "news", "x"), 0));
+    cluster.nodes[0].freeze();
+    let _subscribers = ["SUBSCRIBE weather", "SUBSCRIBE news"].map(|request| listener(&cluster, 1, 2, request));
+    cluster.nodes[0].thaw();
+    publish_to(&mut publisher, "news", "x", 1);
+}
+
 /// A subscriber can read a value that was set before the message was published, even from one pipeline and on another
 /// node.
 #[test]

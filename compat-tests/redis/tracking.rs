@@ -4,6 +4,7 @@ use crate::harness::clients::{node, python};
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
+use std::time::{Duration, Instant};
 
 /// A busy machine must not look like a lost node, because that would invalidate every key.
 const PATIENT: [(&str, &str); 2] = [("suspicion-timeout-ms", "30000"), ("request-timeout-ms", "15000")];
@@ -120,6 +121,35 @@ fn a_read_that_races_with_a_write_never_stays_cached() {
                 cache.invalidated.iter().any(|invalidated| *invalidated == key || invalidated == ALL)
             });
         }
+    }
+}
+
+/// Waits until a cache has not been flushed for longer than two renewals of its node's subscriptions take.
+fn wait_until_flushes_end(cache: &mut Cache) {
+    let mut flushed_at = Instant::now();
+    wait::until("the flushes end", 30, || {
+        cache.run("GET key");
+        if !std::mem::take(&mut cache.invalidated).is_empty() {
+            flushed_at = Instant::now();
+        }
+        flushed_at.elapsed() > Duration::from_millis(2500)
+    });
+}
+
+#[test]
+fn caches_are_flushed_repeatedly_only_while_a_peer_reaches_the_lost_node() {
+    let cluster = Cluster::start_linked(3, &[], 0);
+    let mut cache = Cache::new(&cluster, 0, "");
+    cache.run("GET key");
+    cluster.links().cut(&[2], &[0, 1]);
+    cache.wait_for(ALL);
+    cache.run("GET key");
+    wait_until_flushes_end(&mut cache);
+
+    cluster.links().heal(&[2], &[1]);
+    for _ in 0..3 {
+        cache.run("GET key");
+        cache.wait_for(ALL);
     }
 }
 

@@ -4,6 +4,7 @@
 //! directly, because a violation would need a coincidence of several more faults to become visible to a client.
 
 mod early_replies;
+mod rebuilding;
 mod waiting;
 
 use crate::checker;
@@ -60,6 +61,8 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::UnlocksWithoutCatchUp, a_home_is_cut_off_from_the_writes),
     (Mutation::LockWithoutEpoch, a_home_restarts_with_a_lock),
     (Mutation::VotesAfterLoss, an_acceptor_loses_its_disk),
+    (Mutation::SilentExecutorNotBarred, rebuilding::an_old_lock_request_arrives_after_the_rebuild),
+    (Mutation::BarsNotLogged, rebuilding::an_old_lock_request_arrives_after_a_neighbor_has_restarted),
     (Mutation::RunsWithoutMajority, both_sides_of_a_partition_have_a_sloppy_quorum),
     (Mutation::PlainWriteIgnoresLock, the_first_home_returns_while_a_transaction_holds_its_key),
 ];

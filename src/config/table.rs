@@ -270,7 +270,7 @@ settings! {
             "The keyspace events to publish to subscribers on any node; empty for none. It takes Redis's letters: K \
              for __keyspace@0__:key, E for __keyevent@0__:event, and the event classes, such as x for expired keys or \
              A for nearly all. CONFIG SET changes it on all nodes, and they persist it; starting a node with a \
-             non-empty value does the same. Each event costs one message to every node.";
+             non-empty value does the same. Each event costs one message to each node with a subscriber.";
         admin_port("admin-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
             "The TCP port for HTTP; 0 disables it. It serves the web console, /metrics (Prometheus text format), \
              /healthz (the node is alive) and /readyz (the node can serve clients). protected-mode applies to it as it \

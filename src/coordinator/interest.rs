@@ -5,9 +5,11 @@
 //!   reply. By then, local waiters have been notified, but the reports to other nodes may still be in transit.
 //! - A write that has failed, or whose quorums do not overlap, may become visible later, so it is reported again after
 //!   a second or two. A copy that arrives even later, by repair or handoff, is reported by the node that receives it.
+//!   The writes of a recovered transaction are reported by the node that has recovered it.
 //! - A key may be reported although it has not changed, but a pop that finds nothing is never reported.
 //! - While no node is interested, a batch of writes costs two relaxed loads, and no timer runs.
 
+mod isolation;
 pub(super) mod writes;
 
 use super::peers::Peers;
@@ -208,10 +210,13 @@ impl Interests {
                 self.activated.notified().await;
             }
             tokio::time::sleep(TICK).await;
+            let lost = self.state.lock().subscriber.lost().copied().collect();
+            let isolated = isolation::isolated(&self.peers, lost).await;
             let view = self.peers.view();
             let (has_missed, unsettled) = {
                 let state = &mut *self.state.lock();
-                let is_lost = state.subscriber.tick(|id| view.index_of(id).is_some_and(|at| !view.nodes[at].is_dead));
+                let is_member = |id: &NodeId| view.index_of(id).is_some_and(|at| !view.nodes[at].is_dead);
+                let is_lost = state.subscriber.tick(is_member, isolated);
                 state.subscriptions.tick();
                 self.follow_interests(state);
                 // Gossip may bring a flush after the node that ran it has reported it.

@@ -1,9 +1,11 @@
-//! PUBLISH and PUBSUB across all nodes.
+//! PUBLISH and PUBSUB across all nodes. It drives [`crate::dynamo::audience`].
 //!
 //! # Contract
 //! - When [`PubSub::publish`] returns, it has handed the message to the local subscribers and to the link of every
-//!   reachable node; only the number of receivers arrives later. The messages of one caller therefore reach each
-//!   subscriber in the order of the calls.
+//!   reachable node that may have subscribers; only the number of receivers arrives later. The messages of one caller
+//!   therefore reach each subscriber in the order of the calls.
+//! - A subscription is in force on all nodes once it has been [announced](PubSub::announce). A node that does not confirm
+//!   it within `request-timeout-ms` counts as unreachable, and may skip the subscriber until it responds again.
 //! - Delivery is at most once, as in Redis. A node that is unreachable, or whose link is full, misses the message.
 //!   Nothing is stored for later, and nothing is sent twice.
 //! - The receivers on a node that does not respond within `request-timeout-ms` are not counted. Delivery of the message
@@ -12,13 +14,27 @@
 use super::peers::Peers;
 use super::request::acks::AckLog;
 use super::transaction::open::Received;
+use crate::domain::causality::NodeId;
+use crate::domain::key::slot;
+use crate::dynamo::audience::{Announcer, Audience, Contact};
+use crate::dynamo::message::audience::{Channels, Request};
 use crate::dynamo::message::publish::{Published, Subscribed, Survey, read_surveyed};
+use crate::dynamo::message::transaction::{decode, encode};
+use crate::membership::view::{Node, View};
+use crate::peer::handshake::Level;
+use crate::peer::link::{CallError, Link};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::OnceLock;
-use tokio::sync::oneshot;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+
+/// How often failed announcements are repeated, and how often a subscriber checks which nodes are still connected.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The registry of this node's subscribers. Its methods are called on the links' tasks and must not block.
 pub trait Subscribers: Send + Sync {
@@ -28,6 +44,8 @@ pub trait Subscribers: Send + Sync {
     fn count(&self, published: &Published) -> u64;
     /// Lists the subscriptions of this node's clients.
     fn survey(&self, survey: &Survey) -> Subscribed;
+    /// The channels that have subscribers here.
+    fn channels(&self) -> Channels;
 }
 
 /// The pending result of a survey: the number of subscribers for each name.
@@ -37,11 +55,18 @@ pub type Found = Pin<Box<dyn Future<Output = BTreeMap<Bytes, u64>> + Send>>;
 pub struct PubSub {
     peers: Peers,
     subscribers: OnceLock<Box<dyn Subscribers>>,
+    audience: Mutex<Audience>,
+    announcer: Mutex<Announcer>,
+    /// Notified when a subscription has to be announced.
+    subscribed: Notify,
+    /// Notified when a node has confirmed an announcement.
+    confirmed: Notify,
 }
 
 impl PubSub {
-    pub(super) fn new(peers: Peers) -> PubSub {
-        PubSub { peers, subscribers: OnceLock::new() }
+    pub(super) fn new(peers: Peers) -> Arc<PubSub> {
+        let (subscribers, audience, announcer, subscribed, confirmed) = Default::default();
+        Arc::new(PubSub { peers, subscribers, audience, announcer, subscribed, confirmed })
     }
 
     /// Connects the registry of this node's subscribers. Until then there are none. A second call changes nothing.
@@ -60,21 +85,137 @@ impl PubSub {
     }
 
     /// Sends a message to the subscribers on all reachable nodes. The returned future yields the number of receivers.
-    pub fn publish(&self, published: &Published) -> Received {
-        let here = self.publish_here(published);
-        let answers = self.peers.ask_others(|| published.body());
+    pub fn publish(self: &Arc<Self>, published: &Published) -> Received {
+        let (here, view, slot) = (self.publish_here(published), self.peers.glance(), slot(&published.channel));
+        let mut counts = Vec::new();
+        for node in view.nodes.iter().filter(|node| node.is_reachable()) {
+            let Some(link) = &node.link else { continue };
+            if !self.audience.lock().may_want(node.id, contact(node), slot) {
+                continue;
+            }
+            let ((sender, count), pubsub, id) = (oneshot::channel(), self.clone(), node.id);
+            let done = move |response: Result<Bytes, CallError>| {
+                let count = response.ok().and_then(|count| count.as_ref().try_into().ok()).map(u64::from_le_bytes);
+                if count == Some(0) {
+                    pubsub.audience.lock().wasted(id);
+                }
+                // The caller may have stopped waiting.
+                let _ = sender.send(count.unwrap_or(0));
+            };
+            link.call(published.body(), self.peers.request_timeout(), Box::new(done));
+            counts.push(count);
+            self.update_list(node, link);
+        }
         Box::pin(async move {
             let mut received = here;
-            for answer in answers {
-                let counted = answer.await.ok().flatten();
-                received += counted.and_then(|count| count.as_ref().try_into().ok()).map_or(0, u64::from_le_bytes);
+            for count in counts {
+                received += count.await.unwrap_or(0);
             }
             received
         })
     }
 
+    /// Whether a message on this channel would be sent to another node.
+    pub fn may_send_to(&self, node: &Node, channel: &[u8]) -> bool {
+        self.audience.lock().may_want(node.id, contact(node), slot(channel))
+    }
+
+    /// Asks a node for the list of its channels, if that is due. A node of release 0.4 has none, and gets every message.
+    fn update_list(self: &Arc<Self>, node: &Node, link: &Link) {
+        let (id, contact) = (node.id, contact(node));
+        if !link.supports(Level::V5) || !self.audience.lock().requests_list(id, contact) {
+            return;
+        }
+        let pubsub = self.clone();
+        let done = move |response: Result<Bytes, CallError>| {
+            let (list, view) = (response.ok().and_then(|body| decode(&body)), pubsub.peers.glance());
+            let mut audience = pubsub.audience.lock();
+            audience.listed(id, contact, list);
+            audience.retain(|node| view.index_of(node).is_some());
+        };
+        link.call(Request::List.body(), self.peers.request_timeout(), Box::new(done));
+    }
+
+    /// Serves another node's request about channels.
+    pub(super) fn serve(&self, from: NodeId, request: Request) -> Vec<u8> {
+        match request {
+            // Announcements can reach only the nodes in the view, so any other node has to keep sending all messages.
+            Request::List if self.peers.glance().index_of(&from).is_none() => Vec::new(),
+            Request::List => {
+                self.announcer.lock().lists_for(from);
+                encode(&self.subscribers.get().map_or_else(Channels::default, |subscribers| subscribers.channels()))
+            }
+            Request::Add(channels) => {
+                self.audience.lock().announced(from, &channels);
+                Vec::new()
+            }
+        }
+    }
+
+    /// Tells the other nodes about channels that the [registry](Subscribers) already has. Unless they all know them, it
+    /// returns a future that waits until they do, for at most `request-timeout-ms`.
+    pub fn announce(self: &Arc<Self>, channels: &Channels) -> Option<impl Future<Output = ()> + Send + use<>> {
+        let version = self.announcer.lock().subscribed(channels)?;
+        self.send_announcements();
+        self.subscribed.notify_one();
+        let (pubsub, deadline) = (self.clone(), Instant::now() + self.peers.request_timeout());
+        Some(async move {
+            while Instant::now() < deadline {
+                let confirmed = pubsub.confirmed.notified();
+                if !pubsub.is_awaited(version) {
+                    return;
+                }
+                let _ = timeout(RETRY_INTERVAL, confirmed).await;
+            }
+            pubsub.announcer.lock().give_up(version);
+        })
+    }
+
+    /// Whether a subscription still has to wait. A node without a connection to this one discards its list when it
+    /// reconnects, so it needs no announcement.
+    fn is_awaited(&self, version: u64) -> bool {
+        let view = self.peers.glance();
+        let is_connected = |node: &NodeId| link_to(&view, node).is_some_and(|link| link.incoming().is_some());
+        let awaited: Vec<NodeId> = self.announcer.lock().awaited(version).copied().collect();
+        awaited.iter().any(is_connected)
+    }
+
+    fn send_announcements(self: &Arc<Self>) {
+        let (view, announcements) = {
+            // The view is loaded under the lock, so that it includes every node that has been sent a list.
+            let (mut announcer, view) = (self.announcer.lock(), self.peers.view());
+            announcer.retain(|node| view.index_of(node).is_some());
+            let announcements = announcer.announcements(|node| link_to(&view, node).is_some_and(Link::is_up));
+            (view, announcements)
+        };
+        for (node, channels) in announcements {
+            let pubsub = self.clone();
+            let done = move |response: Result<Bytes, CallError>| {
+                pubsub.announcer.lock().responded(node, response.is_ok());
+                if response.is_ok() {
+                    pubsub.confirmed.notify_waiters();
+                    pubsub.send_announcements();
+                }
+            };
+            if let Some(link) = link_to(&view, &node) {
+                link.call(Request::Add(channels).body(), self.peers.request_timeout(), Box::new(done));
+            }
+        }
+    }
+
+    /// Repeats the announcements that have failed, forever.
+    pub(super) async fn repeat_announcements(self: &Arc<Self>) {
+        loop {
+            while self.announcer.lock().is_idle() {
+                self.subscribed.notified().await;
+            }
+            sleep(RETRY_INTERVAL).await;
+            self.send_announcements();
+        }
+    }
+
     /// As [`PubSub::publish`], but a transaction that may still abort keeps the message until it has committed.
-    pub fn publish_after_commit(&self, acks: Option<&AckLog>, published: Published) -> Received {
+    pub fn publish_after_commit(self: &Arc<Self>, acks: Option<&AckLog>, published: Published) -> Received {
         let Some(open) = acks.and_then(AckLog::transaction).filter(|open| open.may_abort) else {
             return self.publish(&published);
         };
@@ -107,4 +248,12 @@ impl PubSub {
             counts
         })
     }
+}
+
+fn contact(node: &Node) -> Contact {
+    (node.health.link_since_ms(), node.health.fallen())
+}
+
+fn link_to<'a>(view: &'a View, node: &NodeId) -> Option<&'a Link> {
+    view.nodes[view.index_of(node)?].link.as_deref()
 }

@@ -164,6 +164,10 @@ pub enum Mutation {
     FlushIgnoresVotes,
     /// A node that has lost its store takes part in transactions at once.
     VotesAfterLoss,
+    /// A node that has lost its store ignores the executors that do not respond.
+    SilentExecutorNotBarred,
+    /// A node forgets in a restart which executors it has barred.
+    BarsNotLogged,
     /// A transaction whose keys have different home nodes is not fsynced.
     SpreadCommitNotSynced,
     /// A node grants locks after a power failure as if it had lost nothing.
@@ -201,7 +205,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 93] = [
+    pub const ALL: [Mutation; 95] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -279,6 +283,8 @@ impl Mutation {
         Mutation::ScansIgnoreVotes,
         Mutation::FlushIgnoresVotes,
         Mutation::VotesAfterLoss,
+        Mutation::SilentExecutorNotBarred,
+        Mutation::BarsNotLogged,
         Mutation::SpreadCommitNotSynced,
         Mutation::VotesAfterReboot,
         Mutation::RecoversForgottenWrites,

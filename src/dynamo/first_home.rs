@@ -9,19 +9,21 @@
 //! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.
 //! - A node that is unreachable, or silent for the timeout, is skipped. Two nodes may then try to write a key, and a
 //!   majority [decides](super::quorum::draft) which of them succeeds.
-//! - Leases are requested on demand and renewed for a minute after their last use. An idle cluster then sends no
-//!   probes.
+//! - Leases are requested on demand, and renewed only while they are likely to be used again. An idle cluster
+//!   sends no probes.
 //! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`).
 //! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe
 //!   carries the duration of its lease, so a node never skips a peer that still relies on one.
 
 mod executor;
+mod renewal;
 mod slow_peers;
 mod step_back;
 
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::probe::{Feedback, Probe, ProbeReply, Role, Status};
+use renewal::Renewal;
 use slow_peers::SlowPeers;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,9 +34,6 @@ pub const TICK: Duration = Duration::from_millis(5);
 
 /// A node that has not answered for this long is named in probes to other nodes.
 const SUSPECT_AFTER: Duration = Duration::from_millis(15);
-
-/// How long a lease is renewed after its last use.
-const RENEW_FOR: Duration = Duration::from_secs(60);
 
 /// Detecting slow nodes needs frequent probes, even if the leases are long.
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_millis(50);
@@ -112,7 +111,7 @@ struct Peer {
     status: Option<Status>,
     /// Valid only for the current statuses of both nodes; cleared when either changes.
     lease: Option<Lease>,
-    renew_until: Duration,
+    renewal: Renewal,
     feedback: Feedback,
     /// When the outstanding probe was sent, this node's serial at that time, and the duration of the requested lease.
     /// At most one probe is outstanding for each peer.
@@ -151,7 +150,7 @@ pub struct Leases {
     to_probe: Vec<(NodeTag, Duration)>,
     taken_over: Vec<NodeTag>,
     in_use_until: Duration,
-    /// The latest `renew_until` of any peer.
+    /// When the last renewal of any peer's lease ends.
     renew_until: Duration,
     slow_peers: SlowPeers,
     step_back: StepBack,
@@ -314,9 +313,9 @@ impl Leases {
         for (at, home) in peers.iter().filter(|home| home.is_reachable).enumerate() {
             let peer = self.peer(home.tag, now);
             if let Some(lease) = peer.lease.as_mut().filter(|_| is_broken(Mutation::LeaseRenewedWithoutReply)) {
-                lease.until = now + RENEW_FOR;
+                lease.until = now + renewal::RENEW_FOR_MAX;
             }
-            if asks_all || at < REFERENCE_PEERS || now < peer.renew_until {
+            if asks_all || at < REFERENCE_PEERS || now < peer.renewal.until {
                 self.probe_after(home.tag, Duration::ZERO, now);
             }
         }
@@ -455,10 +454,9 @@ impl Leases {
     }
 
     fn keep_renewing(&mut self, tag: NodeTag, now: Duration) -> &mut Peer {
-        let until = now + RENEW_FOR;
-        self.renew_until = until;
-        let peer = self.peer(tag, now);
-        peer.renew_until = until;
+        let peer = self.peers.entry(tag).or_insert_with(|| Peer::new(now + self.timeout));
+        peer.renewal.used(now);
+        self.renew_until = self.renew_until.max(peer.renewal.until);
         peer
     }
 
@@ -527,11 +525,15 @@ impl Leases {
     }
 
     fn peer(&mut self, tag: NodeTag, now: Duration) -> &mut Peer {
-        self.peers.entry(tag).or_insert_with(|| Peer { connects_by: now + self.timeout, ..Peer::default() })
+        self.peers.entry(tag).or_insert_with(|| Peer::new(now + self.timeout))
     }
 }
 
 impl Peer {
+    fn new(connects_by: Duration) -> Peer {
+        Peer { connects_by, ..Peer::default() }
+    }
+
     fn is_probed(&self, now: Duration) -> bool {
         self.probed_at.is_some_and(|at| now < at + IN_USE_FOR)
     }

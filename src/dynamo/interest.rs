@@ -8,6 +8,8 @@
 //!   were sent, which reveals a lost one within three ticks.
 //! - A subscriber must assume that every key has changed when it loses a subscription, at each tick while it has none at
 //!   some node, and when it has one again.
+//! - The exception is a node that is *isolated*, because no peer reaches it. Its writes can arrive only by repair, which
+//!   reports them, so the subscriber assumes changes just once more.
 //! - A topic that is no longer held stays subscribed for a few ticks, so holding it again costs no round trip.
 
 use crate::domain::causality::NodeId;
@@ -15,7 +17,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::interest::{Report, Subscribe, Topic};
 use foldhash::HashSet;
 use indexmap::IndexMap;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of ticks after which an unrenewed subscription ends. Unused topics are also removed at this interval.
 const TICKS_MAX: u64 = 10;
@@ -53,6 +55,8 @@ pub struct Subscriber {
     ticks: u64,
     /// `None` until the first subscriptions are requested.
     sources: Option<BTreeMap<NodeId, Source>>,
+    /// The nodes that were isolated at the latest tick.
+    isolated: BTreeSet<NodeId>,
 }
 
 struct Held {
@@ -169,10 +173,16 @@ impl Subscriber {
         self.sources.as_mut()?.get_mut(&node).filter(|source| source.session == session)
     }
 
+    /// The nodes at which this node has no subscription.
+    pub fn lost(&self) -> impl Iterator<Item = &NodeId> {
+        self.sources.iter().flatten().filter(|(_, source)| source.is_lost).map(|(node, _)| node)
+    }
+
     /// Advances one tick, and schedules the renewal of every subscription. Returns whether changes may have been
     /// missed.
-    pub fn tick(&mut self, is_member: impl Fn(&NodeId) -> bool) -> bool {
+    pub fn tick(&mut self, is_member: impl Fn(&NodeId) -> bool, isolated: BTreeSet<NodeId>) -> bool {
         self.ticks += 1;
+        let was_isolated = std::mem::replace(&mut self.isolated, isolated);
         let count = self.topics.len();
         if self.ticks.is_multiple_of(TICKS_MAX) {
             self.topics.retain(|_, held| std::mem::take(&mut held.was_used) || held.holders > 0);
@@ -188,7 +198,8 @@ impl Subscriber {
                 }
                 (source.expected, source.is_due) = (source.sent, true);
                 source.has_unused_topics |= self.topics.len() < count;
-                has_missed |= source.is_lost || !is_member(node);
+                let stays_isolated = was_isolated.contains(node) && self.isolated.contains(node);
+                has_missed |= (source.is_lost && !stays_isolated) || !is_member(node);
                 is_member(node)
             });
         });
@@ -279,6 +290,10 @@ mod tests {
         subscriber.responded(SOURCE, request.session, source.subscribe(SUBSCRIBER, request))
     }
 
+    fn tick(subscriber: &mut Subscriber) -> bool {
+        subscriber.tick(|_| true, BTreeSet::new())
+    }
+
     fn subscribed() -> (Subscriber, Subscriptions) {
         let (mut subscriber, mut source) = (Subscriber::default(), Subscriptions::default());
         let version = subscriber.hold(Topic::AllKeys);
@@ -296,7 +311,7 @@ mod tests {
                 subscriber.received(SOURCE, reports[0].1.session);
             }
             let has_missed =
-                (2..5).any(|session| subscriber.tick(|_| true) || exchange(&mut subscriber, &mut source, session));
+                (2..5).any(|session| tick(&mut subscriber) || exchange(&mut subscriber, &mut source, session));
             assert_eq!(has_missed, is_lost);
         }
     }
@@ -305,11 +320,25 @@ mod tests {
     fn a_subscriber_assumes_that_keys_changed_while_its_subscription_was_lost() {
         let (mut subscriber, mut source) = subscribed();
         (0..=TICKS_MAX).for_each(|_| source.tick());
-        assert!(!subscriber.tick(|_| true));
+        assert!(!tick(&mut subscriber));
         assert!(exchange(&mut subscriber, &mut source, 2), "the renewal fails");
-        assert!(subscriber.tick(|_| true));
+        assert!(tick(&mut subscriber));
         assert!(exchange(&mut subscriber, &mut source, 3), "writes since the tick were not reported");
-        assert!(source.has(Topic::AllKeys) && !subscriber.tick(|_| true));
+        assert!(source.has(Topic::AllKeys) && !tick(&mut subscriber));
+    }
+
+    #[test]
+    fn an_isolated_node_is_assumed_to_change_keys_only_before_and_after_its_isolation() {
+        let (mut subscriber, mut source) = subscribed();
+        assert!(!tick(&mut subscriber));
+        let missed = [false, true, true, true, false, true, true].map(|is_isolated| {
+            let (_, request) = subscriber.requests([SOURCE].into_iter(), 2).remove(0);
+            subscriber.responded(SOURCE, request.session, None);
+            let isolated = subscriber.lost().copied().filter(|_| is_isolated).collect();
+            subscriber.tick(|_| true, isolated)
+        });
+        assert_eq!(missed, [true, true, false, false, true, true, false]);
+        assert!(exchange(&mut subscriber, &mut source, 3));
     }
 
     #[test]
@@ -318,9 +347,9 @@ mod tests {
         let version = subscriber.hold(Topic::Expiry);
         assert!(subscriber.settled() < version);
         subscriber.release(Topic::Expiry);
-        for tick in 1..=2 * TICKS_MAX {
-            assert!(!subscriber.tick(|_| true) && !exchange(&mut subscriber, &mut source, 1 + tick));
-            assert_eq!(source.has(Topic::Expiry), tick < 2 * TICKS_MAX);
+        for ticks in 1..=2 * TICKS_MAX {
+            assert!(!tick(&mut subscriber) && !exchange(&mut subscriber, &mut source, 1 + ticks));
+            assert_eq!(source.has(Topic::Expiry), ticks < 2 * TICKS_MAX);
         }
         assert!(source.has(Topic::AllKeys));
     }

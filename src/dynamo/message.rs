@@ -20,6 +20,7 @@ pub mod keys;
 pub mod operation;
 pub mod probe;
 pub mod publish;
+pub mod audience;
 pub mod script;
 pub mod snapshot;
 pub mod stability;

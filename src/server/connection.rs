@@ -11,6 +11,7 @@
 //! - While a large request is arriving, the connection waits for [memory](crate::runtime::memory_budget) before it
 //!   reads more. If the wait times out, the request is discarded and gets an error once it has fully arrived.
 
+use super::backlog;
 use super::batch_limit::{BATCH_BYTES_MAX, BatchLimit};
 use super::dismissal::Dismissal;
 use super::ended::Ended;
@@ -24,7 +25,6 @@ use crate::command::{Server, failure};
 use crate::config::Config;
 use crate::coordinator::deliveries::Delivery;
 use crate::dynamo::message::operation::Failure;
-use crate::peer::outbox::Size;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::resp::request_parser::{Limits, RequestParser};
@@ -255,7 +255,7 @@ impl Connection {
         }
         tokio::select! {
             biased;
-            () = self.server.coordinator.writable(Size::Short) => {}
+            () = backlog::cleared(&self.server, &self.session, &self.requests) => {}
             () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
         }
         let eviction = &self.server.coordinator.eviction;

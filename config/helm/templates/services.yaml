@@ -5,7 +5,7 @@ metadata:
   labels: { app: {{ .Release.Name }} }
 spec:
   clusterIP: None
-  # Nodes must find each other before they are ready.
+  # Nodes must find each other before they are ready, and an operator must reach those that wait for DYN.ACCEPTLOSS.
   publishNotReadyAddresses: true
   selector: { app: {{ .Release.Name }} }
   ports:

@@ -4,6 +4,7 @@
 //! - `PUBLISH` delivers a message at most once to the subscribers on every reachable node. Messages from one connection
 //!   arrive in order. The reply counts the receivers in the whole cluster, except those on nodes that did not respond
 //!   within `request-timeout-ms`.
+//! - `SUBSCRIBE` replies once the other nodes know that they have to send the channel's messages to this node.
 //! - `PUBLISH` starts only after the earlier commands of its pipeline have finished, so a subscriber that then reads a
 //!   key sees the earlier write.
 //! - A subscriber whose unread messages exceed `client-output-buffer-limit` is disconnected
@@ -17,6 +18,7 @@ pub mod local_subscribers;
 
 use crate::command::step::Step;
 use crate::command::{CommandContext, arguments, done};
+use crate::dynamo::message::audience::Channels;
 use crate::dynamo::message::publish::Published;
 use crate::resp::reply::Reply;
 use crate::session::subscriptions::{KINDS, Kind};
@@ -96,6 +98,19 @@ fn confirmation(verb: &'static str, name: Reply, kind: Kind, counts: [u32; KINDS
 }
 
 fn add_subscriptions(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+    let reply = subscribe_here(context, arguments, kind);
+    let channels = if kind == Kind::Pattern { Channels::ALL } else { Channels::named(&arguments[1..]) };
+    match context.server.coordinator.pubsub.announce(&channels) {
+        Some(announced) => Step::Wait(Box::pin(async move {
+            announced.await;
+            reply
+        })),
+        None => done(reply),
+    }
+}
+
+/// Subscribes without telling other nodes, and returns the confirmation.
+pub fn subscribe_here(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Reply {
     let verb = verbs(kind).0;
     let (lines, counts, push_position) = context.session.client.resubscribe(|register, client| {
         let one = |name: &Bytes| {
@@ -120,15 +135,15 @@ fn remove_subscriptions(context: &mut CommandContext, arguments: &[Bytes], kind:
         };
         names.into_iter().map(one).collect()
     });
-    confirm(context, lines, counts, push_position)
+    done(confirm(context, lines, counts, push_position))
 }
 
-fn confirm(context: &mut CommandContext, lines: Vec<Reply>, counts: [u32; KINDS.len()], push_position: u64) -> Step {
+fn confirm(context: &mut CommandContext, lines: Vec<Reply>, counts: [u32; KINDS.len()], push_position: u64) -> Reply {
     let session = &mut *context.session;
     (session.subscriptions, session.after) = (counts, push_position);
     // As in Redis, confirmations count as messages, so CLIENT REPLY does not suppress them.
     session.answered_anyway = true;
-    done(Reply::Several(lines))
+    Reply::Several(lines)
 }
 
 /// `PUBLISH channel message`

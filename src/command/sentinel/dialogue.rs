@@ -19,18 +19,8 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 /// The commands that use their ordinary handlers, which touch only the session.
-const SESSION_COMMANDS: [&str; 10] = [
-    "ping",
-    "quit",
-    "client|id",
-    "client|getname",
-    "client|setname",
-    "client|setinfo",
-    "subscribe",
-    "unsubscribe",
-    "psubscribe",
-    "punsubscribe",
-];
+const SESSION_COMMANDS: [&str; 8] =
+    ["ping", "quit", "client|id", "client|getname", "client|setname", "client|setinfo", "unsubscribe", "punsubscribe"];
 
 /// The most subscriptions of one client. The port usually has no password, so a client must not be able to fill the memory.
 const SUBSCRIPTIONS_MAX: usize = 64;
@@ -73,6 +63,15 @@ impl Dialogue {
                 Reply::error(format!(
                     "ERR a Sentinel client may have at most {SUBSCRIPTIONS_MAX} subscriptions; nothing was changed"
                 ))
+            }
+            name @ ("subscribe" | "psubscribe") => {
+                let (server, now_ms) = (&self.server, self.server.coordinator.now_ms());
+                let kind = if name == "subscribe" { Kind::Channel } else { Kind::Pattern };
+                pubsub::subscribe_here(
+                    &mut CommandContext { session, server, now_ms, may_wait: false },
+                    arguments,
+                    kind,
+                )
             }
             name if SESSION_COMMANDS.contains(&name) => {
                 let (server, now_ms) = (&self.server, self.server.coordinator.now_ms());

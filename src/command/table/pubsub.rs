@@ -39,12 +39,12 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("7.0.0", "Unsubscribes from the given shard channels, or from all.")
         .takes_arguments(&[SHARD_CHANNEL.optional().multiple()]),
     command("publish", 3, SEND, Group::Pubsub)
-        .costs("O(N+M) in the number of the channel's subscribers and of all patterns, and a message to each node")
+        .costs("O(N+M) in the number of the channel's subscribers and of all patterns, and a message to each of their nodes")
         .help("2.0.0", "Sends a message to the subscribers of a channel, on all nodes.")
         .takes_arguments(&[CHANNEL, string("message")]),
     command("spublish", 3, SEND, Group::Pubsub)
         .keys(1, 1, &["not_key"])
-        .costs("O(N) in the number of the channel's subscribers, and a message to each node")
+        .costs("O(N) in the number of the channel's subscribers, and a message to each of their nodes")
         .help("7.0.0", "Sends a message to the subscribers of a shard channel, on all nodes.")
         .takes_arguments(&[SHARD_CHANNEL, string("message")]),
     container("pubsub", Group::Pubsub, ASKING)

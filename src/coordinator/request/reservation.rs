@@ -1,6 +1,7 @@
 //! What a client's batch has to wait for before it starts: memory and a permit if it is large, and the write gate.
 
 use super::large_write_limiter::{LargeWritePermit, is_large, written_bytes};
+use crate::coordinator::backlog::is_written_to;
 use crate::coordinator::write_gate::CommitGuard;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation};
@@ -59,7 +60,10 @@ impl<'a> Reservation<'a> {
         reserved.permit = coordinator.large_writes.take(written).await;
         if reserved.permit.is_some() {
             // The store or a link may have fallen behind while this batch waited.
-            coordinator.writable(Size::Long).await;
+            let writes = || operations.iter().filter(|operation| !operation.kind.is_read());
+            coordinator
+                .writable(Size::Long, |view, to| writes().any(|write| is_written_to(view, &write.key, to)))
+                .await;
             reserved.has_waited = true;
         }
         if coordinator.needs_exclusion(operations.iter()) {

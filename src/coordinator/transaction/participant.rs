@@ -17,6 +17,7 @@ mod granting;
 mod accepting;
 mod applying;
 mod abstention;
+mod bars;
 mod reboot;
 mod barriers;
 mod serving;
@@ -38,6 +39,7 @@ use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::{Memory, Share};
+use bars::Bars;
 use large_commits::Applying;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -72,7 +74,9 @@ pub struct Participant {
     boot: Boot,
     pub(super) applying: Applying,
     /// For each executor, a timestamp from after this node lost its data. It is set once all earlier groups have ended.
-    horizons: OnceLock<BTreeMap<NodeTag, Hlc>>,
+    horizons: Mutex<Option<BTreeMap<NodeTag, Hlc>>>,
+    /// Notified when an executor is barred.
+    barred: Notify,
 }
 
 impl Participant {
@@ -101,7 +105,8 @@ impl Participant {
             abstains: AtomicBool::new(false),
             boot: Boot::default(),
             applying: Applying::default(),
-            horizons: OnceLock::new(),
+            horizons: Mutex::default(),
+            barred: Notify::new(),
         })
     }
 
@@ -159,6 +164,7 @@ struct Boot {
 pub(super) struct State {
     pub(super) groups: BTreeMap<GroupId, Entry>,
     votes: Votes,
+    bars: Bars,
     /// The most recently released groups. A release can overtake a large request, which would otherwise reopen the
     /// group and leave it open until a recovery.
     released: VecDeque<GroupId>,

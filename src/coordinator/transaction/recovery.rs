@@ -198,6 +198,7 @@ impl Participant {
                     if let (_, false) = distribution.finish(0).await {
                         return Err(Unresolved::of_keys(&view, writes.iter().map(|write| &write.key)));
                     }
+                    writes.iter().for_each(|write| self.replica.report_late_copy(&write.key));
                 }
                 self.recovered.fetch_add(1, Relaxed);
                 let (executor, is_committed) = (group.id.executor, decision != Decision::Abort);

@@ -179,10 +179,10 @@ fn a_write_that_was_paused_during_a_takeover_cannot_reenter() {
 }
 
 #[test]
-fn renewals_stop_a_minute_after_the_last_use() {
+fn renewals_stop_within_seconds_of_the_last_use() {
     let mut world = World::new(0);
     world.settle(0);
-    for (seconds, expected) in [(59, true), (62, false)] {
+    for (seconds, expected) in [(1, true), (4, false)] {
         let mut renews = [!expected; 3];
         while world.now.as_secs() < seconds {
             (0..50).for_each(|_| world.step());

@@ -27,6 +27,8 @@ pub enum RequestKind {
     Publish = 6,
     /// What a node's clients are subscribed to: [`super::publish`].
     Subscriptions = 7,
+    /// A list or an announcement of the channels that have subscribers: [`super::audience`].
+    Audience = 50,
     /// A page of the keys a node holds: [`super::keys`].
     Keys = 8,
     /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`].
@@ -75,7 +77,7 @@ pub enum RequestKind {
     RecordedDraft = 34,
 }
 
-const ALL: [RequestKind; 31] = [
+const ALL: [RequestKind; 32] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -84,6 +86,7 @@ const ALL: [RequestKind; 31] = [
     RequestKind::Durable,
     RequestKind::Publish,
     RequestKind::Subscriptions,
+    RequestKind::Audience,
     RequestKind::Keys,
     RequestKind::Put,
     RequestKind::Draft,

@@ -199,6 +199,8 @@ pub enum Request {
     /// The executor's accept phase for writes that include forwarded requests. The flag says whether it may acknowledge
     /// them before they are applied.
     ProposeRecorded(GroupHeader, Arc<[Write]>, bool, Arc<[Record]>),
+    /// Asks the node to grant no more locks to the groups that these executors have started so far.
+    Bar(Vec<NodeTag>),
 }
 
 /// The response to a [`Request`].
@@ -240,6 +242,8 @@ pub enum Response {
     UnsureCopies(Copies),
     /// The acceptor has not voted, because the origin of this request has fenced it.
     Fenced(RequestId),
+    /// The executors are barred, and these groups of theirs are open at the node.
+    Barred(Vec<GroupId>),
 }
 
 /// A node's copies of some keys.

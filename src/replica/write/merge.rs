@@ -183,7 +183,7 @@ impl Replica {
             return Err(Refusal::Rebuilding);
         }
         if !terms.is_put && copy.highest().ms() + LATE_MS < self.clock.now_ms() {
-            self.on_late_copy.get().into_iter().for_each(|callback| callback(key));
+            self.report_late_copy(key);
         }
         batch.removing(!copy.has_value() || (terms.is_put && copy.has_just_freed_space()));
         Ok(())

@@ -7,11 +7,12 @@ use crate::command::Server;
 use crate::config::value::ClusterViewEvents;
 use crate::coordinator::pubsub::Subscribers;
 use crate::domain::key;
+use crate::dynamo::message::audience::Channels;
 use crate::dynamo::message::publish::{Names, Published, Subscribed, Survey};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::session::client::Client;
-use crate::session::subscriptions::KINDS;
+use crate::session::subscriptions::{KINDS, Kind};
 use crate::util::codec::body::Body;
 use bytes::Bytes;
 use std::sync::atomic::Ordering::Relaxed;
@@ -50,6 +51,15 @@ impl Subscribers for LocalSubscribers {
             Names::These(names) => names.iter().map(count).collect(),
             Names::Matching(pattern) => register.subscribed(*kind, pattern.as_deref()).map(count).collect(),
         }
+    }
+
+    fn channels(&self) -> Channels {
+        let Some(server) = self.0.upgrade() else { return Channels::default() };
+        let register = server.clients.subscriptions.read();
+        if register.count(Kind::Pattern) > 0 {
+            return Channels::ALL;
+        }
+        Channels::named(register.subscribed(Kind::Channel, None).chain(register.subscribed(Kind::Shard, None)))
     }
 }
 

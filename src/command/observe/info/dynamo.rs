@@ -87,6 +87,8 @@ section! {
         => counter("dynamis_transactions_recovered_total", "Groups whose outcome this node decided by a recovery."),
     "transaction_groups_open": server.coordinator.participant.open_groups()
         => gauge("dynamis_transaction_groups_open", "Groups that hold locks or votes at this node."),
+    "transactions_abstaining": u8::from(server.coordinator.participant.is_abstaining())
+        => gauge("dynamis_transactions_abstaining", "1 while this node has lost data and grants no locks or votes."),
     "snapshots_open": server.coordinator.snapshots.count()
         => gauge("dynamis_snapshots_open", "Snapshots that this node holds for backups and exports."),
     "snapshot_pause_max_ms": server.coordinator.write_gate.longest_pause().as_millis() as u64

@@ -1,36 +1,69 @@
 //! Decides when a node that has lost data may take part in transactions again.
 //!
-//! The node may have lost locks and votes, so it abstains until every group from before the loss has ended. A round of
-//! [causal stability](crate::dynamo::stability) proves that they have, but needs every node to stay up until the
-//! rebuild has finished. The node therefore also asks the others directly. For that, they only have to be up shortly
-//! after it starts, and may fail afterwards.
+//! The node may have lost locks and votes, so it abstains until no group from before the loss can rely on them. A round
+//! of [causal stability](crate::dynamo::stability) proves that, but needs every node to stay up until the rebuild has
+//! finished. The node therefore also surveys the others directly.
 //!
-//! Until the round completes, the node still abstains from the earlier groups, whose messages may be in transit.
+//! # Contract
+//! - An executor's *horizon* is a timestamp that it has issued after the loss. It is compared only with the timestamps
+//!   of the same executor, so no clocks have to agree.
+//! - Only the node's *neighbors*, which share a partition with it, have to respond. A group that relies on a lost lock
+//!   also needs the lock of a neighbor. The neighbor either has that lock and reports the group, or
+//!   [bars](super::bars) the executors that have not responded, and so never grants it.
+//! - All nodes have to respond if a lost lock could have been a majority by itself, or together with the lock of a
+//!   neighbor that has lost data too.
+//! - Until the round completes, the node still abstains from the groups before each horizon, whose messages may be in
+//!   transit, and from all groups of an executor that has not responded yet.
 
 use super::Participant;
 use crate::coordinator::transaction::calls::Calls;
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::Partition;
 use crate::dynamo::message::transaction::{GroupId, Request, Response};
-use std::collections::BTreeMap;
+use crate::dynamo::transaction::homes::Nodes;
+use crate::membership::view::{Node, View};
+use crate::peer::handshake::Level;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::sleep;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A group can move from a node that has not been asked yet to one that has, so one survey is not enough.
 const CLEAN_SURVEYS: usize = 2;
 
+/// What the surveys have found so far.
+#[derive(Default)]
+struct Findings {
+    horizons: BTreeMap<NodeTag, Hlc>,
+    /// The neighbors that have barred an executor, each with that executor.
+    bars: BTreeSet<(NodeTag, NodeTag)>,
+    /// The groups that were open at a neighbor when it barred their executor.
+    barred_groups: BTreeSet<GroupId>,
+}
+
+impl Findings {
+    /// Whether an open group may rely on a lock or vote that this node has lost.
+    fn is_earlier(&self, id: &GroupId) -> bool {
+        match self.horizons.get(&id.executor) {
+            Some(horizon) => id.timestamp <= *horizon,
+            None => self.barred_groups.contains(id) || !self.bars.iter().any(|(_, barred)| *barred == id.executor),
+        }
+    }
+}
+
 impl Participant {
-    /// For each executor, the timestamp after which this node takes part in that executor's groups. Returns `None`
-    /// until the earlier groups have ended and this node has rebuilt its lost data.
-    pub(super) fn horizons(&self) -> Option<&BTreeMap<NodeTag, Hlc>> {
-        self.horizons.get().filter(|_| !self.replica.is_rebuilding())
+    /// Whether this node has lost data, and takes part in no transactions yet.
+    pub fn is_abstaining(&self) -> bool {
+        self.abstains.load(Relaxed) && (self.horizons.lock().is_none() || self.replica.is_rebuilding())
     }
 
     pub(super) fn abstains_from(&self, id: GroupId) -> bool {
-        self.abstains.load(Relaxed) && !self.horizons().is_some_and(|horizons| id.is_after(horizons))
+        let is_later = || self.horizons.lock().as_ref().is_some_and(|horizons| id.is_after(horizons));
+        self.abstains.load(Relaxed) && (self.replica.is_rebuilding() || !is_later())
     }
 
     pub(super) fn list_groups(&self) -> Response {
@@ -45,33 +78,114 @@ impl Participant {
         Response::Groups(now, groups)
     }
 
-    /// Waits until the groups from before this node lost its data have ended, and records that.
+    /// Asks some nodes for their groups. Those that do not respond are missing from the result.
+    pub(super) async fn groups_at(
+        self: &Arc<Self>,
+        view: &View,
+        nodes: &[u16],
+    ) -> BTreeMap<NodeTag, (Hlc, Vec<GroupId>)> {
+        let (mut calls, mut lists) = (Calls::new(self, view, self.peers.request_timeout()), BTreeMap::new());
+        calls.send_to_all(nodes, &Request::ListGroups);
+        while let Some((from, response)) = calls.next().await {
+            if let Response::Groups(now, groups) = response {
+                lists.insert(view.nodes[usize::from(from)].tag, (now, groups));
+            }
+        }
+        lists
+    }
+
+    /// Waits until no group from before this node lost its data can rely on it, and records that. Then collects the
+    /// horizons of the remaining executors as they return.
     pub async fn await_earlier_groups(self: &Arc<Self>) {
-        let (mut horizons, mut clean_surveys) = (BTreeMap::new(), 0);
+        let (mut findings, mut clean_surveys) = (Findings::default(), 0);
         while self.abstains.load(Relaxed) {
-            clean_surveys = if self.survey_groups(&mut horizons).await { clean_surveys + 1 } else { 0 };
+            if clean_surveys < CLEAN_SURVEYS {
+                clean_surveys = if self.survey_groups(&mut findings).await { clean_surveys + 1 } else { 0 };
+            } else {
+                let view = self.peers.view();
+                let returned =
+                    nodes_where(&view, |node| node.is_reachable() && !findings.horizons.contains_key(&node.tag));
+                let lists = self.groups_at(&view, &returned).await;
+                findings.horizons.extend(lists.into_iter().map(|(node, (now, _))| (node, now)));
+            }
             if clean_surveys == CLEAN_SURVEYS {
-                self.horizons.get_or_init(|| horizons);
-                return;
+                *self.horizons.lock() = Some(findings.horizons.clone());
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Returns whether every node has responded, and none has a group that is older than its executor's first response.
-    async fn survey_groups(self: &Arc<Self>, horizons: &mut BTreeMap<NodeTag, Hlc>) -> bool {
+    /// Returns whether no earlier group is open, and every executor has either responded or been barred.
+    async fn survey_groups(self: &Arc<Self>, findings: &mut Findings) -> bool {
         let view = self.peers.view();
-        let nodes = || (0..).zip(&view.nodes).filter(|(_, node)| !node.is_dead);
-        if view.cluster_id == 0 || !nodes().all(|(_, node)| node.is_reachable()) {
+        let (neighbors, node) = (neighbors(&view), |at: &u16| &view.nodes[usize::from(*at)]);
+        if view.cluster_id == 0 || !neighbors.iter().map(node).all(|node| node.is_dead || node.is_reachable()) {
             return false;
         }
-        let (mut calls, mut open) = (Calls::new(self, &view, self.peers.request_timeout()), Vec::<GroupId>::new());
-        nodes().for_each(|(at, _)| calls.send(at, Request::ListGroups));
+        let (lists, mut open) = (self.groups_at(&view, &nodes_where(&view, Node::is_reachable)).await, Vec::new());
+        for (tag, (now, groups)) in &lists {
+            findings.horizons.entry(*tag).or_insert(*now);
+            open.extend_from_slice(groups);
+        }
+        let silent = nodes_where(&view, |node| !lists.contains_key(&node.tag));
+        if !silent.is_empty() {
+            let executors: Vec<NodeTag> = silent.iter().map(|at| node(at).tag).collect();
+            let can_bar = |at: &u16| {
+                lists.contains_key(&node(at).tag) && node(at).link.as_ref().is_some_and(|link| link.supports(Level::V5))
+            };
+            if silent.contains(&(view.me as u16)) || has_lone_copies(&view) || !neighbors.iter().all(can_bar) {
+                return false;
+            }
+            let Some(barred) = self.bar_at(&view, &neighbors, &executors, findings).await else { return false };
+            open.extend(barred);
+        }
+        !open.iter().any(|id| findings.is_earlier(id))
+    }
+
+    /// Makes each neighbor bar those executors that it has not barred yet, and returns their open groups. Returns `None`
+    /// if a neighbor fails. One that has nothing new to bar is asked too, because it may have lost data meanwhile.
+    async fn bar_at(
+        self: &Arc<Self>,
+        view: &View,
+        neighbors: &[u16],
+        executors: &[NodeTag],
+        findings: &mut Findings,
+    ) -> Option<Vec<GroupId>> {
+        let tag = |at: u16| view.nodes[usize::from(at)].tag;
+        let (mut calls, mut open) = (Calls::new(self, view, self.peers.request_timeout()), Vec::new());
+        for &at in neighbors.iter().filter(|_| !is_broken(Mutation::SilentExecutorNotBarred)) {
+            let new = executors.iter().copied().filter(|executor| !findings.bars.contains(&(tag(at), *executor)));
+            calls.send(at, Request::Bar(new.collect()));
+        }
         while !calls.pending.is_empty() {
-            let Some((from, Response::Groups(now, groups))) = calls.next().await else { return false };
-            horizons.entry(view.nodes[usize::from(from)].tag).or_insert(now);
+            let Some((from, Response::Barred(groups))) = calls.next().await else { return None };
+            findings.bars.extend(executors.iter().map(|executor| (tag(from), *executor)));
+            findings.barred_groups.extend(&groups);
             open.extend(groups);
         }
-        open.iter().all(|id| id.is_after(horizons))
+        Some(open)
     }
+}
+
+/// The nodes that have some property, and have not been declared dead.
+pub(super) fn nodes_where(view: &View, is_wanted: impl Fn(&Node) -> bool) -> Nodes {
+    (0..).zip(&view.nodes).filter(|(_, node)| !node.is_dead && is_wanted(node)).map(|(at, _)| at).collect()
+}
+
+/// The other home nodes of this node's partitions, in both rings and for the highest N.
+fn neighbors(view: &View) -> Nodes {
+    let other = view.other.as_ref().map(|other| (&other.ring, &other.policies));
+    let (me, mut neighbors) = (view.me as u16, BTreeSet::<u16>::new());
+    for (ring, policies) in [(&view.ring, &view.policies)].into_iter().chain(other) {
+        let widest = policies.iter().map(|policy| usize::from(policy.n)).max().unwrap_or(1);
+        let homes = (0..ring.partitions().count()).map(|at| ring.homes(Partition(at as u16), widest));
+        neighbors.extend(homes.filter(|homes| homes.contains(&me)).flatten());
+    }
+    neighbors.into_iter().filter(|node| *node != me).collect()
+}
+
+/// Whether a database has N = 1, so that one node's lock is a majority.
+fn has_lone_copies(view: &View) -> bool {
+    let other = view.other.iter().flat_map(|other| &other.policies);
+    view.policies.iter().chain(other).any(|policy| policy.n == 1)
 }

@@ -123,7 +123,7 @@ impl Participant {
         if self.is_unsure() && !stability.status().in_round {
             self.become_sure();
         }
-        self.first_homes.set_abstains(self.abstains.load(Relaxed) && self.horizons().is_none());
+        self.first_homes.set_abstains(self.is_abstaining());
     }
 
     /// The node whose transaction holds a key at any of its home nodes.

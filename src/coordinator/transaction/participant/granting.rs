@@ -7,7 +7,7 @@ use crate::coordinator::transaction::footprint::LOCK_BYTES;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{GroupHeader, Response, encode};
 use std::sync::Arc;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// A key that expired less than this long ago may still be live by the clock of the executor.
 const CLOCK_SKEW_MS: u64 = 1000;
@@ -29,6 +29,14 @@ impl Participant {
             let is_late = tokens.is_wide() && state.released.contains(&group.id);
             if is_late || state.votes.ended(group.id, self.replica.gc_watermark()).is_some() {
                 return respond(Response::Refused);
+            }
+            if state.bars.contains(group.id) {
+                drop(state);
+                // The executor repeats a queued request at once.
+                return spawn_work(async move {
+                    sleep(QUEUE_WAIT).await;
+                    respond(Response::Queued)
+                });
             }
             let entry = self.open_group(&mut state, &group);
             if entry.is_unlocked {

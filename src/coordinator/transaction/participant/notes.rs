@@ -2,10 +2,12 @@
 //!
 //! # Format
 //! The `Meta` keyspace holds a [`Note`] under `transaction/`, the group's timestamp and executor, and a number (all
-//! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request.
+//! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request. A
+//! barred executor has a note under `transaction/barred/` and its tag.
 
 use super::{Participant, tokens};
 use crate::coordinator::transaction::calls::Respond;
+use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Response, decode, encode};
@@ -31,10 +33,15 @@ pub(super) enum Note {
     Recovered(GroupId, bool),
     Lock(GroupHeader, Arc<[StorageKey]>),
     Abstains,
+    Barred(NodeTag),
 }
 
 pub(super) fn note_key(id: GroupId, number: u32) -> Bytes {
     [PREFIX, &id.timestamp.0.to_be_bytes(), &id.executor.0.to_be_bytes(), &number.to_be_bytes()].concat().into()
+}
+
+pub(super) fn bar_key(executor: NodeTag) -> Bytes {
+    [PREFIX, b"barred/", &executor.0.to_be_bytes()].concat().into()
 }
 
 impl Participant {
@@ -88,6 +95,7 @@ impl Participant {
                 }
                 Note::Recovered(id, is_committed) => drop(state.votes.recovered.insert(id, is_committed)),
                 Note::Abstains => abstains = true,
+                Note::Barred(executor) => state.bars.add(executor),
             }
         }
         if abstains && !is_broken(Mutation::VotesAfterLoss) {

@@ -32,12 +32,14 @@ impl Participant {
             | Request::Apply(..)
             | Request::ApplyVote { .. }
             | Request::CatchUp(_)
+            | Request::Bar(_)
             | Request::IsRunning(_)
                 if self.replica.is_stalled() =>
             {
                 respond(Response::Refused)
             }
             Request::ListGroups => respond(self.list_groups()),
+            Request::Bar(executors) => self.bar(&executors, respond),
             Request::Lock(group, keys, may_wait) => self.lock(group, keys, may_wait, Vec::new(), respond),
             Request::LockAndFetch(group, keys, may_wait, fetched) => self.lock(group, keys, may_wait, fetched, respond),
             Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, (false, &[]), respond),

@@ -1,0 +1,38 @@
+//! Backpressure for writes: a write waits while this node's store has a backlog, or a link that the write would use.
+
+use super::Coordinator;
+use super::request::placement::other_homes;
+use crate::domain::key::StorageKey;
+use crate::membership::view::View;
+use crate::peer::outbox::Size;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How often a client that waits for a peer's link checks whether that peer is still reachable.
+const HANGING_CHECK: Duration = Duration::from_millis(20);
+
+/// Whether a write of a key is sent to a node, because that is a home node in either ring or stands in for one.
+pub fn is_written_to(view: &View, key: &StorageKey, node: u16) -> bool {
+    let (partition, n) = (view.ring.partitions().of(key.token()), view.policies[usize::from(key.database())].n);
+    let reachable = view.ring.preference(partition).iter().filter(|at| view.nodes[usize::from(**at)].is_reachable());
+    reachable.take(usize::from(n)).any(|at| *at == node)
+        || other_homes(view, partition, key.database()).is_some_and(|homes| homes.contains(&node))
+}
+
+impl Coordinator {
+    /// Waits while this node's store has a backlog, or the link to a reachable node that the caller `uses`. That function
+    /// is called only for links with a backlog. A stalled peer delays the caller only until it is marked as unreachable.
+    pub async fn writable(&self, what: Size, uses: impl Fn(&View, u16) -> bool) {
+        self.replica.writable().await;
+        if self.glance().nodes.iter().all(|node| node.link.as_ref().is_none_or(|link| link.is_writable(what))) {
+            return;
+        }
+        let view = self.view();
+        for (at, node) in view.nodes.iter().enumerate() {
+            let Some(link) = &node.link else { continue };
+            if !link.is_writable(what) && uses(&view, at as u16) {
+                while node.is_reachable() && timeout(HANGING_CHECK, link.writable(what)).await.is_err() {}
+            }
+        }
+    }
+}

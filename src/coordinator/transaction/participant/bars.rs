@@ -1,0 +1,118 @@
+//! Keeps the earlier groups of a silent executor from completing their locks, on behalf of a neighbor that has
+//! [lost data](super::abstention).
+//!
+//! # Contract
+//! - A bar is fsynced before it is confirmed, and restored after a restart.
+//! - This node grants no lock to a barred executor until that executor has responded to a later request. It then grants
+//!   the locks of groups that have started since, and lifts the bar once the executor has no earlier group left.
+//! - A barred group is told that it is queued, so its executor soon starts its transactions again in a new group.
+
+use super::Participant;
+use super::abstention::{POLL_INTERVAL, nodes_where};
+use super::notes::{Note, bar_key};
+use crate::coordinator::transaction::calls::Respond;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::dynamo::message::transaction::{GroupId, Response, encode};
+use crate::storage::commit::batch::Batch;
+use crate::storage::engine::Keyspace;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::time::sleep;
+
+/// The executors that are barred at this node.
+#[derive(Default)]
+pub(super) struct Bars {
+    /// For each executor, a timestamp that it has issued after it was barred, once one is known.
+    horizons: BTreeMap<NodeTag, Option<Hlc>>,
+    /// Increases with each bar. A response counts only if its request was sent after the latest one.
+    serial: u64,
+}
+
+impl Bars {
+    pub(super) fn add(&mut self, executor: NodeTag) {
+        self.horizons.insert(executor, None);
+        self.serial += 1;
+    }
+
+    pub(super) fn contains(&self, id: GroupId) -> bool {
+        self.horizons.get(&id.executor).is_some_and(|horizon| horizon.is_none_or(|horizon| id.timestamp <= horizon))
+    }
+
+    /// Takes an executor's list of groups, which was requested at `serial`. Returns whether that has lifted its bar.
+    fn listed(&mut self, executor: NodeTag, serial: u64, now: Hlc, groups: &[GroupId]) -> bool {
+        let Some(horizon) = self.horizons.get_mut(&executor).filter(|_| serial == self.serial) else { return false };
+        let horizon = *horizon.get_or_insert(now);
+        let has_earlier = groups.iter().any(|id| id.executor == executor && id.timestamp <= horizon);
+        !has_earlier && self.horizons.remove(&executor).is_some()
+    }
+}
+
+impl Participant {
+    /// Serves [`Request::Bar`](crate::dynamo::message::transaction::Request::Bar).
+    pub(super) fn bar(&self, executors: &[NodeTag], respond: Respond) {
+        // This node's list of groups proves nothing if it may have lost locks itself.
+        if self.is_unsure() || (self.abstains.load(Relaxed) && self.horizons.lock().is_none()) {
+            return respond(Response::Abstained);
+        }
+        if executors.is_empty() {
+            return respond(Response::Barred(Vec::new()));
+        }
+        let (mut state, mut batch) = (self.state.lock(), Batch::new());
+        for &executor in executors {
+            state.bars.add(executor);
+            let note = (!is_broken(Mutation::BarsNotLogged)).then(|| encode(&Note::Barred(executor)).into());
+            self.replica.store().put_meta(&mut batch, Keyspace::Meta, bar_key(executor), note);
+        }
+        let groups = state.groups.keys().copied().filter(|id| executors.contains(&id.executor)).collect();
+        self.replica.submit(batch, true, |logged| {
+            respond(if logged.is_ok() { Response::Barred(groups) } else { Response::Refused })
+        });
+        self.barred.notify_one();
+    }
+
+    /// Lifts the bars of executors that have returned or have been removed, forever.
+    pub async fn lift_bars(self: &Arc<Self>) {
+        loop {
+            while self.state.lock().bars.horizons.is_empty() {
+                self.barred.notified().await;
+            }
+            sleep(POLL_INTERVAL).await;
+            let view = self.peers.view();
+            let (returned, serial) = {
+                let bars = &self.state.lock().bars;
+                (nodes_where(&view, |node| node.is_reachable() && bars.horizons.contains_key(&node.tag)), bars.serial)
+            };
+            let lists = self.groups_at(&view, &returned).await;
+            let (view, mut state) = (self.peers.view(), self.state.lock());
+            let is_removed = |executor: &NodeTag| view.cluster_id != 0 && view.index_of_tag(*executor).is_none();
+            let removed = state.bars.horizons.extract_if(.., |executor, _| is_removed(executor));
+            let mut lifted: Vec<NodeTag> = removed.map(|(executor, _)| executor).collect();
+            for (executor, (now, groups)) in lists {
+                lifted.extend(state.bars.listed(executor, serial, now, &groups).then_some(executor));
+            }
+            self.forget_notes(lifted.into_iter().map(bar_key));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bar_narrows_to_the_earlier_groups_and_ends_with_them() {
+        let (mut bars, executor) = (Bars::default(), NodeTag(1));
+        let group = |timestamp| GroupId { timestamp: Hlc(timestamp), executor };
+        let barred = |bars: &Bars| [5, 15].map(|timestamp| bars.contains(group(timestamp)));
+        let outdated = bars.serial;
+        bars.add(executor);
+        assert!(!bars.listed(executor, outdated, Hlc(1), &[]));
+        assert_eq!(barred(&bars), [true, true]);
+        assert!(!bars.listed(executor, bars.serial, Hlc(10), &[group(5)]));
+        assert_eq!(barred(&bars), [true, false]);
+        assert!(bars.listed(executor, bars.serial, Hlc(20), &[group(15)]));
+        assert_eq!(barred(&bars), [false, false]);
+    }
+}
