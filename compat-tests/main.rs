@@ -87,6 +87,7 @@ mod storage {
     mod large;
     mod memory;
     mod overload;
+    mod transfers;
 }
 
 mod node {

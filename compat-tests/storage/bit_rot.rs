@@ -5,6 +5,7 @@ use crate::harness::node::Node;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
+use crate::storage::transfers::Transfers;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -173,6 +174,8 @@ fn heals(seed: u64, prefixes: &[&[&str]]) {
     let seed = std::env::var("BIT_ROT_SEED").map_or(seed, |seed| seed.parse().unwrap());
     let (mut cluster, mut random) = (three_filled(), Random::new(seed));
     let dir = cluster.nodes[2].dir.clone();
+    // Transactions could flush or replace the log and the metadata before their damage is found.
+    let transfers = prefixes[0][0].starts_with("objects/sstables").then(|| Transfers::start(&cluster));
     for round in prefixes {
         fill_log(&cluster);
         cluster.nodes[2].sigterm();
@@ -203,6 +206,7 @@ fn heals(seed: u64, prefixes: &[&[&str]]) {
         wait::until("the damaged tables are replaced", 30, || tables.iter().all(is_replaced));
         wait_until_correct(&cluster, 2);
     }
+    transfers.into_iter().for_each(|transfers| transfers.finish(&cluster));
     // After a restart no cache hides what is on the disk.
     cluster.nodes[2].sigterm();
     cluster.nodes[2].restart();

@@ -13,6 +13,7 @@ use crate::harness::resp::Value;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::wait;
 use crate::storage::crash_recovery::load::{Load, Observations};
+use crate::storage::transfers::Transfers;
 use std::time::{Duration, Instant};
 
 /// The node with the bad disk.
@@ -79,10 +80,12 @@ fn on_a_small_disk(floor: &str) -> Option<(Cluster, SmallDisk)> {
 fn other_nodes_take_the_writes_while_one_is_low_on_disk_space() {
     let Some((cluster, disk)) = on_a_small_disk("24mb") else { return };
     assert!(info(&cluster, BAD, "disk_free_bytes") <= (DISK_MEBIBYTES as i64) << 20);
+    let transfers = Transfers::start(&cluster);
     let load = Load::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     disk.fill_up_to(20 << 20);
     wait_until_writable(&cluster, false);
+    transfers.wait_for_more();
     // Let the writes that were already in flight reach the disk.
     load.wait_for(WRITES_PER_PHASE);
     let keys = cluster.connect(BAD).done("INFO keyspace").text();
@@ -100,6 +103,7 @@ fn other_nodes_take_the_writes_while_one_is_low_on_disk_space() {
     let results = load.stop();
     assert_no_writes_lost(&cluster, &results);
     assert_eq!(info(&cluster, BAD, "disk_recoveries"), 0, "the engine never failed");
+    transfers.finish(&cluster);
 }
 
 /// The error tells the operator what is wrong. The write changes nothing, and reads continue.
@@ -128,10 +132,12 @@ fn a_single_node_reports_a_full_disk() {
 fn a_node_recovers_from_a_completely_full_disk() {
     let Some((cluster, disk)) = on_a_small_disk("0") else { return };
     let pid = cluster.nodes[BAD].pid();
+    let transfers = Transfers::start(&cluster);
     let load = Load::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     disk.fill_up_to(0);
     wait_until_writable(&cluster, false);
+    transfers.wait_for_more();
     load.wait_for(WRITES_PER_PHASE);
     assert_eq!(cluster.connect(BAD).run("SET through-the-full-one v").to_string(), "+OK");
     assert_eq!(cluster.connect(BAD).run("GET through-the-full-one").text(), "v");
@@ -144,6 +150,7 @@ fn a_node_recovers_from_a_completely_full_disk() {
     assert_eq!(cluster.nodes[BAD].pid(), pid);
     let log = std::fs::read_to_string(&cluster.nodes[BAD].log).expect("a log");
     assert!(!log.contains("engine lost writes"), "{log}");
+    transfers.finish(&cluster);
 }
 
 /// Starts a single node on a disk that can be made to fail later.
@@ -258,10 +265,12 @@ fn a_node_recovers_from_failed_fsyncs() {
     let mut cluster = Cluster::prepared(3, &[], None);
     cluster.nodes[BAD].environment = disk.environment();
     cluster.start_all();
+    let transfers = Transfers::start(&cluster);
     let load = Load::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     disk.fail();
     wait_until_writable(&cluster, false);
+    transfers.wait_for_more();
     load.wait_for(WRITES_PER_PHASE);
     disk.mend();
     wait_until_writable(&cluster, true);
@@ -276,6 +285,7 @@ fn a_node_recovers_from_failed_fsyncs() {
     crash(&mut cluster, BAD, &disk, Gone::Forgotten);
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
     assert_no_writes_lost(&cluster, &results);
+    transfers.finish(&cluster);
 }
 
 /// Each fsync of one node takes a second: clients of all three nodes, that one included, hardly notice.

@@ -5,6 +5,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::info;
 use crate::harness::resp::Value;
 use crate::harness::wait;
+use crate::storage::transfers::Transfers;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -40,27 +41,29 @@ fn written(journal: &Path) -> u64 {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1)
 }
 
-/// Starts three nodes and writes all keys durably to each. Then kills the third, damages its files and restarts it.
-fn damaged(damage: impl Fn(&Path)) -> Cluster {
+/// Starts three nodes and writes all keys durably to each. Then kills the third during transactions, damages its files
+/// and restarts it.
+fn damaged(damage: impl Fn(&Path)) -> (Cluster, Transfers) {
     damaged_with("always", damage)
 }
 
 /// Like [`damaged`], with the given `appendfsync`. `DW 3` makes the writes durable in every mode.
-fn damaged_with(appendfsync: &str, damage: impl Fn(&Path)) -> Cluster {
+fn damaged_with(appendfsync: &str, damage: impl Fn(&Path)) -> (Cluster, Transfers) {
     let mut cluster = Cluster::start(3, &[("appendfsync", appendfsync)]);
     cluster.set_policy(0, 0, "N 3 R 2 W 3 DW 3");
     let mut connection = cluster.connect(2);
     for at in 0..KEYS {
         connection.done(&format!("DYN.SET damaged:{at} value-{at} W 3"));
     }
+    let transfers = Transfers::start(&cluster);
     cluster.nodes[2].kill9();
     damage(&cluster.nodes[2].dir);
     cluster.nodes[2].restart();
-    cluster
+    (cluster, transfers)
 }
 
 /// Checks that the damaged node never reports a key as absent at R=1, and that it eventually holds every key.
-fn assert_recovered(cluster: &Cluster) {
+fn assert_recovered((cluster, transfers): (Cluster, Transfers)) {
     let mut alone = cluster.connect(2);
     alone.done("DYN.QUORUM R 1");
     for at in 0..KEYS {
@@ -78,19 +81,20 @@ fn assert_recovered(cluster: &Cluster) {
             !local.is_error() && local.items()[1].to_string() == format!("[\"value-{at}\"]")
         })
     });
+    transfers.finish(&cluster);
 }
 
 /// The engine's files are gone.
 #[test]
 fn a_wiped_store_is_rebuilt() {
-    assert_recovered(&damaged(|dir| std::fs::remove_dir_all(engine(dir)).expect("the engine's folder can be removed")));
+    assert_recovered(damaged(|dir| std::fs::remove_dir_all(engine(dir)).expect("the engine's folder can be removed")));
 }
 
 /// Removes the second half of the log, like a power failure on a disk that ignores fsync.
 #[test]
 fn a_truncated_log_is_noticed() {
     for appendfsync in ["always", "everysec", "no"] {
-        assert_recovered(&damaged_with(appendfsync, |dir| {
+        assert_recovered(damaged_with(appendfsync, |dir| {
             let journal = journal(dir);
             let file = OpenOptions::new().write(true).open(&journal).expect("the log can be opened");
             file.set_len(written(&journal) / 2).expect("the log can be cut");
@@ -101,7 +105,7 @@ fn a_truncated_log_is_noticed() {
 /// A page of zeros in the middle of the log.
 #[test]
 fn a_zeroed_page_is_noticed() {
-    assert_recovered(&damaged(|dir| {
+    assert_recovered(damaged(|dir| {
         let journal = journal(dir);
         let file = OpenOptions::new().write(true).open(&journal).expect("the log can be opened");
         file.write_all_at(&[0; 4096], written(&journal) / 2).expect("the log can be overwritten");
@@ -111,7 +115,7 @@ fn a_zeroed_page_is_noticed() {
 /// A flipped bit in the middle of the log.
 #[test]
 fn a_flipped_bit_is_noticed() {
-    assert_recovered(&damaged(|dir| {
+    assert_recovered(damaged(|dir| {
         let journal = journal(dir);
         let file = OpenOptions::new().read(true).write(true).open(&journal).expect("the log can be opened");
         let (mut byte, at) = ([0], written(&journal) / 2);

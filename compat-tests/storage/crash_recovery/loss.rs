@@ -4,6 +4,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
+use crate::storage::transfers::Transfers;
 use std::ops::Range;
 
 const KEYS: usize = 60;
@@ -87,6 +88,7 @@ fn a_single_node_without_its_store_fails_every_request_until_the_loss_is_accepte
 fn one_command_accepts_the_loss_of_all_home_nodes() {
     let mut cluster = Cluster::start(5, &[FEW_PARTITIONS]);
     fill(&mut cluster.connect(0), 3);
+    let transfers = Transfers::start(&cluster);
     wipe(&mut cluster, 0..5);
     wait_until_reported(&cluster);
     assert_eq!(readable(&mut cluster.connect(4)), 0);
@@ -94,14 +96,17 @@ fn one_command_accepts_the_loss_of_all_home_nodes() {
     assert_eq!(cluster.connect(4).run("DBSIZE").to_string(), ":0");
     fill(&mut cluster.connect(0), 3);
     assert_eq!(readable(&mut cluster.connect(4)), KEYS);
+    assert_eq!(transfers.finish_after_loss(&cluster), 0);
 }
 
 #[test]
 fn one_complete_node_of_three_restores_the_others_without_an_operator() {
     let mut cluster = Cluster::start(3, &[FEW_PARTITIONS]);
     fill(&mut cluster.connect(0), 3);
+    let transfers = Transfers::start(&cluster);
     wipe(&mut cluster, 0..2);
     wait::until("both nodes are rebuilt", 30, || info::total(&cluster, "rebuilding") == 0);
+    transfers.finish_after_loss(&cluster);
     cluster.nodes[2].kill9();
     assert_eq!(readable(&mut cluster.connect(0)), KEYS);
 }
@@ -114,6 +119,7 @@ fn accepting_a_loss_keeps_whatever_any_node_still_has() {
     cluster.connect(0).done("DYN.SET deleted value W 3");
     cluster.connect(0).done("DEL deleted");
     wait::until("the writes are stable", 30, || (0..3).all(|at| info::number(&cluster, at, "tombstones_reaped") > 0));
+    let transfers = Transfers::start(&cluster);
     cluster.nodes[2].kill9();
     // Without this file the node cannot tell whether its log is complete.
     std::fs::remove_file(cluster.nodes[2].dir.join("mark")).expect("the file can be removed");
@@ -125,6 +131,7 @@ fn accepting_a_loss_keeps_whatever_any_node_still_has() {
         connection.done("DYN.QUORUM R 1");
         assert_eq!(readable(&mut connection), KEYS, "node {at}");
     }
+    transfers.finish_after_loss(&cluster);
 }
 
 /// Wipes one of three nodes. The database with N=3 recovers by itself. In the database with N=1, the slots of the other
@@ -186,6 +193,7 @@ fn a_rebuild_ends_once_the_missing_home_node_is_forgotten() {
     let mut cluster = Cluster::start(3, &[FEW_PARTITIONS]);
     fill(&mut cluster.connect(0), 3);
     let dead = cluster.connect(2).done("CLUSTER MYID").text();
+    let transfers = Transfers::start(&cluster);
     cluster.nodes[2].kill9();
     cluster.nodes[1].kill9();
     std::fs::remove_dir_all(cluster.nodes[1].dir.join("objects")).expect("the store can be removed");
@@ -196,6 +204,7 @@ fn a_rebuild_ends_once_the_missing_home_node_is_forgotten() {
     cluster.nodes.truncate(2);
     wait::until("the node is rebuilt", 20, || info::total(&cluster, "rebuilding") == 0);
     wait::until("both nodes serve the keys", 20, || readable(&mut cluster.connect(1)) == KEYS);
+    transfers.finish_after_loss(&cluster);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use crate::harness::resp::Connection;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::wait;
 use crate::storage::crash_recovery::load::Load;
+use crate::storage::transfers::Transfers;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -35,6 +36,7 @@ fn a_node_with_a_hung_disk_leaves_its_work_to_the_others_and_returns() {
     cluster.start_and_settle();
     wait_for_other_sentinels(sentinels[0], 2);
     let key = cluster.key_where("counter", |homes| homes[0] == BAD);
+    let transfers = Transfers::start(&cluster);
 
     let mut frozen = disk.freeze();
     cluster.connect(0).done("ACL SETUSER early on nopass");
@@ -51,6 +53,7 @@ fn a_node_with_a_hung_disk_leaves_its_work_to_the_others_and_returns() {
         assert_eq!(cluster.connect(at).done(&format!("FCALL add 1 {key}")).integer(), 2 * at as i64 + 2);
     }
     load.wait_for(WRITES_PER_PHASE);
+    transfers.wait_for_more();
 
     frozen.wait().expect("the disk thaws");
     wait_until_writable(&cluster, true);
@@ -62,6 +65,7 @@ fn a_node_with_a_hung_disk_leaves_its_work_to_the_others_and_returns() {
         let saved = std::fs::read(cluster.nodes[BAD].dir.join("registers")).expect("the file exists");
         String::from_utf8_lossy(&saved).contains("counters")
     });
+    transfers.finish(&cluster);
 }
 
 /// Writes while a renewal of the clock lease takes longer than the lease lasts.

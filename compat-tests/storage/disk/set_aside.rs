@@ -2,6 +2,7 @@
 
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::{info, wait};
+use crate::storage::transfers::Transfers;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -16,6 +17,7 @@ fn a_store_that_was_set_aside_can_be_put_back_after_the_cluster_ran_without_it()
     let mut connection = cluster.connect(0);
     (0..KEYS).for_each(|number| drop(connection.done(&format!("SET old:{number} {number}"))));
     cluster.set_policy(0, 0, "W 2");
+    let transfers = Transfers::start(&cluster);
     stop_all(&mut cluster);
     let manifest = fs::read(cluster.nodes[0].dir.join("objects").join(MANIFEST)).unwrap();
     for node in &cluster.nodes {
@@ -25,6 +27,7 @@ fn a_store_that_was_set_aside_can_be_put_back_after_the_cluster_ran_without_it()
     start_and_accept_the_loss(&mut cluster);
     assert_eq!(cluster.connect(0).done("DBSIZE").integer(), 0);
     cluster.connect(0).done("SET new 1");
+    transfers.wait_for_more();
     // Once the old keys are causally stable, a node that has lost no data treats a missing old key as deleted.
     let written = Instant::now();
     wait::until("the old keys are causally stable", VIEW_SECONDS, || {
@@ -51,6 +54,7 @@ fn a_store_that_was_set_aside_can_be_put_back_after_the_cluster_ran_without_it()
         }
     }
     assert_eq!(cluster.connect(1).done("DBSIZE").integer(), KEYS as i64 + 1);
+    transfers.finish_after_loss(&cluster);
 }
 
 fn stop_all(cluster: &mut Cluster) {
