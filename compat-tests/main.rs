@@ -88,6 +88,7 @@ mod storage {
     mod memory;
     mod outage;
     mod overload;
+    mod transfers;
 }
 
 mod node {
