@@ -54,7 +54,9 @@ fn info(connection: &mut Connection, name: &str) -> String {
 fn check(cluster: &Cluster, nodes: &[usize], observed: &Observations) {
     assert_eq!(observed.errors, [""; 0], "clients saw errors");
     assert_eq!(observed.hidden, [""; 0], "acknowledged writes were hidden");
-    assert_eq!(observed.ledger.errors, [""; 0], "transactions failed");
+    // As with plain writes, the outcome can be unknown if the node that ran a transaction was killed.
+    let failure = observed.ledger.errors.iter().find(|error| !error.contains(load::FORWARD_LOST));
+    assert_eq!(failure, None, "a transaction failed");
     observed.ledger.check(&mut cluster.connect(nodes[0]));
     let old = (0..keys()).map(|n| (format!("old:{n}"), n as u64));
     let all: Vec<(String, u64)> = old.chain(observed.acknowledged.clone()).collect();

@@ -124,7 +124,7 @@ impl Ring {
     /// and so on. With three zones, five replicas are then placed as 2 + 2 + 1. `members` is the ring's input.
     ///
     /// This moves no data for N ≤ Z + 1, and so never for N ≤ 3. For a larger N, the nodes of a zone are only about as
-    /// balanced as by a hash.
+    /// balanced as by a hash, and a join moves about half of its share again between other nodes.
     pub fn evened_out(mut self, members: &[RingMember]) -> Ring {
         // A zone is identified by the index of one of its nodes.
         let (mut zones, mut named) = (Vec::from_iter(0..self.members.len()), BTreeMap::new());

@@ -28,7 +28,7 @@ const KEYS: usize = 60;
 /// How long a client waits for a reply before it goes elsewhere.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The error for a write whose coordinator was killed.
-const FORWARD_LOST: &str = "the node this request was forwarded to did not answer";
+pub const FORWARD_LOST: &str = "the node this request was forwarded to did not answer";
 /// The pause after an attempt to connect.
 const PAUSE: Duration = Duration::from_millis(10);
 

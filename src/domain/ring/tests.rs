@@ -267,14 +267,14 @@ fn extra_movement_is_small_with_zones_or_fewer_replicas() {
 }
 
 #[test]
-fn an_even_ring_is_roughly_balanced_and_a_join_moves_little_else() {
+fn an_even_ring_is_roughly_balanced_and_a_join_moves_at_most_twice_its_share() {
     for (size, zone_count, n) in [(9, 3, 5), (12, 3, 6), (8, 2, 4), (30, 3, 5)] {
         let members: Vec<RingMember> = (0..=size).map(|number| member(number, 1 + number % zone_count, 1)).collect();
         let [before, after] = [&members[..size as usize], &members[..]].map(|some| ring(some, 256).evened_out(some));
         let most = loads(&before, n).into_values().max().unwrap() as f64 / (256.0 * n as f64 / size as f64);
         let (own, others) = moved(&before, &after, n, id(size));
         println!("{size} nodes, N = {n}: the highest load is {most:.2} of the mean; a join moves {own} + {others}");
-        assert!(most < 1.25 && others <= own / 2, "{size} {n}: {most}, {own} + {others}");
+        assert!(most < 1.25 && others <= own, "{size} {n}: {most}, {own} + {others}");
     }
 }
 

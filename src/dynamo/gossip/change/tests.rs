@@ -395,7 +395,9 @@ impl Model {
         reports.insert(id(by as u8), self.report(by));
         let members: BTreeSet<NodeId> =
             self.asked.iter().filter(|id| !configuration.removed.contains(id)).copied().collect();
-        let ring = &ring_of(configuration);
+        // Computing a ring is slow, and only a death needs it.
+        let has_deaths = !actor.desired_state.deaths(configuration).is_empty();
+        let ring = &if has_deaths { ring_of(configuration) } else { Ring::new(&[], Partitions::new(1).unwrap()) };
         let (desired_state, forced) = (&actor.desired_state, &BTreeSet::new());
         let facts = Facts {
             configuration,
