@@ -191,11 +191,13 @@ pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
     candidates
 }
 
-/// Whether this node is a home node of the key in the write-only ring, but not in the ring that serves reads.
+/// Whether this node is a home node of the key in the write-only ring, but not in the ring that serves reads. This is
+/// false if a home node there is dead, because this node then still serves reads as its fallback node.
 pub fn is_other_home(view: &View, key: &StorageKey) -> bool {
     let (me, partition) = (view.me as u16, view.ring.partitions().of(key.token()));
     let is_other = other_homes(view, partition, key.database()).is_some_and(|homes| homes.contains(&me));
-    is_other && !homes(view, key, view.policies[usize::from(key.database())].n).any(|home| home == me)
+    let is_me_or_dead = |home: u16| home == me || view.nodes[usize::from(home)].is_dead;
+    is_other && !homes(view, key, view.policies[usize::from(key.database())].n).any(is_me_or_dead)
 }
 
 #[cfg(test)]
