@@ -158,7 +158,9 @@ fn sessions_of_ten_times_the_disk_size_are_written_while_a_node_is_down() {
     let mut sizes = Vec::new();
     wait::until("the size of the compacted store is steady", SOON_SECONDS, || {
         std::thread::sleep(Duration::from_secs(1));
-        sizes.push(info::number(&cluster, 1, "aof_current_size") >> 10);
+        let persistence = cluster.connect(1).done("INFO persistence").text();
+        let size = persistence.lines().find_map(|line| line.strip_prefix("aof_current_size:")).unwrap();
+        sizes.push(size.parse::<i64>().unwrap() >> 10);
         info::number(&cluster, 1, "compactions") > compactions && sizes.ends_with(&[sizes[sizes.len() - 1]; 3])
     });
     println!("{} bytes per tombstone", (sizes[sizes.len() - 1] << 10) / info::number(&cluster, 1, "tombstones"));

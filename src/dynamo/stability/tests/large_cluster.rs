@@ -1,5 +1,4 @@
-//! Runs the trackers of a large cluster as their drivers would, and counts the messages. Run it with `--nocapture` to
-//! see the figures.
+//! Runs the trackers of a large cluster as their drivers would, and counts the messages.
 
 use super::*;
 
@@ -95,8 +94,8 @@ impl Fleet {
 
 #[test]
 fn three_hundred_nodes_send_no_more_per_second_than_a_hundred_and_collect_only_while_all_are_up() {
-    let mut rates = Vec::new();
-    for count in [100, 300] {
+    // The messages per node and second: in a round, in a healthy cluster, and while 1% of the nodes are down.
+    for (count, rates) in [(100, [349, 299, 98]), (300, [1046, 299, 98])] {
         let mut fleet = Fleet::new(count);
         let round = fleet.run(2);
         let healthy = fleet.run(3);
@@ -121,10 +120,6 @@ fn three_hundred_nodes_send_no_more_per_second_than_a_hundred_and_collect_only_w
         fleet.down = 0;
         fleet.run(2);
         assert!(fleet.watermark_ms() > stopped_ms, "the watermark rises again once all nodes are up");
-        println!(
-            "{count} nodes, messages per node and second: {round} in a round, {healthy} healthy, {stalled} with 1% down"
-        );
-        rates.push(healthy);
+        assert_eq!([round, healthy, stalled], rates, "{count} nodes");
     }
-    assert!(rates[1] <= rates[0] * 11 / 10, "{rates:?}");
 }
