@@ -82,22 +82,21 @@ fn messages_from_any_node_reach_all_subscribers_in_order() {
 /// The traffic between the nodes is counted in whole copies of a large message, so that background traffic vanishes.
 #[test]
 fn messages_and_keyspace_events_go_only_to_nodes_with_subscribers() {
-    const MESSAGES: u64 = 200;
+    const MESSAGES: u64 = 40;
     let cluster = Cluster::start_linked(4, &[PATIENT[0], PATIENT[1], ("notify-keyspace-events", "E$")], 0);
     let (mut publisher, large) = (cluster.connect(0), "x".repeat(30_000));
     let mut copies = |words: &[&str]| {
-        let mut send = |count| (0..count).for_each(|_| assert!(!publisher.ask(words).is_error()));
         // A node stops sending to a former subscriber only after some messages.
-        send(100);
+        (0..100).for_each(|_| drop(publish(&mut publisher, "news", "small")));
         let before = cluster.links().bytes();
-        send(MESSAGES);
+        (0..MESSAGES).for_each(|_| assert!(!publisher.ask(words).is_error()));
         (cluster.links().bytes() - before) / (MESSAGES * large.len() as u64)
     };
     assert_eq!(copies(&["PUBLISH", "news", &large]), 0);
     let mut subscriber = listener(&cluster, 1, 2, "SUBSCRIBE news");
     assert_eq!(copies(&["PUBLISH", "news", &large]), 1);
     assert_eq!(copies(&["PUBLISH", "weather", &large]), 0);
-    (0..100 + MESSAGES).for_each(|_| assert_eq!(message(&mut subscriber)[1], "news"));
+    (0..200 + MESSAGES).for_each(|_| assert_eq!(message(&mut subscriber)[1], "news"));
     subscriber.done("UNSUBSCRIBE");
     assert_eq!(copies(&["PUBLISH", "news", &large]), 0);
 

@@ -87,8 +87,8 @@ impl Participant {
             let lists = self.groups_at(&view, &returned).await;
             let (view, mut state) = (self.peers.view(), self.state.lock());
             let is_removed = |executor: &NodeTag| view.cluster_id != 0 && view.index_of_tag(*executor).is_none();
-            let removed = state.bars.horizons.extract_if(.., |executor, _| is_removed(executor));
-            let mut lifted: Vec<NodeTag> = removed.map(|(executor, _)| executor).collect();
+            let mut lifted: Vec<NodeTag> = state.bars.horizons.keys().copied().filter(is_removed).collect();
+            state.bars.horizons.retain(|executor, _| !is_removed(executor));
             for (executor, (now, groups)) in lists {
                 lifted.extend(state.bars.listed(executor, serial, now, &groups).then_some(executor));
             }
