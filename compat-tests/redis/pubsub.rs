@@ -87,7 +87,7 @@ fn messages_and_keyspace_events_go_only_to_nodes_with_subscribers() {
     let (mut publisher, large) = (cluster.connect(0), "x".repeat(30_000));
     let mut copies = |words: &[&str]| {
         // A node stops sending to a former subscriber only after some messages.
-        (0..100).for_each(|_| drop(publish(&mut publisher, "news", "small")));
+        (0..100).for_each(|_| _ = publish(&mut publisher, "news", "small"));
         let before = cluster.links().bytes();
         (0..MESSAGES).for_each(|_| assert!(!publisher.ask(words).is_error()));
         (cluster.links().bytes() - before) / (MESSAGES * large.len() as u64)

@@ -22,6 +22,7 @@
 //! A lock never expires. If the executor disappears, a node that holds one of its locks *recovers* the group: it asks
 //! the acceptors to abort, and applies the writes if it finds them there instead.
 
+pub mod bars;
 pub mod detours;
 pub mod homes;
 pub mod locked_key;

@@ -399,7 +399,7 @@ impl Driver {
 
     /// Ensures that a new node can decode the state that it is about to receive.
     pub(super) fn check_release(&self, state: &mut ClusterState, request: &JoinRequest) -> Result<(), Refusal> {
-        if state.is_stranger(request) && self.settings.peers.inbound.is_below(request.id, Level::V5) {
+        if state.is_stranger(request) && self.settings.peers.inbound.is_below(request.id, Level::V5.0) {
             return state.accommodate_previous_release();
         }
         Ok(())

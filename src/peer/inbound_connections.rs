@@ -3,7 +3,6 @@
 //! # Contract
 //! A connection is registered before its first message is delivered, and stays registered until its last one has been.
 
-use super::handshake::Level;
 use super::outbox::Outbox;
 use crate::domain::causality::NodeId;
 use parking_lot::Mutex;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 
 struct Inbound {
     since_ms: u64,
-    level: Level,
+    level: u32,
     outbox: Arc<Outbox>,
 }
 
@@ -38,7 +37,7 @@ impl InboundConnections {
         number: u64,
         outbox: Arc<Outbox>,
         since_ms: u64,
-        level: Level,
+        level: u32,
     ) {
         self.0.lock().insert((node, start_number, number), Inbound { since_ms, level, outbox });
     }
@@ -58,7 +57,7 @@ impl InboundConnections {
     }
 
     /// Whether a node is connected with a protocol level below `level`.
-    pub fn is_below(&self, node: NodeId, level: Level) -> bool {
+    pub fn is_below(&self, node: NodeId, level: u32) -> bool {
         self.0.lock().range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).any(|(_, connection)| connection.level < level)
     }
 
@@ -88,7 +87,7 @@ mod tests {
     fn older_incarnation_is_listed_until_its_last_connection_closes() {
         let (inbound, a, b) = (InboundConnections::default(), NodeId([1; 20]), NodeId([2; 20]));
         let take = |node, incarnation, number| {
-            inbound.add(node, incarnation, number, Arc::new(Outbox::new(100, 100)), number * 10, Level::V5)
+            inbound.add(node, incarnation, number, Arc::new(Outbox::new(100, 100)), number * 10, 5)
         };
         take(a, 3, 1);
         take(a, 3, 2);
@@ -107,9 +106,9 @@ mod tests {
     fn latest_connection_reports_its_unsent_bytes() {
         let (inbound, node, outbox) = (InboundConnections::default(), NodeId([1; 20]), Arc::new(Outbox::new(100, 100)));
         assert_eq!(inbound.latest(node), None);
-        inbound.add(node, 7, 2, outbox.clone(), 20, Level::V5);
-        inbound.add(node, 6, 3, Arc::new(Outbox::new(100, 100)), 30, Level::V4);
-        assert!(inbound.is_below(node, Level::V5) && !inbound.is_below(node, Level::V4));
+        inbound.add(node, 7, 2, outbox.clone(), 20, 5);
+        inbound.add(node, 6, 3, Arc::new(Outbox::new(100, 100)), 30, 4);
+        assert!(inbound.is_below(node, 5) && !inbound.is_below(node, 4));
         assert_eq!(inbound.latest(node), Some(InboundStats { since_ms: 20, unsent_bytes: 0 }));
         outbox.push(OutgoingFrame::new(Kind::Answer, 1, b"four".to_vec().into())).unwrap();
         assert_eq!(inbound.latest(node), Some(InboundStats { since_ms: 20, unsent_bytes: HEAD_BYTES + 4 }));

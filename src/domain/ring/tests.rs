@@ -273,7 +273,6 @@ fn an_even_ring_is_roughly_balanced_and_a_join_moves_at_most_twice_its_share() {
         let [before, after] = [&members[..size as usize], &members[..]].map(|some| ring(some, 256).evened_out(some));
         let most = loads(&before, n).into_values().max().unwrap() as f64 / (256.0 * n as f64 / size as f64);
         let (own, others) = moved(&before, &after, n, id(size));
-        println!("{size} nodes, N = {n}: the highest load is {most:.2} of the mean; a join moves {own} + {others}");
         assert!(most < 1.25 && others <= own, "{size} {n}: {most}, {own} + {others}");
     }
 }
