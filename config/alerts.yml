@@ -54,7 +54,7 @@ groups:
         annotations:
           summary: >-
             Tombstones at {{ $labels.instance }} are not being garbage-collected; bring back, free the disk of, or remove
-            {{ with printf "dynamis_member_awaited{instance='%s'}" $labels.instance | query }}the node at {{ . | first | label "address" }}{{ else }}the node that INFO names in cluster_watermark_held_by{{ end }}
+            {{ with printf "dynamis_member_awaited{instance='%s'} == 1" $labels.instance | query }}the node at {{ . | first | label "address" }}{{ else }}the node that INFO names in cluster_watermark_held_by{{ end }}
       - alert: DynamisClockWrong
         expr: dynamis_clocks_wrong > 0
         for: 5m

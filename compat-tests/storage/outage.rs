@@ -87,7 +87,9 @@ fn expired_values_become_tombstones_while_a_node_is_down_and_stay_deleted() {
     assert_eq!(info::text(&cluster, 0, "cluster_watermark_held_by"), id);
     assert!(client.done("DYN.BACKGROUND").to_string().contains(&format!("tombstones wait for the node at {address}")));
     let (_, metrics) = http::get((Ipv4Addr::LOCALHOST, admin_port).into(), "/metrics", "");
-    assert!(metrics.lines().any(|line| line.starts_with("dynamis_member_awaited{") && line.contains(&address)));
+    let mut awaited =
+        metrics.lines().filter(|line| line.starts_with("dynamis_member_awaited{") && line.ends_with(" 1"));
+    assert!(awaited.next().is_some_and(|line| line.contains(&address)) && awaited.next().is_none(), "{metrics}");
 
     cluster.nodes[2].restart();
     wait_until_collected(&cluster, 1, SOON_SECONDS);

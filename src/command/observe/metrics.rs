@@ -170,11 +170,12 @@ fn write_members(server: &Server, page: &mut Page) {
         view.nodes.iter().map(|node| (label(node), u64::from(node.is_reachable()))),
     );
     let stable = server.coordinator.stability().status();
-    let awaited = view.nodes.iter().filter(|node| stable.is_stalled && node.tag == stable.holder);
+    let is_awaited = |node: &Node| u64::from(stable.is_stalled && node.tag == stable.holder);
+    let with_address = |node: &Node| format!("{},address=\"{}\"", label(node), address(&node.host, node.port));
     page.gauges(
         "dynamis_member_awaited",
-        "Always 1; while garbage collection is stalled, the labels identify the node that it waits for.",
-        awaited.map(|node| (format!("{},address=\"{}\"", label(node), address(&node.host, node.port)), 1)),
+        "Whether garbage collection is stalled, and waits for the node with this ID.",
+        view.nodes.iter().map(|node| (with_address(node), is_awaited(node))),
     );
     page.gauges(
         "dynamis_member_answer_seconds",
