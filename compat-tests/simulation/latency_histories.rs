@@ -1,7 +1,7 @@
 //! Scripted histories with slow nodes and long links. Simulated time is exact, so they can assert durations.
 
 use crate::clients::PORT;
-use crate::connection::Connection;
+use crate::connection::{Connection, split};
 use crate::faults::{End, Fault, Plan};
 use crate::histories::{History, run_history, three, with_defaults};
 use crate::machine::name;
@@ -126,15 +126,17 @@ fn an_idle_first_home_is_taken_over() -> Result<(), String> {
 }
 
 #[test]
-fn a_write_after_an_idle_period_needs_no_extra_round_trip() {
+fn a_write_after_a_pause_waits_for_leases_only_until_the_pauses_recur() {
     check(|| {
         let mut run = cluster(3, 100)?;
         for at in 0..3 {
             run.ask(at, &["INCR", "k"])?;
             let busy = time(&mut run, at, &["INCR", "k"])?;
-            run.pass(5_000)?;
-            let idle = time(&mut run, at, &["INCR", "k"])?;
-            assert!(idle <= busy + CLIENT_MS_MAX, "{idle} ms instead of {busy} ms");
+            for extra_ms in [200, 200, 0] {
+                run.pass(5_000)?;
+                let idle = time(&mut run, at, &["INCR", "k"])?;
+                assert!(idle <= busy + extra_ms + CLIENT_MS_MAX, "{idle} ms instead of {busy} ms");
+            }
         }
         Ok(())
     });
@@ -160,10 +162,29 @@ fn a_distant_first_home_steps_back_and_returns_without_losing_a_write() {
     });
 }
 
+/// Keeps the leases of all nodes in use, because only their probes find a slow node.
+fn keep_writing(run: &mut Run) {
+    let nodes = run.machines.len();
+    run.spawn_client(async move {
+        let (writes, mut connections) =
+            (Vec::from_iter((0..12).map(|key| split(&format!("SET busy{key} v")))), Vec::new());
+        for node in 0..nodes {
+            connections.push(Connection::open((name(node), PORT)).await?);
+        }
+        loop {
+            for connection in &mut connections {
+                connection.ask_all(&writes).await?;
+                tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            }
+        }
+    });
+}
+
 #[test]
 fn a_node_that_is_silent_for_a_quarter_of_the_time_steps_back() {
     check(|| {
         let mut run = cluster(5, 2)?;
+        keep_writing(&mut run);
         let holds: Vec<Fault> = others(&run, 3).into_iter().map(|other| Fault::Hold(3, other)).collect();
         for _ in 0..50 {
             holds.iter().for_each(|hold| run.begin(hold));
@@ -180,6 +201,7 @@ fn a_node_that_is_silent_for_a_quarter_of_the_time_steps_back() {
 fn a_majority_never_steps_back() {
     check(|| {
         let mut run = cluster(5, 2)?;
+        keep_writing(&mut run);
         set_round_trip(&mut run, &[0, 1], 80);
         run.pass(10_000)?;
         assert_eq!(stepped_back(&run), [0, 1]);

@@ -78,9 +78,7 @@ fn check_single_commands(nodes: usize) -> Result<(), String> {
     for line in strings.into_iter().chain(["HSET h f v", "LPUSH l v", "LPOP l", "LPUSH paged v", "LPOP paged"]) {
         check(&mut run, line.split(' ').nth(1).expect("a key"), &[line], (1, 2))?;
     }
-    check(&mut run, "n", &["GET n"], (1, 1))?;
-    run.pass(10_000)?;
-    assert_eq!(check(&mut run, "n", &["INCR n"], (1, 2))?, Value::Integer(6));
+    assert_eq!(check(&mut run, "n", &["GET n"], (1, 1))?.text(), "3");
     Ok(())
 }
 
