@@ -3,7 +3,7 @@
 //! Every key is a counter of some type, and every command returns its count. A history is therefore valid if no two
 //! writes return the same count, no count goes back, and the final count matches the writes. Each seed picks the size of
 //! the cluster, the delays of its links and one fault. `SIMULATION_SEED`, `SIMULATION_FROM` and `SIMULATION_SEEDS` choose
-//! other seeds.
+//! other seeds, and `DYNAMIS_MUTATION` breaks a rule.
 
 use crate::clients::PORT;
 use crate::connection::Connection;
@@ -12,7 +12,8 @@ use crate::machine::name;
 use crate::resp::Value;
 use crate::round_trips::commands;
 use crate::run::Run;
-use crate::{variable, with_logging};
+use crate::{mutation, variable, with_logging};
+use dynamis::domain::fault_injection::mutate;
 use dynamis::runtime::env::simulation;
 use dynamis::util::simulated::HAS_REAL_FRAMES;
 use rand::rngs::StdRng;
@@ -222,6 +223,7 @@ fn one_faulty_node_or_link_is_invisible() {
     };
     let has_failed = |seed: &u64| {
         let failure = FAILURES[(*seed % FAILURES.len() as u64) as usize];
+        mutate(mutation());
         let result = with_logging(|| crate::panics::forbid(|| survives(*seed, failure)));
         simulation::leave();
         match &result {

@@ -128,7 +128,7 @@ fn full_nodes_compare_collect_and_compact() {
 
 /// Prints the disk space per tombstone.
 #[test]
-#[ignore = "takes minutes, and needs root"]
+#[ignore = "it takes minutes, and needs root: cargo test --test compat ten_times_the_disk -- --ignored --nocapture"]
 fn sessions_of_ten_times_the_disk_size_are_written_while_a_node_is_down() {
     const DISK_MEBIBYTES: u64 = 128;
     const PER_SECOND: u32 = 2_500;

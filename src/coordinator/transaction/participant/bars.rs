@@ -5,7 +5,7 @@
 //! - A bar is fsynced before it is confirmed, and restored after a restart.
 //! - This node grants no lock to a barred executor until that executor has responded to a later request. It then grants
 //!   the locks of groups that have started since, and lifts the bar once the executor has no earlier group left.
-//! - A barred group is told that it is queued, so its executor soon starts its transactions again in a new group.
+//! - This node reports a barred group as queued, so the executor soon restarts those transactions in a new group.
 
 use super::Participant;
 use super::abstention::{POLL_INTERVAL, nodes_where};

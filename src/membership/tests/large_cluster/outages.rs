@@ -227,7 +227,6 @@ impl World {
 }
 
 #[test]
-#[ignore = "takes minutes without optimization"]
 fn ring_changes_finish_and_idle_traffic_stays_low_while_three_of_300_nodes_are_down() {
     let mut world = World::new();
     let zone = world.agreed().members.values().filter(|member| member.zone == "z0");
