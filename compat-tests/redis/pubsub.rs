@@ -90,7 +90,8 @@ fn messages_and_keyspace_events_go_only_to_nodes_with_subscribers() {
         (0..100).for_each(|_| _ = publish(&mut publisher, "news", "small"));
         let before = cluster.links().bytes();
         (0..MESSAGES).for_each(|_| assert!(!publisher.ask(words).is_error()));
-        (cluster.links().bytes() - before) / (MESSAGES * large.len() as u64)
+        // The last copies may still be on their way, so the result is rounded.
+        ((cluster.links().bytes() - before) as f64 / (MESSAGES * large.len() as u64) as f64).round() as u64
     };
     assert_eq!(copies(&["PUBLISH", "news", &large]), 0);
     let mut subscriber = listener(&cluster, 1, 2, "SUBSCRIBE news");
