@@ -77,6 +77,24 @@ fn blocking_pop_whose_response_is_lost_delivers_its_element_once() {
     run_history(history, None).unwrap();
 }
 
+#[test]
+fn delivered_element_stays_removed_if_its_confirmation_is_lost_and_its_node_fails_later() {
+    let history = || {
+        let mut run = cluster(4)?;
+        let nodes = run.preference_list("jobs");
+        let reply = commit_elsewhere(&mut run, &["BLPOP", "jobs", "0"])?;
+        assert_eq!(run.reply(&reply)?.to_string(), r#"["jobs", "first"]"#);
+        run.begin(&Fault::Cut(nodes[0], nodes[3]));
+        run.end(&Fault::Cut(nodes[0], nodes[3]));
+        run.pass(3_000)?;
+        run.begin(&Fault::Down(nodes[3], End::Crashed(0.0)));
+        run.pass(15_000)?;
+        assert_eq!(run.ask(nodes[0], &["LRANGE", "jobs", "0", "-1"])?.to_string(), r#"["second"]"#);
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
+
 fn check_round_trips(nodes: usize) -> Result<(), String> {
     let mut run = cluster(nodes)?;
     let ten_calls = "redis.call('INCR',KEYS[1])".repeat(10);

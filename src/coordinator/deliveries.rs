@@ -4,8 +4,8 @@
 //! logs the elements before the commit, and puts them back unless it has written them to the socket.
 //!
 //! If another node executes the pop, that node logs the elements. It keeps them until the client's node has logged them
-//! too. Without a confirmation, it asks that node before it puts them back, because the
-//! [ledger](crate::dynamo::ledger) may have supplied the reply.
+//! too. If the confirmation is late, it asks that node, which may also have got the reply from the
+//! [ledger](crate::dynamo::ledger). It asks at once, because a later failure of that node would leave only a guess.
 //!
 //! # Contract
 //! - Elements are put back if the client has gone, if the commit is in doubt, or if the node restarts. In the last two
@@ -19,13 +19,14 @@
 
 use super::ledger::Ticket;
 use super::peers::Peers;
+use crate::domain::causality::NodeTag;
 use crate::domain::collection::Write;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::failover::Request;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
-use crate::dynamo::message::transaction::{decode, encode};
+use crate::dynamo::message::transaction::{RequestId, decode, encode};
 use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::runtime::env::{random_u64, spawn};
@@ -36,7 +37,7 @@ use foldhash::HashMap;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -90,18 +91,32 @@ impl Delivery {
     /// to end.
     pub fn hand_over(self) -> Option<Handover> {
         let handover = Handover { name: self.name.clone(), popped: self.popped.clone()? };
-        let (confirm, mut confirmed) = oneshot::channel();
+        let (confirm, confirmed) = oneshot::channel();
         self.deliveries.offered.lock().insert(self.name.clone(), confirm);
         let epoch = self.deliveries.replica.in_flight.enter();
         spawn(async move {
             let (_epoch, step) = (epoch, self.deliveries.peers.lock_wait_max() / HANDOVER_STEPS);
-            for _ in 0..HANDOVER_STEPS {
-                if is_broken(Mutation::HandsOverUnconfirmed) || timeout(step, &mut confirmed).await.is_ok() {
-                    return self.settle();
+            let is_settled = {
+                let asking = async {
+                    // An origin that says no may still be about to read the reply.
+                    while self.deliveries.ask_origin(&self.name).await != Some(true) {}
+                };
+                let mut settled = pin!(async {
+                    tokio::select! { biased; _ = confirmed => {}, () = asking => {} }
+                });
+                let mut steps = 0;
+                while steps < HANDOVER_STEPS
+                    && !is_broken(Mutation::HandsOverUnconfirmed)
+                    && timeout(step, &mut settled).await.is_err()
+                {
+                    steps += 1;
                 }
-            }
+                steps < HANDOVER_STEPS
+            };
             self.deliveries.offered.lock().remove(&self.name);
-            drop(self);
+            if is_settled {
+                self.settle();
+            }
         });
         Some(handover)
     }
@@ -192,24 +207,28 @@ impl Deliveries {
         self.replica.submit(batch, false, drop);
     }
 
-    /// Whether the origin of a forwarded pop has taken care of an entry. Waits until it responds or is known to be down.
-    async fn is_settled_at_origin(&self, name: &[u8]) -> bool {
-        let request = name.get(self.prefix().len() + size_of::<u64>()..).and_then(decode);
-        let Some((origin, id)) = request else { return false };
-        loop {
-            sleep(ASK_INTERVAL).await;
-            let view = self.peers.view();
-            let node = view.index_of_tag(origin).map(|at| &view.nodes[at]).filter(|node| !node.is_lost());
-            let Some(link) = node.and_then(|node| node.link.as_ref()) else { return false };
-            let response = link.ask(Request::IsPopSettled(id).body(), self.peers.request_timeout()).await;
-            if let Some(Some(is_settled)) = response.ok().and_then(|body| decode(&body)) {
-                return is_settled;
-            }
-        }
+    /// The origin and the request of a forwarded pop.
+    fn request_of(&self, name: &[u8]) -> Option<(NodeTag, RequestId)> {
+        name.get(self.prefix().len() + size_of::<u64>()..).and_then(decode)
+    }
+
+    /// Pauses, and asks whether the origin of a pop has taken care of an entry. Returns `None` if that is not known yet.
+    /// An origin that is down has not.
+    async fn ask_origin(&self, name: &[u8]) -> Option<bool> {
+        sleep(ASK_INTERVAL).await;
+        let Some((origin, id)) = self.request_of(name) else { return Some(false) };
+        let view = self.peers.view();
+        let node = view.index_of_tag(origin).map(|at| &view.nodes[at]).filter(|node| !node.is_lost());
+        let Some(link) = node.and_then(|node| node.link.as_ref()) else { return Some(false) };
+        decode(&link.ask(Request::IsPopSettled(id).body(), self.peers.request_timeout()).await.ok()?)?
     }
 
     async fn put_back(self: Arc<Self>, name: Bytes, Popped { key, undo }: Popped) {
-        if self.is_settled_at_origin(&name).await {
+        let mut is_settled = self.request_of(&name).is_none().then_some(false);
+        while is_settled.is_none() {
+            is_settled = self.ask_origin(&name).await;
+        }
+        if is_settled == Some(true) {
             return self.forget(name);
         }
         let kind = Edit::kind(Work::Write { writes: vec![undo], expiry: None, if_absent: false });
