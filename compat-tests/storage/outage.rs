@@ -3,7 +3,7 @@
 use crate::harness::cluster::{Cluster, free_port};
 use crate::harness::disk::SmallDisk;
 use crate::harness::random::Random;
-use crate::harness::resp::{Connection, request};
+use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{http, info, wait};
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -94,6 +94,40 @@ fn expired_values_become_tombstones_while_a_node_is_down_and_stay_deleted() {
     cluster.nodes[2].restart();
     wait_until_collected(&cluster, 1, SOON_SECONDS);
     assert_eq!(cluster.connect(2).done("GET extended").text(), "value");
+}
+
+#[test]
+fn expired_fields_of_a_live_hash_are_removed_while_a_node_is_down_and_stay_deleted() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut client = cluster.connect(0);
+    let hashes = [("small", 5), ("paged", 6000)];
+    let names = |count: usize| (0..count).map(|at| format!("field:{at}")).collect::<Vec<_>>();
+    for (key, count) in hashes {
+        client.done(&format!("HSET {key} live 1 rewritten 1 {} 1", names(count).join(" 1 ")));
+    }
+    assert_eq!(client.done("WAIT 2 20000").integer(), 2);
+    stop_last(&mut cluster);
+    for (key, count) in hashes {
+        client.done(&format!("HPEXPIRE {key} 200 FIELDS {} rewritten {}", count + 1, names(count).join(" ")));
+    }
+    wait::until("the fields expire", SOON_SECONDS, || client.done("HLEN paged").integer() == 1);
+    hashes.iter().for_each(|(key, _)| drop(client.done(&format!("HSET {key} rewritten 2"))));
+    for (key, _) in hashes {
+        wait::until("both copies have only two fields and a tombstone", SOON_SECONDS, || {
+            let explained = client.done(&format!("DYN.EXPLAIN {key}"));
+            let copies = explained.field("replicas").items().iter().map(|replica| replica.field("siblings"));
+            copies.filter(|siblings| matches!(siblings, Value::Array(all) if all.len() == 3)).count() == 2
+        });
+    }
+
+    cluster.nodes[2].restart();
+    wait_until_collected(&cluster, 2, SOON_SECONDS);
+    for (key, _) in hashes {
+        assert_eq!(
+            cluster.connect(2).done(&format!("HGETALL {key}")).to_string(),
+            r#"["live", "1", "rewritten", "2"]"#
+        );
+    }
 }
 
 #[test]

@@ -10,14 +10,14 @@
 //! - A collection that is too large to load is deleted by its context instead, which also spares later writes.
 //! - Every node searches its own copies, because the first home node may lack one. The others wait a little, and
 //!   usually receive the tombstone meanwhile.
+//! - The expired fields of a hash that still has live ones are removed by a write too, which spares a field that is
+//!   live when the first home node runs it.
 //! - The work does not use the background budget, because it has to keep up with the clients.
-//!
-//! # Out of scope
-//! The expired fields of a hash that still has live ones wait for garbage collection.
 
 use super::Coordinator;
 use super::request::acks::AckLog;
 use super::request::placement::homes;
+use crate::domain::collection::{Change, Kind, Write};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::summary::Summary;
@@ -28,6 +28,7 @@ use crate::dynamo::message::operation::{
     Basis, Edit, EditResult, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome, Put, Work,
 };
 use crate::membership::view::View;
+use crate::peer::handshake::Level;
 use crate::replica::gc::expired::ExpiredCopy;
 use crate::runtime::env::{spawn_blocking, yield_to_ready};
 use crate::runtime::throttle::task::Task;
@@ -132,9 +133,22 @@ impl Coordinator {
     /// Confirms the expiries and writes the tombstones. Returns the keys that have to be examined again.
     async fn replace(self: &Arc<Self>, copies: Vec<ExpiredCopy>, acks: &AckLog) -> Vec<StorageKey> {
         let view = self.view();
-        let (mut reads, mut writes, mut left) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut reads, mut writes, mut purges, mut left) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for copy in copies {
             match (confirming_r(&view, &copy.key), large_summary(&view, &copy)) {
+                // A node of release 0.4 cannot decode this write.
+                (Some(_), _) if !copy.fields.is_empty() && !self.membership().all_support(Level::V5) => {
+                    left.push(copy.key)
+                }
+                (Some(_), _) if !copy.fields.is_empty() => {
+                    let changes = copy.fields.into_iter().map(Change::RemoveExpired).collect();
+                    let work = Work::Write {
+                        writes: vec![Write::Change(Kind::Hash, changes)],
+                        expiry: None,
+                        if_absent: false,
+                    };
+                    purges.push(Operation::new(copy.key, Edit::kind(work)));
+                }
                 (Some(r), None) => {
                     reads.push(Operation { r: Some(r), ..Operation::new(copy.key, OperationKind::GetMetadata) })
                 }
@@ -156,14 +170,14 @@ impl Coordinator {
             }
         }
         for (key, outcome) in self.run_keyed(writes, acks).await {
-            if matches!(&outcome, Outcome::Written(_))
-                || matches!(&outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)
-            {
+            if has_changed(&outcome) {
                 self.replica.stats.expired.fetch_add(1, Relaxed);
             } else {
                 left.push(key);
             }
         }
+        let purged = self.run_keyed(purges, acks).await;
+        left.extend(purged.into_iter().filter(|(_, outcome)| !has_changed(outcome)).map(|(key, _)| key));
         left
     }
 
@@ -191,6 +205,11 @@ impl Coordinator {
         }
         confirmations >= confirmations_min(n)
     }
+}
+
+fn has_changed(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Written(_))
+        || matches!(outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)
 }
 
 fn policy_of(view: &View, key: &StorageKey) -> Policy {

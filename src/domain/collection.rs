@@ -153,6 +153,8 @@ pub enum Change {
     Expire(Bytes, Option<u64>),
     /// Hash: adds a sibling with its own deadline to a field, and keeps the others. This recreates a copied conflict.
     PutSibling(Member, Option<u64>),
+    /// Hash: removes the expired siblings of a field. It changes nothing unless the hash has a live field.
+    RemoveExpired(Bytes),
 }
 
 impl Change {
@@ -513,7 +515,7 @@ impl Write {
                 .iter()
                 .map(|change| match change {
                     Change::Put(put) | Change::PutExpiring(put, _) | Change::PutSibling(put, _) => member(put),
-                    Change::Remove(_) | Change::Expire(..) => 0,
+                    Change::Remove(_) | Change::RemoveExpired(_) | Change::Expire(..) => 0,
                     Change::Add(name, _) => name.len(),
                     Change::PushHead(value) | Change::PushTail(value) => value.len(),
                     Change::Insert { value, after, .. } => value.len() + after.as_ref().map_or(0, Bytes::len),
@@ -531,7 +533,9 @@ impl Write {
     /// Whether the write only removes.
     pub fn frees_space(&self) -> bool {
         match self {
-            Write::Change(_, changes) => changes.iter().all(|change| matches!(change, Change::Remove(_))),
+            Write::Change(_, changes) => {
+                changes.iter().all(|change| matches!(change, Change::Remove(_) | Change::RemoveExpired(_)))
+            }
             Write::Replace(held) => *held == Held::Nothing,
             Write::Update(_) => false,
         }

@@ -146,18 +146,24 @@ impl<V: Value> Session<'_, '_, V> {
     fn change(&mut self, kind: Kind, changes: &[Change]) -> Result<(), NotEdited> {
         let now_ms = self.editor.now_ms;
         let (names, rescheduled) = (Names::replaced_by(changes), Names::rescheduled_by(changes));
-        let writes = changes.iter().any(|change| !matches!(change, Change::Remove(_) | Change::Expire(..)));
+        let expired =
+            Names::of(changes, |change| if let Change::RemoveExpired(name) = change { Some(name) } else { None });
+        let is_purged = |field: &Sibling<V>| field.field_expiry.has_passed(now_ms) && expired.has(Kind::Hash, field);
+        let purges = || self.object.siblings.iter().any(is_purged) && self.object.live(now_ms).next().is_some();
+        let writes = changes
+            .iter()
+            .any(|change| !matches!(change, Change::Remove(_) | Change::RemoveExpired(_) | Change::Expire(..)));
         let finds_any =
             || self.object.live(now_ms).any(|sibling| names.has(kind, sibling) || rescheduled.has(Kind::Hash, sibling));
-        if !writes && !finds_any() {
+        if !writes && !finds_any() && !purges() {
             return Ok(());
         }
         self.register = self.object.begin(now_ms);
-        self.object.siblings.retain(|sibling| !names.has(kind, sibling));
+        self.object.siblings.retain(|sibling| !names.has(kind, sibling) && !is_purged(sibling));
         let mut is_written = !rescheduled.is_empty() && self.set_deadlines(&rescheduled, changes)?;
         for (at, change) in changes.iter().enumerate() {
             is_written |= match change {
-                Change::Remove(_) | Change::Expire(..) => continue,
+                Change::Remove(_) | Change::RemoveExpired(_) | Change::Expire(..) => continue,
                 // If a name is written several times, the last value wins.
                 Change::Put(member) | Change::PutExpiring(member, _) if names.last(&member.name) != Some(at) => {
                     continue;

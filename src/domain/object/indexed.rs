@@ -365,6 +365,7 @@ impl Indexed {
                 match change {
                     Change::Put(Member { name, .. })
                     | Change::Remove(name)
+                    | Change::RemoveExpired(name)
                     | Change::Add(name, _)
                     | Change::PutExpiring(Member { name, .. }, _)
                     | Change::PutSibling(Member { name, .. }, _)

@@ -5,6 +5,7 @@ use super::field_expiry::{FieldExpiry, NearestDeadlines};
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::causality::{Dot, Hlc, NodeTag};
+use bytes::Bytes;
 
 impl<V: Value> Sibling<V> {
     /// Creates a sibling without increments, whose expiry register has the timestamp of its dot.
@@ -93,6 +94,12 @@ impl<V: Value> Object<V> {
             sibling.name.iter().for_each(|name| nearest.add(&name.name, sibling.field_expiry, now_ms));
         }
         nearest
+    }
+
+    /// The names of up to `count` fields that have an expired sibling.
+    pub fn expired_names(&self, now_ms: u64, count: usize) -> Vec<Bytes> {
+        let expired = self.siblings.iter().filter(|sibling| sibling.field_expiry.has_passed(now_ms));
+        expired.filter_map(|field| Some(Bytes::copy_from_slice(&field.name.as_ref()?.name))).take(count).collect()
     }
 
     /// Whether the key's expiry applies to any value. The deadlines of hash fields do not count.

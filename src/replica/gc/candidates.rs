@@ -12,6 +12,7 @@ pub mod state;
 use crate::domain::causality::{Dot, Hlc};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
+use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
@@ -159,10 +160,12 @@ impl Replica {
         Ok(&leaves[reached..])
     }
 
-    /// Returns [`Indexed::collectable_from`] and [`Indexed::end`] for a large collection, or zeros if its index is
-    /// unavailable.
+    /// Returns [`Indexed::collectable_from`] and the first expiry of a large collection or its fields, or zeros if its
+    /// index is unavailable.
     fn indexed_due_times(&self, key: &StorageKey) -> (Option<Hlc>, Option<u64>) {
-        let times = self.store.read_indexed(key.as_bytes(), |indexed| (indexed.collectable_from(), indexed.end()));
+        let times = self.store.read_indexed(key.as_bytes(), |indexed| {
+            (indexed.collectable_from(), earlier(indexed.end(), indexed.first_field_deadline()))
+        });
         times.ok().flatten().unwrap_or((Some(Hlc(0)), Some(0)))
     }
 

@@ -1,9 +1,10 @@
-//! Finds the copies whose values have all expired, so that they can be replaced by tombstones while garbage collection
-//! is stalled.
+//! Finds the expired keys and hash fields, so that they can be replaced by tombstones while garbage collection is
+//! stalled.
 
 use super::candidates::state::end_of;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
+use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
@@ -18,17 +19,23 @@ use std::ops::ControlFlow;
 /// The maximum number of copies that one search returns.
 const FOUND_MAX: usize = 4096;
 
-/// A local copy that has no live value.
+/// The maximum number of fields that one search returns for one hash, and for all of them.
+const FIELDS_MAX: usize = 4096;
+const ALL_FIELDS_MAX: usize = 1 << 16;
+
+/// A local copy that has expired, or a hash with expired fields.
 #[derive(Clone, Debug)]
 pub struct ExpiredCopy {
     /// The key.
     pub key: StorageKey,
-    /// When its last value expired, in Unix milliseconds.
+    /// When its last value or the first of `fields` expired, in Unix milliseconds.
     pub expired_ms: u64,
     /// The size of its values.
     pub bytes: usize,
     /// The summary of a collection that has an index.
     pub summary: Option<Summary>,
+    /// The expired fields of a hash that still has live ones.
+    pub fields: Vec<Bytes>,
 }
 
 impl Replica {
@@ -43,15 +50,18 @@ impl Replica {
         due_ms: &dyn Fn(&ExpiredCopy) -> u64,
     ) -> Result<Vec<ExpiredCopy>, StorageError> {
         leaves.iter().for_each(|leaf| self.gc_candidates.unmark_expiry(database, *leaf));
-        let mut found = Vec::new();
+        let (mut found, mut fields) = (Vec::new(), 0);
         self.scan_unmarked(database, leaves, &mut |near| {
             let (from, to) = Run::range_of_leaves(near[0], near[near.len() - 1] - near[0] + 1);
             self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
                 let key = StorageKey::from_bytes(Bytes::copy_from_slice(key))
                     .filter(|key| key.database() == database && near.binary_search(&Run::leaf_of(key.token())).is_ok());
-                if let Some(copy) = key.and_then(|key| self.expiring_copy(key, value)) {
+                if let Some(copy) = key.and_then(|key| self.expiring_copy(key, value, until_ms)) {
                     match if copy.expired_ms > until_ms { copy.expired_ms } else { due_ms(&copy) } {
-                        at_ms if at_ms <= until_ms && found.len() < FOUND_MAX => found.push(copy),
+                        at_ms if at_ms <= until_ms && found.len() < FOUND_MAX && fields < ALL_FIELDS_MAX => {
+                            fields += copy.fields.len();
+                            found.push(copy);
+                        }
                         at_ms => self.gc_candidates.note_expiry(&copy.key, at_ms),
                     }
                 }
@@ -61,17 +71,37 @@ impl Replica {
         Ok(found)
     }
 
-    /// Describes a scanned record if all its values have an expiry. A damaged record is left to anti-entropy.
-    fn expiring_copy(&self, key: StorageKey, record: Option<&[u8]>) -> Option<ExpiredCopy> {
-        let of_object = |object: &Object<Held>| Some((end_of(object)?, object.value_bytes(), None));
-        let of_index = |indexed: &Indexed| Some((indexed.end()?, indexed.bytes(), Some(indexed.summary(&key))));
-        let decoded = |record: &Bytes| of_object(&Record::decode(record).ok()?.object);
-        let (expired_ms, bytes, summary) = match record {
-            Some(record) => decoded(&Bytes::copy_from_slice(record))?,
-            None => {
-                self.inspect_index(&key, of_index).unwrap_or_else(|| decoded(&self.store.get(key.as_bytes()).ok()??))?
+    /// Describes a scanned record if it or one of its fields has an expiry. A damaged record is left to anti-entropy.
+    fn expiring_copy(&self, key: StorageKey, record: Option<&[u8]>, until_ms: u64) -> Option<ExpiredCopy> {
+        let whole = |expired_ms, bytes, summary| ExpiredCopy {
+            key: key.clone(),
+            expired_ms,
+            bytes,
+            summary,
+            fields: Vec::new(),
+        };
+        let partial = |expired_ms, fields: Vec<Bytes>| {
+            let bytes = fields.iter().map(Bytes::len).sum();
+            ExpiredCopy { fields, ..whole(expired_ms, bytes, None) }
+        };
+        let of_object = |object: &Object<Held>| match end_of(object) {
+            Some(end) if end <= until_ms => Some(whole(end, object.value_bytes(), None)),
+            end => {
+                Some(partial(earlier(end, object.first_field_deadline())?, object.expired_names(until_ms, FIELDS_MAX)))
             }
         };
-        Some(ExpiredCopy { key, expired_ms, bytes, summary })
+        let of_index = |index: &Indexed| match index.end() {
+            Some(end) if end <= until_ms => Some(whole(end, index.bytes(), Some(index.summary(&key)))),
+            end => {
+                Some(partial(earlier(end, index.first_field_deadline())?, index.expired_names(until_ms, FIELDS_MAX)))
+            }
+        };
+        let decoded = |record: &Bytes| of_object(&Record::decode(record).ok()?.object);
+        match record {
+            Some(record) => decoded(&Bytes::copy_from_slice(record)),
+            None => {
+                self.inspect_index(&key, of_index).unwrap_or_else(|| decoded(&self.store.get(key.as_bytes()).ok()??))
+            }
+        }
     }
 }

@@ -229,7 +229,7 @@ fn left(names: &mut HashSet<Bytes>, writes: &[Write]) -> usize {
                         Change::Put(member) | Change::PutExpiring(member, _) | Change::PutSibling(member, _) => {
                             names.insert(member.name.clone());
                         }
-                        Change::Expire(..) => {}
+                        Change::Expire(..) | Change::RemoveExpired(_) => {}
                         Change::Add(name, _) => drop(names.insert(name.clone())),
                         Change::Remove(name) => drop(names.remove(name)),
                         Change::PushHead(_) | Change::PushTail(_) | Change::Insert { .. } => others += 1,

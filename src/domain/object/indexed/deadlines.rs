@@ -12,6 +12,7 @@ use crate::domain::object::Sibling;
 use crate::domain::object::field_expiry::{NearestDeadlines, earlier};
 use crate::domain::object::value::Held;
 use crate::util::btree::Entry;
+use bytes::Bytes;
 use std::collections::BTreeSet;
 
 impl Indexed {
@@ -51,6 +52,12 @@ impl Indexed {
     #[inline]
     pub fn first_field_deadline(&self) -> Option<u64> {
         self.deadline_at(0)
+    }
+
+    /// The names of up to `count` fields that have expired, starting with the earliest.
+    pub fn expired_names(&self, now_ms: u64, count: usize) -> Vec<Bytes> {
+        let expired = self.scores.range(0..self.expired_len(now_ms).min(count));
+        expired.map(|(_, pair)| Bytes::copy_from_slice(pair.name())).collect()
     }
 
     /// The field deadlines on either side of `now_ms`. A field with rivals counts only with its last deadline.

@@ -108,7 +108,7 @@ impl Indexed {
             }
             Change::Remove(name) => may_remove && !self.has_rival(name),
             Change::PushHead(_) | Change::PushTail(_) => true,
-            Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) => false,
+            Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) | Change::RemoveExpired(_) => false,
         };
         let available = if removes { self.live_len(editor.now_ms) } else { self.len() };
         let keeps_key = changes.len() < available || matches!(changes[..], [Change::Put(_)]);
@@ -144,7 +144,7 @@ impl Indexed {
                     let name = step(if is_head { MIDDLE - dot.hlc.0 } else { MIDDLE + dot.hlc.0 }, editor.writer);
                     self.write_member(&name, IndexEntry::new(dot, editor.writer, self.newest, &name, value), unlogged)
                 }
-                Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) => None,
+                Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) | Change::RemoveExpired(_) => None,
             };
             gone.into_iter().for_each(|entry| unlogged.note_gone(*kind, entry));
         }

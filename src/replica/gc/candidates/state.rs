@@ -2,13 +2,14 @@
 //!
 //! # Contract
 //! - A leaf has two due times: the GC watermark at which it may have collectable garbage, and the time at which one of
-//!   its keys may expire. Both are lower bounds. A write can only lower them, and a scan of the leaf sets them again.
+//!   its keys or hash fields may expire. Both are lower bounds. A write can only lower them, and a scan of the leaf sets them again.
 //! - Finding the due leaves takes time in proportion to their number, and not to the number of keys.
 //! - The times take up to 4 MiB for each database that has expiries or tombstones.
 
 use crate::domain::causality::Hlc;
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::Object;
+use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::value::Value;
 use crate::dynamo::merkle::tree::{LEAF_BITS, Run};
@@ -55,7 +56,7 @@ pub struct GcCandidates {
 impl GcCandidates {
     /// Records that an object that may hold garbage was stored.
     pub(in crate::replica) fn note<V: Value>(&self, key: &StorageKey, object: &Object<V>, drift_ms_max: u64) {
-        self.note_from(key, object.collectable_from(drift_ms_max), end_of(object));
+        self.note_from(key, object.collectable_from(drift_ms_max), first_expiry_of(object));
     }
 
     /// Records that a key may have collectable garbage once the GC watermark reaches `collectable_from`, and that it
@@ -75,7 +76,7 @@ impl GcCandidates {
             self.revisit(key, below);
         }
         let next = object.collectable_after(below.gc_watermark, below.drift_ms_max);
-        self.note_from(key, next.unwrap_or(Hlc(u64::MAX)), end_of(object));
+        self.note_from(key, next.unwrap_or(Hlc(u64::MAX)), first_expiry_of(object));
     }
 
     /// Records garbage that is old enough to be collected, but has to stay for now.
@@ -219,6 +220,10 @@ fn earliest(one: Times, other: Times) -> Times {
 /// When the last of an object's values expires. Returns `None` if it has no value, or one that never expires.
 pub(in crate::replica) fn end_of<V>(object: &Object<V>) -> Option<u64> {
     Some(State::until_ms_of(object)).filter(|until_ms| (1..u64::MAX).contains(until_ms))
+}
+
+fn first_expiry_of<V: Value>(object: &Object<V>) -> Option<u64> {
+    earlier(end_of(object), object.first_field_deadline())
 }
 
 pub(in crate::replica) fn is_tombstone<V: Value>(object: &Object<V>) -> bool {
