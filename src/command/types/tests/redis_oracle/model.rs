@@ -104,7 +104,7 @@ impl Model {
     fn change(&mut self, kind: Kind, members: &mut Vec<Member>, change: Change) {
         let place = |members: &[Member], name: &Bytes| members.iter().position(|member| member.name == *name);
         match change {
-            Change::PutExpiring(..) | Change::PutSibling(..) | Change::Expire(..) => {
+            Change::PutExpiring(..) | Change::PutSibling(..) | Change::Expire(..) | Change::RemoveExpired(_) => {
                 unreachable!("Redis 7 has no field expiry")
             }
             Change::Put(member) => match place(members, &member.name) {
