@@ -93,9 +93,7 @@ impl Committer {
     pub(super) fn submit(&self, parts: Parts, sync: bool, done: Done) {
         self.shared.counters.queued_bytes.fetch_add(parts.bytes, Ordering::AcqRel);
         let submission = Submission { parts, sync, done: Completion::new(done) };
-        // Large values are written first; light work does not wait for them.
-        let ready = if submission.is_light() { Some(submission) } else { self.io_worker.keep(submission) };
-        if let Some(submission) = ready {
+        if let Some(submission) = self.io_worker.keep(submission) {
             self.enqueue(submission);
         }
     }
@@ -210,11 +208,12 @@ impl Committer {
                     }
                 }
                 Next::Blobs(submission) => {
+                    let has_meta = !submission.parts.meta.is_empty();
                     // Panics can be ignored here. A panic in the blob write happens again in the commit, which reports
                     // it. A panic in `enqueue` comes from the callback of a refused submission.
                     let _ = catch_unwind(AssertUnwindSafe(|| io_worker::write_blobs_ahead(&self.shared, &submission)));
                     let _ = catch_unwind(AssertUnwindSafe(|| self.enqueue(submission)));
-                    if self.io_worker.blobs_written() {
+                    if self.io_worker.blobs_written(has_meta) {
                         self.queue.close();
                     }
                 }

@@ -12,7 +12,7 @@
 //!   [`COMMIT_ID_KEY`](crate::storage::data_dir::commit_id::COMMIT_ID_KEY). After the fsync, the same commit id is
 //!   written to a file outside the engine, so that data lost by the engine can be detected.
 
-use std::collections::HashMap;
+use foldhash::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -89,7 +89,7 @@ impl GroupCommit {
             io_task_at: None,
             writes: Vec::new(),
             versions: Vec::new(),
-            places: HashMap::new(),
+            places: HashMap::default(),
             recovery: Recovery::new(last),
             io_worker,
         }

@@ -6,7 +6,7 @@
 //! # Contract
 //! - Only one [`IoTask`] runs at a time, and its completion is reported once. A panic in it counts as a failed fsync.
 //! - Large values are written one at a time, in submission order. Light work ([`Submission::is_light`]) may overtake
-//!   them. All other submissions stay behind them, so a caller that waits for everything submitted so far also waits
+//!   them, unless that would reorder two changes of metadata. All other submissions stay behind them, so a caller that waits for everything submitted so far also waits
 //!   for these values.
 //! - The two threads never wait for each other.
 //! - Without threads, the caller runs the task itself, and no values are written ahead of their commit.
@@ -94,6 +94,8 @@ pub(super) struct IoWorker {
     has_threads: bool,
     /// The number of submissions that the worker holds. Submitters check it before they take the lock.
     waiting: AtomicUsize,
+    /// How many of those change metadata.
+    waiting_with_meta: AtomicUsize,
     state: Mutex<State>,
     /// Signalled when work arrives.
     work_arrived: Condvar,
@@ -126,6 +128,7 @@ impl IoWorker {
         IoWorker {
             has_threads,
             waiting: AtomicUsize::new(0),
+            waiting_with_meta: AtomicUsize::new(0),
             state: Mutex::default(),
             work_arrived: Condvar::new(),
             ended: Condvar::new(),
@@ -175,7 +178,11 @@ impl IoWorker {
     /// Keeps a submission that has large values, or that must wait behind such a submission. Returns any other
     /// submission to the caller.
     pub(super) fn keep(&self, submission: Submission) -> Option<Submission> {
-        let has_to_wait = submission.is_large() || self.waiting.load(Ordering::Acquire) > 0;
+        let has_meta = !submission.parts.meta.is_empty();
+        let has_to_wait = match submission.is_light() {
+            true => has_meta && self.waiting_with_meta.load(Ordering::Acquire) > 0,
+            false => submission.is_large() || self.waiting.load(Ordering::Acquire) > 0,
+        };
         if !self.has_threads || !has_to_wait {
             return Some(submission);
         }
@@ -184,6 +191,7 @@ impl IoWorker {
             return Some(submission);
         }
         self.waiting.fetch_add(1, Ordering::AcqRel);
+        self.waiting_with_meta.fetch_add(has_meta.into(), Ordering::AcqRel);
         state.blobs.push_back(submission);
         drop(state);
         self.work_arrived.notify_one();
@@ -225,7 +233,8 @@ impl IoWorker {
     }
 
     /// Records that a submission's blobs are written and that it is queued. Returns whether the worker is now drained.
-    pub(super) fn blobs_written(&self) -> bool {
+    pub(super) fn blobs_written(&self, had_meta: bool) -> bool {
+        self.waiting_with_meta.fetch_sub(had_meta.into(), Ordering::AcqRel);
         self.waiting.fetch_sub(1, Ordering::AcqRel);
         let mut state = self.state.lock();
         state.writes_blobs = false;

@@ -2,9 +2,8 @@
 //!
 //! A key is pending from [`Store::put_meta`](super::store::Store::put_meta) until its batch is committed or fails.
 
-use std::collections::HashMap;
-
 use bytes::Bytes;
+use foldhash::HashMap;
 use parking_lot::Mutex;
 
 use crate::storage::engine::{Keyspace, Write};

@@ -10,6 +10,7 @@
 //!   [`Store::wait_for_capacity`](super::store::Store::wait_for_capacity).
 
 use crate::runtime::env::Instant;
+use crate::storage::engine::Keyspace;
 
 use parking_lot::{Condvar, Mutex};
 
@@ -66,7 +67,9 @@ impl Submission {
     /// lookup (a hint needs a lookup). An empty submission is not light, because its submitter may be blocking on it.
     pub(super) fn is_light(&self) -> bool {
         let Parts { touched, meta, bytes, .. } = &self.parts;
-        !self.sync && !touched.is_empty() && meta.is_empty() && *bytes <= LIGHT_BYTES_MAX
+        // Pages and deltas of large collections are metadata too, but they come with an object.
+        let is_note = touched.is_empty() && meta.iter().all(|write| write.space == Keyspace::Meta);
+        !self.sync && (if meta.is_empty() { !touched.is_empty() } else { is_note }) && *bytes <= LIGHT_BYTES_MAX
     }
 
     /// Whether one of the records is large enough to be slow to write.

@@ -17,23 +17,23 @@ use crate::storage::engine::{Keyspace, Write};
 /// There is one shard for each value of a key's first byte.
 const SHARDS: usize = 256;
 
-/// A key with its first eight bytes as a number. They are stored inline and decide most comparisons.
+/// A key with its first 24 bytes as numbers. They are stored inline and decide most comparisons, even between the notes
+/// of transactions, which share a long prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
-    head: u64,
+    head: [u64; 3],
     bytes: Bytes,
 }
 
 impl Key {
     pub(super) fn new(bytes: Bytes) -> Key {
-        let mut head = [0; 8];
-        let known = bytes.len().min(8);
-        head[..known].copy_from_slice(&bytes[..known]);
-        Key { head: u64::from_be_bytes(head), bytes }
+        let (mut head, known) = ([[0; 8]; 3], bytes.len().min(24));
+        head.as_flattened_mut()[..known].copy_from_slice(&bytes[..known]);
+        Key { head: head.map(u64::from_be_bytes), bytes }
     }
 
     fn shard(&self) -> usize {
-        (self.head >> 56) as usize
+        (self.head[0] >> 56) as usize
     }
 }
 
