@@ -1,8 +1,11 @@
 //! Splits the byte stream of a connection into frames, verifies them, and reassembles chunked frames.
 
-use super::reassembly::{AHEAD_BYTES, AHEAD_SHARE, Reassembly};
+use super::reassembly::{AHEAD_BYTES, Reassembly};
 use crate::peer::frame::{Frame, FrameError, HEAD_BYTES, Kind, OUTER_BYTES, PARITY_BIT, ROOM_BYTES, ROOM_BYTES_MIN};
 use bytes::{Buf, BytesMut};
+
+/// The read buffer may grow by this multiple of the bytes that have arrived, so that it is reallocated only once or twice.
+const AHEAD_SHARE: usize = 16;
 
 /// Parses frames from the front of a connection's read buffer.
 #[derive(Debug)]

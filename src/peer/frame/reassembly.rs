@@ -1,17 +1,14 @@
 //! Reassembles a frame from its [chunks](crate::peer::chunks). It does no I/O.
 //!
-//! Memory is reserved for the bytes that have arrived, plus at most [`AHEAD_BYTES`] or [`AHEAD_SHARE`] times those
-//! bytes.
+//! At first, only [`AHEAD_BYTES`] are reserved. A sender exceeds them only after the receiver has
+//! [found memory](crate::peer::long_frames) for the whole frame, so the rest is then reserved at once. Growing in steps
+//! would copy megabytes on the serving thread.
 
 use super::{Frame, FrameError};
 use bytes::{Buf, BytesMut};
 
 /// The buffer space that may always be reserved beyond the bytes that have arrived.
 pub const AHEAD_BYTES: usize = 1024 * 1024;
-
-/// A buffer may also grow by this multiple of the bytes that have arrived, so a large body is reallocated only once or
-/// twice.
-pub const AHEAD_SHARE: usize = 16;
 
 /// The chunks of an incoming frame that have arrived so far.
 #[derive(Debug, Default)]
@@ -38,8 +35,7 @@ impl Reassembly {
         self.id = chunk.id;
         self.whole_bytes = self.bytes.len() + remaining;
         if self.bytes.capacity() - self.bytes.len() < rest.len() {
-            let ahead = AHEAD_BYTES.max(self.bytes.len() * AHEAD_SHARE);
-            self.bytes.reserve(remaining.min(ahead).max(rest.len()));
+            self.bytes.reserve(if self.bytes.is_empty() { remaining.min(AHEAD_BYTES) } else { remaining });
         }
         self.bytes.extend_from_slice(&rest);
         Ok(chunk)
@@ -79,5 +75,7 @@ mod tests {
         assert_eq!(refused, Err(FrameError::TooLong { bytes: 110, bytes_max: 100 }));
         assert_eq!(joined.take_in(Frame { id: 2, ..chunk(1, 1) }, 100), Err(FrameError::Kind));
         assert_eq!(joined.take_in(chunk(1, 0), 100), Err(FrameError::Kind));
+        joined.take_in(chunk(40 << 20, AHEAD_BYTES), 1 << 31).unwrap();
+        assert!(joined.bytes.capacity() > 41 << 20, "the buffer grows only once");
     }
 }
