@@ -518,8 +518,8 @@ settings! {
         background_bytes_per_s_max("background-bytes-per-s-max"): u64 = "64mb", "bytes", Range::Memory(64 << 10, 64 << 30),
             mutable,
             "The maximum combined bytes per second of handoff, anti-entropy, rebuilding and garbage collection. The \
-             full rate applies while client latency is within background-latency-target-ms. A lower value leaves more \
-             disk and network bandwidth for clients; a higher one lets a returning node catch up sooner.";
+             full rate applies while this work does not slow clients down. A lower value leaves more disk and network \
+             bandwidth for clients; a higher one lets a returning node catch up sooner.";
         scrub_interval_ms("scrub-interval-ms"): u64 = "604800000", "ms", Range::Between(0, 31_536_000_000), mutable,
             "How often the scrub reads all of this node's data to find damaged files. The default is one week, and 0 \
              turns the scrub off. Lower finds damage sooner; higher saves disk reads.";

@@ -13,7 +13,6 @@ mod create;
 mod read;
 
 use super::peers::Peers;
-use super::scan::local_scans::LocalScans;
 use super::transaction::participant::Participant;
 use super::write_gate::WriteGate;
 use crate::domain::key::StorageKey;
@@ -27,7 +26,11 @@ use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
+
+/// The number of reads of snapshots that a node runs at a time.
+const READS_MAX: usize = 4;
 
 /// The most snapshots that a node holds. Each can keep the contents of the memtables in memory.
 const SNAPSHOTS_MAX: usize = 4;
@@ -94,12 +97,12 @@ pub struct Snapshots {
     participant: Arc<Participant>,
     held: Mutex<HashMap<SnapshotId, LocalSnapshot>>,
     /// Limits concurrent reads. It is separate from the limit for `SCAN`, so that a backup does not delay clients.
-    reads: LocalScans,
+    reads: Semaphore,
 }
 
 impl Snapshots {
     pub(super) fn new(peers: Peers, replica: Arc<Replica>, participant: Arc<Participant>) -> Arc<Snapshots> {
-        let (write_gate, held, reads) = (participant.write_gate.clone(), Mutex::default(), LocalScans::default());
+        let (write_gate, held, reads) = (participant.write_gate.clone(), Mutex::default(), Semaphore::new(READS_MAX));
         Arc::new(Snapshots { peers, replica, write_gate, participant, held, reads })
     }
 

@@ -357,7 +357,8 @@ pub async fn serve(
     let is_incomplete = || replica.is_incomplete_in(ALL_DATABASES, &[partitions.run(partition)]);
     let was_incomplete = is_incomplete();
     let reader = replica.clone();
-    let page = spawn_blocking(move || reader.page(&from, to.as_ref().map(|to| to.as_slice()))).await;
+    let page =
+        replica.throttle.work(Task::Transfer, move || reader.page(&from, to.as_ref().map(|to| to.as_slice()))).await;
     match page {
         Ok(Ok(page)) => {
             let body = Page { rebuilding: was_incomplete || is_incomplete(), ..page }.into_body();

@@ -8,6 +8,8 @@
 //!   whole step of anti-entropy, which takes up to two seconds at the lowest rate.
 //! - Handoff, anti-entropy, rebuilding and garbage collection share one [`RepairThrottle`] per node. Client requests
 //!   never wait for it.
+//! - Work is charged for its bytes or its time. While this node is busy with clients, time is limited to a quarter of a
+//!   core.
 //! - An operator can also pause or rate-limit each [`Task`]; see [`steering`].
 //! - [`RepairThrottle::observe`] costs one addition. [`RepairThrottle::run`] adjusts the rate once a second; if it is
 //!   not running, the maximum rate applies.
@@ -16,6 +18,7 @@ pub mod aimd;
 pub mod steering;
 pub mod task;
 
+use super::background;
 use crate::runtime::throttle::aimd::{BUCKETS, Latencies, RateLimit, Settings};
 use crate::util::striped::Striped;
 use parking_lot::Mutex;
@@ -23,10 +26,18 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 use steering::{Steering, TaskStats};
 use task::Task;
+use tokio::task::JoinError;
+use tokio::time::timeout;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 /// The longest time that [`RepairThrottle::take_time`] charges for.
 const TIME_MAX: Duration = Duration::from_millis(60);
+
+/// The share of a core that background work gets on a busy node is one divided by this number.
+const BUSY_CORE_PART: u64 = 4;
+
+/// The longest that [`RepairThrottle::work`] waits for the budget, because another node may be waiting for its result.
+const WORK_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The quantum is one second of the maximum rate divided by this number.
 const QUANTA_PER_S: u64 = 256;
@@ -151,9 +162,25 @@ impl RepairThrottle {
     /// Charges a finished step for its bytes, or for its duration at the maximum rate if that costs more. A task that
     /// calls this after each step works at most half of the time, and less as the rate falls.
     pub async fn take_time(&self, task: Task, bytes: u64, took: Duration) {
-        let most = self.limit.lock().bytes_per_s_max();
-        let worth = u128::from(most) * took.min(TIME_MAX).as_micros() / 1_000_000;
+        let per_second = {
+            let limit = self.limit.lock();
+            limit.bytes_per_s_max().max(if limit.is_busy() { BUSY_CORE_PART * limit.bytes_per_s() } else { 0 })
+        };
+        let worth = u128::from(per_second) * took.min(TIME_MAX).as_micros() / 1_000_000;
         self.charge(task, bytes, bytes.max(u64::try_from(worth).unwrap_or(u64::MAX))).await;
+    }
+
+    /// Runs a step on a [background] thread. On a busy node, it then waits for as long as the step's CPU time costs.
+    pub async fn work<T: Send + 'static>(
+        &self,
+        task: Task,
+        step: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
+        let (result, cpu_time) = background::run(step).await?;
+        if self.limit.lock().is_busy() {
+            let _ = timeout(WORK_WAIT_MAX, self.take_time(task, 0, cpu_time)).await;
+        }
+        Ok(result)
     }
 
     /// Adjusts the rate once a second. It never returns.
@@ -240,6 +267,15 @@ mod tests {
         }
         let rested = begun.elapsed();
         assert!(rested >= Duration::from_millis(155), "{rested:?} for the first four of 40 ms");
+    }
+
+    #[tokio::test]
+    async fn time_costs_four_times_as_much_on_a_busy_node() {
+        let throttle = throttle();
+        (0..1000).for_each(|_| throttle.observe(Duration::from_millis(1)));
+        let _ = timeout(Duration::from_millis(10), throttle.run()).await;
+        throttle.take_time(Task::Exchange, 0, Duration::from_millis(10)).await;
+        assert_eq!(throttle.stats().bytes, 4 * 320);
     }
 
     #[tokio::test]

@@ -28,6 +28,7 @@ use crate::dynamo::message::operation::Failure;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::resp::request_parser::{Limits, RequestParser};
+use crate::runtime::background;
 use crate::runtime::env::Instant;
 use crate::runtime::env::net::{self, TcpStream, is_gone};
 use crate::runtime::env::yield_to_io;
@@ -87,6 +88,10 @@ pub fn admit(server: &Server, stream: &TcpStream, from: String, local: String) -
 
 /// Serves a client until it leaves or is disconnected.
 pub async fn serve(stream: Stream, session: Session, server: Arc<Server>, stop: watch::Receiver<bool>) {
+    background::movable(serve_until_closed(stream, session, server, stop)).await;
+}
+
+async fn serve_until_closed(stream: Stream, session: Session, server: Arc<Server>, stop: watch::Receiver<bool>) {
     let (id, address) = (session.client.id, session.client.address.clone());
     let mut connection = Connection {
         writer: ReplyWriter::new(stream, session.client.share(), server.clone()),

@@ -20,7 +20,7 @@ use crate::dynamo::transaction::homes::majority;
 use crate::membership::view::View;
 use crate::repair::pieces::borrow::{Failed, Loan, open_here};
 use crate::repair::pieces::merged::MergedCopies;
-use crate::runtime::offload;
+use crate::runtime::background;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,9 +32,9 @@ const READ_WAIT_MAX: Duration = Duration::from_secs(30);
 /// One round fetches copies until they reach this size.
 const ROUND_BYTES: u64 = 1 << 20;
 
-/// A batch that lists or reads at least this many keys is offloaded. A backup sends such batches continuously on
-/// several connections, so the serving thread would otherwise always have some of them queued.
-const OFFLOADED_KEYS_MIN: usize = 256;
+/// A connection that lists or reads at least this many keys at once moves to the background threads. A backup sends such
+/// batches continuously on several connections, so the serving thread would otherwise always have some of them queued.
+const BACKGROUND_KEYS_MIN: usize = 256;
 
 /// The read of one key.
 struct KeyRead {
@@ -121,7 +121,9 @@ impl Snapshot {
             check_majority(homes.iter().filter(|home| pages.contains_key(home)).count(), homes)?;
         }
         let listed: usize = pages.values().map(|listing: &NodePage| listing.page.keys.len()).sum();
-        offload::begin_if(listed >= OFFLOADED_KEYS_MIN).await;
+        if listed >= BACKGROUND_KEYS_MIN {
+            background::move_task().await;
+        }
         Ok(pages.into_values().collect())
     }
 
@@ -152,7 +154,9 @@ impl Snapshot {
         operations: Vec<Operation>,
         read_budget: &ReadBudget,
     ) -> Vec<Outcome> {
-        offload::begin_if(operations.len() >= OFFLOADED_KEYS_MIN).await;
+        if operations.len() >= BACKGROUND_KEYS_MIN {
+            background::move_task().await;
+        }
         let agreed = self.read_agreed(&operations).await;
         let others = operations.into_iter().zip(&agreed).filter(|(_, object)| object.is_none());
         let others: Vec<Operation> = others.map(|(operation, _)| operation).collect();

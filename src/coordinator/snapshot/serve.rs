@@ -10,6 +10,7 @@ use crate::membership::view::View;
 use crate::repair::pieces::borrow::open_here;
 use crate::replica::Replica;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
+use crate::runtime::throttle::task::Task;
 use bytes::Bytes;
 use std::future::ready;
 use std::pin::Pin;
@@ -80,7 +81,12 @@ impl Snapshots {
     ) -> Serving {
         boxed(async move {
             let Some(local) = self.get(id) else { return Response::Failed(Obstacle::Gone) };
-            self.reads.run(move || read(&local.replica)).await.unwrap_or(Response::Failed(Obstacle::Silent))
+            let _place = self.reads.acquire().await;
+            self.replica
+                .throttle
+                .work(Task::Export, move || read(&local.replica))
+                .await
+                .unwrap_or(Response::Failed(Obstacle::Silent))
         })
     }
 

@@ -17,7 +17,7 @@ use crate::repair::exchange::peer::Direction;
 use crate::repair::pieces::fetch::Fetch;
 use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
 use crate::replica::Replica;
-use crate::runtime::env::{boxed, spawn_blocking};
+use crate::runtime::env::boxed;
 use crate::runtime::throttle::task::Task;
 use crate::storage::commit::batch::Batch;
 use std::collections::BTreeMap;
@@ -291,7 +291,8 @@ async fn is_mostly_missing(ctx: &Ctx, view: &View, share: &Share, link: &Link) -
 async fn store(ctx: &Ctx, view: &View, databases: u16, page: Page, gc_watermark: Hlc) -> Result<bool, String> {
     ctx.replica.writable().await;
     let (replica, policies) = (ctx.replica.clone(), view.policies);
-    let merging = spawn_blocking(move || merge(&replica, (databases, &policies), page, gc_watermark));
+    let merging =
+        ctx.replica.throttle.work(Task::Transfer, move || merge(&replica, (databases, &policies), page, gc_watermark));
     let Some(batch) = merging.await.map_err(|error| error.to_string())?? else { return Ok(false) };
     let (sender, receiver) = oneshot::channel();
     ctx.replica.submit(batch, false, move |result| drop(sender.send(result)));

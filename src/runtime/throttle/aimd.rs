@@ -12,6 +12,9 @@
 //! - The rate is halved in each second in which the 99th percentile exceeds the target, both for that second and for
 //!   the last [`WINDOW_SECONDS`]. It rises by the maximum divided by [`STEP_PART`] in each second in which the window's
 //!   99th percentile meets the target.
+//! - It is also halved, down to the maximum divided by [`DISTURBED_PART`], in each busy second in which background work
+//!   has raised the 99th percentile well above its *quiet level*, which is that of the last busy seconds without such
+//!   work.
 //! - A request for bytes is granted in full. It may overdraw the bucket, and later requests then wait until the debt is
 //!   repaid. Over any interval, the total granted is at most that interval's allowance, plus a quarter of a second's
 //!   allowance, plus one request.
@@ -29,6 +32,15 @@ pub const WINDOW_SECONDS: usize = 10;
 
 /// The minimum rate is the maximum divided by this number, so repair never starves.
 pub const FLOOR_PART: u64 = 32;
+
+/// While latency is above its quiet level but meets the target, the minimum rate is the maximum divided by this number.
+pub const DISTURBED_PART: u64 = 8;
+
+/// Latency may rise above its quiet level by half of that level, or by this many microseconds.
+const DISTURBANCE_US_MIN: u64 = 1000;
+
+/// A second is busy if it has at least this many requests. Fewer have no meaningful 99th percentile.
+const BUSY_REQUESTS: u64 = 100;
 
 /// Each second, the rate may rise by the maximum divided by this number.
 pub const STEP_PART: u64 = 16;
@@ -82,6 +94,11 @@ impl Latencies {
 pub struct RateLimit {
     settings: Settings,
     window: VecDeque<Latencies>,
+    /// The last busy seconds in which nothing was taken.
+    quiet: VecDeque<Latencies>,
+    is_busy: bool,
+    /// Whether any caller has asked for bytes in the current second.
+    has_worked: bool,
     bytes_per_s: u64,
     p99_us: u64,
     /// The bytes available now. A negative value is a debt.
@@ -93,7 +110,17 @@ impl RateLimit {
     /// Creates a limiter that starts at the maximum rate.
     pub fn new(settings: Settings, now_ms: u64) -> RateLimit {
         let bytes_per_s = settings.bytes_per_s_max;
-        RateLimit { settings, window: VecDeque::new(), bytes_per_s, p99_us: 0, credit_bytes: 1, paid_ms: now_ms }
+        RateLimit {
+            settings,
+            window: VecDeque::new(),
+            quiet: VecDeque::new(),
+            is_busy: false,
+            has_worked: false,
+            bytes_per_s,
+            p99_us: 0,
+            credit_bytes: 1,
+            paid_ms: now_ms,
+        }
     }
 
     /// Applies new settings.
@@ -107,6 +134,13 @@ impl RateLimit {
     pub fn second(&mut self, latencies: Latencies, now_ms: u64) {
         self.refill(now_ms);
         let last_us = Latencies::p99_us(std::iter::once(&latencies));
+        self.is_busy = latencies.0.iter().map(|count| u64::from(*count)).sum::<u64>() >= BUSY_REQUESTS;
+        let (has_worked, quiet_us) = (std::mem::take(&mut self.has_worked), Latencies::p99_us(self.quiet.iter()));
+        let is_raised = quiet_us > 0 && last_us > quiet_us + DISTURBANCE_US_MIN.max(quiet_us / 2);
+        if self.is_busy && !has_worked {
+            self.quiet.truncate(WINDOW_SECONDS - 1);
+            self.quiet.push_front(latencies.clone());
+        }
         self.window.push_back(latencies);
         if self.window.len() > WINDOW_SECONDS {
             self.window.pop_front();
@@ -115,6 +149,9 @@ impl RateLimit {
         let most = self.settings.bytes_per_s_max;
         self.bytes_per_s = match (self.p99_us > self.settings.target_us, last_us > self.settings.target_us) {
             (true, true) => self.bytes_per_s / 2,
+            _ if self.is_busy && has_worked && is_raised => {
+                self.bytes_per_s.min((self.bytes_per_s / 2).max(most / DISTURBED_PART))
+            }
             // Only earlier seconds missed the target, so keep the current rate.
             (true, false) => self.bytes_per_s,
             (false, _) => self.bytes_per_s.saturating_add(most / STEP_PART).min(most),
@@ -125,6 +162,7 @@ impl RateLimit {
     /// Tries to take `bytes`. Returns zero on success, or else the milliseconds to wait before retrying.
     pub fn take(&mut self, bytes: u64, now_ms: u64) -> u64 {
         self.refill(now_ms);
+        self.has_worked = true;
         if self.credit_bytes <= 0 {
             return (self.credit_bytes.unsigned_abs() + 1).saturating_mul(1000).div_ceil(self.bytes_per_s);
         }
@@ -132,6 +170,11 @@ impl RateLimit {
         let most = i64::try_from(self.settings.bytes_per_s_max).unwrap_or(i64::MAX);
         self.credit_bytes = self.credit_bytes.saturating_sub_unsigned(bytes).max(-most);
         0
+    }
+
+    /// Whether the last second had many requests.
+    pub fn is_busy(&self) -> bool {
+        self.is_busy
     }
 
     /// The current rate.

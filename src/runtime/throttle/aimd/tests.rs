@@ -46,6 +46,24 @@ fn one_slow_second_halves_the_rate_only_once() {
 }
 
 #[test]
+fn work_yields_while_it_raises_latency_above_the_quiet_level() {
+    let working = |mut limit: RateLimit, latency_us: u64, seconds: u64| {
+        for _ in 0..seconds {
+            limit.take(1, limit.paid_ms);
+            limit = after(limit, &[latency_us; 200], 1);
+        }
+        limit
+    };
+    let quiet = after(RateLimit::new(SETTINGS, 0), &[2_000; 200], 5);
+    assert_eq!(working(quiet.clone(), 2_500, 20).bytes_per_s(), 32_000);
+    assert_eq!(after(quiet.clone(), &[8_000; 200], 20).bytes_per_s(), 32_000, "the clients themselves are the cause");
+    assert_eq!(working(quiet.clone(), 8_000, 1).bytes_per_s(), 16_000);
+    let lowest = working(quiet, 8_000, 100);
+    assert_eq!(lowest.bytes_per_s(), 4_000);
+    assert_eq!(after(lowest, &[], 14).bytes_per_s(), 32_000, "an idle node works at full speed");
+}
+
+#[test]
 fn overdraft_delays_the_next_caller_and_debt_is_capped() {
     let mut limit = RateLimit::new(SETTINGS, 0);
     assert_eq!(limit.take(16_000, 0), 0);

@@ -1,0 +1,114 @@
+//! Threads with a low priority, so that the kernel lets clients go first when the cores are busy.
+//!
+//! # Contract
+//! - The threads belong to a runtime of their own, because a thread passes its priority on to those that it starts.
+//! - They still get about a tenth of a contested core, so their work always finishes.
+//! - Only Linux has priorities for threads. A simulation runs all this work like any other.
+
+use super::env::{spawn_blocking, yield_to_ready};
+use super::{heap, offload};
+use crate::util::simulated::is_simulated;
+use rustix::time::{ClockId, clock_gettime};
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::sync::LazyLock;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::{JoinError, JoinSet};
+
+/// The number of threads for [moved](move_task) tasks. A backup uses four connections.
+const WORKERS: usize = 4;
+
+/// `None` if its threads could not be started.
+static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(WORKERS).thread_name("background").enable_all();
+    // If this fails, the work merely competes with the clients.
+    #[cfg(target_os = "linux")]
+    builder.on_thread_start(|| _ = rustix::process::nice(10));
+    builder.build().ok()
+});
+
+thread_local! {
+    /// Whether the [`movable`] task that this thread is polling has asked to be moved; `None` outside such a task.
+    static WANTS_TO_MOVE: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+fn runtime() -> Option<&'static Runtime> {
+    if is_simulated() { None } else { RUNTIME.as_ref() }
+}
+
+/// Runs blocking work, and also returns the CPU time that it has used.
+pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<(T, Duration), JoinError> {
+    let Some(runtime) = runtime() else { return spawn_blocking(|| (work(), Duration::ZERO)).await };
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let measured = move || {
+        let (before, result) = (cpu_time(), work());
+        heap::end_job();
+        (result, cpu_time().saturating_sub(before))
+    };
+    runtime.spawn_blocking(measured).await
+}
+
+/// Runs a task that may call [`move_task`]. Dropping the returned future cancels the task wherever it runs.
+pub async fn movable(task: impl Future<Output = ()> + Send + 'static) {
+    let mut task = Box::pin(task);
+    let moves = poll_fn(|context| {
+        WANTS_TO_MOVE.set(Some(false));
+        let polled = task.as_mut().poll(context);
+        match WANTS_TO_MOVE.take() {
+            Some(true) if polled.is_pending() => Poll::Ready(true),
+            _ => polled.map(|()| false),
+        }
+    });
+    if moves.await
+        && let Some(runtime) = runtime()
+    {
+        let mut moved = JoinSet::new();
+        moved.spawn_on(task, runtime.handle());
+        moved.join_next().await;
+    }
+}
+
+/// Moves the current task to these threads for good. A task that cannot move is [offloaded](offload) instead.
+pub async fn move_task() {
+    match runtime() {
+        Some(_) if WANTS_TO_MOVE.get().is_some() => {
+            WANTS_TO_MOVE.set(Some(true));
+            yield_to_ready().await;
+        }
+        Some(runtime) if tokio::runtime::Handle::current().id() == runtime.handle().id() => {}
+        _ => offload::begin_if(true).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn work_is_charged_for_its_cpu_time_but_not_for_waiting() {
+        let spin = || {
+            let until = clock_gettime(ClockId::ThreadCPUTime).tv_nsec / 10_000_000 + 3;
+            while clock_gettime(ClockId::ThreadCPUTime).tv_nsec / 10_000_000 != until % 100 {}
+        };
+        assert!(run(spin).await.unwrap().1 >= Duration::from_millis(20));
+        assert!(run(|| std::thread::sleep(Duration::from_millis(100))).await.unwrap().1 < Duration::from_millis(20));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn moved_task_continues_with_a_lower_priority() {
+        let niceness = || rustix::process::getpriority_process(None).unwrap();
+        let (before, (report, reported)) = (niceness(), tokio::sync::oneshot::channel());
+        let task = async move {
+            let at_first = niceness();
+            move_task().await;
+            move_task().await;
+            report.send((at_first, niceness())).unwrap();
+        };
+        movable(task).await;
+        assert_eq!((reported.await.unwrap(), niceness()), ((before, (before + 10).min(19)), before));
+    }
+}
