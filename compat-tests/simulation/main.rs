@@ -34,6 +34,8 @@ mod latency_histories;
 mod machine;
 mod moves;
 mod one_fault;
+mod one_round_histories;
+mod one_round_model;
 mod panics;
 #[path = "../harness/resp.rs"]
 #[expect(dead_code, reason = "the black box tests use more of it")]
@@ -266,6 +268,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .iter()
         .chain(latency_histories::HISTORIES)
         .chain(routing_histories::HISTORIES)
+        .chain(one_round_histories::HISTORIES)
         .chain(atomicity_histories::HISTORIES)
         .chain(ring_histories::HISTORIES)
         .chain(collection_histories::HISTORIES)

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RepeatsLostForward, the_executor_dies_before_its_response_arrives),
     (Mutation::HandsOverUnconfirmed, the_node_of_a_blocked_client_dies_before_its_element_arrives),
+    (Mutation::CatchesUpWithItself, a_counter_is_overwritten_while_its_lost_increment_is_recovered),
 ];
 
 /// Commands are split at spaces, so scripts use tabs.
@@ -61,6 +62,25 @@ fn the_node_of_a_blocked_client_dies_before_its_element_arrives() -> Result<(), 
     }
 }
 
+fn a_counter_is_overwritten_while_its_lost_increment_is_recovered() -> Result<(), String> {
+    for delay_ms in [70, 105, 140] {
+        let mut run = cluster(4)?;
+        let nodes = run.preference_list("k");
+        count(&mut run, nodes[3], &["INCR k"])?;
+        let increment = run.send(nodes[3], &["INCR", "k"]);
+        // The other home nodes have accepted the increment by then, but the first one does not know that yet.
+        run.pass(ROUND_TRIP_MS + 15)?;
+        run.begin(&Fault::Down(nodes[0], End::Crashed(0.0)));
+        run.pass(delay_ms)?;
+        run.ask(nodes[1], &["SET", "k", "10"])?;
+        match run.reply(&increment)? {
+            Value::Integer(2) => {}
+            reply => return Err(format!("the second INCR returned {reply}")),
+        }
+    }
+    Ok(())
+}
+
 #[test]
 fn blocking_pop_whose_response_is_lost_delivers_its_element_once() {
     let history = || {
@@ -102,15 +122,15 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
     let pairs = |tag: &str| (0..50).map(|at| format!("SET {tag}#{at} v NX;GET {tag}#{at};")).collect::<String>();
     // Each row starts with the round trips expected at the first home node. `#` stands for the client's node.
     let rows = [
-        (2, "XADD {k}stream * field value".to_owned()),
-        (2, "XREADGROUP GROUP group consumer COUNT 1 STREAMS {k}stream >".to_owned()),
-        (2, "SET {k}lock# v NX".to_owned()),
-        (2, "BLPOP {k}list 0".to_owned()),
-        (2, "MULTI;INCR {k}n;EXPIRE {k}n 600;EXEC".to_owned()),
-        (3, "WATCH {k}n;MULTI;INCR {k}n;EXEC".to_owned()),
-        (2, format!("EVAL {LIMITER} 1 {{k}}limit#")),
-        (2, format!("EVAL {ten_calls} 1 {{k}}n")),
-        (3, "EVAL redis.call('INCR',KEYS[1])redis.call('INCR','{k}undeclared') 1 {k}n".to_owned()),
+        (1, "XADD {k}stream * field value".to_owned()),
+        (1, "XREADGROUP GROUP group consumer COUNT 1 STREAMS {k}stream >".to_owned()),
+        (1, "SET {k}lock# v NX".to_owned()),
+        (1, "BLPOP {k}list 0".to_owned()),
+        (1, "MULTI;INCR {k}n;EXPIRE {k}n 600;EXEC".to_owned()),
+        (2, "WATCH {k}n;MULTI;INCR {k}n;EXEC".to_owned()),
+        (1, format!("EVAL {LIMITER} 1 {{k}}limit#")),
+        (1, format!("EVAL {ten_calls} 1 {{k}}n")),
+        (2, "EVAL redis.call('INCR',KEYS[1])redis.call('INCR','{k}undeclared') 1 {k}n".to_owned()),
         (2, pairs("{k}")),
         (2, format!("MULTI;INCR {{k}}n;EXEC;GET {{k}}n;EVAL {LIMITER} 1 {{k}}n;").repeat(10)),
     ];
@@ -136,7 +156,7 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
 }
 
 #[test]
-fn transaction_takes_two_round_trips_at_its_first_home() {
+fn transaction_takes_one_round_trip_at_its_first_home() {
     let results = [run_history(|| check_round_trips(3), None), run_history(|| check_round_trips(5), None)];
     assert_eq!(results, [Ok(()), Ok(())]);
 }

@@ -13,8 +13,13 @@ use crate::domain::key::Token;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+/// How long a key gets no draft after a refusal, in addition to a few round trips. A replica that has missed one draft
+/// refuses all later ones, so drafting has to pause until that replica has caught up.
+const SUSPENSION: Duration = Duration::from_millis(100);
 
 /// The maximum number of suspended keys. Forgetting one costs at most a refused draft.
 const SUSPENDED_MAX: usize = 4096;
@@ -129,9 +134,14 @@ impl DraftGate {
         }
     }
 
-    /// Refuses new drafts of a key until the given time.
-    pub fn suspend(&self, key: Token, until: Instant) {
-        let mut state = self.0.lock();
+    /// Whether the writes of a key have to lock it first.
+    pub fn is_suspended(&self, key: Token, now: Instant) -> bool {
+        self.0.lock().suspended.get(&key).is_some_and(|until| now < *until)
+    }
+
+    /// Refuses new drafts of a key for a while.
+    pub fn suspend(&self, key: Token, round_trip: Duration) {
+        let (until, mut state) = (Instant::now() + SUSPENSION + 4 * round_trip, self.0.lock());
         if state.suspended.len() >= SUSPENDED_MAX {
             state.suspended.clear();
         }

@@ -163,7 +163,7 @@ impl FirstHomes {
         now: Instant,
         cannot_wait: bool,
     ) -> Option<Assignment> {
-        let mut state = self.state.lock();
+        let (now, mut state) = (now - self.origin, self.state.lock());
         let view = self.observe(&mut state);
         let home = |at| home(&view, at, avoid);
         let (mut assignment, mut is_complete, mut writes_here) =
@@ -176,7 +176,7 @@ impl FirstHomes {
             let homes: SmallVec<[Home; 5]> = homes(&view, key, policy.n).map(home).collect();
             let others = other_homes(&view, view.ring.partitions().of(key.token()), key.database());
             let others: SmallVec<[Home; 5]> = others.unwrap_or_default().iter().copied().map(home).collect();
-            match state.leases.choose(&homes, &others, now - self.origin, cannot_wait) {
+            match state.leases.choose(&homes, &others, now, cannot_wait) {
                 Choice::At(node) => {
                     assignment.keys.entry((key.token(), key.database())).or_insert(node);
                     writes_here |= node == view.own().tag;
@@ -188,7 +188,7 @@ impl FirstHomes {
         if is_complete && writes_here {
             assignment.turn = Some(TakeoverGuard { first_homes: self.clone(), generation: state.leases.enter() });
         }
-        let (probes, takeovers) = (state.leases.take_probes(now - self.origin), state.leases.take_takeovers());
+        let (probes, takeovers) = (state.leases.take_probes(now), state.leases.take_takeovers());
         drop(state);
         self.send(probes);
         for node in takeovers.into_iter().filter_map(|tag| view.index_of_tag(tag)).map(|at| &view.nodes[at]) {

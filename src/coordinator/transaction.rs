@@ -17,6 +17,7 @@
 //!   counted.
 
 pub mod mode;
+mod options;
 pub mod locks;
 pub mod footprint;
 mod own_groups;
@@ -24,6 +25,7 @@ pub mod participant;
 pub(super) mod calls;
 mod voting;
 mod distribution;
+mod releases;
 mod recovery;
 mod spreading;
 mod joining;
@@ -61,7 +63,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::{Instant, sleep};
 
-pub use joining::TransactionOptions;
+pub use options::TransactionOptions;
 
 /// A transaction borrows the copies of its keys from other nodes if its commands repeat keys at least this many times
 /// in total.
@@ -86,6 +88,14 @@ impl Transaction {
     pub async fn shares_group(&self) -> bool {
         match &mut *self.open.state.lock().await {
             State::Member(turn, _) => turn.group().is_shared,
+            _ => false,
+        }
+    }
+
+    /// Whether only a commit would show that the transaction has read the committed state of its keys.
+    pub async fn has_unconfirmed_reads(&self) -> bool {
+        match &mut *self.open.state.lock().await {
+            State::Member(turn, _) => turn.group().is_shared || turn.group().is_locked_only_here(),
             _ => false,
         }
     }
@@ -310,6 +320,7 @@ impl Coordinator {
             kind,
             quorums: operations.first().map_or((None, None), |first| (first.r, first.w)),
             writes: operations.iter().any(|operation| !operation.kind.is_read()),
+            may_repeat: false,
             sharing: if is_plain { Sharing::Freely } else { Sharing::SameKeys },
             first_attempt: None,
             holder: caller.read_budget.map_or_else(|| self.memory.holder(Lane::Client), |budget| budget.holder.clone()),

@@ -186,6 +186,12 @@ pub enum Mutation {
     RepeatsLostForward,
     /// An executor forgets popped elements before the client's node has logged them.
     HandsOverUnconfirmed,
+    /// A node fails to catch up with its own earlier copy of a counter that has been overwritten since.
+    CatchesUpWithItself,
+    /// A node accepts a proposal that carries its lock request, although the executor has read a different copy.
+    ProposalBaseUnchecked,
+    /// The executor of such a proposal votes although no other node has accepted it.
+    VotesWithoutAcceptance,
     /// `SET` replaces only the versions that its first home holds.
     OverwritesUnread,
     /// After the read of a `SET` has timed out, a home node counts towards the write quorum even if it holds a version
@@ -211,7 +217,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 98] = [
+    pub const ALL: [Mutation; 101] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -300,6 +306,9 @@ impl Mutation {
         Mutation::WritesWithoutLocks,
         Mutation::RepeatsLostForward,
         Mutation::HandsOverUnconfirmed,
+        Mutation::CatchesUpWithItself,
+        Mutation::ProposalBaseUnchecked,
+        Mutation::VotesWithoutAcceptance,
         Mutation::OverwritesUnread,
         Mutation::LateHomeUnchecked,
         Mutation::DraftBaseUnchecked,

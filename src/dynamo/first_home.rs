@@ -484,7 +484,10 @@ impl Leases {
             }
             None => Standing::Unknown,
         };
-        self.probe_after(home.tag, if standing.lacks_lease() { TICK } else { renew_after }, now);
+        let pause = if standing.lacks_lease() { TICK } else { renew_after };
+        if peer.is_due(pause, now) {
+            self.probe_after(home.tag, pause, now);
+        }
         standing
     }
 
@@ -510,7 +513,7 @@ impl Leases {
     fn probe_after(&mut self, tag: NodeTag, pause: Duration, now: Duration) {
         let (serial, timeout) = (self.status.serial, self.timeout);
         let peer = self.peer(tag, now);
-        if peer.probe.is_none() && peer.probed_at.is_none_or(|at| now >= at + pause) {
+        if peer.is_due(pause, now) {
             let lease = peer.timeout(timeout);
             peer.probe = Some((now, serial, lease));
             self.to_probe.push((tag, lease));
@@ -532,6 +535,10 @@ impl Leases {
 impl Peer {
     fn new(connects_by: Duration) -> Peer {
         Peer { connects_by, ..Peer::default() }
+    }
+
+    fn is_due(&self, pause: Duration, now: Duration) -> bool {
+        self.probe.is_none() && self.probed_at.is_none_or(|at| now >= at + pause)
     }
 
     fn is_probed(&self, now: Duration) -> bool {

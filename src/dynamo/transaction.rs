@@ -12,6 +12,7 @@
 //! 5. Once a majority has applied each write, it releases the group, and the nodes forget their votes.
 //!
 //! Clients usually get their replies after step 3, and the next group's step 1 directly follows step 4 on each link.
+//! A lone transaction at its first home node usually locks only that node in step 1, and the others in step 3.
 //!
 //! # Why the early reply is safe
 //! - A majority of each key's home nodes keeps the lock until it has the write. Any later write needs one of them.

@@ -69,10 +69,10 @@ fn a_running_script_is_left_out_and_does_not_prevent_a_snapshot() {
     let (mut script, mut connection) = (cluster.connect(1), cluster.connect(0));
     connection.done("SET before 1");
     script.send(&["EVAL", "redis.call('SET', KEYS[1], 1) while true do end", "1", "draft"]).unwrap();
-    wait::until("the script holds its locks", 30, || info::total(&cluster, "transaction_groups_open") == 3);
+    wait::until("the script holds its locks", 30, || info::total(&cluster, "transaction_groups_open") > 0);
     create(&mut connection);
     assert_eq!(names(&mut connection), ["before"]);
-    assert_eq!(info::total(&cluster, "transaction_groups_open"), 3, "the script has ended");
+    assert!(info::total(&cluster, "transaction_groups_open") > 0, "the script has ended");
 }
 
 #[test]

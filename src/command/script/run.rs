@@ -203,6 +203,7 @@ impl Supervisor<'_> {
             kind,
             quorums: (*r, *w),
             writes: true,
+            may_repeat: kind == TransactionKind::OptimisticScripts,
             sharing,
             first_attempt,
             holder: self.session.read_budget.holder.clone(),

@@ -28,12 +28,7 @@ use parking_lot::Mutex;
 use proposal::{KeyQueue, Queued, Replies};
 use round::Round;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// How long a key gets no draft after a refusal, in addition to a few round trips. A replica that has missed one draft
-/// refuses all later ones, so drafting has to pause until that replica has caught up.
-const SUSPENSION: Duration = Duration::from_millis(100);
 
 /// The operations that wait for a draft.
 #[derive(Default)]
@@ -88,7 +83,7 @@ impl Coordinator {
     }
 
     fn suspend_drafts(&self, key: Token) {
-        self.locks.drafts.suspend(key, Instant::now() + SUSPENSION + 4 * self.peers.round_trip());
+        self.locks.drafts.suspend(key, self.peers.round_trip());
     }
 
     /// Starts a round soon, if any operation is waiting.

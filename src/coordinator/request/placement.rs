@@ -92,6 +92,16 @@ pub fn is_alone(view: &View, key: &StorageKey, n: u8) -> bool {
     homes(view, key, n).eq(me) && other_homes(view, partition, key.database()).is_none_or(|homes| homes == me)
 }
 
+/// Whether no ring change is giving the key other home nodes or another policy.
+pub fn keeps_its_homes(view: &View, key: &StorageKey) -> bool {
+    view.other.as_ref().is_none_or(|other| {
+        let (partition, database) = (view.ring.partitions().of(key.token()), usize::from(key.database()));
+        let n = usize::from(view.policies[database].n);
+        other.policies[database] == view.policies[database]
+            && other.ring.homes(partition, n) == view.ring.homes(partition, n)
+    })
+}
+
 /// During a ring change, the partition's home nodes in the ring that takes only writes.
 pub fn other_homes(view: &View, partition: Partition, database: u8) -> Option<&[u16]> {
     let other = view.other.as_ref()?;

@@ -9,7 +9,8 @@
 //! | a read | here, unless too few home nodes are reachable |
 
 use super::placement::{
-    Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, policy, reaches,
+    Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, keeps_its_homes, policy,
+    reaches,
 };
 
 use crate::domain::causality::NodeTag;
@@ -153,7 +154,7 @@ pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
     policy.r == 2
         && policy.n <= 3
         && policy.quorums_overlap()
-        && view.other.is_none()
+        && keeps_its_homes(view, &operation.key)
         && (kind.is_read() || is_unconditional_write(kind))
         && kind.written_bytes() < DRAFT_BYTES_MAX
 }

@@ -19,6 +19,8 @@ pub(super) struct Distribution<'a> {
     calls: Calls<'a>,
     /// The home nodes that have not acknowledged their writes.
     missing: Nodes,
+    /// Whether a node had not accepted the writes, and had to be sent them.
+    pub has_lacked_vote: bool,
 }
 
 impl<'a> Distribution<'a> {
@@ -31,7 +33,8 @@ impl<'a> Distribution<'a> {
         let calls = Calls::new(participant, view, participant.peers.time_for(size_of_writes(&proposal.writes)))
             .extended(PROGRESS_MAX);
         let homes = proposal.placement.shares.iter().filter(|(_, share)| !share.is_empty());
-        Distribution { participant, view, group, proposal, calls, missing: homes.map(|(node, _)| *node).collect() }
+        let missing = homes.map(|(node, _)| *node).collect();
+        Distribution { participant, view, group, proposal, calls, missing, has_lacked_vote: false }
     }
 
     /// Sends every home node its writes.
@@ -69,12 +72,15 @@ impl<'a> Distribution<'a> {
 
     /// Waits for a majority and at least `w` of each key's home nodes, and then briefly for the others. Returns the
     /// nodes that have missed their writes, and whether every write is on enough nodes to end the group.
-    pub async fn finish(mut self, w: u8) -> (Vec<NodeTag>, bool) {
+    pub async fn finish(&mut self, w: u8) -> (Vec<NodeTag>, bool) {
         let processing_time = time_to_process(size_of_writes(&self.proposal.writes));
         while let Some((from, response)) = self.calls.next().await {
             match response {
                 Response::Done => self.missing.retain(|node| *node != from),
-                Response::NoVote => self.send_writes_to(from),
+                Response::NoVote => {
+                    self.has_lacked_vote = true;
+                    self.send_writes_to(from);
+                }
                 _ => {}
             }
             if self.has_quorums(w) {

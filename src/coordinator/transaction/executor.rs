@@ -7,6 +7,7 @@
 pub mod group;
 pub mod turn;
 
+use super::options::TransactionOptions;
 use super::participant::Participant;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::operation::Failure;
@@ -39,13 +40,21 @@ const LINGER_DIVISOR: u32 = 4;
 /// The resolution of timers. A group does not wait for more transactions if the wait would be shorter than this.
 const LINGER_MIN: Duration = Duration::from_millis(1);
 
-/// On a local network, new transactions wait for the latest running group until it has run for this long.
+/// On a local network, new transactions wait for the latest groups until those have run for this long.
 const BATCHING_MAX: Duration = Duration::from_millis(3);
 
 type Members = VecDeque<Waiting<Member>>;
 
-/// The keys that a group has taken from the queue, and its transactions that have not had their turn.
-type Started = (Vec<Token>, Members);
+/// When a group started, the keys that it has taken from the queue, and its transactions that have not had their turn.
+type Started = (Instant, Vec<Token>, Members);
+
+/// The groups that have started last.
+struct Latest {
+    started: Instant,
+    running: usize,
+    /// Whether a task is waiting to start the next groups.
+    has_timer: bool,
+}
 
 /// The groups that this node runs.
 pub struct Executor {
@@ -53,8 +62,9 @@ pub struct Executor {
     queue: Mutex<Queue<Member>>,
     /// Whether a task is about to start the groups that are ready.
     is_scheduled: AtomicBool,
-    /// When the latest group started, and whether a task is waiting to start the next one.
-    last_start: Mutex<Option<(Instant, bool)>>,
+    latest: Mutex<Option<Latest>>,
+    /// Makes every group lock its keys in a round of its own. Tests use this to reach that round.
+    pub(super) always_locks_first: AtomicBool,
     /// The number of groups that this node has committed.
     pub committed: AtomicU64,
 }
@@ -62,6 +72,7 @@ pub struct Executor {
 struct Member {
     keys: Vec<StorageKey>,
     writes: bool,
+    may_repeat: bool,
     /// The start of the transaction's first attempt, by which the queue is ordered.
     arrived: Instant,
     turn: oneshot::Sender<Result<GroupTurn, NotLocked>>,
@@ -69,8 +80,8 @@ struct Member {
 
 impl Executor {
     pub fn new(participant: Arc<Participant>) -> Arc<Executor> {
-        let (queue, is_scheduled, last_start, committed) = Default::default();
-        Arc::new(Executor { participant, queue, is_scheduled, last_start, committed })
+        let (queue, is_scheduled, latest, always_locks_first, committed) = Default::default();
+        Arc::new(Executor { participant, queue, is_scheduled, latest, always_locks_first, committed })
     }
 
     /// Whether a group is running.
@@ -81,15 +92,15 @@ impl Executor {
     /// Waits until a group has locked these keys and it is the caller's turn.
     pub(super) async fn take_turn(
         self: &Arc<Self>,
-        keys: Vec<StorageKey>,
-        writes: bool,
+        options: &TransactionOptions,
         sharing: Sharing,
-        first_attempt: Option<Instant>,
     ) -> Result<GroupTurn, NotLocked> {
+        let TransactionOptions { writes, may_repeat, first_attempt, .. } = *options;
+        let keys = options.keys.clone();
         let (turn, taken) = oneshot::channel();
         let wait = self.participant.peers.queue_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
-        let member = Member { keys, writes, arrived: first_attempt.unwrap_or_else(Instant::now), turn };
+        let member = Member { keys, writes, may_repeat, arrived: first_attempt.unwrap_or_else(Instant::now), turn };
         self.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member });
         if !self.is_scheduled.swap(true, SeqCst) {
             let executor = self.clone();
@@ -111,10 +122,11 @@ impl Executor {
 
     /// Starts the next groups, now or after a short wait. On a local network, a group's rounds cost more CPU than time.
     /// Waiting for a running group makes the next one larger, and lets the two share their frames and log writes.
+    /// Older groups are not waited for, because they are slow or stuck.
     fn start_groups_when_due(self: &Arc<Self>) {
-        let is_busy = self.participant.peers.membership.is_network_local() && self.is_busy();
-        let started = match &mut *self.last_start.lock() {
-            Some((started, has_timer)) if is_busy && started.elapsed() < BATCHING_MAX => {
+        let is_local = self.participant.peers.membership.is_network_local();
+        let started = match &mut *self.latest.lock() {
+            Some(Latest { started, running: 1.., has_timer }) if is_local && started.elapsed() < BATCHING_MAX => {
                 if std::mem::replace(has_timer, true) {
                     return;
                 }
@@ -126,20 +138,21 @@ impl Executor {
         let executor = self.clone();
         spawn(async move {
             sleep_until(started + BATCHING_MAX).await;
-            if executor.last_start.lock().is_some_and(|(latest, _)| latest == started) {
+            if executor.latest.lock().as_ref().is_some_and(|latest| latest.started == started) {
                 executor.start_groups();
             }
         });
     }
 
     fn start_groups(self: &Arc<Self>) {
+        let now = Instant::now();
         let groups = {
             let mut queue = self.queue.lock();
             queue.waiting.retain(|waiting| !waiting.member.turn.is_closed());
             queue.waiting.make_contiguous().sort_by_key(|waiting| waiting.member.arrived);
             let groups = queue.start();
             if !groups.is_empty() {
-                *self.last_start.lock() = Some((Instant::now(), false));
+                *self.latest.lock() = Some(Latest { started: now, running: groups.len(), has_timer: false });
             }
             groups
         };
@@ -147,7 +160,7 @@ impl Executor {
             let executor = self.clone();
             spawn(async move {
                 let keys: Vec<Token> = members.iter().flat_map(|waiting| &waiting.keys).copied().collect();
-                let mut started = Some((keys, VecDeque::from(members)));
+                let mut started = Some((now, keys, VecDeque::from(members)));
                 let _ = catch_panic(offload::scope(pin!(executor.execute_group(&mut started)))).await;
                 executor.free_queue_keys(started);
             });
@@ -156,8 +169,11 @@ impl Executor {
 
     /// Lets the next groups have a group's keys, and returns its remaining transactions to the queue.
     fn free_queue_keys(self: &Arc<Self>, started: Option<Started>) {
-        if let Some((keys, unfinished)) = started {
+        if let Some((started, keys, unfinished)) = started {
             self.queue.lock().finish(&keys, unfinished.into());
+            if let Some(latest) = self.latest.lock().as_mut().filter(|latest| latest.started == started) {
+                latest.running = latest.running.saturating_sub(1);
+            }
             self.start_groups_when_due();
         }
     }
@@ -165,7 +181,7 @@ impl Executor {
     /// Runs a group to its end. If the next groups may start earlier, it frees the group's keys and sets `started` to
     /// `None`.
     async fn execute_group(self: &Arc<Self>, started: &mut Option<Started>) {
-        let Some((_, members)) = started.as_mut() else { return };
+        let Some((_, _, members)) = started.as_mut() else { return };
         let Some((group, count)) = self.lock_and_fill(members).await else { return };
         let Some((mut group, kept)) = give_turns(group, members, count).await else { return };
         if !group.has_outcome() && kept.is_empty() {
@@ -201,7 +217,7 @@ impl Executor {
                 return None;
             }
         };
-        if count == members.len() && members[0].sharing > Sharing::Never {
+        if count == members.len() && members[0].sharing > Sharing::Never && !group.is_locked_only_here() {
             let fill = |members: &mut Members| {
                 let is_locked = |member: &Member| member.keys.iter().all(|key| group.covers(key));
                 members.extend(self.queue.lock().fill(MEMBERS_MAX.saturating_sub(members.len()), is_locked));
@@ -233,6 +249,13 @@ impl Executor {
                 RunningGroup::start(&self.participant).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
             for Waiting { member, .. } in members.iter().filter(|waiting| waiting.member.writes) {
                 group.expect_writes(&member.keys);
+            }
+            // A larger group shares its rounds anyway, and would have more to repeat.
+            if let ([Waiting { member: Member { may_repeat: true, .. }, .. }], Locking::Try) = (members, locking)
+                && !self.always_locks_first.load(Relaxed)
+                && group.lock_only_here(keys).await
+            {
+                return Ok(group);
             }
             match group.lock(keys, locking).await.inspect_err(|_| group.abort()) {
                 Err(NotLocked::Contended) => {}

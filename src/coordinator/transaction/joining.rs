@@ -4,40 +4,20 @@ use super::calls::homes_of;
 use super::executor::turn::GroupTurn;
 use super::mode::{Facts, Mode, TransactionKind, mode};
 use super::open::State;
+use super::options::TransactionOptions;
 use crate::coordinator::Coordinator;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::peers::RETRY_PAUSE;
-use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::homes::majority;
 use crate::dynamo::transaction::lock_round::{NotLocked, too_few};
 use crate::dynamo::transaction::queue::Sharing;
 use crate::membership::view::View;
-use crate::runtime::memory_budget::Holder;
 use crate::runtime::offload;
 use smallvec::SmallVec;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::{Instant, sleep};
-
-/// The keys and options with which a transaction begins.
-pub struct TransactionOptions {
-    /// The keys that the commands declare.
-    pub keys: Vec<StorageKey>,
-    /// The kind of commands that the transaction runs.
-    pub kind: TransactionKind,
-    /// The connection's R and W. With `None`, the database's value applies.
-    pub quorums: (Option<u8>, Option<u8>),
-    /// Whether the transaction may write, and so needs W home nodes if that is more than a majority.
-    pub writes: bool,
-    /// Which other transactions may join the same group.
-    pub sharing: Sharing,
-    /// When the first attempt started. In a cluster, this lets a restarted transaction keep its place in the queue.
-    pub first_attempt: Option<Instant>,
-    /// The client's memory account.
-    pub holder: Arc<Holder>,
-}
 
 /// Locks the keys. Returns `None` if the commands have to run as plain ones.
 pub(super) async fn join(
@@ -89,7 +69,7 @@ pub(super) async fn join(
 
 /// Chooses the mode, and takes a turn if that mode needs locks.
 async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mode, Option<GroupTurn>) {
-    let TransactionOptions { ref keys, kind, quorums, writes, mut sharing, first_attempt, .. } = *options;
+    let TransactionOptions { ref keys, kind, quorums, writes, mut sharing, .. } = *options;
     if offload::is_large(keys.len(), 0) {
         sharing = Sharing::Never;
     }
@@ -140,7 +120,7 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
     if !matches!(chosen, Mode::Isolated | Mode::InPlace) {
         return (chosen, None);
     }
-    match coordinator.executor.take_turn(keys.clone(), writes, sharing, first_attempt).await {
+    match coordinator.executor.take_turn(options, sharing).await {
         Ok(turn) => (chosen, Some(turn)),
         Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
             (choose(Some(failure), false, has_lost_data), None)

@@ -72,9 +72,11 @@ impl Routing {
         let _ = self.execute.set(execute);
     }
 
-    /// Sets whether this node forwards transactions. Tests turn that off to choose the executor.
+    /// Sets whether this node forwards transactions, and commits them in one round. Tests turn both off to choose the
+    /// executor, and to interrupt it while other nodes hold its locks.
     pub fn set_enabled(&self, is_enabled: bool) {
         self.is_disabled.store(!is_enabled, Relaxed);
+        self.executor.always_locks_first.store(!is_enabled, Relaxed);
     }
 
     /// Adds a detour that this node or another has announced.

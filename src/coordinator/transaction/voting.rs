@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a node that reports progress may take to log a small vote.
-const VOTE_TIME_MAX: Duration = Duration::from_secs(3);
+pub(super) const VOTE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The time that a heavily loaded node needs for this much data.
 pub(super) fn time_to_process(bytes: usize) -> Duration {

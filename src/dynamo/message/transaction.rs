@@ -6,12 +6,16 @@ use super::change::Ballot;
 use super::data_plane::{DATA, RequestKind};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// Most messages and notes fit into this size, so their buffers need not grow.
+const USUAL_BYTES: usize = 256;
 
 /// Identifies a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -201,6 +205,23 @@ pub enum Request {
     ProposeRecorded(GroupHeader, Arc<[Write]>, bool, Arc<[Record]>),
     /// Asks the node to grant no more locks to the groups that these executors have started so far.
     Bar(Vec<NodeTag>),
+    /// Like [`Request::ProposeRecorded`], for a group that has locked its keys only at its executor.
+    LockAndPropose(Box<Conditional>),
+}
+
+/// A proposal that a node accepts only if it can lock the keys, and has the copies that the group has read.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Conditional {
+    /// The group.
+    pub group: GroupHeader,
+    /// Every key of the group, with the digest of the executor's copy.
+    pub bases: Vec<(StorageKey, Digest)>,
+    /// When the executor locked them, in Unix milliseconds. The group may have found anything live that expired later.
+    pub locked_ms: u64,
+    /// The writes.
+    pub writes: Arc<[Write]>,
+    /// The forwarded requests that take effect with them.
+    pub records: Arc<[Record]>,
 }
 
 /// The response to a [`Request`].
@@ -244,6 +265,8 @@ pub enum Response {
     Fenced(RequestId),
     /// The executors are barred, and these groups of theirs are open at the node.
     Barred(Vec<GroupId>),
+    /// The conditions of a proposal are not met, so the node has not voted.
+    Declined,
 }
 
 /// A node's copies of some keys.
@@ -274,13 +297,15 @@ impl Response {
 impl Request {
     /// Encodes the request as the body of a frame.
     pub fn body(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![DATA, RequestKind::Transaction as u8]).unwrap_or_default()
+        let mut body = Vec::with_capacity(USUAL_BYTES);
+        body.extend([DATA, RequestKind::Transaction as u8]);
+        postcard::to_extend(self, body).unwrap_or_default()
     }
 }
 
 /// Encodes a response, or anything that a node logs for a group.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(value).unwrap_or_default()
+    postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES)).unwrap_or_default()
 }
 
 /// Decodes the output of [`encode`], or a request without its first two bytes.

@@ -94,9 +94,8 @@ pub async fn finish(
         delivery = Some(server.coordinator.deliveries.begin(popped, session.acks.ticket().as_deref()).await);
     }
     let found_nothing = is_null(&pending[position]);
-    // An empty result needs no commit, unless another member of the group may have emptied the key. `XREADGROUP` may have
-    // created its consumer, too.
-    if found_nothing && matches!(line, Line::List | Line::SortedSet) && !isolation.shares_group().await {
+    // An empty result usually needs no commit, but `XREADGROUP` may have created its consumer.
+    if found_nothing && matches!(line, Line::List | Line::SortedSet) && !isolation.has_unconfirmed_reads().await {
         isolation.abort();
     }
     isolation.commit(pending).await;

@@ -99,9 +99,10 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         };
         let count = (next..next + most).take_while(|number| *number == next || joins(*number)).count();
         self.isolation.end = next + count;
+        let may_repeat = self.repeatable.is_some() || self.block(next).is_some();
         let begun = self
             .isolation
-            .begin(&self.server.coordinator, self.session, kind, (first..first + count, &self.requests))
+            .begin(&self.server.coordinator, self.session, kind, (first..first + count, &self.requests), may_repeat)
             .await;
         self.pending[first..first + count].iter_mut().for_each(|one| one.refusal = begun.clone().err().map(Box::new));
         self.timings.read();

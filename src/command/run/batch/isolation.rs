@@ -79,6 +79,7 @@ pub fn options(
     session: &Session,
     requests: &[Request],
     kind: Option<TransactionKind>,
+    may_repeat: bool,
 ) -> Option<TransactionOptions> {
     let (databases, mut index) = (coordinator.databases(), session.database);
     let mut keys = if kind.is_none() { session.watches.keys() } else { Vec::new() };
@@ -112,6 +113,8 @@ pub fn options(
         kind,
         quorums: (session.r, session.w),
         writes: writes || has_script,
+        // A script in an `EXEC` waits long for its undeclared keys.
+        may_repeat: may_repeat && !has_script,
         sharing,
         first_attempt: None,
         holder: session.read_budget.holder.clone(),
@@ -136,11 +139,12 @@ impl Isolation {
         session: &Session,
         kind: Option<TransactionKind>,
         (positions, requests): (Range<usize>, &[Request]),
+        may_repeat: bool,
     ) -> Result<(), Reply> {
         offload::begin_if(session.transaction.as_ref().is_some_and(|queue| offload::is_large(queue.len(), 0))).await;
         let options = match &session.transaction {
-            Some(queue) => options(coordinator, session, queue.requests(), None),
-            None => options(coordinator, session, &requests[positions.clone()], kind),
+            Some(queue) => options(coordinator, session, queue.requests(), None, may_repeat),
+            None => options(coordinator, session, &requests[positions.clone()], kind, may_repeat),
         };
         self.begin_with(coordinator, session, positions, options).await
     }
@@ -183,10 +187,10 @@ impl Isolation {
         }
     }
 
-    /// Whether the open transaction may have read the uncommitted writes of others in its group.
-    pub async fn shares_group(&mut self) -> bool {
+    /// See [`Transaction::has_unconfirmed_reads`].
+    pub async fn has_unconfirmed_reads(&mut self) -> bool {
         match &self.open {
-            Some((_, transaction)) => transaction.shares_group().await,
+            Some((_, transaction)) => transaction.has_unconfirmed_reads().await,
             None => false,
         }
     }

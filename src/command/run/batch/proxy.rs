@@ -158,8 +158,9 @@ pub(super) fn run<'a>(
 
 impl RequestBatch<'_, Detached> {
     fn transaction_options(&self, shape: Shape) -> Option<TransactionOptions> {
-        let options =
-            |requests: &[Request], kind| isolation::options(&self.server.coordinator, self.session, requests, kind);
+        let options = |requests: &[Request], kind| {
+            isolation::options(&self.server.coordinator, self.session, requests, kind, true)
+        };
         match shape {
             // A script opens its own transaction.
             Shape::Scripts => None,

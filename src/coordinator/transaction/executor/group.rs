@@ -4,6 +4,7 @@ mod hosts;
 mod locking;
 mod optimistic;
 mod durability;
+mod one_round;
 mod commit;
 
 use crate::coordinator::transaction::participant::Participant;
@@ -52,6 +53,8 @@ pub struct RunningGroup {
     /// The group's header. Its list of acceptors is empty until the first key is locked.
     header: GroupHeader,
     keys: LockedKeys,
+    /// When the keys were locked, in Unix milliseconds, if [only this node](one_round) has locked them so far.
+    locked_here_ms: Option<u64>,
     /// The keys that the current transaction uses without a lock, with this node's copies from before their first use.
     optimistic: IndexMap<StorageKey, SharedSummary, foldhash::fast::RandomState>,
     /// The nodes that may hold locks or votes for the group.
@@ -112,6 +115,7 @@ impl RunningGroup {
             commit_guard: None,
             header: GroupHeader { id, acceptors: Arc::default(), needs_fsync: false },
             keys: IndexMap::default(),
+            locked_here_ms: None,
             optimistic: IndexMap::default(),
             asked: BTreeSet::new(),
             full: BTreeSet::new(),

@@ -98,6 +98,8 @@ impl Participant {
         };
         let writes: Option<Vec<Write>> = positions.iter().map(|at| accepted.get(*at as usize).cloned()).collect();
         let response = match writes {
+            // An empty batch would wait for all earlier ones.
+            Some(writes) if writes.is_empty() => Response::Done,
             Some(writes) => self.merge_writes(writes, false).await,
             None => Response::NoVote,
         };

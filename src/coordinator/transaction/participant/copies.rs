@@ -3,6 +3,7 @@
 use super::Participant;
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::coordinator::transaction::calls::{Calls, homes_of};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::record::{Record, is_large_collection, is_whole};
@@ -137,6 +138,10 @@ impl Participant {
     }
 
     async fn catch_up_with_one(&self, view: &View, Source { key, node, summary }: &Source) -> bool {
+        // A copy has seen its own past, even if its summary no longer shows the increments of an overwritten counter.
+        if *node == view.own().tag && !is_broken(Mutation::CatchesUpWithItself) {
+            return true;
+        }
         // Fetching a small copy is faster than waiting for a timer.
         let first = if self.replica.has_index(key) { 0 } else { RETRY_DELAYS.len() as u8 };
         for waited in first..WAITS_MAX {

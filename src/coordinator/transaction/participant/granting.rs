@@ -4,22 +4,32 @@ use super::notes::{Note, note_key};
 use super::{Participant, QUEUE_WAIT, tokens};
 use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::coordinator::transaction::footprint::LOCK_BYTES;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::transaction::{GroupHeader, Response, encode};
+use crate::dynamo::message::change::Ballot;
+use crate::dynamo::message::transaction::{Conditional, Decision, GroupHeader, Response, encode};
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A key that expired less than this long ago may still be live by the clock of the executor.
 const CLOCK_SKEW_MS: u64 = 1000;
 
+/// What a node does once it has granted a lock.
+pub(super) enum Purpose {
+    /// It describes its copies, and adds the small ones at these positions.
+    Report(Vec<u32>),
+    /// It accepts this proposal if the conditions are met.
+    Accept(Box<Conditional>),
+}
+
 impl Participant {
-    /// Grants a lock, and adds the small copies of the keys at the positions `fetched` to the response.
+    /// Grants a lock.
     pub(super) fn lock(
         self: &Arc<Self>,
         group: GroupHeader,
         keys: Vec<StorageKey>,
         may_wait: bool,
-        fetched: Vec<u32>,
+        purpose: Purpose,
         respond: Respond,
     ) {
         // The request joins the lock queues before this returns, because the next frame may release the group.
@@ -60,6 +70,9 @@ impl Participant {
             if timeout(QUEUE_WAIT, granted).await.is_err() {
                 return respond(Response::Queued);
             }
+            if participant.is_unsure() && matches!(purpose, Purpose::Accept(_)) {
+                return respond(Response::Declined);
+            }
             if participant.is_unsure()
                 && let Err(response) = Box::pin(participant.compare_with_homes(group.id, &keys)).await
             {
@@ -68,14 +81,20 @@ impl Participant {
             if participant.locks.drafts.would_hide(keys.iter().map(StorageKey::token), group.id.timestamp) {
                 return respond(Response::Refused);
             }
-            let after_ms = participant.replica.clock.now_ms().saturating_sub(CLOCK_SKEW_MS);
-            let (copies, deadline) = participant.inspect_with_deadline(&keys, after_ms).await;
-            // A transaction's clock is frozen, so it may still extend a key or a field after its deadline. No read may
-            // see it as expired in the meantime.
-            if let Some(at_ms) = deadline {
-                locks.iter().for_each(|lock| lock.fence(at_ms));
-            }
-            let response = participant.with_small_copies(copies, &keys, &fetched);
+            let response = match &purpose {
+                Purpose::Report(fetched) => {
+                    let after_ms = participant.replica.clock.now_ms().saturating_sub(CLOCK_SKEW_MS);
+                    let (copies, deadline) = participant.inspect_with_deadline(&keys, after_ms).await;
+                    // A transaction's clock is frozen, so it may still extend a key or a field after its deadline. No
+                    // read may see it as expired in the meantime.
+                    if let Some(at_ms) = deadline {
+                        locks.iter().for_each(|lock| lock.fence(at_ms));
+                    }
+                    participant.with_small_copies(copies, &keys, fetched)
+                }
+                Purpose::Accept(proposal) if participant.meets(proposal, &keys).await => Response::Done,
+                Purpose::Accept(_) => return respond(Response::Declined),
+            };
             let keys: Arc<[StorageKey]> = keys.into();
             let note = encode(&Note::Lock(group.clone(), keys.clone()));
             let memory = participant.charge_group(group.id, note.len() + keys.len() * LOCK_BYTES / 2);
@@ -88,7 +107,27 @@ impl Participant {
             entry.keys.push(keys);
             entry.memory.extend(memory);
             let (key, sync) = (note_key(group.id, entry.notes), group.needs_fsync);
-            participant.log(key, note, sync, response, respond);
+            let Purpose::Accept(proposal) = purpose else { return participant.log(key, note, sync, response, respond) };
+            // The vote follows in the same log.
+            participant.log(key, note, sync, response, Box::new(drop));
+            drop(state);
+            let decision = Some(Decision::Commit(proposal.writes));
+            participant.vote(group, Ballot::default(), decision, (true, &proposal.records), respond);
         });
+    }
+
+    /// Whether this node's locked copies equal the executor's, and no read can have seen any of them expire since.
+    async fn meets(&self, proposal: &Conditional, keys: &[StorageKey]) -> bool {
+        let (copies, deadline) = self.inspect_with_deadline(keys, proposal.locked_ms).await;
+        let digests = copies.summaries.iter().map(|copy| copy.as_ref().map(|copy| copy.digest));
+        copies.is_writable
+            && deadline.is_none_or(|at_ms| at_ms > self.replica.clock.now_ms())
+            && (digests.eq(proposal.bases.iter().map(|(_, base)| Some(*base)))
+                || is_broken(Mutation::ProposalBaseUnchecked))
+    }
+
+    /// Whether one of these keys or their fields has expired after the given Unix millisecond.
+    pub async fn has_expired_since(&self, keys: &[StorageKey], since_ms: u64) -> bool {
+        self.inspect_with_deadline(keys, since_ms).await.1.is_some_and(|at_ms| at_ms <= self.replica.clock.now_ms())
     }
 }

@@ -1,5 +1,6 @@
 //! Serves the transaction requests of executors and recoveries.
 
+use super::granting::Purpose;
 use super::{Participant, tokens};
 use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::dynamo::message::change::Ballot;
@@ -15,6 +16,9 @@ impl Participant {
                 if self.abstains_from(group.id) =>
             {
                 respond(Response::Abstained)
+            }
+            Request::LockAndPropose(proposal) if self.abstains_from(proposal.group.id) || self.replica.is_stalled() => {
+                respond(Response::Declined)
             }
             Request::Lock(group, keys, _) | Request::LockAndFetch(group, keys, ..) if self.abstains_from(group.id) => {
                 // This node may become the first home of the keys while the group is still running.
@@ -40,8 +44,16 @@ impl Participant {
             }
             Request::ListGroups => respond(self.list_groups()),
             Request::Bar(executors) => self.bar(&executors, respond),
-            Request::Lock(group, keys, may_wait) => self.lock(group, keys, may_wait, Vec::new(), respond),
-            Request::LockAndFetch(group, keys, may_wait, fetched) => self.lock(group, keys, may_wait, fetched, respond),
+            Request::Lock(group, keys, may_wait) => {
+                self.lock(group, keys, may_wait, Purpose::Report(Vec::new()), respond)
+            }
+            Request::LockAndFetch(group, keys, may_wait, fetched) => {
+                self.lock(group, keys, may_wait, Purpose::Report(fetched), respond)
+            }
+            Request::LockAndPropose(proposal) => {
+                let keys = proposal.bases.iter().map(|(key, _)| key.clone()).collect();
+                self.lock(proposal.group.clone(), keys, false, Purpose::Accept(proposal), respond)
+            }
             Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, (false, &[]), respond),
             Request::Propose(group, writes) => {
                 self.vote(group, Ballot::default(), Some(Decision::Commit(writes)), (true, &[]), respond)

@@ -1,6 +1,7 @@
 //! Commits a group at its executor: proposes the writes, has them applied, and releases the locks.
 
-use super::{Committed, Replication, RunningGroup};
+use super::one_round::Verdict;
+use super::{Committed, QUEUED_MAX, Replication, RunningGroup};
 use crate::coordinator::transaction::distribution::Distribution;
 use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
 use crate::coordinator::transaction::participant::QUEUE_WAIT;
@@ -12,6 +13,7 @@ use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::{Ending, Request, Write, size_of_writes};
 use crate::dynamo::transaction::homes::{Homes, Nodes, majority};
+use crate::dynamo::transaction::lock_round::Locking;
 use crate::dynamo::transaction::locked_key::LockedKey;
 use crate::dynamo::transaction::votes::Tally;
 use crate::runtime::offload;
@@ -93,7 +95,6 @@ impl RunningGroup {
 
     /// Returns the home nodes that have not acknowledged their writes.
     async fn decide_and_apply(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Result<Vec<NodeTag>, Failure> {
-        let (view, header) = (self.view.clone(), self.header.clone());
         let writes: Arc<[Write]> =
             self.collect_writes().await.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?.into();
         if size_of_writes(&writes) > COMMIT_BYTES_MAX {
@@ -104,10 +105,13 @@ impl RunningGroup {
             self.holds_locks = true;
             return Ok(Vec::new());
         }
-        if !self.secure_locks(&writes).await {
+        let is_one_round =
+            self.is_locked_only_here() && !keeps_locks && !self.header.needs_fsync && self.may_reply_early(&writes);
+        if !is_one_round && !self.prepare_proposal(&writes).await {
             self.abort();
             return Err(Failure::Aborted);
         }
+        let (view, header) = (self.view.clone(), self.header.clone());
         if is_broken(Mutation::AppliesBeforeCommit) {
             let own = writes.iter().filter(|write| self.keys[&write.key].host == view.me as u16);
             self.participant.merge_writes(own.cloned().collect(), false).await;
@@ -122,10 +126,23 @@ impl RunningGroup {
         }
         // From here on, only a decision may release the locks. Even a read-only group needs a decision, as proof that
         // no recovery has released its locks.
-        let (tally, is_fenced) = self.participant.propose(&view, &header, Ballot::default(), &proposal).await;
-        if !matches!(tally, Tally::Agreed(_)) {
-            return self.recover_own().await;
-        }
+        let is_fenced = if is_one_round {
+            match self.propose_with_locks(&proposal).await {
+                Verdict::Committed => true,
+                Verdict::Declined => {
+                    // This node's ledger would take the release for a commit.
+                    self.participant.ledger.lock().end_group(header.id, false);
+                    self.abort();
+                    return Err(Failure::Aborted);
+                }
+                Verdict::InDoubt => return self.recover_own().await,
+            }
+        } else {
+            match self.participant.propose(&view, &header, Ballot::default(), &proposal).await {
+                (Tally::Agreed(_), is_fenced) => is_fenced,
+                _ => return self.recover_own().await,
+            }
+        };
         if is_broken(Mutation::UnlocksBeforeApply) {
             self.abort();
             tokio::time::sleep(QUEUE_WAIT).await;
@@ -150,8 +167,22 @@ impl RunningGroup {
         if is_early {
             self.participant.own_groups.note_applied(header.id, &missed);
         }
+        if is_one_round && distribution.has_lacked_vote {
+            // A node that is behind would decline every further group on a busy key.
+            self.suspend_one_round();
+        } else if is_one_round && is_early && missed.is_empty() {
+            // All nodes have unlocked the keys, so nothing waits for the release.
+            self.participant.release_later(&view, std::mem::take(&mut self.asked), &header);
+        }
         self.holds_locks = is_on_majority;
         if is_on_majority { Ok(missed) } else { Err(Failure::InDoubt) }
+    }
+
+    /// Makes sure that a majority has the locks, durably if necessary, and can apply the writes.
+    async fn prepare_proposal(&mut self, writes: &[Write]) -> bool {
+        (!self.is_locked_only_here() || self.lock(&[], Locking::Within(QUEUED_MAX)).await.is_ok())
+            && self.spread_bases(writes).await.is_some()
+            && self.secure_locks(writes).await
     }
 
     fn proposal(&mut self, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {

@@ -239,7 +239,7 @@ impl RunningGroup {
         }
     }
 
-    /// The writes of all hosts, once a majority is able to apply each of them.
+    /// The writes of all hosts.
     pub(super) async fn collect_writes(&mut self) -> Option<Vec<Write>> {
         let workspace = std::mem::replace(&mut self.workspace, Workspace::new(&self.participant.replica));
         let mut writes = workspace.into_writes(&self.participant.replica).filter(|_| !self.is_broken)?;
@@ -255,7 +255,11 @@ impl RunningGroup {
                 writes.extend(more);
             }
         }
-        // Deltas are useless without their base state, and the host may fail.
+        Some(writes)
+    }
+
+    /// Makes a majority able to apply each write. Deltas are useless without their base state, and the host may fail.
+    pub(super) async fn spread_bases(&self, writes: &[Write]) -> Option<()> {
         let (mut sources, mut doubtful) = (BTreeMap::<u16, Vec<Source>>::new(), Vec::new());
         for Write { key, state, .. } in writes.iter().filter(|_| !is_broken(Mutation::ChangesOnLoneCopy)) {
             let NewState::Changes(changes) = state else { continue };
@@ -274,6 +278,6 @@ impl RunningGroup {
                 .iter()
                 .all(|locked| locked.homes.count(|node| has_it(locked, node)) >= majority(locked.homes.read.len()))
         };
-        is_enough(&self.catch_up(sources, is_enough).await).then_some(writes)
+        is_enough(&self.catch_up(sources, is_enough).await).then_some(())
     }
 }

@@ -21,6 +21,13 @@ const FETCHED_KEYS_MAX: usize = 512;
 impl RunningGroup {
     /// Locks keys that the group does not hold yet. After an error, some nodes keep their locks until the group ends.
     pub async fn lock(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
+        if self.is_locked_only_here() {
+            return Box::pin(self.complete_locks(keys, locking)).await;
+        }
+        self.lock_at_homes(keys, locking).await
+    }
+
+    pub(super) async fn lock_at_homes(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
         let mut round = self.plan_round(keys, locking);
         let silences = self.participant.first_homes.silences.load(Relaxed);
         self.collect_grants(&mut round, locking.patience()).await?;

@@ -89,7 +89,7 @@ impl RunningGroup {
         true
     }
 
-    fn is_current(&self, key: &StorageKey, read: &Summary) -> bool {
+    pub(super) fn is_current(&self, key: &StorageKey, read: &Summary) -> bool {
         let locked = &self.keys[key];
         let is_unchanged = match self.workspace.is_borrowed(key) {
             true => locked.is_absent(),
