@@ -5,8 +5,8 @@
 //! - They still get about a tenth of a contested core, so their work always finishes.
 //! - Only Linux has priorities for threads. A simulation runs all this work like any other.
 
-use super::env::{spawn_blocking, yield_to_ready};
-use super::{heap, offload};
+use crate::runtime::env::{spawn_blocking, yield_to_ready};
+use crate::runtime::{heap, offload};
 use crate::util::simulated::is_simulated;
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::Cell;

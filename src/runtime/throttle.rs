@@ -18,7 +18,7 @@ pub mod aimd;
 pub mod steering;
 pub mod task;
 
-use super::background;
+use crate::runtime::background;
 use crate::runtime::throttle::aimd::{BUCKETS, Latencies, RateLimit, Settings};
 use crate::util::striped::Striped;
 use parking_lot::Mutex;
