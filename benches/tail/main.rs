@@ -2,7 +2,10 @@
 //!
 //! ```text
 //! benches/tail/run [--binary PATH] [--record] [--quick] [--only SCENARIO,...] [--rate REQUESTS_PER_SECOND] [--svg docs/latency.svg]
+//! benches/tail/run [--binary PATH] [--record] [--quick] --versus RUNS
 //! ```
+//!
+//! With `--versus`, it [compares](versus) three nodes with Redis instead.
 //!
 //! The benchmark runs five nodes as real processes (N=3, R=W=2, everysec). Proxies give each link a round trip of 2 ms.
 //! The load is a mix of plain commands and scripts ([`COMMANDS`]). A closed loop first finds the maximum rate.
@@ -30,6 +33,7 @@ mod statistics;
 #[expect(dead_code, reason = "its tests are run with the load generator")]
 mod replies;
 mod stage;
+mod versus;
 #[path = "../load/wire.rs"]
 mod wire;
 
@@ -61,7 +65,6 @@ const DISK_MEBIBYTES: u64 = 4096;
 /// The smallest default cache size. It keeps memtables small enough to fill during a phase.
 const CACHE_BYTES: &str = "64mb";
 const PAGE: &str = "docs/measurements.md";
-const MARKS: [&str; 2] = ["<!-- benches/tail -->", "<!-- end of benches/tail -->"];
 
 /// The size of a run.
 struct Extent {
@@ -110,6 +113,11 @@ fn command() -> Command {
             .long("rate")
             .value_parser(value_parser!(u64).range(1..))
             .help("Requests per second; by default, a third of the measured maximum"),
+        Arg::new("versus")
+            .long("versus")
+            .value_name("RUNS")
+            .value_parser(value_parser!(u64).range(1..))
+            .help("Compares three nodes with Redis during background work instead, in this many runs"),
         Arg::new("svg").long("svg").default_value("docs/latency.svg").help("Where the picture goes"),
     ])
 }
@@ -125,6 +133,19 @@ fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
         false => Extent { keys: 300_000, rate, scale: 1.0, scenarios },
     };
     let about = machine::about();
+    if let Some(runs) = matches.get_one::<u64>("versus") {
+        let keys = if matches.get_flag("quick") { extent.keys } else { versus::KEYS };
+        let method = format!(
+            "{about} The load is an open loop of {} `GET` and `SET` commands per second on {keys} keys. Each cell is \
+             the median and range of {runs} runs.",
+            extent.rate.unwrap_or(versus::RATE)
+        );
+        let lines = [vec![method, String::new()], versus::measure(*runs, &Extent { keys, ..extent })?].concat();
+        if matches.get_flag("record") {
+            write_page(&lines, "benches/tail --versus")?;
+        }
+        return Ok(lines);
+    }
     let (top, rate, played) = load(&extent)?;
     let found: Vec<(Phase, Figures)> =
         played.phases.iter().map(|phase| (phase.clone(), Figures::of(phase, &played.load.samples))).collect();
@@ -137,7 +158,7 @@ fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
     lines.push(String::new());
     lines.extend(table::lines(rate, &found));
     if matches.get_flag("record") {
-        write_page(&lines)?;
+        write_page(&lines, "benches/tail")?;
     }
     Ok(lines)
 }
@@ -213,10 +234,10 @@ fn paragraph(about: &str, extent: &Extent, top: Option<u64>, rate: u64, played: 
     )
 }
 
-fn write_page(lines: &[String]) -> Result<(), String> {
+fn write_page(lines: &[String], name: &str) -> Result<(), String> {
     let text = std::fs::read_to_string(PAGE).map_err(|error| format!("{PAGE} cannot be read: {error}"))?;
-    let [begin, end] = MARKS;
-    let new = marked::replaced(&text, begin, end, lines)
+    let (begin, end) = (format!("<!-- {name} -->"), format!("<!-- end of {name} -->"));
+    let new = marked::replaced(&text, &begin, &end, lines)
         .ok_or_else(|| format!("{PAGE} lacks the marks {begin} and {end}; it was not changed"))?;
     std::fs::write(PAGE, new).map_err(|error| format!("{PAGE} cannot be written: {error}"))
 }
