@@ -136,11 +136,12 @@ where
     let word = (length | (length.count_ones() & 1) << 31).to_le_bytes();
     let mut head = [0; HEAD_BYTES];
     head[..4].copy_from_slice(&word);
+    // The length stands in for the checksum, so that one call covers the header.
+    head[4..8].copy_from_slice(&word);
     head[8] = kind.byte();
     head[9..].copy_from_slice(&id.to_le_bytes());
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&word);
-    crc.update(&head[OUTER_BYTES..]);
+    crc.update(&head[4..]);
     parts.for_each(|part| crc.update(part));
     head[4..8].copy_from_slice(&crc.finalize().to_le_bytes());
     head

@@ -55,12 +55,16 @@ const AMOUNT_BYTES: usize = 8;
 const NUMBER_BYTES_MIN: usize = 1;
 const REPLY_BYTES_MIN: usize = 5;
 
+/// The expected size of a forwarded write of a small value, with its request ID.
+const REQUEST_BYTES: usize = 256;
+
 /// The expected size of an outcome whose context has three actors.
 const OUTCOME_BYTES: usize = 96;
 
 /// The body that forwards these operations.
 pub fn request_body<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<u8> {
-    let mut out = vec![DATA, RequestKind::Forward as u8];
+    let mut out = Vec::with_capacity(REQUEST_BYTES);
+    out.extend([DATA, RequestKind::Forward as u8]);
     operations.for_each(|operation| put_operation(&mut out, operation));
     out
 }

@@ -81,6 +81,7 @@ pub enum NewState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RequestId {
     /// A random number for the requests that one process forwards to one node.
+    #[serde(with = "postcard::fixint::le")]
     pub stream: u64,
     /// The request's position in the stream.
     pub number: u64,
