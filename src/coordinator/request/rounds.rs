@@ -162,9 +162,10 @@ impl<'a> Rounds<'a> {
                     if !self.avoid.contains(&node) {
                         self.avoid.push(node);
                     }
-                    if !operation.kind.is_read() && !self.not_writing.contains(&node) {
-                        self.not_writing.push(node);
-                        // Finding out that the write has not run may have used up its time.
+                    let is_refused_write = !operation.kind.is_read() && !self.not_writing.contains(&node);
+                    self.not_writing.extend(is_refused_write.then_some(node));
+                    // Finding out that a write has not run, or that a disk has stalled, may have used up the time.
+                    if is_refused_write || self.coordinator.first_homes.is_replaceable(node) {
                         self.deadline = self.deadline.max(Instant::now() + self.coordinator.request_timeout());
                     }
                     not_started.push((at, *operation));

@@ -19,6 +19,7 @@ use crate::membership::view::View;
 use crate::replica::write::workspace::Size;
 use smallvec::SmallVec;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 impl Open {
     /// Locks the keys of some operations, and leaves the workspace unless they fit into it. In that case it commits
@@ -74,7 +75,12 @@ impl Open {
                     missing = group.use_optimistically(missing, self.discovered_count() > MANY_KEYS).await;
                 }
                 if !missing.is_empty() {
-                    group.lock(&missing, Locking::Within(self.kind.patience())).await.map_err(NotLocked::failure)?;
+                    let (asked, patience) = (Instant::now(), self.kind.patience());
+                    group.lock(&missing, Locking::Within(patience)).await.map_err(|refusal| match refusal {
+                        // No holder was too slow, but a first home was missing. Another attempt will wait for it.
+                        NotLocked::Contended if asked.elapsed() < patience => Failure::Aborted,
+                        refusal => refusal.failure(),
+                    })?;
                 }
             }
             State::Ended => {}
