@@ -33,7 +33,7 @@ class Workload:
 XADD = "XADD stream:{key} MAXLEN ~ 1000 * field {value}"
 WORKLOADS = [
     Workload("`SET`", "SET string:{key} {value}"),
-    Workload("`SET NX EX`", "SET lock:{key} owner NX EX 600", keys=10**9),
+    Workload("`SET NX EX`", "SET lock:{key} owner NX EX 600", keys=10**12),
     Workload("Rate limiter", f"EVAL {LIMITER} 1 limit:{{key}}"),
     Workload("`XADD`", XADD, keys=20, setup=(XADD, 24_000)),
     Workload("`HSET`, 16 per pipeline", "HSET hash:{key} field:{digit} {value}", 10_000, 16, (f"HSET hash:{{key}} {TEN_FIELDS}", 50_000)),
