@@ -6,8 +6,8 @@
 //! # Contract
 //! - Only one [`IoTask`] runs at a time, and its completion is reported once. A panic in it counts as a failed fsync.
 //! - Large values are written one at a time, in submission order. Light work ([`Submission::is_light`]) may overtake
-//!   them, unless that would reorder two changes of metadata. All other submissions stay behind them, so a caller that waits for everything submitted so far also waits
-//!   for these values.
+//!   them, unless that would reorder two changes of metadata. All other submissions stay behind them, so a caller that
+//!   waits for everything submitted so far also waits for these values.
 //! - The two threads never wait for each other.
 //! - Without threads, the caller runs the task itself, and no values are written ahead of their commit.
 
