@@ -8,7 +8,7 @@ use crate::coordinator::transaction::participant::QUEUE_WAIT;
 use crate::coordinator::transaction::voting::{Proposal, Reply};
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::ring_config::Phase;
+use crate::domain::policy::Policy;
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::{Ending, Request, Write, size_of_writes};
@@ -204,16 +204,16 @@ impl RunningGroup {
         proposal
     }
 
-    /// Whether the votes of a majority satisfy W and meet every read quorum. A large group never replies early, because
-    /// its memory is charged to its client, and because scans would wait too long for its writes to be applied.
+    /// Whether the votes of a majority satisfy W and meet every read quorum, in each ring. A large group never replies
+    /// early, because its memory is charged to its client, and because scans would wait too long for its writes.
     fn may_reply_early(&self, writes: &[Write]) -> bool {
         let is_majority_enough = |write: &Write| {
-            let policy = self.view.policies[usize::from(write.key.database())];
-            let homes = usize::from(policy.n).min(self.view.nodes.len());
-            (usize::from(self.w)..=usize::from(policy.r)).contains(&majority(homes))
+            let database = usize::from(write.key.database());
+            let fits = |policy: Policy, w: u8| (w..=policy.r).contains(&(policy.n / 2 + 1));
+            let other = self.view.other.as_ref().map(|other| other.policies[database]);
+            fits(self.view.policies[database], self.w) && other.is_none_or(|other| fits(other, self.w.max(other.w)))
         };
-        self.view.phase == Phase::Stable
-            && self.keys.len() <= EARLY_KEYS_MAX
+        self.keys.len() <= EARLY_KEYS_MAX
             && !offload::is_large(0, size_of_writes(writes))
             && writes.iter().all(is_majority_enough)
             && self.participant.own_groups.applies.lock().backlog() < BACKLOG_MAX
