@@ -83,6 +83,8 @@ WORKLOADS = {
 }
 
 ROWS = [*WORKLOADS, "redis-benchmark", "bullmq"]
+# `replicated_races` measures the CPU time of these on three nodes.
+REPLICATED = ("limiter", "lock", "xadd", "hset", "set")
 
 
 def send(workload: Workload, system: System, turn: int, count: int) -> list[dict[str, str]]:
