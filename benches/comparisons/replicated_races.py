@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from comparisons import cpu_races
+from comparisons import cpu_races, spread
 from comparisons.cpu_races import System
 
 CLIENTS = 48
@@ -46,7 +46,7 @@ Send = Callable[[System, Workload, int, int, Sequence[str]], dict[str, float]]
 def row(title: str, figure: str, rounds: Sequence[Sequence[float]]) -> str:
     """Formats the rounds of the three contestants. The ratios divide the median of Dynamis by the two others."""
     medians = [statistics.median(figures) for figures in rounds]
-    cells = [f"{median:.0f} ({min(figures):.0f}\N{EN DASH}{max(figures):.0f})" for median, figures in zip(medians, rounds, strict=True)]
+    cells = [spread.cell(figures, ".0f") for figures in rounds]
     return f"| {title} | {figure} | {' | '.join(cells)} | {medians[2] / medians[0]:.1f} / {medians[2] / medians[1]:.1f} |"
 
 
