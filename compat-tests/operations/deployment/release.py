@@ -119,8 +119,32 @@ def check(binary):
     print("== the archive and the package run the quick start; upgrading, removing and purging keep the data", flush=True)
 
 
-if __name__ == "__main__":
+def check_crate() -> None:
+    """Installs the output of `cargo package` outside the checkout, and runs the quick start in its own network."""
+    with tempfile.TemporaryDirectory() as folder:
+        package = ["cargo", "package", "--quiet", "--locked", "--no-verify", "--allow-dirty", "--target-dir", folder]
+        subprocess.run(package, cwd=ROOT, check=True)
+        [crate] = Path(folder, "package").glob("*.crate")
+        run("tar", "-xf", str(crate), "-C", folder)
+        tree = Path(folder, crate.stem)
+        subprocess.run(["cargo", "install", "--debug", "--locked", "--path", ".", "--root", folder], cwd=tree, check=True)
+        command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", sys.executable, "-B", "-m", __name__, "--quick-start", tree / "README.md"]
+        environment = os.environ | {"PATH": f"{folder}/bin:{os.environ['PATH']}"}
+        subprocess.run(command, cwd=ROOT / "compat-tests", env=environment, check=True)
+    print("== the crate installs and runs the quick start", flush=True)
+
+
+def main() -> None:
+    """Runs inside the namespaces that `check` or `check_crate` has created."""
+    if sys.argv[1] == "--quick-start":
+        run("ip", "link", "set", "lo", "up")
+        quick_start(Path(sys.argv[2]))
+        return
     enter_overlay(Path(sys.argv[1]))
     assert run("sha256sum", "--check", "SHA256SUMS").count("\n") == 2
     check_archive(*Path().glob("*.tar.gz"))
     check_package(*Path().glob("*.deb"))
+
+
+if __name__ == "__main__":
+    main()
