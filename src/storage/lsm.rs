@@ -453,9 +453,10 @@ impl Engine for DiskEngine {
     }
 
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
-        // If the new record may be stored as a diff, only its commit decides which old blobs it keeps. The memtable
-        // then reports the others as replaced.
-        if !new.is_some_and(|new| blob_edits::is_edit(&self.state, key, new)) {
+        // If the new record may be stored as a diff, only its commit decides which old blobs it keeps.
+        if new.is_some_and(|new| blob_edits::is_edit(&self.state, key, new)) {
+            self.state.check_blobs_at_commit(key);
+        } else {
             self.state.blobs.replaced(key, old, new, self.state.newest_segment());
         }
     }

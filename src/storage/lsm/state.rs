@@ -64,6 +64,8 @@ pub(super) struct EngineState {
     pub(super) blobs: Blobs,
     stubs: LiveStubs,
     pub(super) edited: EditedKeys,
+    /// Keys whose next commit decides which blobs of their current record become garbage.
+    pending_edits: Mutex<BTreeSet<Bytes>>,
     pub(super) read_ahead: ReadAhead,
     /// Keys of records with large values that an older release left in its tables.
     misplaced: Mutex<BTreeSet<Bytes>>,
@@ -135,6 +137,7 @@ impl EngineState {
             blobs,
             stubs: LiveStubs::default(),
             edited: EditedKeys::default(),
+            pending_edits: Mutex::default(),
             read_ahead: ReadAhead::default(),
             misplaced: Mutex::default(),
             is_replayed: AtomicBool::new(false),
@@ -295,6 +298,20 @@ impl EngineState {
         self.memory.read().full.len()
     }
 
+    /// Makes the key's next commit report the blobs that it drops, even if the old record has left the row cache.
+    pub(super) fn check_blobs_at_commit(&self, key: &[u8]) {
+        self.pending_edits.lock().insert(Bytes::copy_from_slice(key));
+    }
+
+    /// Returns the writes whose keys have pending edits, and clears those marks.
+    fn take_pending_edits<'a>(&self, writes: impl Iterator<Item = &'a KeyValue>) -> Vec<&'a KeyValue> {
+        let mut pending = self.pending_edits.lock();
+        if pending.is_empty() {
+            return Vec::new();
+        }
+        writes.filter(|write| pending.remove(write.key())).collect()
+    }
+
     /// Applies one commit to the memtables. Must not be called concurrently.
     pub(super) fn apply(&self, writes: &[Write]) {
         let objects = writes.iter().filter(|write| write.space == Keyspace::Objects).map(|write| &write.keyed);
@@ -303,6 +320,12 @@ impl EngineState {
                 self.blobs.replaced(new.key(), old, new.shared_value().as_ref(), self.newest_segment());
             }
         };
+        for new in self.take_pending_edits(objects.clone()) {
+            // If the old record is unreadable, the next incarnation finds its blobs.
+            if let Ok(Some(old)) = self.get_object(new.key(), false) {
+                replaced(new, &old);
+            }
+        }
         self.memtable.apply(objects.clone(), &mut replaced);
         self.stubs.apply(objects, &mut replaced);
         let mut others = writes.iter().filter(|write| write.space != Keyspace::Objects).peekable();

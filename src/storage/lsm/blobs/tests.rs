@@ -265,6 +265,22 @@ fn edit(engine: &DiskEngine, hlc: u64, value: &[u8]) {
 }
 
 #[test]
+fn an_edit_that_is_written_whole_frees_the_blob_of_an_uncached_record() {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = DiskEngine::open(folder.path(), &DiskSettings { record_bytes: 0, ..small() }).unwrap();
+    for version in 1..=2u8 {
+        edit(&engine, version.into(), &vec![version; BLOB_BYTES_MIN]);
+        engine.give_back().unwrap();
+        engine.state.forget_cached();
+        assert_eq!(files(folder.path()).len(), 1);
+    }
+    assert!(listing(&engine)[&1].2 == vec![2u8; BLOB_BYTES_MIN]);
+    replace(&engine, Write::remove(Keyspace::Objects, [1u8, 1]), false);
+    engine.give_back().unwrap();
+    assert!(files(folder.path()).is_empty());
+}
+
+#[test]
 fn a_growing_value_is_rewritten_rarely_and_keeps_few_blobs() {
     let folder = tempfile::tempdir().unwrap();
     let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
