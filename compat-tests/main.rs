@@ -45,6 +45,7 @@ mod cluster {
     mod planned_restart;
     mod quorum;
     mod readiness;
+    mod regions;
     mod retries;
     mod ring_change;
     mod siblings;

@@ -73,6 +73,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "An fsync on {{ $labels.instance }} takes more than a second, which delays writes; check what else uses its disk"
+      - alert: DynamisRegionBehind
+        expr: dynamis_regions_behind_max_seconds > 60
+        labels: { severity: warning }
+        annotations:
+          summary: "Another region may lack writes that {{ $labels.instance }} acknowledged more than a minute ago; DYN.REGIONS there shows each region's lag and round trip"
       - alert: DynamisClientsNotReading
         expr: dynamis_clients_not_reading > 0 or increase(dynamis_slow_clients_disconnected_total[5m]) > 0
         for: 1m

@@ -56,5 +56,7 @@ pub fn siblings() -> Object {
 
 /// Three home nodes and two fallback nodes. The node at index `down` is unreachable.
 pub fn candidates(down: Option<u16>) -> Candidates {
-    (0..5).map(|node| Candidate { node, home: node < 3, other_home: false, reachable: Some(node) != down }).collect()
+    (0..5)
+        .map(|node| Candidate { node, home: node < 3, reachable: Some(node) != down, ..Candidate::default() })
+        .collect()
 }

@@ -38,6 +38,7 @@ mod workload;
 use crate::harness::cluster::Cluster;
 use crate::harness::info;
 use crate::harness::reference::Reference;
+use crate::harness::regions::{NAMES, World};
 use crate::harness::resp::Value;
 use clients::Clients;
 use commands::{ANY_TYPE_WRITES, EXEMPT, Kind};
@@ -229,4 +230,29 @@ fn while_the_first_home_rebuilds() {
     std::fs::remove_dir_all(test.cluster.nodes[VICTIM].dir.join("objects")).expect("the store can be removed");
     test.restart();
     assert_eq!(test.cluster.info(VICTIM, "disk_losses"), 1);
+}
+
+fn reorder_regions(sizes: &[usize], round_trip_ms: u64) {
+    let (world, mut names) = (World::start(sizes, skew_clocks), NAMES[..sizes.len()].to_vec());
+    world.cluster.set_policy(0, 0, "KIND exact");
+    let addresses = world.cluster.nodes.iter().map(|node| node.address).collect();
+    let mut clients = Clients::new(kinds(), addresses, CLIENTS, str::to_owned);
+    world.set_round_trip(round_trip_ms);
+    names.rotate_left(1);
+    clients.run_during(|| world.name_regions(&names));
+    clients.check("while the regions were reordered");
+    assert!(world.regions[1].contains(&world.cluster.homes(0, 0, "key")[0]));
+}
+
+#[test]
+fn while_two_regions_are_reordered() {
+    reorder_regions(&[3, 2], 70);
+}
+
+#[test]
+#[ignore = "takes several minutes, because most commands cross the long links"]
+fn while_more_or_distant_regions_are_reordered() {
+    reorder_regions(&[2, 2, 2], 70);
+    reorder_regions(&[2, 2], 250);
+    reorder_regions(&[2, 1, 2], 250);
 }

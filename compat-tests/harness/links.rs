@@ -1,7 +1,7 @@
 //! Gives the link between any two nodes a round-trip time, or cuts it. This does not require root.
 //!
 //! Each node announces the port of a proxy as its bus port. The proxy recognizes the node that dials it by the address
-//! in its handshake, so the bus must not use TLS. Clients reach the nodes directly. Packet loss, bandwidth and the
+//! in its handshake, so the bus must not use TLS. Clients reach the nodes directly. Packet loss and the
 //! round trip of the TCP handshake are not modelled.
 
 use super::cluster::free_port;
@@ -51,6 +51,11 @@ impl Links {
     /// Sets the round-trip time between each of `these` nodes and each of `those`.
     pub fn set_round_trip(&self, these: &[usize], those: &[usize], milliseconds: u64) {
         self.update(these, those, |direction| direction.set_delay(Duration::from_millis(milliseconds) / 2));
+    }
+
+    /// Limits the bandwidth of each connection between two groups of nodes. 0 removes the limit.
+    pub fn set_bandwidth(&self, these: &[usize], those: &[usize], bytes_per_s: u64) {
+        self.update(these, those, |direction| direction.set_bandwidth(bytes_per_s));
     }
 
     /// Holds back all traffic between two groups of nodes, like a firewall that drops packets. No connection is reset.

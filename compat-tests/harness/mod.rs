@@ -34,6 +34,7 @@ pub mod prometheus;
 mod proxy;
 pub mod random;
 pub mod reference;
+pub mod regions;
 pub mod relay;
 pub mod resp;
 pub mod still_disk;

@@ -21,12 +21,19 @@ pub struct Direction {
     delay_us: AtomicU64,
     is_cut: AtomicBool,
     bytes: AtomicU64,
+    /// The bandwidth of each connection; 0 means no limit.
+    bytes_per_s: AtomicU64,
 }
 
 impl Direction {
     /// Sets the delay of the bytes that are sent from now on.
     pub fn set_delay(&self, delay: Duration) {
         self.delay_us.store(delay.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// Limits the bandwidth of each connection. 0 removes the limit.
+    pub fn set_bandwidth(&self, bytes_per_s: u64) {
+        self.bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 
     /// Starts or stops holding back all bytes, including those in transit.
@@ -100,6 +107,9 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, direction: &Direction) {
         let (due, bytes) = in_transit.pop_front().expect("a chunk is in transit");
         thread::sleep(due.saturating_duration_since(Instant::now()));
         direction.wait_while_cut();
+        // Nothing is read while chunks are overdue, so the sender's socket fills up.
+        let sending_us = (bytes.len() as u64 * 1_000_000).checked_div(direction.bytes_per_s.load(Ordering::Relaxed));
+        sending_us.inspect(|us| thread::sleep(Duration::from_micros(*us)));
         if bytes.is_empty() || to.write_all(&bytes).is_err() {
             // The receiver may have closed the connection already.
             let _ = to.shutdown(Shutdown::Write);

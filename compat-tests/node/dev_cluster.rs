@@ -249,3 +249,15 @@ fn the_nodes_exit_when_the_parent_is_killed() {
     cluster.parent.wait().unwrap();
     wait::until("all nodes have exited", 20, || cluster.all_gone());
 }
+
+#[test]
+fn a_sum_of_nodes_starts_regions() {
+    let _permit = Permit::take(4);
+    let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let cluster = DevCluster::start_with(&["--dev-cluster", "2+2"]);
+    let mut connection = Connection::open(cluster.nodes[3].address).unwrap();
+    let regions = connection.done("DYN.REGIONS");
+    let shown = regions.items().iter().map(|region| (region.field("name").text(), region.field("nodes").integer()));
+    assert_eq!(shown.collect::<Vec<_>>(), [("eu".to_owned(), 2), ("us".to_owned(), 2)]);
+    connection.done("DYN.DATABASE 0 KIND regional");
+}

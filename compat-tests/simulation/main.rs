@@ -21,6 +21,7 @@ mod checker;
 mod clients;
 mod collection_histories;
 mod connection;
+mod counter_load;
 mod counting;
 mod disk;
 mod documents;
@@ -37,6 +38,7 @@ mod one_fault;
 mod one_round_histories;
 mod one_round_model;
 mod panics;
+mod regions;
 #[path = "../harness/resp.rs"]
 #[expect(dead_code, reason = "the black box tests use more of it")]
 mod resp;

@@ -224,7 +224,7 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             "    Return 0 if this node can reach the given node, and 1 otherwise.",
             "COUNTKEYSINSLOT <slot>",
             "    Count the keys of a slot that this node holds.",
-            "FORGET (<node-id> [<node-id> ...] | ZONE <name>) [FORCE]",
+            "FORGET (<node-id> [<node-id> ...] | ZONE <name> | REGION <name>) [FORCE]",
             "    Declare unreachable nodes permanently dead; the other nodes take over their data.",
             "GETKEYSINSLOT <slot> <count>",
             "    Return some of the keys that this node holds in a slot.",

@@ -22,6 +22,7 @@ mod document;
 mod field;
 mod options;
 pub mod policy;
+pub mod regions;
 pub mod restore;
 pub mod ring;
 pub mod snapshot;

@@ -274,6 +274,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.members", dynamis::cluster::members),
     ("dyn.leave", dynamis::ring::leave),
     ("dyn.replace", dynamis::ring::replace),
+    ("dyn.regions", dynamis::regions::regions),
     ("dyn.split", dynamis::ring::split),
     ("dyn.cancel", dynamis::ring::cancel),
     ("dyn.acceptloss", dynamis::cluster::accept_loss),

@@ -11,7 +11,7 @@
 //!
 //! No error quotes an argument that may be part of a secret.
 
-use super::dev_cluster::FIRST_PORT;
+use super::dev_cluster::{FIRST_PORT, REGIONS};
 use super::range::Range;
 use super::redis_conf::MAY_BE_BARE;
 use super::table::{SETTINGS, Setting};
@@ -51,8 +51,8 @@ pub enum Flags {
     Run {
         /// The configuration file, if one is named.
         file: Option<PathBuf>,
-        /// The number of nodes given to `--dev-cluster`.
-        dev_cluster: Option<u16>,
+        /// The numbers of nodes given to `--dev-cluster`, one for each region.
+        dev_cluster: Option<Vec<u16>>,
         /// The address given to `--watch`.
         watch: Option<String>,
         /// The settings given as flags: name and text, each name once.
@@ -85,7 +85,7 @@ pub fn parse(args: impl Iterator<Item = OsString>) -> Result<Flags, ConfigError>
         match item {
             Item::Print(text) => return Ok(Flags::Print(text)),
             Item::File(path) => file = Some(path),
-            Item::Flag { name: DEV_CLUSTER, value, .. } => dev_cluster = Some(node_count(&value)?),
+            Item::Flag { name: DEV_CLUSTER, value, .. } => dev_cluster = Some(node_counts(&value)?),
             Item::Flag { name: WATCH, value, .. } => watch = Some(value),
             Item::Flag { name, value, .. } => directives::add_override(&mut overrides, name, value),
         }
@@ -203,9 +203,15 @@ fn list_separator(name: &str) -> Option<&'static str> {
     }
 }
 
-fn node_count(text: &str) -> Result<u16, ConfigError> {
-    let count = text.parse().ok().filter(|count| (1..=DEV_NODES_MAX).contains(count));
-    count.ok_or_else(|| ConfigError::Usage(format!("--{DEV_CLUSTER} takes a number from 1 to {DEV_NODES_MAX}")))
+/// Reads a number of nodes, or one for each region, as in `2+2`.
+fn node_counts(text: &str) -> Result<Vec<u16>, ConfigError> {
+    let count = |text: &str| text.parse().ok().filter(|count| (1..=DEV_NODES_MAX).contains(count));
+    let counts: Option<Vec<u16>> = text.split('+').map(count).collect();
+    counts.filter(|counts| counts.len() <= REGIONS.len() && counts.iter().sum::<u16>() <= DEV_NODES_MAX).ok_or_else(|| {
+        ConfigError::Usage(format!(
+            "--{DEV_CLUSTER} takes a number from 1 to {DEV_NODES_MAX}, or a sum such as 2+2 for two or three regions"
+        ))
+    })
 }
 
 /// The command for the help text, built from the table.
@@ -214,7 +220,7 @@ fn command() -> Command {
         .help("The configuration file, in TOML or as a redis.conf; config/dynamis.toml explains every key");
     let dev_cluster = Arg::new(DEV_CLUSTER).long(DEV_CLUSTER).value_name("N").help(format!(
         "Start a development cluster of N nodes on this machine, on consecutive ports from --port [{FIRST_PORT}]; \
-         Ctrl-C stops them all"
+         a sum such as 2+2 divides them into regions; Ctrl-C stops them all"
     ));
     let watch = Arg::new(WATCH).long(WATCH).value_name("host:port").help(
         "Instead of starting a node, connect to the node at this client address and show the progress of its \
@@ -276,7 +282,7 @@ mod tests {
             [("port", "7001"), ("seeds", "a:1")].map(|(name, text)| (name.to_string(), text.to_string())).to_vec();
         assert_eq!(
             flags,
-            Flags::Run { file: Some(PathBuf::from("a.toml")), dev_cluster: Some(3), watch: None, overrides }
+            Flags::Run { file: Some(PathBuf::from("a.toml")), dev_cluster: Some(vec![3]), watch: None, overrides }
         );
         let empty = parse(["dynamis-server", "--requirepass", ""].into_iter().map(Into::into)).unwrap();
         assert!(

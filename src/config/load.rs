@@ -100,7 +100,7 @@ pub fn load(
     redis.finish(&config)?;
     secret_files::apply(&mut config, contents)?;
     config.check().map_err(|error| redis.locate(error))?;
-    let dev_cluster = dev_cluster.map(|nodes| DevCluster::new(nodes, &overrides)).transpose()?;
+    let dev_cluster = dev_cluster.map(|counts| DevCluster::new(&counts, &overrides)).transpose()?;
     Ok(Asked::Run(Box::new(Loaded { config, dev_cluster, watch, file, given, overrides, redis })))
 }
 
@@ -212,7 +212,7 @@ mod tests {
         assert_eq!((config.port, config.n, config.r, config.w), (7001, 3, 3, 1));
         assert_eq!(
             (loaded.dev_cluster, loaded.file.as_deref()),
-            (Some(DevCluster { nodes: 2, first_port: 7001 }), Some(file.path()))
+            (Some(DevCluster { nodes: 2, region_sizes: [0; 3], first_port: 7001 }), Some(file.path()))
         );
         assert_eq!(loaded.overrides, [("r", "3"), ("w", "1")].map(|(name, text)| (name.to_string(), text.to_string())));
         assert!(run(&[path]).unwrap_err().starts_with("r (4) must not exceed n (3)"));

@@ -586,7 +586,7 @@ settings! {
         best_effort("best-effort"): BestEffort = "auto", "", Range::OneOf(BestEffort::WORDS), by_database,
             "What a Redis command does when too few home nodes are reachable to answer it correctly. no: it fails \
              with NOREPLICAS. yes: it treats unreachable keys as absent, and transactions run without isolation. \
-             auto: yes if R or W is below a majority of N, and otherwise no. Unlike the other policies, yes or no also \
-             takes effect at a later start, if the cluster has no value for it yet.";
+             auto: yes if R or W is below a majority of N and there are no regions, and otherwise no. Unlike the other \
+             policies, yes or no also takes effect at a later start, if the cluster has no value for it yet.";
     }
 }

@@ -1,4 +1,6 @@
 //! Backpressure for writes: a write waits while this node's store has a backlog, or a link that the write would use.
+//!
+//! It never waits for a link to another region. A full one misses the write, and anti-entropy delivers it later.
 
 use super::Coordinator;
 use super::request::placement::other_homes;
@@ -30,7 +32,7 @@ impl Coordinator {
         let view = self.view();
         for (at, node) in view.nodes.iter().enumerate() {
             let Some(link) = &node.link else { continue };
-            if !link.is_writable(what) && uses(&view, at as u16) {
+            if !node.is_distant && !link.is_writable(what) && uses(&view, at as u16) {
                 while node.is_reachable() && timeout(HANGING_CHECK, link.writable(what)).await.is_err() {}
             }
         }

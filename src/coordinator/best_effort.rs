@@ -28,6 +28,7 @@ impl Coordinator {
     pub(super) fn is_best_effort(&self, database: u8, policy: Policy) -> bool {
         match self.best_effort(database) {
             _ if is_broken(Mutation::RunsWithoutMajority) => true,
+            BestEffort::Auto if self.glance().has_regions() => false,
             BestEffort::Auto => usize::from(policy.r.min(policy.w)) < majority(policy.n.into()),
             setting => setting == BestEffort::Yes,
         }

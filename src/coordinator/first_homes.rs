@@ -9,7 +9,7 @@
 
 mod executor;
 
-use super::request::placement::{homes, other_homes, policy};
+use super::request::placement::{has_learners, homes, other_homes, policy};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
@@ -173,9 +173,14 @@ impl FirstHomes {
             if !policy.quorums_overlap() {
                 continue;
             }
-            let homes: SmallVec<[Home; 5]> = homes(&view, key, policy.n).map(home).collect();
+            let mut homes: SmallVec<[Home; 5]> = homes(&view, key, policy.n).map(home).collect();
             let others = other_homes(&view, view.ring.partitions().of(key.token()), key.database());
-            let others: SmallVec<[Home; 5]> = others.unwrap_or_default().iter().copied().map(home).collect();
+            let mut others: SmallVec<[Home; 5]> = others.unwrap_or_default().iter().copied().map(home).collect();
+            if has_learners(&view, key, policy) {
+                // Each region has its own first home. Without one, the write is forwarded to another region.
+                homes.retain(|home| !home.is_distant);
+                others.retain(|home| !home.is_distant);
+            }
             match state.leases.choose(&homes, &others, now, cannot_wait) {
                 Choice::At(node) => {
                     assignment.keys.entry((key.token(), key.database())).or_insert(node);
@@ -215,7 +220,10 @@ impl FirstHomes {
     /// Whether a node may be running the plain writes of the keys that have these home nodes, in either ring.
     pub(super) fn may_be_first(self: &Arc<Self>, view: &View, homes: &Homes, node: u16) -> bool {
         [&homes.read, &homes.other].into_iter().filter(|ring| ring.contains(&node)).any(|ring| {
-            let homes: SmallVec<[Home; 5]> = ring.iter().map(|at| home(view, *at, &[])).collect();
+            let region = |at: u16| &view.nodes[usize::from(at)].region;
+            let is_per_region = may_be_regional(view, ring.len());
+            let rivals = ring.iter().filter(|at| !is_per_region || region(**at) == region(node));
+            let homes: SmallVec<[Home; 5]> = rivals.map(|at| home(view, *at, &[])).collect();
             self.with_leases(|leases, now| leases.may_be_first(view.nodes[usize::from(node)].tag, &homes, now))
         })
     }
@@ -383,6 +391,12 @@ impl FirstHomes {
     }
 }
 
+/// Whether a regional database has this many copies, in either ring.
+fn may_be_regional(view: &View, copies: usize) -> bool {
+    let mut policies = view.policies.iter().chain(view.other.iter().flat_map(|other| &other.policies));
+    view.has_regions() && policies.any(|policy| usize::from(policy.n) == copies && view.is_regional(*policy))
+}
+
 fn home(view: &View, at: u16, avoid: &[NodeTag]) -> Home {
     let node = &view.nodes[usize::from(at)];
     Home {
@@ -390,5 +404,6 @@ fn home(view: &View, at: u16, avoid: &[NodeTag]) -> Home {
         is_reachable: node.is_reachable() && !avoid.contains(&node.tag),
         is_connecting: node.health.link_since_ms() == 0,
         is_leaving: node.is_leaving(),
+        is_distant: node.is_distant,
     }
 }

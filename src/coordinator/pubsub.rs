@@ -84,7 +84,8 @@ impl PubSub {
         self.subscribers.get().map_or_else(Vec::new, |subscribers| subscribers.survey(survey))
     }
 
-    /// Sends a message to the subscribers on all reachable nodes. The returned future yields the number of receivers.
+    /// Sends a message to the subscribers on all reachable nodes. The returned future yields the number of receivers
+    /// in this region.
     pub fn publish(self: &Arc<Self>, published: &Published) -> Received {
         let (here, view, slot) = (self.publish_here(published), self.peers.glance(), slot(&published.channel));
         let mut counts = Vec::new();
@@ -103,7 +104,7 @@ impl PubSub {
                 let _ = sender.send(count.unwrap_or(0));
             };
             link.call(published.body(), self.peers.request_timeout(), Box::new(done));
-            counts.push(count);
+            counts.extend((!node.is_distant).then_some(count));
             self.update_list(node, link);
         }
         Box::pin(async move {

@@ -76,6 +76,14 @@ impl Policy {
         self.n > 1 && self.r.min(self.w) > self.n / 2
     }
 
+    /// The policy that applies within each region, if R and W are at least 2 but below a majority. Its N is the largest
+    /// at which the quorums still overlap.
+    #[inline]
+    pub fn within_region(&self) -> Option<Policy> {
+        let is_regional = self.r.max(self.w) <= self.n / 2 && self.r.min(self.w) >= 2;
+        is_regional.then(|| Policy { n: self.r + self.w - 1, ..*self })
+    }
+
     /// Whether the quorums can be met without one of the home nodes.
     pub fn tolerates_a_failure(&self) -> bool {
         self.r.max(self.w) < self.n

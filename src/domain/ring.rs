@@ -155,6 +155,19 @@ impl Ring {
         Ring { partitions: self.partitions, members: members.to_vec(), width, lists }
     }
 
+    /// Combines rings so that they take turns in each preference list: a1 b1 a2 b2 and so on. There must be at least one,
+    /// and all must be [renumbered](Ring::indexed) for the same members.
+    pub fn interleaved(rings: &[Ring]) -> Ring {
+        let (partitions, widths) = (rings[0].partitions, rings.iter().map(Ring::width));
+        let (mut lists, ranks) = (Vec::new(), widths.clone().max().unwrap_or_default());
+        for partition in (0..partitions.count()).map(|number| Partition(number as u16)) {
+            for rank in 0..ranks {
+                lists.extend(rings.iter().filter_map(|ring| ring.preference(partition).get(rank)));
+            }
+        }
+        Ring { partitions, members: rings[0].members.clone(), width: widths.sum(), lists }
+    }
+
     /// Splits the ring into more partitions, each of which inherits its parent's preference list.
     pub fn refined(self, partitions: Partitions) -> Ring {
         let parts = (partitions.count() / self.partitions.count().min(partitions.count())) as usize;

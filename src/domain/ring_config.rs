@@ -17,6 +17,7 @@
 mod quorums;
 mod encoding;
 pub mod plan;
+pub mod regions;
 pub mod desired_state;
 
 #[cfg(test)]
@@ -27,6 +28,7 @@ use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::policy::Policy;
 use crate::domain::ring::{Ring, RingMember};
 use desired_state::{DesiredState, RequestedPosition};
+use regions::Regions;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,6 +75,8 @@ pub struct MemberList {
     /// Whether the ring is [spread evenly](Ring::evened_out) over the zones. Release 0.4 cannot compute such a ring, or
     /// decode such a list.
     pub is_even: bool,
+    /// The regions. Release 0.4 cannot decode a list that has any.
+    pub regions: Regions,
 }
 
 /// One version of the ring configuration that the nodes have agreed on.
@@ -125,12 +129,24 @@ impl MemberList {
             joined: position.joined,
             left: position.left,
         };
-        let members: Vec<RingMember> = self.positions.iter().map(member).collect();
         let holders: BTreeMap<NodeId, NodeId> = self.taken().map(|position| (position.id, position.node)).collect();
         let index = |position: &NodeId| holders.get(position).and_then(|node| nodes.binary_search(node).ok());
-        let ring = Ring::with_splits(&members, founded, &self.splits);
-        let ring = if self.is_even { ring.evened_out(&members) } else { ring };
-        ring.indexed(nodes, |position| index(position).unwrap_or(usize::MAX))
+        let ring_of = |region: Option<&str>| {
+            let positions = self.positions.iter().filter(|position| self.regions.of(&position.zone) == region);
+            let members: Vec<RingMember> = positions.map(member).collect();
+            let ring = Ring::with_splits(&members, founded, &self.splits);
+            let ring = if self.is_even { ring.evened_out(&members) } else { ring };
+            ring.indexed(nodes, |position| index(position).unwrap_or(usize::MAX))
+        };
+        // A node can lack a region even if there are some, because it may have joined while they were being named.
+        let regions = self.regions.0.iter().map(|name| Some(name.as_str())).chain([None]);
+        Ring::interleaved(&regions.map(ring_of).collect::<Vec<_>>())
+    }
+
+    /// The regions that have nodes, in order, each with its number of nodes.
+    pub fn region_sizes(&self) -> Vec<(&str, usize)> {
+        let size = |name| self.taken().filter(|position| self.regions.of(&position.zone) == Some(name)).count();
+        self.regions.0.iter().map(|name| (name.as_str(), size(name.as_str()))).filter(|(_, size)| *size > 0).collect()
     }
 
     /// Makes this list [even](MemberList::is_even) if it has zones, and the change from `before` redistributes data
@@ -174,6 +190,9 @@ impl MemberList {
             if let Some(quorums) = list.quorums.get_mut(usize::from(*index)) {
                 *quorums = requested_change.wanted;
             }
+        }
+        if desired_state.has_named_regions() {
+            list.regions = desired_state.regions.wanted.clone();
         }
         list
     }
@@ -335,7 +354,7 @@ impl MemberList {
         if !self.quorums.iter().all(possible) {
             return Err("the quorum settings are invalid");
         }
-        Ok(())
+        self.regions.check()
     }
 }
 
@@ -366,6 +385,7 @@ impl DesiredState {
         if self.splits.wanted > splits {
             self.splits(splits);
         }
+        self.regions(configuration.ring.regions.clone());
     }
 }
 

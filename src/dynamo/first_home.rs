@@ -11,7 +11,10 @@
 //!   majority [decides](super::quorum::draft) which of them succeeds.
 //! - Leases are requested on demand, and renewed only while they are likely to be used again. An idle cluster
 //!   sends no probes.
-//! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`).
+//! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`). Only the
+//!   nodes of one region are compared, because distance is no fault.
+//! - If a majority of the home nodes is in its own region, a first home waits for the others only when it takes up the
+//!   role, or resumes it after a pause. A slow link between the regions then delays no write.
 //! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe
 //!   carries the duration of its lease, so a node never skips a peer that still relies on one.
 
@@ -55,6 +58,8 @@ pub struct Home {
     pub is_connecting: bool,
     /// Whether it has announced that it is about to stop.
     pub is_leaving: bool,
+    /// Whether it is in another region.
+    pub is_distant: bool,
 }
 
 /// Where a write runs.
@@ -135,6 +140,10 @@ struct Peer {
     needs_generation: Generation,
     /// A peer that is [connecting](Home::is_connecting) is not skipped before this time.
     connects_by: Duration,
+    is_distant: bool,
+    /// Until this time, a local majority needs no lease from this distant peer. Every renewal extends it, so it runs out
+    /// only if this node is paused or idle.
+    waived_until: Duration,
 }
 
 /// One node's leases. All times are measured from an arbitrary origin.
@@ -200,7 +209,7 @@ impl Leases {
         self.status = Status { serial: self.status.serial + 1, ring, is_available, ..self.status };
         self.generation += 1;
         for peer in self.peers.values_mut() {
-            (peer.lease, peer.needs_generation) = (None, self.generation);
+            (peer.lease, peer.needs_generation, peer.waived_until) = (None, self.generation, Duration::ZERO);
         }
     }
 
@@ -208,9 +217,18 @@ impl Leases {
     /// the other ring during a ring change. A caller that `cannot_wait` any longer never gets [`Choice::Wait`].
     pub fn choose(&mut self, homes: &[Home], other_homes: &[Home], now: Duration, cannot_wait: bool) -> Choice {
         let (mut first, mut standby, mut lacks_lease) = (None, None, false);
+        let has_local_majority = || 2 * homes.iter().filter(|home| !home.is_distant).count() > homes.len();
         for home in homes {
             match self.standing(home, now) {
                 Standing::Skipped => {}
+                standing
+                    if home.is_distant
+                        && first == Some(Choice::At(self.me))
+                        && now < self.peer(home.tag, now).waived_until
+                        && has_local_majority() =>
+                {
+                    self.peer(home.tag, now).was_skipped |= standing.lacks_lease();
+                }
                 Standing::Known { is_available, is_granted } => {
                     let place = if is_available { &mut first } else { &mut standby };
                     place.get_or_insert(Choice::At(home.tag));
@@ -229,7 +247,7 @@ impl Leases {
             }
             choice = if lacks_lease { Choice::Wait } else { choice };
         }
-        let me = self.me;
+        let (me, timeout) = (self.me, self.timeout);
         for home in homes.iter().chain(other_homes).filter(|home| home.tag != me) {
             match choice {
                 Choice::Wait if cannot_wait && self.standing(home, now).may_block() => {
@@ -242,6 +260,9 @@ impl Leases {
                 Choice::At(node) if node == me => {
                     let peer = self.peer(home.tag, now);
                     peer.was_skipped |= peer.is_silent || peer.is_overruled || !home.is_reachable;
+                    if home.is_distant {
+                        peer.waived_until = now + timeout;
+                    }
                 }
                 _ => {}
             }
@@ -310,26 +331,36 @@ impl Leases {
         }
         let poll = self.poll(peers, now);
         let asks_all = poll.finds_slow() || role != Role::default();
-        for (at, home) in peers.iter().filter(|home| home.is_reachable).enumerate() {
+        let (mut local_peers, timeout) = (0, self.timeout);
+        for home in peers {
             let peer = self.peer(home.tag, now);
+            peer.is_distant = home.is_distant;
+            if now < peer.waived_until {
+                peer.waived_until = now + timeout;
+            }
+            if !home.is_reachable {
+                continue;
+            }
+            local_peers += usize::from(!home.is_distant);
             if let Some(lease) = peer.lease.as_mut().filter(|_| is_broken(Mutation::LeaseRenewedWithoutReply)) {
                 lease.until = now + renewal::RENEW_FOR_MAX;
             }
-            if asks_all || at < REFERENCE_PEERS || now < peer.renewal.until {
+            if (!home.is_distant && (asks_all || local_peers <= REFERENCE_PEERS)) || now < peer.renewal.until {
                 self.probe_after(home.tag, Duration::ZERO, now);
             }
         }
+        self.slow_peers.retain(|tag| self.peers.get(&tag).is_some_and(|peer| !peer.is_distant));
         self.slow_peers.tick(lag, now);
         self.step_back.tick(poll, now);
         Some(RENEWAL_INTERVAL_MAX.min(self.timeout / 4))
     }
 
     fn poll(&self, peers: &[Home], now: Duration) -> Poll {
-        let mut poll = Poll { nodes: peers.len() + 1, ..Poll::default() };
+        let mut poll = Poll { nodes: peers.iter().filter(|home| !home.is_distant).count() + 1, ..Poll::default() };
         for peer in peers.iter().filter(|home| home.is_reachable).filter_map(|home| self.peers.get(&home.tag)) {
             poll.lease = poll.lease.max(peer.promised).max(peer.timeout(self.timeout));
             // A node that has stepped back keeps its role through an idle period.
-            if peer.is_probed(now) || self.has_stepped_back() {
+            if !peer.is_distant && (peer.is_probed(now) || self.has_stepped_back()) {
                 let serves =
                     peer.status.is_some_and(|status| status.is_available) && peer.feedback.role == Role::default();
                 poll.responding += 1;

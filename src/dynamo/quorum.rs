@@ -11,6 +11,8 @@
 //! - Candidates are given in preference order, each marked as a home or fallback node, and as reachable or not. A
 //!   sloppy quorum counts the first N *healthy* nodes. A strict quorum counts only home nodes.
 //! - During a ring change, a write needs W home nodes in each of the two rings, and a read uses one ring.
+//! - A home node in another region gets no fallback node while the local ones are enough for W. Anti-entropy repairs
+//!   it, and hints would double the local writes for as long as the regions are apart.
 //!
 //! # Non-goals
 //! The machines do not send, wait or read a clock. A deadline is an event like any other.
@@ -23,7 +25,7 @@ pub mod put;
 use smallvec::SmallVec;
 
 /// A node's place in a list of candidates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Candidate {
     /// The node, as an index into the coordinator's view.
     pub node: u16,
@@ -33,6 +35,10 @@ pub struct Candidate {
     pub other_home: bool,
     /// Whether it is considered reachable.
     pub reachable: bool,
+    /// Whether it is in another region than the coordinator.
+    pub distant: bool,
+    /// Whether it is a home node that votes only in other regions. It gets every write, but counts in no ring.
+    pub learner: bool,
 }
 
 /// One of the rings a write is counted in.
@@ -55,7 +61,7 @@ impl Candidate {
 
     /// Whether it is a home node in any ring.
     pub fn is_home(&self) -> bool {
-        self.home || self.other_home
+        self.home || self.other_home || self.learner
     }
 }
 
@@ -89,14 +95,16 @@ fn countable(candidates: &[Candidate], n: u8, may: impl Fn(&Candidate) -> bool) 
 }
 
 /// Builds test candidates from letters: H is a home node, O a home node in the other ring, B one in both rings, and F a
-/// fallback node. Lowercase means unreachable.
+/// fallback node. D is a home node in another region, and L a learner there. Lowercase means unreachable.
 #[cfg(test)]
 fn candidates(spec: &str) -> Candidates {
     let read = |(node, letter): (usize, char)| Candidate {
         node: node as u16,
-        home: matches!(letter.to_ascii_lowercase(), 'h' | 'b'),
+        home: matches!(letter.to_ascii_lowercase(), 'h' | 'b' | 'd'),
         other_home: matches!(letter.to_ascii_lowercase(), 'o' | 'b'),
         reachable: letter.is_ascii_uppercase(),
+        distant: matches!(letter.to_ascii_lowercase(), 'd' | 'l'),
+        learner: letter.eq_ignore_ascii_case(&'l'),
     };
     spec.chars().enumerate().map(read).collect()
 }

@@ -36,6 +36,7 @@
 //! This module does not send, fsync or delete anything. It keeps one watermark for the whole node rather than one per
 //! partition: a node that is down would block all of them anyway, and copies only have to carry a single number.
 
+pub mod lag;
 #[cfg(test)]
 mod tests;
 

@@ -412,7 +412,7 @@ async fn ask_all(
     membership.upgrade()?.commands.send(Command::Vote { request: request.clone(), done }).await.ok()?;
     let mut counted = proposer.answered(*me, own.await.ok()?.ok()?);
     let mut asked = JoinSet::new();
-    let question = LongRequest::new(&Control::Vote(request.clone()), known);
+    let question = LongRequest::new(&Control::Vote(Box::new(request.clone())), known);
     for Peer { id, link, .. } in others.iter().cloned() {
         let question = question.clone();
         asked.spawn(boxed(async move { (id, question.ask(&link, VOTE_TIMEOUT).await) }));

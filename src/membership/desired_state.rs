@@ -11,7 +11,9 @@ use super::ring_request::RingRequest;
 use super::{Command, Membership, NotDone, Responder, broadcast};
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::ring_config::MemberList;
 use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
+use crate::domain::ring_config::regions::{DatabaseKind, Regions};
 use crate::domain::ring_config::{Configuration, Phase, Quorums};
 use crate::dynamo::gossip::loss::Loss;
 use crate::dynamo::gossip::state::ClusterState;
@@ -32,30 +34,36 @@ impl Membership {
     }
 }
 
-/// How long the caller waits for a quorum change. After that, the change continues in the background.
+/// How long the caller waits for new quorums or regions. After that, the change continues in the background.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Membership {
     /// Changes a database's N, R and W by a vote. Returns once they are in effect.
     pub(super) async fn change_quorums(&self, index: u8, quorums: Quorums) -> Result<(), NotDone> {
-        self.requested_change(RingRequest::Quorums(index, quorums)).await.map_err(NotDone::NothingChanged)?;
-        let mut versions = self.versions();
-        let holds = async {
-            loop {
-                let configuration = self.view().configuration.clone();
-                if configuration.phase == Phase::Stable
-                    && configuration.ring.quorums.get(usize::from(index)) == Some(&quorums)
-                {
-                    return;
-                }
-                if versions.changed().await.is_err() {
-                    return;
-                }
-            }
-        };
         let late = "N, R and W are saved and will change, but are not in effect yet; DYN.RING shows what the change is \
              waiting for; the other options were not set, so repeat the command once the ring is stable";
-        timeout(CHANGE_TIMEOUT, holds).await.map_err(|_| NotDone::NotEverywhere(late.to_owned()))
+        let holds = |list: &MemberList| list.quorums.get(usize::from(index)) == Some(&quorums);
+        self.complete_change(RingRequest::Quorums(index, quorums), holds, late).await
+    }
+
+    /// Names the regions. Returns once the data has moved accordingly.
+    pub async fn set_regions(&self, regions: Regions) -> Result<(), NotDone> {
+        let late = "the regions are saved and will change, but are not in effect yet; DYN.RING shows the progress";
+        self.complete_change(RingRequest::Regions(regions.clone()), |list| list.regions == regions, late).await
+    }
+
+    /// Requests a change, and waits for a stable ring in which it `holds`. `late` is the error after a timeout.
+    async fn complete_change(
+        &self,
+        request: RingRequest,
+        holds: impl Fn(&MemberList) -> bool,
+        late: &str,
+    ) -> Result<(), NotDone> {
+        self.requested_change(request).await.map_err(NotDone::NothingChanged)?;
+        let mut versions = self.versions();
+        let is_done = |known: &Configuration| known.phase == Phase::Stable && holds(&known.ring);
+        let done = async { while !is_done(&self.view().configuration) && versions.changed().await.is_ok() {} };
+        timeout(CHANGE_TIMEOUT, done).await.map_err(|_| NotDone::NotEverywhere(late.to_owned()))
     }
 }
 
@@ -102,9 +110,7 @@ impl Driver {
             is_broken(Mutation::CancelLate).then(|| configuration.before_switch()).flatten().unwrap_or(configuration);
         apply(&mut state.desired_state, &configuration, self.me.id, request);
         if is_weighed {
-            let planned = configuration.other.as_ref();
-            let target = configuration.ring.with(&state.desired_state, &configuration.removed, planned);
-            target.check().map_err(|why| Refusal::Impossible(why.to_owned()))?;
+            state.requested_list().check().map_err(|why| Refusal::Impossible(why.to_owned()))?;
         }
         let loss = if forced.is_empty() { None } else { self.loss(&state, &forced) };
         self.adopt(state).await?;
@@ -237,6 +243,13 @@ impl Driver {
             RingRequest::Weigh { .. } if place_wanted(&state.desired_state, &configuration, self.me.id).is_none() => {
                 impossible("this node is leaving, so it has no share of the data to change")
             }
+            RingRequest::Weigh { zone: Some(zone), .. } => {
+                state.desired_state.regions.wanted.check_zone(zone).or_else(impossible)
+            }
+            RingRequest::Regions(_) if !self.is_upgraded() => impossible(
+                "regions need release 0.5 on every node; upgrade or start the others, which DYN.STATUS lists",
+            ),
+            RingRequest::Regions(regions) => check_regions(state, regions).or_else(impossible),
             RingRequest::Cancel if configuration.phase == Phase::Switched => {
                 impossible("reads already use the new ring; request the reverse change once this one has finished")
             }
@@ -279,6 +292,24 @@ impl Driver {
     }
 }
 
+/// Refuses regions that would leave a node out, or break the promise of a database.
+fn check_regions(state: &ClusterState, regions: &Regions) -> Result<(), String> {
+    regions.check()?;
+    let before = state.requested_list();
+    let after = MemberList { regions: regions.clone(), ..before.clone() };
+    after.taken().try_for_each(|position| regions.check_zone(&position.zone))?;
+    for (index, quorums) in (0..).zip(before.quorums) {
+        let Some(kind) = DatabaseKind::of(&quorums.put_into(state.policy(index))) else { continue };
+        if kind == DatabaseKind::Regional && before.regions.0.len() > 1 && regions.0.len() < 2 {
+            return Err(
+                "a regional database needs two regions; first run DYN.DATABASE index KIND exact for each".into()
+            );
+        }
+        kind.check(&after.region_sizes())?;
+    }
+    Ok(())
+}
+
 /// Returns a node's zone and weight after all requested changes, or `None` if it will not be in the ring.
 fn place_wanted(desired_state: &DesiredState, configuration: &Configuration, id: NodeId) -> Option<(String, u32)> {
     match desired_state.members.get(&id).map(|requested_change| &requested_change.wanted) {
@@ -309,6 +340,15 @@ pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configurat
             desired_state.place(me, RequestedPosition::Own { zone, weight });
         }
         RingRequest::Quorums(index, quorums) => desired_state.quorums(index, quorums),
+        RingRequest::Regions(regions) => {
+            let before = configuration.ring.with(desired_state, &configuration.removed, None);
+            for (index, quorums) in (0..).zip(before.quorums) {
+                if before.regions.0.len() > 1 && quorums == DatabaseKind::Regional.quorums(&before.regions) {
+                    desired_state.quorums(index, DatabaseKind::Regional.quorums(&regions));
+                }
+            }
+            desired_state.regions(regions);
+        }
         RingRequest::Split => desired_state.splits(configuration.target().splits.len() as u8 + 1),
         RingRequest::Cancel => desired_state.cancel(configuration),
     }

@@ -2,6 +2,7 @@
 
 use crate::domain::causality::NodeId;
 use crate::domain::ring_config::Quorums;
+use crate::domain::ring_config::regions::Regions;
 use std::collections::BTreeSet;
 
 /// A requested change to the ring.
@@ -28,6 +29,8 @@ pub enum RingRequest {
     },
     /// Sets N, R and W of a stored database.
     Quorums(u8, Quorums),
+    /// Names the regions. Regional databases keep two copies for each.
+    Regions(Regions),
     /// Doubles the number of partitions.
     Split,
     /// Cancels all requested changes that have not taken effect.

@@ -84,6 +84,10 @@ pub struct Node {
     pub announced: Announced,
     /// The node's zone, or empty if it has none.
     pub zone: String,
+    /// The node's region, or empty if it has none.
+    pub region: String,
+    /// Whether the node is in another region than the local node.
+    pub is_distant: bool,
     /// The node's share of the partitions, relative to the others'.
     pub weight: u32,
     /// Whether the node was declared dead, and only its place in the ring is left. It counts as unreachable, even if a
@@ -144,7 +148,13 @@ impl View {
         let position =
             RingPosition { joined: 1, id: me.id, left: None, node: me.id, zone: me.zone.clone(), weight: me.weight };
         let quorums = policies.map(|policy| Quorums::of(&policy));
-        let list = MemberList { positions: vec![position], splits: Vec::new(), quorums, is_even: false };
+        let list = MemberList {
+            positions: vec![position],
+            splits: Vec::new(),
+            quorums,
+            is_even: false,
+            regions: Default::default(),
+        };
         let node = Node {
             id: me.id,
             incarnation: me.start_number,
@@ -155,6 +165,8 @@ impl View {
             announced: me.announced.clone(),
             zone: me.zone.clone(),
             weight: me.weight,
+            region: String::new(),
+            is_distant: false,
             is_dead: false,
             link: None,
             health: Arc::new(Health::default()),
@@ -199,7 +211,12 @@ impl View {
             if let Some(position) = target.or_else(|| rings.configuration.position_of(&node.id)) {
                 (node.zone, node.weight) = (position.zone.clone(), position.weight);
             }
+            let mut lists = [&rings.configuration.ring].into_iter().chain(&rings.configuration.other);
+            node.region = lists.find_map(|list| list.regions.of(&node.zone)).unwrap_or_default().to_owned();
         }
+        let me = nodes.iter().position(|node| node.id == me && !node.is_dead)?;
+        let own_region = nodes[me].region.clone();
+        nodes.iter_mut().for_each(|node| node.is_distant = node.region != own_region);
         let configured: Policies = std::array::from_fn(|index| state.policy(index as u8));
         let policies = |list: &MemberList, ring: &Ring| -> Policies {
             std::array::from_fn(|index| list.quorums[index].put_into(configured[index]).capped(ring.width()))
@@ -207,7 +224,7 @@ impl View {
         let configuration = &rings.configuration;
         let other = configuration.other.as_ref().zip(rings.other.as_ref());
         Some(View {
-            me: nodes.iter().position(|node| node.id == me && !node.is_dead)?,
+            me,
             ring: rings.read.clone(),
             other: other.map(|(list, ring)| Placement { ring: ring.clone(), policies: policies(list, ring) }),
             phase: configuration.phase,
@@ -242,6 +259,22 @@ impl View {
     /// Whether reads may go to a member.
     pub(super) fn is_read_from(&self, node: usize) -> bool {
         is_in(&self.ring, node)
+    }
+
+    /// Whether the operator has named regions.
+    pub fn has_regions(&self) -> bool {
+        !self.configuration.ring.regions.is_empty()
+    }
+
+    /// Whether each region has its own quorums under this policy.
+    #[inline]
+    pub fn is_regional(&self, policy: Policy) -> bool {
+        policy.within_region().is_some() && self.has_regions()
+    }
+
+    /// Whether a node is in another region than this one.
+    pub fn is_distant(&self, node: u16) -> bool {
+        self.nodes[usize::from(node)].is_distant
     }
 
     /// This node.
@@ -306,6 +339,7 @@ impl Rings {
         let mut rings = [(&self.configuration.ring, &self.read)].into_iter().chain(other);
         let is_same = |known: &MemberList| {
             (&known.positions, &known.splits, known.is_even) == (&list.positions, &list.splits, list.is_even)
+                && known.regions == list.regions
         };
         rings.find(|(known, _)| is_same(known)).map(|(_, ring)| ring)
     }
@@ -335,6 +369,8 @@ fn node(member: &Member, is_dead: bool, way: Option<(Arc<Link>, Arc<Health>)>) -
         announced: member.announced.clone(),
         zone: member.zone.clone(),
         weight: member.weight,
+        region: String::new(),
+        is_distant: false,
         is_dead,
         link,
         health,
@@ -349,8 +385,13 @@ impl View {
         let position =
             |id: &NodeId| RingPosition { joined: 1, id: *id, left: None, node: *id, zone: String::new(), weight: 1 };
         let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
-        let list =
-            MemberList { positions: ids.iter().map(position).collect(), splits: Vec::new(), quorums, is_even: false };
+        let list = MemberList {
+            positions: ids.iter().map(position).collect(),
+            splits: Vec::new(),
+            quorums,
+            is_even: false,
+            regions: Default::default(),
+        };
         let founded = Partitions::new(16).unwrap();
         let node = |id: NodeId| Node {
             id,
@@ -362,6 +403,8 @@ impl View {
             announced: Announced::default(),
             zone: String::new(),
             weight: 1,
+            region: String::new(),
+            is_distant: false,
             is_dead: false,
             link: None,
             health: Arc::new(Health::default()),

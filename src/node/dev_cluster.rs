@@ -80,6 +80,9 @@ pub enum DevClusterError {
     /// The nodes did not find each other.
     #[error("the nodes did not find each other within {} s and have been stopped; see their log files", READY_TIMEOUT.as_secs())]
     NotReady,
+    /// The cluster did not accept its regions.
+    #[error("could not name the regions, and the nodes have been stopped: {0}")]
+    Regions(std::io::Error),
     /// The nodes' Sentinel ports would exceed 65535.
     #[error("sentinel-port ({0}) leaves too few ports for the following nodes; choose a lower one")]
     SentinelPort(u16),
@@ -138,8 +141,15 @@ async fn start_and_watch(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    while let Err(why) = name_regions(cluster, &loaded.config.requirepass).await {
+        check_running(nodes)?;
+        if Instant::now() > deadline {
+            return Err(DevClusterError::Regions(why));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
     // The nodes keep running if the terminal has been closed.
-    let _ = announce(nodes, &base);
+    let _ = announce(nodes, &base, &cluster.regions());
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         print_warnings(nodes);
@@ -222,6 +232,9 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--seeds", &seeds.join(",")]);
     command.args(["--cluster-port", &(port + CLUSTER_PORT_OFFSET).to_string()]).arg("--dir").arg(&dir);
     command.args(["--cluster-view-port", &(port + VIEW_PORT_OFFSET).to_string()]);
+    if let Some(region) = cluster.regions().get(usize::from(index)) {
+        command.args(["--zone", region]);
+    }
     let admin_port = match loaded.config.admin_port {
         0 if loaded.overrides.iter().any(|(name, _)| name == "admin-port") => 0,
         0 => free_port(port + ADMIN_PORT_OFFSET),
@@ -270,7 +283,7 @@ fn check_running(nodes: &mut [DevNode]) -> Result<(), DevClusterError> {
 async fn is_cluster_ready(nodes: &[DevNode], password: &str) -> bool {
     let wanted = format!("cluster_known_nodes:{}\r", nodes.len());
     for node in nodes {
-        match cluster_info(node.port, password).await {
+        match ask(node.port, password, "CLUSTER INFO").await {
             Ok(answer) if answer.contains(&wanted) && answer.contains("cluster_state:ok\r") => {}
             _ => return false,
         }
@@ -283,15 +296,25 @@ async fn is_cluster_ready(nodes: &[DevNode], password: &str) -> bool {
     true
 }
 
-/// Returns a node's reply to `CLUSTER INFO`, after authenticating if there is a password.
-async fn cluster_info(port: u16, password: &str) -> std::io::Result<String> {
+/// Names the cluster's regions, if it has any. This fails until the first node has heard from all others.
+async fn name_regions(cluster: DevCluster, password: &str) -> std::io::Result<()> {
+    let mut regions = cluster.regions();
+    regions.dedup();
+    if !regions.is_empty() {
+        ask(cluster.first_port, password, &format!("DYN.REGIONS {}", regions.join(" "))).await?;
+    }
+    Ok(())
+}
+
+/// Returns a node's reply to a command, after authenticating if there is a password.
+async fn ask(port: u16, password: &str, command: &str) -> std::io::Result<String> {
     let login = match password.len() {
         0 => String::new(),
         length => format!("*2\r\n$4\r\nAUTH\r\n${length}\r\n{password}\r\n"),
     };
     let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
-        stream.write_all(format!("{login}CLUSTER INFO\r\nQUIT\r\n").as_bytes()).await?;
+        stream.write_all(format!("{login}{command}\r\nQUIT\r\n").as_bytes()).await?;
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await?;
         text(answer.into())
@@ -314,12 +337,19 @@ fn text(mut replies: Bytes) -> std::io::Result<String> {
     Ok(found)
 }
 
-fn announce(nodes: &[DevNode], base: &Path) -> std::io::Result<()> {
+fn announce(nodes: &[DevNode], base: &Path, regions: &[&str]) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "A cluster of {} nodes is ready:", nodes.len())?;
-    for node in nodes {
+    for (at, node) in nodes.iter().enumerate() {
+        let region = regions.get(at).map(|name| format!("  region {name}")).unwrap_or_default();
         let (pid, log) = (node.child.id().unwrap_or_default(), log_of(&node.dir));
-        writeln!(out, "  127.0.0.1:{}  pid {pid}  {}  (log: {})", node.port, node.dir.display(), log.display())?;
+        writeln!(
+            out,
+            "  127.0.0.1:{}  pid {pid}  {}  (log: {}){region}",
+            node.port,
+            node.dir.display(),
+            log.display()
+        )?;
     }
     let port = |index: usize| nodes[index.min(nodes.len() - 1)].port;
     if nodes[0].admin_port != 0 {
@@ -335,10 +365,11 @@ fn announce(nodes: &[DevNode], base: &Path) -> std::io::Result<()> {
     writeln!(out, "  redis-cli -p {} GET greeting", port(1))?;
     writeln!(out, "  redis-cli -p {} DYN.EXPLAIN greeting", port(2))?;
     let (next, dir) = (port(0) + nodes.len() as u16, dir_of(base, nodes.len() as u16));
+    let zone = regions.first().map(|name| format!(" --zone {name}")).unwrap_or_default();
     writeln!(out, "To add a node while clients read and write:")?;
     writeln!(
         out,
-        "  {} --port {next} --seeds 127.0.0.1:{} --dir {}",
+        "  {} --port {next} --seeds 127.0.0.1:{} --dir {}{zone}",
         std::env::args().next().unwrap_or_default(),
         port(0) + CLUSTER_PORT_OFFSET,
         dir.display()

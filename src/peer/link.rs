@@ -79,6 +79,7 @@ struct Pending {
     timeout: Duration,
     /// The outbox batch that contains the call's frame.
     batch: u64,
+    bytes: usize,
     done: Done,
 }
 
@@ -89,6 +90,9 @@ struct State {
     hello: Option<Hello>,
     /// Ordered, so that a broken link fails its calls in the order they were made.
     pending: BTreeMap<u64, Pending>,
+    /// The sum of the sizes of the pending calls.
+    pending_bytes: usize,
+    sent_bytes: u64,
     /// The sweep is running and need not be woken.
     sweeping: bool,
     /// When the first call was sent since any data last arrived from the peer.
@@ -98,6 +102,14 @@ struct State {
     level: Option<Level>,
     round_trip: RoundTrip,
     stopped: bool,
+}
+
+impl State {
+    fn end_call(&mut self, id: u64) -> Option<Done> {
+        let call = self.pending.remove(&id)?;
+        self.pending_bytes -= call.bytes;
+        Some(call.done)
+    }
 }
 
 /// One outgoing connection to one peer. See the module for its contract.
@@ -157,7 +169,7 @@ impl Link {
 
     fn try_call(&self, now: Instant, body: Body, timeout: Duration, done: Done) -> Result<(), Done> {
         let timeout = timeout.min(TIMEOUT_MAX);
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (id, bytes) = (self.next_id.fetch_add(1, Ordering::Relaxed), body.len());
         let frame = OutgoingFrame::new(Kind::Call, id, body).counted(&self.settings.memory);
         // The lock is held during the push, so that the response cannot arrive before its call is registered.
         let mut state = self.state.lock();
@@ -165,7 +177,9 @@ impl Link {
             fault_injection::send_again(state.outbox.clone(), &frame.body);
         }
         let Some(batch) = self.push(&state, frame) else { return Err(done) };
-        state.pending.insert(id, Pending { deadline: now + timeout, timeout, batch, done });
+        state.pending.insert(id, Pending { deadline: now + timeout, timeout, batch, bytes, done });
+        state.pending_bytes += bytes;
+        state.sent_bytes += bytes as u64;
         if state.unheard_since.is_none() {
             state.unheard_since = Some(now);
         }
@@ -269,6 +283,17 @@ impl Link {
         self.state.lock().outbox.as_ref().map_or(0, |outbox| outbox.load())
     }
 
+    /// The total size of the calls so far.
+    pub fn sent_bytes(&self) -> u64 {
+        self.state.lock().sent_bytes
+    }
+
+    /// Whether more than `Limits::queue_bytes` are unanswered or unsent.
+    pub fn is_full(&self) -> bool {
+        let pending_bytes = self.state.lock().pending_bytes;
+        pending_bytes.max(self.queued_bytes()) > self.settings.limits.queue_bytes
+    }
+
     /// Whether [`Link::writable`] would not wait.
     pub fn is_writable(&self, what: Size) -> bool {
         self.state.lock().outbox.as_ref().is_none_or(|outbox| outbox.has_room(what))
@@ -302,7 +327,7 @@ impl Link {
     /// Closes the connection to new calls, and returns each pending call with its error.
     fn close(&self) -> Vec<(Done, CallError)> {
         let mut state = self.state.lock();
-        state.hello = None;
+        (state.hello, state.pending_bytes) = (None, 0);
         let unsent = state.outbox.take().map(|outbox| outbox.close());
         let known =
             |batch| if unsent.is_some_and(|unsent| batch >= unsent) { CallError::NotSent } else { CallError::Lost };

@@ -18,6 +18,7 @@ use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::Control;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::stability::{Report, Stage};
+use crate::dynamo::stability::lag::{Lag, Lags};
 use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker, cycle};
 use crate::membership::Membership;
 use crate::membership::view::View;
@@ -69,6 +70,7 @@ pub struct StabilityDriver {
     unable: Mutex<BTreeMap<NodeTag, Instant>>,
     /// The status as of the driver's last step.
     status: Mutex<StabilityStatus>,
+    lags: Mutex<Lags>,
 }
 
 /// A pending durability confirmation. While the membership tag stays the same, a node repeats its request until it gets
@@ -97,8 +99,8 @@ impl StabilityDriver {
         let machine = Mutex::new(StabilityTracker::new(me));
         let status =
             Mutex::new(StabilityStatus { cluster_watermark: Hlc(0), holder: me, is_stalled: false, in_round: true });
-        let (compare, asked, unable) = Default::default();
-        Arc::new(StabilityDriver { machine, peers, replica, compare, asked, unable, status })
+        let (compare, asked, unable, lags) = Default::default();
+        Arc::new(StabilityDriver { machine, peers, replica, compare, asked, unable, status, lags })
     }
 
     /// Records another node's report.
@@ -132,6 +134,11 @@ impl StabilityDriver {
     /// The watermark of a node, as far as it is known here.
     pub fn watermark_of(&self, node: NodeTag) -> Hlc {
         self.machine.lock().watermark_of(node)
+    }
+
+    /// How far a peer is behind this node's writes.
+    pub fn lag_of(&self, node: NodeTag) -> Lag {
+        self.lags.lock().of(node)
     }
 
     /// Returns the current status.
@@ -343,6 +350,7 @@ impl Driver {
         if report.watermark > watermark {
             self.raised = Instant::now();
         }
+        self.stability.lags.lock().delivered(report.watermark);
         self.tell(&view, report);
     }
 
@@ -377,6 +385,10 @@ impl Driver {
         });
         // Check this before `take_missed`, because a request records the nodes that missed it before it ends.
         let drained = self.earlier.has_ended();
+        let missed = replica.in_flight.take_missed();
+        for (node, count) in &missed {
+            self.stability.lags.lock().missed(*node, *count, replica.clock.last(), replica.clock.now_ms());
+        }
         Inputs {
             tag: view.membership_fingerprint,
             others: others().map(|(node, _)| node.tag).collect(),
@@ -384,7 +396,7 @@ impl Driver {
             // again.
             closed: closed && view.phase == Phase::Stable,
             drained,
-            missed: replica.in_flight.take_missed(),
+            missed: missed.into_keys().collect(),
             keeps_copies: replica.keeps_copies() || replica.may_keep_strays(view.version),
             due: self.raised.elapsed() >= self.cycle,
         }

@@ -270,6 +270,13 @@ test("another site cannot run a command through the browser", async () => {
   assert.deepEqual([outcomes, await redis.exists("forged")], [2, 0]);
 });
 
+test("regions show their round trips and their lag", async () => {
+  await redis.call("DYN.REGIONS", "west", "east", "north");
+  await open("nodes");
+  await see("tr", /east to west.*2 of 2.*\d.*s.*up to date/);
+  await look("regions");
+});
+
 test("a read-only user sees siblings but cannot resolve them", async () => {
   for (const value of ["one", "two"]) await redis.call("DYN.SET", "guarded", value, "W", 3);
   await redis.acl("SETUSER", "reader", "on", ">secret", "~*", "+@read");

@@ -24,6 +24,7 @@ CASES = [
     ("ClientsNotReading", "slow_clients_disconnected_total", "1x9", "0 1x9", 2),
     ("LargeValuesRefused", "large_values_refused_total", "1x9", "0 1x9", 1),
     ("CertificateExpires", "tls_certificate_left_seconds", "1209600x9", "1209600-60x9", 1),
+    ("RegionBehind", "regions_behind_max_seconds", "0 60 0x9", "60+60x9", 1),
     ("BackupOld", "last_backup_age_seconds", "-1 93600x9", "93600+60x9", 1),
     ("AllNodesDown", "members", "3 stale 3x20", "3 stale", 2),
 ]

@@ -356,6 +356,7 @@ const ROWS: &[Row] = &[
     row("dyn.plan", &["DYN.PLAN JOIN", "DYN.PLAN SPLIT", "DYN.PLAN x"]).comparison(Comparison::Type).not_redis(OURS),
     row("dyn.leave", &["DYN.LEAVE none"]).not_redis(OURS),
     row("dyn.replace", &["DYN.REPLACE none"]).not_redis(OURS),
+    row("dyn.regions", &["DYN.REGIONS", "DYN.REGIONS a a"]).not_redis(OURS),
     row("dyn.split", &["DYN.SPLIT x"]).not_redis(OURS),
     row("dyn.cancel", &["DYN.CANCEL x"]).not_redis(OURS),
     row("dyn.acceptloss", &["DYN.ACCEPTLOSS"]).not_redis(OURS),

@@ -52,7 +52,7 @@ pub struct Manifest {
 /// The cluster settings in a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Settings {
-    /// For each database, the arguments of `DYN.DATABASE`.
+    /// For each database, the reply of `DYN.DATABASE`.
     pub policies: Vec<String>,
     /// The lines of `ACL LIST`.
     pub users: Vec<String>,

@@ -14,6 +14,9 @@ use base64::engine::general_purpose::STANDARD;
 /// The rules that clear a user. `reset` would also add `sanitize-payload`.
 const RESET: [&str; 5] = ["resetpass", "resetkeys", "resetchannels", "clearselectors", "-@all"];
 
+/// The last field of a policy in a cluster with regions. It follows from the others.
+const KIND: &str = " kind ";
+
 fn policy(cluster: &mut Cluster, database: u64) -> Result<String, String> {
     let reply = cluster.call(0, &["DYN.DATABASE", &database.to_string()])?;
     Ok(reply.items().iter().map(Shapes::to_text).collect::<Vec<_>>().join(" "))
@@ -44,8 +47,15 @@ pub fn read(cluster: &mut Cluster) -> Result<Settings, String> {
 pub fn restore_policies(loader: &mut Loader, settings: &Settings, selection: &Selection) -> Result<(), String> {
     for (database, wanted) in (0..).zip(&settings.policies) {
         let Some(target) = selection.target(database) else { continue };
-        if policy(&mut loader.cluster, target)? != *wanted {
+        let current = policy(&mut loader.cluster, target)?;
+        if current != *wanted {
             let index = target.to_string();
+            let wanted = match wanted.split_once(KIND) {
+                // Without regions, these quorums would give the commands no order at all.
+                Some((options, "regional")) if !current.contains(KIND) => &format!("{options} n 3 r 2 w 2"),
+                Some((options, _)) => options,
+                None => wanted,
+            };
             loader
                 .cluster
                 .call(0, &["DYN.DATABASE", &index].into_iter().chain(wanted.split(' ')).collect::<Vec<_>>())?;

@@ -10,6 +10,8 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::best_effort::register_name;
 use crate::domain::key::DATABASES;
 use crate::domain::policy::{Conflict, Policy};
+use crate::domain::ring_config::MemberList;
+use crate::domain::ring_config::regions::DatabaseKind;
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 use crate::resp::reply::Reply;
@@ -81,19 +83,30 @@ impl Quorums {
     }
 }
 
-/// `DYN.DATABASE index [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest] [BEST-EFFORT auto|yes|no]`:
-/// shows a database's policy, or sets it for the whole cluster.
+/// `DYN.DATABASE index [KIND regional|exact] [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]
+/// [BEST-EFFORT auto|yes|no]`: shows a database's policy, or sets it for the whole cluster.
 pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let index = match index(&arguments[1]) {
         Ok(index) => index,
         Err(reply) => return Step::Reply(reply),
     };
     let (stored, coordinator) = (context.session.databases.stored(index), context.server.coordinator.clone());
-    let policy = configured(context, stored);
+    let (policy, view) = (configured(context, stored), coordinator.view());
     if arguments.len() == 2 {
-        return Step::Reply(shown(&policy, coordinator.best_effort(stored)));
+        let mut reply = shown(&policy, coordinator.best_effort(stored));
+        if let (Reply::Map(fields), true) = (&mut reply, view.has_regions()) {
+            fields.push((
+                Reply::text("kind"),
+                Reply::text(DatabaseKind::of(&policy).map_or("other", DatabaseKind::word)),
+            ));
+        }
+        return Step::Reply(reply);
     }
-    let (policy, best_effort) = match changed(policy, &arguments[2..]) {
+    let changed = match &arguments[2..] {
+        [name, kind, rest @ ..] if is(name, "KIND") => of_kind(policy, kind, rest, view.configuration.target()),
+        options => changed(policy, options),
+    };
+    let (policy, best_effort) = match changed {
         Ok(changed) => changed,
         Err(reply) => return Step::Reply(reply),
     };
@@ -162,6 +175,25 @@ fn shown(policy: &Policy, best_effort: BestEffort) -> Reply {
         ),
         text("best-effort", best_effort.word()),
     ])
+}
+
+/// Gives a policy a kind, and then applies the other options.
+fn of_kind(
+    policy: Policy,
+    kind: &[u8],
+    options: &[Bytes],
+    list: &MemberList,
+) -> Result<(Policy, Option<BestEffort>), Reply> {
+    let kind = one_of(kind, [DatabaseKind::Regional, DatabaseKind::Exact].map(|kind| (kind.word(), kind)))?;
+    let refusal = |why: &str| Reply::error(format!("ERR {why}; nothing was changed"));
+    if list.regions.0.len() < 2 {
+        return Err(refusal("KIND needs at least two regions; name them with DYN.REGIONS"));
+    }
+    kind.check(&list.region_sizes()).map_err(|why| refusal(&why))?;
+    if options.iter().step_by(2).any(|name| !is(name, "DW") && !is(name, "CONFLICT")) {
+        return Err(refusal("KIND can be combined only with DW and CONFLICT, because it chooses the other options"));
+    }
+    Ok((changed(kind.put_into(policy, &list.regions), options)?.0, Some(BestEffort::Auto)))
 }
 
 fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<(Policy, Option<BestEffort>), Reply> {

@@ -71,14 +71,14 @@ pub fn leave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     id.map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Leave(id)))
 }
 
-/// `CLUSTER FORGET node-id [node-id ...] | ZONE name [FORCE]`: declares nodes permanently dead. `FORCE` works even if
-/// data is lost, or no majority is possible without those nodes. Using it on both sides of a network partition splits
-/// the cluster in two.
+/// `CLUSTER FORGET node-id [node-id ...] | ZONE name | REGION name [FORCE]`: declares nodes permanently dead. `FORCE`
+/// works even if data is lost, or no majority is possible without those nodes. Using it on both sides of a network
+/// partition splits the cluster in two.
 pub fn forget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (ids, force) = match &arguments[2..] {
-        [word, options @ ..] if is(word, "ZONE") => match options {
-            [zone] => (ids_in_zone(context, zone), false),
-            [zone, last] if is(last, "FORCE") => (ids_in_zone(context, zone), true),
+        [word, options @ ..] if is(word, "ZONE") || is(word, "REGION") => match options {
+            [name] => (ids_in(context, word, name), false),
+            [name, last] if is(last, "FORCE") => (ids_in(context, word, name), true),
             _ => return Step::Reply(syntax_error()),
         },
         [ids @ .., last] if !ids.is_empty() && is(last, "FORCE") => (known_ids(context, ids), true),
@@ -91,13 +91,18 @@ fn known_ids(context: &CommandContext, arguments: &[Bytes]) -> Result<BTreeSet<N
     arguments.iter().map(|argument| known_id(context, argument)).collect()
 }
 
-/// The nodes of a zone that have not been declared dead yet. Nodes without a zone are in none.
-fn ids_in_zone(context: &CommandContext, zone: &[u8]) -> Result<BTreeSet<NodeId>, Reply> {
-    let view = context.server.coordinator.view();
-    let is_inside = |node: &&Node| !node.is_dead && !zone.is_empty() && node.zone.as_bytes() == zone;
+/// The nodes of a `ZONE` or `REGION` that have not been declared dead yet. Nodes without one are in none.
+fn ids_in(context: &CommandContext, word: &[u8], name: &[u8]) -> Result<BTreeSet<NodeId>, Reply> {
+    let (view, is_zone) = (context.server.coordinator.view(), is(word, "ZONE"));
+    let is_inside = |node: &&Node| {
+        !node.is_dead && !name.is_empty() && name == if is_zone { node.zone.as_bytes() } else { node.region.as_bytes() }
+    };
     let ids: BTreeSet<NodeId> = view.nodes.iter().filter(is_inside).map(|node| node.id).collect();
     if ids.is_empty() {
-        return Err(Reply::error("ERR no node is in that zone; nothing changed; DYN.MEMBERS lists the zones"));
+        let (what, command) = if is_zone { ("zone", "DYN.MEMBERS") } else { ("region", "DYN.REGIONS") };
+        return Err(Reply::error(format!(
+            "ERR no node is in that {what}; nothing changed; {command} lists the {what}s"
+        )));
     }
     Ok(ids)
 }

@@ -13,6 +13,7 @@ use super::info;
 use super::info::metric::{Kind, Metric};
 use super::latency::histogram::Merged;
 use super::phases::Phase;
+use crate::command::dynamis::regions::{self, Region};
 use crate::command::table::{Entry, table as commands};
 use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
 use crate::domain::key::DATABASES;
@@ -56,6 +57,7 @@ pub fn render(server: &Arc<Server>, format: Format) -> String {
     write_phases(server, &mut page);
     write_tasks(server, &mut page);
     write_members(server, &mut page);
+    write_regions(&regions::report(&server.coordinator), &mut page);
     if !server.coordinator.replica().is_backfilling() {
         write_databases(server, &mut page);
     }
@@ -157,6 +159,31 @@ fn write_tasks(server: &Server, page: &mut Page) {
     for ((name, help, number), kind) in figures {
         page.family(name, kind, help);
         rows.iter().for_each(|row| page.sample(name, &format!("task=\"{}\"", row.task.name()), number(row)));
+    }
+}
+
+fn write_regions(regions: &[Region], page: &mut Page) {
+    // Prometheus often attaches a label `region` of its own to each target.
+    let label = |region: &Region| format!("peer_region=\"{}\"", region.name);
+    page.gauges(
+        "dynamis_region_round_trip_seconds",
+        "Round trip to the nearest reachable peer in the region.",
+        regions.iter().filter_map(|region| Some((label(region), region.round_trip?.as_secs_f64()))),
+    );
+    page.gauges(
+        "dynamis_region_behind_seconds",
+        "Age of this node's oldest write that a node of the region may lack.",
+        regions.iter().map(|region| (label(region), region.behind.as_secs_f64())),
+    );
+    let counters: [Figure<Region>; 2] = [
+        ("dynamis_region_missed_writes_total", "Copies for the region that were left to repair.", |of| {
+            of.missed_writes
+        }),
+        ("dynamis_region_sent_bytes_total", "Bytes of the requests to the region.", |of| of.sent_bytes),
+    ];
+    for (name, help, count) in counters.into_iter().filter(|_| !regions.is_empty()) {
+        page.family(name, Kind::Counter, help);
+        regions.iter().for_each(|region| page.sample(name, &label(region), count(region)));
     }
 }
 

@@ -9,6 +9,7 @@ use super::alerts::rules::{self, Rule};
 use super::traffic::{self, HISTORY_S, INTERVAL_S};
 use super::{background, metrics, slowlog};
 use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::dynamis::regions;
 use crate::command::dynamis::ring::known_id;
 use crate::command::step::Step;
 use crate::command::{CommandContext, DYNAMIS_VERSION, Server, done};
@@ -167,6 +168,7 @@ fn summary(server: &Arc<Server>) -> Reply {
     fields.extend(map([
         ("hinted-bytes", Reply::Map(hints.collect())),
         ("tasks", Reply::Array(rows.iter().filter(|row| !row.is_idle()).map(background::Row::shown).collect())),
+        ("regions", regions::shown(&server.coordinator)),
         ("alerts", Reply::Array(alerts(server, &view, &values))),
     ]));
     Reply::Map(fields)

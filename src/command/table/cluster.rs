@@ -39,7 +39,10 @@ const SUBCOMMANDS: &[Command] = &[
     command("forget", -3, CHANGES, Group::Cluster)
         .help("3.0.0", "Declares unreachable nodes permanently dead.")
         .takes_arguments(&[
-            one_of("nodes", &[string("node-id").multiple(), string("zone").after("ZONE")]),
+            one_of(
+                "nodes",
+                &[string("node-id").multiple(), string("zone").after("ZONE"), string("region").after("REGION")],
+            ),
             token("force", "FORCE").optional(),
         ]),
     command("getkeysinslot", 4, STALE, Group::Cluster)

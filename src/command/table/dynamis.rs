@@ -126,6 +126,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Gets or sets a database's policy, on all nodes.")
         .takes_arguments(&[
             integer("index"),
+            one_of("kind", &[token("regional", "REGIONAL"), token("exact", "EXACT")]).after("KIND").optional(),
             integer("n").after("N").optional(),
             R,
             W,
@@ -148,6 +149,9 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.replace", 2, CHANGES, Group::Dynamis)
         .help(SINCE, "Replaces a dead node with this new node.")
         .takes_arguments(&[string("dead-node-id")]),
+    command("dyn.regions", -1, ADMIN, Group::Dynamis)
+        .help(SINCE, "Names the cluster's regions, or shows the round trip to each and how far it is behind.")
+        .takes_arguments(&[one_of("regions", &[string("name").multiple(), token("none", "NONE")]).optional()]),
     command("dyn.split", -1, CHANGES, Group::Dynamis).help(SINCE, "Doubles the number of partitions."),
     command("dyn.cancel", -1, CHANGES, Group::Dynamis)
         .help(SINCE, "Cancels the ring changes that reads do not use yet."),

@@ -3,7 +3,7 @@
 
 use super::Interests;
 use crate::coordinator::request::acks::AckLog;
-use crate::coordinator::request::placement::policy;
+use crate::coordinator::request::placement::global_policy;
 use crate::coordinator::transaction::open::Open;
 use crate::domain::collection::EncodedReply;
 use crate::domain::key::StorageKey;
@@ -44,7 +44,7 @@ impl<'a> BatchWrites<'a> {
             let write = |(position, operation): (usize, &Operation)| Write {
                 position,
                 key: operation.key.clone(),
-                is_settled: policy(&view, operation).quorums_overlap(),
+                is_settled: global_policy(&view, operation).quorums_overlap(),
             };
             writes.map(write).collect()
         });

@@ -4,15 +4,17 @@
 //! response. A locked key is refused, because the transaction may be waiting for this draft at the first home.
 
 use crate::coordinator::Coordinator;
-use crate::domain::causality::NodeTag;
+use crate::domain::causality::{Dot, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
+use crate::domain::object::summary::Summary;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::data::{Refusal, Request, Response, responses_body};
 use crate::dynamo::message::failover::Reoffer;
 use crate::dynamo::message::transaction::{self, NewState, Record, Source};
 use crate::dynamo::quorum::draft::{Vote, is_superseded, may_accept};
+use crate::membership::view::View;
 use crate::peer::listener::Responder;
 use crate::replica::serve::Terms;
 use crate::runtime::env::spawn;
@@ -140,7 +142,7 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
         return Vote::Superseded;
     }
     let timestamp = mark.map_or(write.gc_watermark, |mark| mark.hlc);
-    if !may_accept(&own, &base, write.gc_watermark)
+    if !may_accept(&ordered_part(&coordinator.view(), (&write.key, from), &own), &base, write.gc_watermark)
         || coordinator.locks.drafts.would_hide([write.key.token()].into_iter(), timestamp)
         || mark.is_some_and(|mark| mark.hlc <= coordinator.replica.gc_watermark())
         || !coordinator.replica.is_writable()
@@ -160,4 +162,20 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
     let is_stored = participant.merge_writes(vec![write], sync).await == transaction::Response::Done;
     participant.ledger.end_draft(&records, is_stored.then_some(true));
     if is_stored { Vote::Accepted } else { Vote::Unknown }
+}
+
+/// The part of a copy that a draft of the node `from` must have seen. In a regional database, the writes of other regions
+/// are concurrent with the draft, and merge with it.
+fn ordered_part(view: &View, (key, from): (&StorageKey, NodeTag), copy: &Summary) -> Summary {
+    if !view.is_regional(view.policies[usize::from(key.database())]) {
+        return copy.clone();
+    }
+    let region = |node: NodeTag| view.index_of_tag(node).map(|at| &view.nodes[at].region);
+    let mut part = Summary { digest: copy.digest, ..Summary::default() };
+    for &(actor, hlc) in copy.seen.entries() {
+        if region(actor.node).is_none_or(|writer| Some(writer) == region(from)) {
+            part.seen.add(Dot { hlc, actor });
+        }
+    }
+    part
 }

@@ -34,6 +34,9 @@ const TRANSFERS_MAX: usize = 2;
 pub const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(1), Duration::from_millis(10), Duration::from_millis(50)];
 
+/// Two copies of a smaller collection are compared in less time than the last of those waits.
+const QUICK_TRANSFER_BYTES_MAX: usize = 1 << 20;
+
 /// The node that is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lagging {
@@ -76,12 +79,13 @@ pub struct CatchUps {
     /// Each semaphore has no permits, and is closed when its transfer ends. Waiters therefore resume in arrival order,
     /// which is the order of their changes.
     under_way: Mutex<BTreeMap<Transfer, Arc<Semaphore>>>,
-    permits: Semaphore,
+    /// The permits for this region and for the others, so that a slow link delays no local transfer.
+    permits: [Semaphore; 2],
 }
 
 impl Default for CatchUps {
     fn default() -> CatchUps {
-        CatchUps { under_way: Mutex::default(), permits: Semaphore::new(TRANSFERS_MAX) }
+        CatchUps { under_way: Mutex::default(), permits: [TRANSFERS_MAX; 2].map(Semaphore::new) }
     }
 }
 
@@ -111,7 +115,12 @@ impl CatchUps {
 
     /// Brings the lagging node up to date with the node that is ahead.
     pub async fn run(&self, replica: &Arc<Replica>, timeout: Duration, view: &View, waiting: &Waiting) -> CaughtUp {
-        if let Some(delay) = RETRY_DELAYS.get(usize::from(waiting.waited)) {
+        let is_regional = view.is_regional(view.policies[usize::from(waiting.key.database())]);
+        // A change from another region may be far behind, so a quick transfer replaces the longest wait.
+        let is_urgent = is_regional && replica.paged_bytes(&waiting.key) < QUICK_TRANSFER_BYTES_MAX;
+        if let Some(delay) =
+            RETRY_DELAYS[..RETRY_DELAYS.len() - usize::from(is_urgent)].get(usize::from(waiting.waited))
+        {
             tokio::time::sleep(*delay).await;
             return CaughtUp::Perhaps;
         }
@@ -124,7 +133,12 @@ impl CatchUps {
                 return CaughtUp::Perhaps;
             }
         };
-        let Ok(permit) = self.permits.acquire().await else { return CaughtUp::Failed };
+        let permit = match node.is_distant {
+            // Clients usually do not wait for this transfer, so nothing else would limit the queue.
+            true => tokio::time::timeout(timeout, self.permits[1].acquire()).await.ok(),
+            false => Some(self.permits[0].acquire().await),
+        };
+        let Some(Ok(permit)) = permit else { return CaughtUp::Failed };
         let (Some(link), key) = (&node.link, &waiting.key) else { return CaughtUp::Failed };
         let conflict = view.policies[usize::from(key.database())].conflict;
         let mut transfer = Box::pin(async {

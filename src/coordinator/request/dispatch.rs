@@ -6,7 +6,9 @@ use super::last_coordinators::ShortTag;
 use super::op::{Ended, Need, Op, OpState};
 use super::ordered_write;
 use super::outbound::{Behind, Next, Outbound, Ready, UNPLACED};
-use super::placement::{Forwarding, candidates, homes, policy, read_quorum, readable, typical_us, wanted};
+use super::placement::{
+    Forwarding, candidates, has_full_link, homes, policy, read_quorum, readable, typical_us, wanted,
+};
 use super::plan::{KeyFacts, Plan, Readers, is_unconditional_write, plan};
 use super::read_op::{Purpose, ReadOp, ReadValue};
 use super::route::may_be_isolated;
@@ -108,6 +110,8 @@ pub struct Unreplicated {
     pub key: StorageKey,
     /// The key's new state.
     pub state: NewState,
+    /// The record that the draft has replaced, if the other nodes probably have it and can take a patch.
+    pub base: Option<Bytes>,
     /// The quorums of the write.
     pub policy: Policy,
     /// What the other home nodes have done with the draft.
@@ -508,7 +512,11 @@ impl<'a> Dispatch<'a> {
             read_op.own = read_op.machine.digest_of(me).unwrap_or(own);
         }
         if read_op.machine.can_hedge() {
-            self.hedge_after = self.hedge_after.max(self.hedge_delay(read_op.machine.reachable_homes()));
+            let mut delay = self.hedge_delay(read_op.machine.reachable_homes());
+            if read_op.machine.has_only_distant_spares() {
+                delay = delay.map(|delay| delay.max(self.ctx.coordinator.peers.round_trip()));
+            }
+            self.hedge_after = self.hedge_after.max(delay);
         }
         read_op.ask(&key, asks, at, &self.ctx, &mut self.outbound);
         match read_op.conclude(&key, &self.ctx, &mut self.outbound) {
@@ -551,7 +559,7 @@ impl<'a> Dispatch<'a> {
         operation: Operation,
         others: OtherCopies,
         policy: Policy,
-        candidates: Candidates,
+        mut candidates: Candidates,
     ) -> Op {
         let (coordinator, token) = (self.ctx.coordinator, operation.key.token());
         let writing = coordinator.locks.drafts.try_write(token);
@@ -562,6 +570,7 @@ impl<'a> Dispatch<'a> {
         let mut wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
         // Fallback nodes may count only toward the copies beyond a majority.
         wanted.sloppy &= policy.w > policy.n / 2 + 1 || !coordinator.needs_majority(&operation, policy);
+        wanted.avoid_full_links(&mut candidates, |node| has_full_link(self.ctx.view, node));
         let me = self.ctx.view.me as u16;
         let key = operation.key.clone();
         let is_home = candidates.iter().any(|candidate| candidate.node == me && candidate.home);
@@ -612,7 +621,7 @@ impl<'a> Dispatch<'a> {
     /// Continues a stored draft as an ordinary write. The nodes that accepted the draft count as having acknowledged
     /// the write.
     pub fn replicate(&mut self, at: u32, write: Unreplicated, gc_watermark: Hlc) -> Op {
-        let (Unreplicated { key, state, policy, votes, is_unchecked }, Ctx { coordinator, view, .. }) =
+        let (Unreplicated { key, state, base, policy, votes, is_unchecked }, Ctx { coordinator, view, .. }) =
             (write, self.ctx);
         let (me, acknowledged) = (view.me as u16, 1 + votes.count(Vote::Accepted));
         let spares_fallbacks = acknowledged >= policy.w && coordinator.replica.paged_bytes(&key) > hinted_bytes_max();
@@ -622,8 +631,11 @@ impl<'a> Dispatch<'a> {
             sloppy: policy.sloppy && !spares_fallbacks && !is_contested,
             ..wanted(view, &key, policy, None)
         };
-        let Ok((mut machine, mut sends)) = put::Put::start(me, candidates(view, &key, policy.n, &[]), wanted) else {
-            homes(view, &key, policy.n).for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
+        let mut candidates = candidates(view, &key, policy.n, &[]);
+        wanted.avoid_full_links(&mut candidates, |node| has_full_link(view, node));
+        let Ok((mut machine, mut sends)) = put::Put::start(me, candidates, wanted) else {
+            let homes = homes(view, &key, view.policies[usize::from(key.database())].n);
+            homes.for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
             return Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed: policy.w }));
         };
         machine.homes_left_out().for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
@@ -633,7 +645,7 @@ impl<'a> Dispatch<'a> {
         }
         sends.retain(|send| send.to != me && votes.of(send.to) == Vote::Refused);
         let stored = match state {
-            NewState::Object(object) => Stored { object: Some(object), gc_watermark, ..Stored::default() },
+            NewState::Object(object) => Stored { object: Some(object), base, gc_watermark, ..Stored::default() },
             NewState::Changes(changes) => Stored { changes: Some(changes), gc_watermark, ..Stored::default() },
         };
         // Later drafts may build on this one, so it keeps its timestamps.

@@ -290,7 +290,7 @@ impl Op {
     /// How many replicas other than the coordinator have acknowledged the write; `None` for a read.
     pub fn acknowledged(&self) -> Option<usize> {
         let acknowledged = match &self.state {
-            OpState::Put { machine, .. } => machine.acknowledged(),
+            OpState::Put { machine, .. } => machine.copies(),
             OpState::Forwarded { w, .. } if *w > 0 => *w,
             _ => return None,
         };
@@ -461,7 +461,8 @@ mod tests {
     #[test]
     fn a_failed_commit_reports_no_change_only_if_that_is_certain() {
         let failure = |error: StorageError| {
-            let alone = [Candidate { node: 0, home: true, other_home: false, reachable: true }].into_iter().collect();
+            let alone =
+                [Candidate { node: 0, home: true, reachable: true, ..Candidate::default() }].into_iter().collect();
             let wanted = put::Wanted {
                 needs: put::Thresholds { n: 1, w: 1, dw: 0 },
                 other: None,

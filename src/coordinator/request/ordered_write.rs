@@ -2,9 +2,9 @@
 //!
 //! A write that is stored directly reaches its coordinator's disk first. If that node then fails, no other node can know
 //! whether the write will turn up later. That route is therefore left to large writes, for which a transaction costs too
-//! much, and to network partitions.
+//! much, to regional databases, and to network partitions.
 
-use super::placement::{homes, policy};
+use super::placement::{has_learners, homes, policy};
 use super::plan::is_unconditional_write;
 use crate::coordinator::transaction::calls::homes_of;
 use crate::coordinator::transaction::mode::TransactionKind;
@@ -26,6 +26,11 @@ pub fn is_needed(coordinator: &Coordinator, view: &View, operation: &Operation) 
     let is_rival = |node| coordinator.first_homes.is_skipped(view, node) && !view.nodes[usize::from(node)].is_lost();
     // The key may be locked by a transaction that only the other side of a partition can decide.
     let may_be_split = view.nodes.iter().filter(|node| node.is_lost()).count() > 1;
+    // In a regional database, a transaction waits for the other regions, so leases alone decide while they all hold.
+    let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.is_skipped(view, node);
+    if has_learners(view, key, policy) && (may_be_split || !homes(view, key, policy.n).any(lacks_lease)) {
+        return false;
+    }
     policy.uses_majorities()
         && (!may_be_split || coordinator.needs_majority(operation, policy))
         && replica.takes(kind)

@@ -6,6 +6,11 @@
 //!
 //! A node that was declared dead keeps its place until the change ends. Meanwhile, the next ring's home nodes still act
 //! as its fallback nodes, and R and W are capped at the nodes that remain.
+//!
+//! In a regional database, each region runs the ordinary protocol among its *voters*: the R + W − 1 nearest home nodes.
+//! With two copies per region, these are both local nodes and one distant node, which is needed only if a local one
+//! fails. The other home nodes are *learners*. An operation's [`policy`] has the number of voters as its N, and the
+//! functions that take such an `n` count only the voters as home nodes.
 
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -16,6 +21,7 @@ use crate::domain::ring_config::Phase;
 use crate::dynamo::message::operation::{MAJORITY_OF_HOMES, Operation};
 use crate::dynamo::quorum::latency::rank;
 use crate::dynamo::quorum::{Candidate, Candidates, put};
+use crate::dynamo::transaction::homes::Nodes;
 use crate::membership::view::View;
 use smallvec::SmallVec;
 
@@ -33,9 +39,36 @@ pub enum Forwarding {
 
 /// The policy an operation runs under: its database's, with the R and W it asks for.
 pub fn policy(view: &View, operation: &Operation) -> Policy {
+    among_voters(view, global_policy(view, operation))
+}
+
+/// Like [`policy`], but its N includes the learners.
+#[inline]
+pub fn global_policy(view: &View, operation: &Operation) -> Policy {
     let capped = view.policies[usize::from(operation.key.database())];
     let w = operation.w.unwrap_or(capped.w).min(capped.n);
     Policy { w, dw: capped.dw.min(w), ..with_r(capped, operation.r) }
+}
+
+/// Reduces the N of a regional policy to the number of voters.
+#[inline]
+pub fn among_voters(view: &View, policy: Policy) -> Policy {
+    policy.within_region().filter(|_| view.has_regions()).unwrap_or(policy)
+}
+
+/// Whether some home nodes of a key are only learners under a policy that has come from [`policy`].
+pub fn has_learners(view: &View, key: &StorageKey, policy: Policy) -> bool {
+    policy.n < view.policies[usize::from(key.database())].n
+}
+
+/// The `count` voters among some home nodes. A region that has none of these nodes shares the voters of the first one.
+fn voters(view: &View, homes: &[u16], count: u8) -> Nodes {
+    let region = |node: &u16| &view.nodes[usize::from(*node)].region;
+    let near = homes.iter().find(|node| !view.is_distant(**node)).or(homes.first()).map(region);
+    let mut voters = Nodes::from_slice(homes);
+    voters.sort_by_key(|node| Some(region(node)) != near);
+    voters.truncate(count.into());
+    voters
 }
 
 /// A policy with the R that a read asks for.
@@ -61,7 +94,7 @@ pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> p
     };
     let capped = other.policies[usize::from(key.database())];
     let other = Some(needs_in(&other.ring, Policy { w: w.unwrap_or(capped.w), ..capped }));
-    let needs = needs_in(&view.ring, policy);
+    let needs = needs_in(&view.ring, Policy { n: view.policies[usize::from(key.database())].n, ..policy });
     put::Wanted { needs, other, has_dead_home, ..wanted }
 }
 
@@ -109,9 +142,12 @@ pub fn other_homes(view: &View, partition: Partition, database: u8) -> Option<&[
 }
 
 /// The key's `n` home nodes in the ring that serves reads.
+#[inline]
 pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> {
-    let partition = view.ring.partitions().of(key.token());
-    view.ring.homes(partition, usize::from(n)).iter().copied()
+    let (partition, copies) = (view.ring.partitions().of(key.token()), view.policies[usize::from(key.database())].n);
+    let all = view.ring.homes(partition, copies.into());
+    let voters = (n < copies).then(|| voters(view, all, n));
+    (0..all.len().min(n.into())).map(move |at| voters.as_deref().unwrap_or(all)[at])
 }
 
 /// Whether a peer confirms that one of the key's home nodes is down or cut off. Until then, a node that reaches no
@@ -151,8 +187,8 @@ pub fn fastest_other_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag
     let serves = |node: &u16| usize::from(*node) != view.me && is_reachable(view, *node, avoid);
     let others = || homes(view, key, n).filter(serves);
     let quickest_us = others().map(|node| typical_us(view, node)).min()?;
-    others()
-        .min_by_key(|node| (view.nodes[usize::from(*node)].is_leaving(), rank(typical_us(view, *node), quickest_us)))
+    let is_leaving = |node: u16| view.nodes[usize::from(node)].is_leaving();
+    others().min_by_key(|&node| (is_leaving(node), view.is_distant(node), rank(typical_us(view, node), quickest_us)))
 }
 
 fn is_reachable(view: &View, node: u16, avoid: &[NodeTag]) -> bool {
@@ -168,27 +204,62 @@ pub fn candidates(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Ca
 
 /// The [`candidates`] for all keys of a database in one partition.
 pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8, avoid: &[NodeTag]) -> Candidates {
-    let (me, homes) = (view.me as u16, usize::from(n));
+    let (me, homes) = (view.me as u16, usize::from(view.policies[usize::from(database)].n));
     let reachable = |node: u16| node == me || is_reachable(view, node, avoid);
     let listed = view.ring.preference(partition).iter().take(homes + FALLBACKS_MAX).copied().enumerate();
-    let candidate = |(at, node)| Candidate { node, home: at < homes, other_home: false, reachable: reachable(node) };
-    let mut candidates: Candidates = listed.map(candidate).collect();
+    let fallback = |node| Candidate { node, reachable: reachable(node), ..Candidate::default() };
+    let mut candidates: Candidates =
+        listed.map(|(at, node)| Candidate { home: at < homes, ..fallback(node) }).collect();
     let takes_part = view.is_in_ring(view.me) || is_broken(Mutation::UnplacedServes);
     if takes_part && !candidates.iter().any(|candidate| candidate.node == me) {
-        candidates.push(Candidate { node: me, home: false, other_home: false, reachable: true });
+        candidates.push(fallback(me));
     }
     for node in other_homes(view, partition, database).unwrap_or_default().iter().copied() {
         match candidates.iter_mut().find(|candidate| candidate.node == node) {
             Some(candidate) => candidate.other_home = true,
-            None => candidates.push(Candidate { node, home: false, other_home: true, reachable: reachable(node) }),
+            None => candidates.push(Candidate { other_home: true, ..fallback(node) }),
         }
+    }
+    if view.has_regions() {
+        localize(view, (partition, database), n, &mut candidates);
     }
     candidates
 }
 
-/// Removes the home nodes of the next ring while they are still copying, because they must not be read. They
-/// stay if a home node is dead, because they were its fallback nodes.
+/// Marks the distant candidates and the learners, and puts the local nodes of each role first.
+fn localize(view: &View, (partition, database): (Partition, u8), n: u8, candidates: &mut Candidates) {
+    let voters_in = |ring: &Ring, policy: Policy, count: u8| {
+        let homes = ring.homes(partition, policy.n.into());
+        let voters = voters(view, homes, count);
+        let left = voters.iter().filter(|node| !view.nodes[usize::from(**node)].is_lost()).count();
+        // As in a partition, other nodes then stand in. Learners have the data, which fallback nodes lack.
+        if left < usize::from(policy.r.max(policy.w)) { Nodes::from_slice(homes) } else { voters }
+    };
+    let read = voters_in(&view.ring, view.policies[usize::from(database)], n);
+    let other = view.other.as_ref().map_or_else(Nodes::new, |other| {
+        let policy = other.policies[usize::from(database)];
+        // A connection's own W may need more voters than the database's.
+        voters_in(&other.ring, policy, among_voters(view, policy).n.max(n))
+    });
+    for candidate in candidates.iter_mut() {
+        let (home, other_home) = (read.contains(&candidate.node), other.contains(&candidate.node));
+        let learner = candidate.is_home() && !home && !other_home;
+        *candidate = Candidate { home, other_home, learner, distant: view.is_distant(candidate.node), ..*candidate };
+    }
+    candidates.sort_by_key(|candidate| (!candidate.home, candidate.distant));
+}
+
+/// Whether the link to a node has so much unacknowledged data that it should get no more than necessary.
+pub fn has_full_link(view: &View, node: u16) -> bool {
+    view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| link.is_full())
+}
+
+/// Removes the nodes that must not be read: learners, and the home nodes of the next ring while they are still copying.
+/// The latter stay if a home node is dead, because they were its fallback nodes.
 pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
+    if view.has_regions() {
+        candidates.retain(|candidate| !candidate.learner);
+    }
     if is_broken(Mutation::ReadWhileCopying) {
         return candidates;
     }

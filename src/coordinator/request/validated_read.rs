@@ -3,7 +3,7 @@
 //! This is a *double collect*. The keys are read, and then their versions are read again. If none has changed, all the
 //! values were current at the moment between the two rounds. Only after a conflict are the keys locked and read again.
 
-use super::placement::policy;
+use super::placement::global_policy;
 use super::waits::Times;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::{Caller, Coordinator};
@@ -27,7 +27,7 @@ pub async fn run(
     let (view, mut checked, mut probes) = (coordinator.view(), Vec::new(), Vec::new());
     for (at, read) in &reads {
         if read.local.joint.is_some()
-            && policy(&view, read).quorums_overlap()
+            && global_policy(&view, read).quorums_overlap()
             && let Some(version) = version(&read.key, &outcomes[*at])
         {
             checked.push((*at, read, version));

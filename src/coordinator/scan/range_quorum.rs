@@ -1,6 +1,6 @@
 //! Queries nodes about ranges of the ring, by driving [`crate::dynamo::scan::range_quorum`].
 
-use crate::coordinator::request::placement::{candidates_in, read_quorum, readable, typical_us, with_r};
+use crate::coordinator::request::placement::{among_voters, candidates_in, read_quorum, readable, typical_us, with_r};
 use crate::domain::causality::Hlc;
 use crate::domain::key::Slots;
 use crate::domain::policy::Policy;
@@ -21,7 +21,7 @@ pub fn slots(question: &RangeRequest, partition_ranges: &[PartitionRange]) -> Ve
 
 /// Pairs a database with its read policy. `r` overrides the database's R.
 pub fn policy(view: &View, database: u8, r: Option<u8>) -> (u8, Policy) {
-    (database, with_r(view.policies[usize::from(database)], r))
+    (database, among_voters(view, with_r(view.policies[usize::from(database)], r)))
 }
 
 /// Queries each range of a database until R nodes have responded, including at least one home node. `ask` sends one

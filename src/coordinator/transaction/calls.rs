@@ -1,7 +1,7 @@
 //! Sends the requests of transactions to several nodes at once, this node included, and collects their responses.
 
 use super::participant::Participant;
-use crate::coordinator::request::placement::{homes, other_homes};
+use crate::coordinator::request::placement::{has_full_link, homes, other_homes};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Request, Response, decode};
 use crate::dynamo::transaction::homes::Homes;
@@ -146,9 +146,11 @@ impl<'a> Calls<'a> {
         self.next_before(self.deadline).await
     }
 
-    /// Shortens a round that has enough responses. It no longer waits for nodes that are suspected to be down.
+    /// Shortens a round that has enough responses. It no longer waits for nodes that are suspected to be down, or
+    /// that are behind a full link to another region.
     pub fn wait_only_for_stragglers(&mut self, extra: Duration) {
-        self.pending.retain(|node| !self.view.nodes[usize::from(*node)].health.is_suspected());
+        let is_backlogged = |node: u16| self.view.is_distant(node) && has_full_link(self.view, node);
+        self.pending.retain(|node| !self.view.nodes[usize::from(*node)].health.is_suspected() && !is_backlogged(*node));
         self.deadline = self.deadline.min(Instant::now() + self.participant.peers.straggler_wait() + extra);
     }
 }

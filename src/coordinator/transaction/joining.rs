@@ -13,7 +13,7 @@ use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::homes::majority;
 use crate::dynamo::transaction::lock_round::{NotLocked, too_few};
 use crate::dynamo::transaction::queue::Sharing;
-use crate::membership::view::View;
+use crate::membership::view::{Node, View};
 use crate::runtime::offload;
 use smallvec::SmallVec;
 use std::sync::atomic::Ordering::Relaxed;
@@ -103,18 +103,22 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
         let policies = || databases.iter().map(|database| policy(*database));
         let facts = Facts {
             quorums_overlap: policies().all(|policy| policy.quorums_overlap()),
+            is_regional: !databases.is_empty() && policies().all(|policy| view.is_regional(policy)),
             has_plain_quorums: policies()
                 .all(|policy| needs_no_majority(&view, policy) || (has_lost_data && policy.sloppy)),
             is_best_effort: no_majority.is_some()
                 && databases.iter().all(|database| coordinator.is_best_effort(*database, policy(*database))),
             may_be_cut_off: no_majority.is_some()
                 && !has_lost_data
-                && policies().any(|policy| policy.uses_majorities())
+                && policies().any(|policy| policy.uses_majorities() || view.is_regional(policy))
                 && !keys.iter().any(|key| homes_of(&view, key).all().any(is_lost)),
             no_majority,
             can_lock,
         };
-        mode(kind, facts)
+        match mode(kind, facts) {
+            Mode::Refused(failure) if has_unconnected_newcomer(&view) => Mode::Waiting(failure),
+            chosen => chosen,
+        }
     };
     let chosen = choose(no_majority, can_lock, false);
     if !matches!(chosen, Mode::Isolated | Mode::InPlace) {
@@ -127,6 +131,12 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
         }
         Err(refusal) => (Mode::Refused(refusal.failure()), None),
     }
+}
+
+/// Whether this node has yet to connect to a joining node. Two that join together can be a majority in the next ring.
+fn has_unconnected_newcomer(view: &View) -> bool {
+    let is_joining = |node: &&Node| node.link.is_some() && view.configuration.ring.position_of(&node.id).is_none();
+    view.other.is_some() && view.nodes.iter().filter(is_joining).any(|node| node.health.link_since_ms() == 0)
 }
 
 /// Whether plain commands may succeed under this policy while most home nodes of their key are unreachable.

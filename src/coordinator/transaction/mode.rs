@@ -9,6 +9,8 @@
 //!
 //! If a majority is left but W is higher, the first three rows keep their locks and write in place, so that fallback nodes
 //! can count toward W. Nothing runs without isolation on a node that may merely be cut off from the others.
+//!
+//! In a regional database, `MultiKey` and `MergingCommands` always run as plain commands, which stay within the region.
 
 use crate::dynamo::message::operation::Failure;
 use std::time::Duration;
@@ -57,6 +59,8 @@ impl TransactionKind {
 pub struct Facts {
     /// Whether R + W > N for every key.
     pub quorums_overlap: bool,
+    /// Whether there are keys, and all of them are in regional databases.
+    pub is_regional: bool,
     /// Why the transaction cannot commit, if too few home nodes are available for a majority or for W.
     pub no_majority: Option<Failure>,
     /// Whether a majority is available to lock the keys, even though W is out of reach.
@@ -97,6 +101,7 @@ pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
     };
     match (kind, facts.no_majority.clone()) {
         (TransactionKind::MultiKey, _) if !facts.quorums_overlap => Mode::Plain,
+        (TransactionKind::MergingCommands, _) if facts.is_regional => Mode::Plain,
         (_, None) => Mode::Isolated,
         (TransactionKind::PlainWrites | TransactionKind::MultiKey, _) => relaxed("it can run key by key"),
         (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => relaxed("all its writes merge"),
@@ -124,6 +129,7 @@ mod tests {
     fn transactions_are_isolated_whatever_the_quorums() {
         assert_eq!(modes(Facts { quorums_overlap: true, ..Facts::default() }), "IIIIII");
         assert_eq!(modes(Facts { is_best_effort: true, ..Facts::default() }), "PIIIII");
+        assert_eq!(modes(Facts { is_regional: true, ..Facts::default() }), "PPIIII");
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //!   greater content wins.
 
 use super::Quorums;
+use super::regions::Regions;
 use crate::domain::causality::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -48,7 +49,7 @@ pub enum RequestedPosition {
 }
 
 /// All changes that operators have requested.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredState {
     /// The requested ring position of each node.
     pub members: BTreeMap<NodeId, RequestedChange<RequestedPosition>>,
@@ -56,6 +57,8 @@ pub struct DesiredState {
     pub quorums: BTreeMap<u8, RequestedChange<Quorums>>,
     /// The requested total number of times that the partition count is doubled.
     pub splits: RequestedChange<u8>,
+    /// The requested regions.
+    pub regions: RequestedChange<Regions>,
 }
 
 impl DesiredState {
@@ -64,6 +67,10 @@ impl DesiredState {
         let mut changed = join(&mut self.members, &other.members) | join(&mut self.quorums, &other.quorums);
         if other.splits > self.splits {
             self.splits = other.splits.clone();
+            changed = true;
+        }
+        if other.regions > self.regions {
+            self.regions = other.regions.clone();
             changed = true;
         }
         changed
@@ -82,6 +89,18 @@ impl DesiredState {
     /// Requests that the partition count be doubled `wanted` times in total.
     pub fn splits(&mut self, wanted: u8) {
         self.splits = RequestedChange { generation: self.splits.generation + 1, wanted };
+    }
+
+    /// Requests a list of regions.
+    pub fn regions(&mut self, wanted: Regions) {
+        if wanted != self.regions.wanted {
+            self.regions = RequestedChange { generation: self.regions.generation + 1, wanted };
+        }
+    }
+
+    /// Whether regions were ever requested. Release 0.4 cannot decode the state from then on.
+    pub fn has_named_regions(&self) -> bool {
+        self.regions.generation > 0
     }
 
     /// Whether an operator has asked to declare the node dead or to replace it.

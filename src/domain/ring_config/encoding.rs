@@ -1,19 +1,23 @@
-//! The encoding of a [`MemberList`].
+//! The encodings of a [`MemberList`] and a [`DesiredState`].
 //!
-//! A list is its positions, splits and quorums, as in release 0.4. An even list starts with an additional empty
-//! sequence. A valid list always has positions, so the two cannot be confused, and the digests that release 0.4
-//! computes stay the same. This relies on postcard, which does not store the length of a tuple.
+//! Without regions or an even ring, both are encoded as in release 0.4, so the digests that it computes stay the same.
+//! Otherwise a marker that release 0.4 never writes announces the additional fields. For a list, it is an empty sequence
+//! of positions, and for a desired state an impossible number of splits. This relies on postcard, which does not store
+//! the length of a tuple.
 
+use super::desired_state::{DesiredState, RequestedChange};
 use super::{MemberList, RingPosition};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
+const REGIONS_FOLLOW: RequestedChange<u8> = RequestedChange { generation: 0, wanted: u8::MAX };
+
 impl Serialize for MemberList {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let MemberList { positions, splits, quorums, is_even } = self;
-        match is_even {
-            true => (&positions[..0], positions, splits, quorums).serialize(serializer),
+        let MemberList { positions, splits, quorums, is_even, regions } = self;
+        match *is_even || !regions.is_empty() {
+            true => (&positions[..0], (is_even, regions, positions), splits, quorums).serialize(serializer),
             false => (positions, splits, quorums).serialize(serializer),
         }
     }
@@ -36,12 +40,47 @@ impl<'de> Visitor<'de> for ListVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<MemberList, A::Error> {
         let first: Vec<RingPosition> = field(&mut fields)?;
-        let is_even = first.is_empty();
-        let positions = if is_even { field(&mut fields)? } else { first };
-        Ok(MemberList { positions, splits: field(&mut fields)?, quorums: field(&mut fields)?, is_even })
+        let (is_even, regions, positions) =
+            if first.is_empty() { field(&mut fields)? } else { (false, Default::default(), first) };
+        Ok(MemberList { positions, splits: field(&mut fields)?, quorums: field(&mut fields)?, is_even, regions })
+    }
+}
+
+impl Serialize for DesiredState {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let DesiredState { members, quorums, splits, regions } = self;
+        match self.has_named_regions() {
+            true => (members, quorums, REGIONS_FOLLOW, (splits, regions)).serialize(serializer),
+            false => (members, quorums, splits).serialize(serializer),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for DesiredState {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<DesiredState, D::Error> {
+        deserializer.deserialize_tuple(4, DesiredStateVisitor)
+    }
+}
+
+struct DesiredStateVisitor;
+
+impl<'de> Visitor<'de> for DesiredStateVisitor {
+    type Value = DesiredState;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a desired state")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<DesiredState, A::Error> {
+        let (members, quorums) = (field(&mut fields)?, field(&mut fields)?);
+        let (splits, regions) = match field(&mut fields)? {
+            REGIONS_FOLLOW => field(&mut fields)?,
+            splits => (splits, Default::default()),
+        };
+        Ok(DesiredState { members, quorums, splits, regions })
     }
 }
 
 fn field<'de, A: SeqAccess<'de>, T: Deserialize<'de>>(fields: &mut A) -> Result<T, A::Error> {
-    fields.next_element()?.ok_or_else(|| A::Error::custom("the member list is incomplete"))
+    fields.next_element()?.ok_or_else(|| A::Error::custom("a field is missing"))
 }

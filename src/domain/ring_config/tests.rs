@@ -26,6 +26,7 @@ fn list(nodes: std::ops::Range<u8>) -> MemberList {
         splits: Vec::new(),
         quorums: [Quorums { n: 3, r: 2, w: 2 }; 16],
         is_even: false,
+        regions: Default::default(),
     }
 }
 
@@ -169,4 +170,44 @@ fn only_an_even_list_is_encoded_differently_from_release_0_4() {
     assert_eq!(postcard::to_allocvec(&plain).unwrap(), released);
     let lists = [MemberList { is_even: true, ..plain.clone() }, plain];
     assert_eq!(postcard::from_bytes::<[MemberList; 2]>(&postcard::to_allocvec(&lists).unwrap()).unwrap(), lists);
+}
+
+fn in_regions(zones: &[&str], names: &[&str]) -> MemberList {
+    let mut list = list(0..zones.len() as u8);
+    list.positions.iter_mut().zip(zones).for_each(|(position, zone)| position.zone = (*zone).to_owned());
+    MemberList { regions: Regions(names.iter().map(|name| (*name).to_owned()).collect()), ..list }
+}
+
+#[test]
+fn regions_take_turns_until_they_run_out_of_nodes() {
+    let list =
+        in_regions(&["eu-1", "us-1", "eu-west-1", "eu-2", "us-2", "eu-3", "mars"], &["us", "af", "eu", "eu-west"]);
+    let nodes = Vec::from_iter(list.nodes());
+    let ring = list.ring(Partitions::new(16).unwrap(), &nodes);
+    for partition in (0..16).map(Partition) {
+        let region =
+            |at: &u16| list.regions.of(&list.position_of(&nodes[usize::from(*at)]).unwrap().zone).unwrap_or("");
+        let regions: Vec<_> = ring.preference(partition).iter().map(region).collect();
+        assert_eq!(regions, ["us", "eu", "eu-west", "", "us", "eu", "eu"]);
+    }
+}
+
+#[test]
+fn naming_the_regions_of_one_site_moves_nothing() {
+    let ring = |list: MemberList| list.ring(Partitions::new(16).unwrap(), &Vec::from_iter(list.nodes()));
+    let zones = ["eu-1", "eu-2", "eu-1", "eu-3"];
+    assert_eq!(ring(in_regions(&zones, &["us", "eu"])), ring(in_regions(&zones, &[])));
+}
+
+#[test]
+fn regions_change_the_encodings_only_once_they_are_named() {
+    let (list, mut desired) = (in_regions(&["eu"], &["eu", "us"]), DesiredState::default());
+    desired.splits(2);
+    desired.cancel(&Configuration::first(self::list(0..1)));
+    let released = postcard::to_allocvec(&(&desired.members, &desired.quorums, &desired.splits)).unwrap();
+    assert_eq!(postcard::to_allocvec(&desired).unwrap(), released);
+    let before = desired.clone();
+    desired.regions(list.regions.clone());
+    let all = (before, desired, list);
+    assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&all).unwrap()), Ok(all));
 }

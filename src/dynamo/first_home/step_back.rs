@@ -17,7 +17,7 @@ const STEPPED_BACK_MIN: Duration = Duration::from_secs(30);
 /// A summary of the peers' latest responses.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Poll {
-    /// The size of the cluster.
+    /// The size of this node's region, or of the cluster if it has none.
     pub nodes: usize,
     /// The peers that respond.
     pub responding: usize,

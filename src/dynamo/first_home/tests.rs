@@ -59,6 +59,7 @@ impl World {
             tag: tag((self.rings[node] as usize + at) % 3),
             is_reachable: true,
             is_connecting: false,
+            is_distant: false,
             is_leaving: false,
         };
         let homes = [0, 1, 2].map(home);
@@ -223,7 +224,13 @@ fn a_node_with_another_ring_is_skipped_once_the_caller_cannot_wait() {
 fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
     let mut leases = Leases::new(tag(0), 1, TIMEOUT);
     leases.observe(0, true);
-    let homes = [0, 1].map(|node| Home { tag: tag(node), is_reachable: true, is_connecting: false, is_leaving: false });
+    let homes = [0, 1].map(|node| Home {
+        tag: tag(node),
+        is_reachable: true,
+        is_connecting: false,
+        is_distant: false,
+        is_leaving: false,
+    });
     let refusal = ProbeReply {
         status: Status { is_available: true, ..Status::default() },
         is_granted: false,
@@ -245,6 +252,7 @@ fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
         tag: tag(node),
         is_reachable: node == 1,
         is_connecting: node == 0,
+        is_distant: false,
         is_leaving: false,
     });
     let killed = homes.map(|home| Home { is_connecting: false, ..home });
@@ -255,7 +263,13 @@ fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
 }
 
 fn reachable_homes() -> [Home; 3] {
-    [0, 1, 2].map(|node| Home { tag: tag(node), is_reachable: true, is_connecting: false, is_leaving: false })
+    [0, 1, 2].map(|node| Home {
+        tag: tag(node),
+        is_reachable: true,
+        is_connecting: false,
+        is_distant: false,
+        is_leaving: false,
+    })
 }
 
 #[test]

@@ -13,6 +13,7 @@
 //! - The cluster holds data, and the new node does not request a ring position.
 //! - The node was removed from the cluster.
 //! - The node's data directory is older than an incarnation that the cluster has already seen.
+//! - The cluster has regions, and the new node's zone is in none of them.
 //! - A value is out of range.
 //!
 //! An existing member may report any address, even one that is recorded for another member. Two restarted nodes may
@@ -66,7 +67,10 @@ impl ClusterState {
             None if self.ids().count() >= IDS_MAX => {
                 return Err(Refusal::Malformed(format!("at most {IDS_MAX} nodes can ever join a cluster")));
             }
-            None => Admitted::New,
+            None => {
+                self.desired_state.regions.wanted.check_zone(&request.zone).map_err(Refusal::Impossible)?;
+                Admitted::New
+            }
             Some(known) if !self.is_present(known) => return Err(Refusal::WasToldToLeave(known.id)),
             Some(known) if known.start_number > request.start_number => {
                 return Err(Refusal::OlderIncarnation { asked: request.start_number, known: known.start_number });

@@ -17,7 +17,7 @@
 //! ```text
 //! 0    format version: 1 if nothing was ever flushed, otherwise 2; 3 if any node announces details of its own; 4 once
 //!      databases were swapped; 5 once a membership change was made or requested while the cluster held data;
-//!      6 once a ring is spread evenly over zones, or an entry was pruned
+//!      6 once a ring is spread evenly over zones, an entry was pruned, or regions were named
 //! 1..  postcard of `ClusterState` without its flush vectors, swaps and announcements; maps in ascending key order
 //! ..   (format 2 and above) postcard of the flush vectors
 //! ..   (format 3 and above) postcard of a map: id → `Announced`, for the nodes that announce something
@@ -75,7 +75,7 @@ const SWAPPED_FORMAT: u8 = 4;
 /// Adds the ring configuration and the desired state.
 const CONFIGURED_FORMAT: u8 = 5;
 
-/// Adds even rings and pruned entries. Release 0.4 cannot read it.
+/// Adds even rings, pruned entries and regions. Release 0.4 cannot read it.
 const EVEN_FORMAT: u8 = 6;
 
 /// Everything all members of a cluster agree on.
@@ -277,7 +277,10 @@ impl ClusterState {
     /// Whether release 0.4 cannot decode this state.
     pub fn needs_even_format(&self) -> bool {
         let has_even_ring = |known: &Configuration| known.other.iter().chain([&known.ring]).any(|list| list.is_even);
-        self.is_founded_even || !self.pruned.is_empty() || self.configuration.as_ref().is_some_and(has_even_ring)
+        self.is_founded_even
+            || self.desired_state.has_named_regions()
+            || !self.pruned.is_empty()
+            || self.configuration.as_ref().is_some_and(has_even_ring)
     }
 
     /// Adopts `other` if it is a later configuration, and returns whether it did.
@@ -333,6 +336,12 @@ impl ClusterState {
         self.configuration.clone().unwrap_or_else(|| Configuration::first(self.founding_list()))
     }
 
+    /// The member list once all requested changes have been made.
+    pub fn requested_list(&self) -> MemberList {
+        let configuration = self.configuration();
+        configuration.ring.with(&self.desired_state, &configuration.removed, configuration.other.as_ref())
+    }
+
     /// Freezes the initial configuration. From then on, only a vote can assign a ring position.
     pub fn fix_configuration(&mut self) {
         if self.configuration.is_none() {
@@ -352,7 +361,13 @@ impl ClusterState {
         let mut positions: Vec<RingPosition> = self.members.values().map(position).collect();
         positions.sort_unstable();
         let quorums = std::array::from_fn(|index| Quorums::of(&self.own_policy(index as u8)));
-        MemberList { positions, splits: Vec::new(), quorums, is_even: self.is_founded_even }
+        MemberList {
+            positions,
+            splits: Vec::new(),
+            quorums,
+            is_even: self.is_founded_even,
+            regions: Default::default(),
+        }
     }
 
     /// How many partitions the cluster was founded with.

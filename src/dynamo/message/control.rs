@@ -77,7 +77,7 @@ pub enum Control {
     /// A node's progress in a ring change. It has no response.
     Progress(ChangeReport),
     /// A request to a voter. Answered by [`Control::Voted`] or [`Control::Refused`].
-    Vote(VoteRequest),
+    Vote(Box<VoteRequest>),
     /// The answer of a voter.
     Voted(VoteResponse),
     /// Asks whether the configuration with this version and digest is the latest. Answered by [`Control::Latest`].

@@ -44,9 +44,9 @@ pub type Asks = SmallVec<[u16; 4]>;
 /// The maximum number of hedges for one read.
 pub const HEDGES_MAX: u32 = 2;
 
-/// Sorts the home nodes by their typical response time. Among similarly fast ones, those that are being `written_to`
-/// anyway come first, and then preference order applies. Fallback nodes stay last and in order, because only the first
-/// healthy ones count.
+/// Sorts the home nodes by their typical response time, but those of other regions last, because load distorts that time.
+/// Among similarly fast ones, those that are being `written_to` anyway come first, and then preference order applies.
+/// Fallback nodes stay last and in order, because only the first healthy ones count.
 pub fn quickest_first(
     candidates: &mut Candidates,
     me: u16,
@@ -59,7 +59,7 @@ pub fn quickest_first(
     let quickest_us = others.map(|home| typical_us(home.node)).min().unwrap_or_default();
     let mut ranked = SmallVec::<[_; 4]>::new();
     for home in &*homes {
-        ranked.push(((rank(typical_us(home.node), quickest_us), !written_to(home.node)), *home));
+        ranked.push(((home.distant, rank(typical_us(home.node), quickest_us), !written_to(home.node)), *home));
     }
     ranked.sort_by_key(|(rank, _)| *rank);
     homes.iter_mut().zip(&ranked).for_each(|(home, (_, next))| *home = *next);
@@ -250,6 +250,11 @@ impl<V: Value> Get<V> {
     pub fn can_hedge(&self) -> bool {
         let spare = |at: usize| self.is_spare(at) && self.candidates[at].home;
         self.verdict() == Verdict::Pending && (0..self.candidates.len()).any(spare)
+    }
+
+    /// Whether a hedge would go to another region. That pays only once the read has taken a round trip to it.
+    pub fn has_only_distant_spares(&self) -> bool {
+        self.candidates.iter().enumerate().all(|(at, node)| node.distant || !node.home || !self.is_spare(at))
     }
 
     /// The status of the read.

@@ -212,6 +212,13 @@ impl Put {
         self.weakest().0
     }
 
+    /// The number of replicas that have the write, including learners while there is only one ring.
+    pub fn copies(&self) -> u8 {
+        let learners =
+            self.candidates.iter().zip(&self.states).filter(|(node, state)| node.learner && is_applied(state));
+        self.acknowledged() + if self.wanted.other.is_none() { learners.count() as u8 } else { 0 }
+    }
+
     /// The received and required acknowledgements in the ring that is furthest from its quorum.
     fn weakest(&self) -> (u8, u8) {
         let standing = |ring, needs: Thresholds| (self.count(ring, is_applied), needs.w);
@@ -315,7 +322,21 @@ impl Put {
     /// The first unreachable home node that has no fallback node in `sends`.
     fn first_orphan(&self, sends: &Sends) -> Option<u16> {
         let meant = |node: u16| sends.iter().any(|send| send.home == Some(node));
-        self.candidates.iter().find(|c| c.is_home() && !c.reachable && !meant(c.node)).map(|candidate| candidate.node)
+        self.candidates
+            .iter()
+            .find(|c| !c.reachable && self.needs_fallback(c) && !meant(c.node))
+            .map(|candidate| candidate.node)
+    }
+
+    /// Whether a fallback node replaces this node if it fails.
+    fn needs_fallback(&self, candidate: &Candidate) -> bool {
+        let has_local_quorum = |(ring, needs): (Ring, Thresholds)| {
+            let local = self.candidates.iter().zip(&self.states).filter(|(node, state)| {
+                node.is_home_in(ring) && !node.distant && node.reachable && **state != State::Failed
+            });
+            local.count() >= usize::from(needs.w)
+        };
+        candidate.is_home() && !candidate.learner && !(candidate.distant && self.wanted.rings().all(has_local_quorum))
     }
 
     /// The failed home nodes that have no fallback node. A coordinator that keeps an extra copy acts as the fallback
@@ -330,7 +351,7 @@ impl Put {
             (0..self.candidates.len()).filter(stands).count()
         };
         (0..self.candidates.len())
-            .filter(|at| self.candidates[*at].is_home() && self.states[*at] == State::Failed)
+            .filter(|at| self.states[*at] == State::Failed && self.needs_fallback(&self.candidates[*at]))
             .map(|at| self.candidates[at].node)
             .filter(|home| standing(&|meant| meant == Some(*home)) == 0)
             .skip(standing(&|meant| meant.is_none()))
@@ -377,6 +398,18 @@ impl Wanted {
             .filter_map(|(ring, needs)| Some((ring, needs?)))
     }
 
+    /// Marks the distant nodes whose link `is_full` as unreachable, if the other home nodes are enough for this write.
+    pub fn avoid_full_links(&self, candidates: &mut Candidates, is_full: impl Fn(u16) -> bool) {
+        let full = candidates.iter().filter(|candidate| candidate.distant && is_full(candidate.node));
+        let full: SmallVec<[u16; 4]> = full.map(|candidate| candidate.node).collect();
+        let has_quorum = |(ring, needs): (Ring, Thresholds)| {
+            countable(candidates, needs.n, |one| one.is_home_in(ring) && !full.contains(&one.node)) >= needs.w
+        };
+        if !full.is_empty() && self.rings().all(has_quorum) {
+            candidates.iter_mut().for_each(|candidate| candidate.reachable &= !full.contains(&candidate.node));
+        }
+    }
+
     /// Whether a node may count in a ring although it is a home node or fallback node for the other.
     fn shares_fallbacks(&self) -> bool {
         self.sloppy && self.has_dead_home
@@ -421,6 +454,32 @@ mod tests {
         put.applied(3, false);
         put.applied(4, false);
         assert_eq!(put.verdict(), Verdict::Pending, "only one home node of the old ring is missing");
+    }
+
+    #[test]
+    fn a_learner_gets_the_write_but_counts_only_for_wait() {
+        let (mut put, sends) = Put::start(0, candidates("HHDL"), wanted(2, 0, true)).unwrap();
+        put.applied(0, false);
+        put.applied(3, false);
+        assert_eq!((sends.len(), put.verdict(), put.copies()), (4, Verdict::Pending, 2));
+        put.applied(2, false);
+        assert_eq!(put.verdict(), Verdict::Won);
+    }
+
+    #[test]
+    fn another_region_gets_no_hint_while_the_local_home_nodes_are_enough() {
+        let (mut put, sends) = Put::start(0, candidates("HHdlFFF"), wanted(2, 0, true)).unwrap();
+        assert_eq!((sends.len(), Vec::from_iter(put.homes_left_out())), (2, vec![2, 3]));
+        assert_eq!(put.failed(1, true)[..], [send(4, Some(1), false), send(5, Some(2), false)]);
+    }
+
+    #[test]
+    fn a_full_link_is_used_only_if_the_quorum_needs_it() {
+        for (before, after) in [("HHDL", "HHdl"), ("HhDL", "HhDL")] {
+            let mut nodes = candidates(before);
+            wanted(2, 0, true).avoid_full_links(&mut nodes, |_| true);
+            assert_eq!(nodes, candidates(after));
+        }
     }
 
     fn send(to: u16, home: Option<u16>, sync: bool) -> Send {

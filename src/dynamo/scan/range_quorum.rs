@@ -88,9 +88,13 @@ mod tests {
 
     /// Starts a read with N = R = 2, coordinated by node 0.
     fn get(homes: [u16; 2], fallbacks: &[u16]) -> (Get, Asks) {
-        let home = homes.map(|node| Candidate { node, home: true, other_home: false, reachable: true });
-        let fallback =
-            fallbacks.iter().map(|node| Candidate { node: *node, home: false, other_home: false, reachable: true });
+        let home = homes.map(|node| Candidate { node, home: true, reachable: true, ..Candidate::default() });
+        let fallback = fallbacks.iter().map(|node| Candidate {
+            node: *node,
+            home: false,
+            reachable: true,
+            ..Candidate::default()
+        });
         let wanted = Wanted { n: 2, r: 2, sloppy: true, conflict: Conflict::Siblings, gc_watermark: Hlc(0) };
         Get::start(0, home.into_iter().chain(fallback).collect(), wanted).unwrap()
     }

@@ -72,7 +72,7 @@ fn each_step_of_a_ring_change_is_sent_as_a_small_patch() {
         let known = state.configuration();
         let request =
             VoteRequest { version: known.version + 1, before: known.digest(), ballot: Ballot::default(), proposal };
-        let (patched, whole) = LongRequest::new(&Control::Vote(request), &before.encode()).bytes();
+        let (patched, whole) = LongRequest::new(&Control::Vote(Box::new(request)), &before.encode()).bytes();
         println!("the vote on {phase:?}: {patched} bytes instead of {whole}");
         assert!(patched < 1000, "{patched} of {whole}");
         state.configuration = Some(configuration);

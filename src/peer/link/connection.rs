@@ -86,8 +86,8 @@ impl Link {
         {
             let mut state = self.state.lock();
             for (id, answer) in answers {
-                match state.pending.remove(&id) {
-                    Some(pending) => found.push((pending.done, answer)),
+                match state.end_call(id) {
+                    Some(done) => found.push((done, answer)),
                     None => PeerStats::add(&self.settings.stats.answers_late, 1),
                 }
             }
@@ -135,7 +135,7 @@ impl Link {
         let now = Instant::now();
         let mut state = self.state.lock();
         let late: Vec<u64> = state.pending.iter().filter(|(_, call)| call.deadline <= now).map(|(id, _)| *id).collect();
-        let late = late.iter().filter_map(|id| state.pending.remove(id)).map(|call| call.done).collect();
+        let late = late.iter().filter_map(|id| state.end_call(*id)).collect();
         state.sweeping = !state.pending.is_empty();
         late
     }

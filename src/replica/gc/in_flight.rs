@@ -16,7 +16,7 @@ use crate::domain::causality::NodeTag;
 use crate::util::striped::Striped;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
 /// A guard that a request holds while it is in flight. It is cheap to clone.
@@ -37,7 +37,7 @@ pub struct InFlightEpochs {
     epochs: Striped<ArcSwap<Epoch>>,
     /// Earlier epochs in which something may be in flight.
     earlier: Mutex<Vec<Weak<Epoch>>>,
-    missed: Mutex<BTreeSet<NodeTag>>,
+    missed: Mutex<BTreeMap<NodeTag, u64>>,
 }
 
 /// The requests that were in flight when the epoch was advanced.
@@ -68,11 +68,11 @@ impl InFlightEpochs {
 
     /// Records that a node missed a write that this node coordinated.
     pub fn miss(&self, node: NodeTag) {
-        self.missed.lock().insert(node);
+        *self.missed.lock().entry(node).or_default() += 1;
     }
 
-    /// Returns the nodes that have missed a write since the last call.
-    pub fn take_missed(&self) -> BTreeSet<NodeTag> {
+    /// Returns how many writes each node has missed since the last call.
+    pub fn take_missed(&self) -> BTreeMap<NodeTag, u64> {
         std::mem::take(&mut *self.missed.lock())
     }
 }
@@ -105,7 +105,7 @@ mod tests {
         let in_flight = InFlightEpochs::default();
         in_flight.miss(NodeTag(3));
         in_flight.miss(NodeTag(3));
-        assert_eq!(in_flight.take_missed(), [NodeTag(3)].into());
+        assert_eq!(in_flight.take_missed(), [(NodeTag(3), 2)].into());
         assert!(in_flight.take_missed().is_empty());
     }
 }

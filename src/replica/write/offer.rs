@@ -46,7 +46,7 @@ pub struct Offer {
     /// The new state; `None` if nothing has changed.
     pub state: Option<NewState>,
     /// The stored record that the draft started from. It is `None` if the key is absent or paged.
-    record: Option<Bytes>,
+    pub record: Option<Bytes>,
     /// The version of the flush vectors from before that record was read.
     flushed: u64,
     conflict: Conflict,

@@ -1,4 +1,4 @@
-//! Keeps the roster of the Sentinel port up to date.
+//! Keeps the roster of the Sentinel port up to date. It has only the nodes of this node's region.
 //!
 //! A node that is being cut off loses its peers one after another, and must not redirect their clients to itself
 //! meanwhile. It therefore confirms its own quorum before it reports another node as down.
@@ -64,5 +64,5 @@ fn observe(server: &Server, probation: &mut Probation, now: Duration) -> Roster 
         let host = endpoint(endpoints, node, &node.host).unwrap_or(&node.host).to_owned();
         Some(Sentinel { id: node.id, host, ports, status: probation.observe(node.id, serves, now) })
     };
-    Roster(view.nodes.iter().enumerate().filter_map(sentinel).collect())
+    Roster(view.nodes.iter().enumerate().filter(|(_, node)| !node.is_distant).filter_map(sentinel).collect())
 }

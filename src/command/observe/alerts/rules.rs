@@ -70,6 +70,13 @@ pub const RULES: &[Rule] = &[
         remedy: "Start it, or check the network to its cluster-port.",
     },
     Rule {
+        name: "DynamisRegionBehind",
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_regions_behind_max_seconds", 60.0)],
+        problem: "Another region may lack writes that {node} acknowledged more than a minute ago.",
+        remedy: "Run DYN.REGIONS there, and check that region's nodes and the link to it.",
+    },
+    Rule {
         name: "DynamisDiskSlow",
         severity: "warning",
         conditions: &[Condition::Above("dynamis_fsync_last_seconds", 1.0)],

@@ -4,6 +4,7 @@ use super::metric::{counter, gauge};
 use super::section::{line, section};
 use crate::command::Server;
 use crate::command::dynamis::backup::{last_backup_age_s, origin};
+use crate::command::dynamis::regions;
 use crate::command::observe::background;
 use crate::domain::ring_config::Phase;
 use crate::repair::stability;
@@ -22,6 +23,8 @@ section! {
         let throttle = replica.throttle.stats();
         let large = server.coordinator.memory.stats();
         let sizes = server.sizes;
+        let distant = regions::report(&server.coordinator).into_iter().filter(|region| region.is_distant);
+        let regions_behind = distant.map(|region| region.behind).max().unwrap_or_default();
         let stable = server.coordinator.stability().status();
         let holder = view.index_of_tag(stable.holder).map(|at| view.nodes[at].id.to_string()).unwrap_or_default();
         let watermark_lag_ms =
@@ -37,6 +40,9 @@ section! {
         => gauge("dynamis_members_up", "Nodes that this node can reach, including itself."),
     "members_down": members.members_down
         => gauge("dynamis_members_down", "Nodes that this node cannot reach."),
+    "regions_behind_ms_max": regions_behind.as_millis()
+        => gauge("dynamis_regions_behind_max_seconds",
+            "Age of this node's oldest write that a node of another region may lack.").per(1_000.0),
     "failure_detection_ms_max": members.failure_detection_max.as_millis()
         => gauge("dynamis_failure_detection_max_seconds",
             "Maximum time until an unresponsive node is marked as down.").per(1_000.0),

@@ -183,16 +183,21 @@ impl Proposal {
             coordinator.stats.drafted.add(self.operations.len() as u64);
             actions.replies.succeed(std::mem::take(&mut self.operations));
         }
-        if acknowledged == self.policy.n || self.votes.count(Vote::Pending) > 0 {
+        let copies = view.policies[usize::from(self.key.database())].n;
+        if acknowledged == copies || self.votes.count(Vote::Pending) > 0 {
             return;
         }
         if self.is_stored == Some(false) {
             self.fail((coordinator, view), actions);
         } else if let Some(state) = self.offer.state.take_if(|_| self.is_stored.is_some()) {
             let is_unchecked = self.effect == Effect::Overwrites && self.votes.count(Vote::Accepted) == 0;
+            // Distant nodes usually get no offer, so lacking the draft does not mean that they lack its base.
+            let may_patch =
+                view.has_regions() && self.effect != Effect::Overwrites && self.votes.count(Vote::Refused) == 0;
             let write = Unreplicated {
                 key: self.key.clone(),
                 state,
+                base: self.offer.record.take().filter(|_| may_patch),
                 policy: self.policy,
                 votes: self.votes.clone(),
                 is_unchecked,

@@ -79,14 +79,20 @@ impl Round {
         let (mut proposals, mut outbound, mut declined) =
             (Vec::with_capacity(count), Outbound::default(), Replies::default());
         for queue in keys {
-            let nodes = || homes(&view, queue.key(), view.policies[usize::from(queue.key().database())].n);
+            let n = policy(&view, &queue.operations[0].operation).n;
+            let nodes = || homes(&view, queue.key(), n);
             let is_home = nodes().any(|node| usize::from(node) == view.me);
             let mut contact =
                 |node: u16| *voters[usize::from(node)].get_or_insert_with(|| contact(coordinator, &view, node));
+            // If a local node refused the draft, the write would have to wait for a distant node's vote.
+            let stays_local =
+                view.has_regions() && nodes().any(|node| !view.is_distant(node) && contact(node) != Contact::Skipped);
+            let asked = || nodes().filter(|node| !(stays_local && view.is_distant(*node)));
             // An overdue node may be about to take over, which could leave the draft in doubt for good.
-            let best = nodes().map(&mut contact).fold(Contact::Overdue, Contact::max);
-            let votes = Votes::new(nodes().filter(|node| contact(*node) == best));
-            leaves_out |= best == Contact::Current && nodes().any(|node| contact(node) == Contact::Overdue);
+            let best = asked().map(&mut contact).fold(Contact::Overdue, Contact::max);
+            let votes = Votes::new(asked().filter(|node| contact(*node) == best));
+            leaves_out |=
+                stays_local || (best == Contact::Current && nodes().any(|node| contact(node) == Contact::Overdue));
             let voting = votes.count(Vote::Pending);
             // The general path refuses a write that cannot reach W nodes before it changes anything.
             let has_quorum = |Queued { operation, .. }: &Queued| {
@@ -128,7 +134,6 @@ impl Round {
             (node, body, ops)
         };
         let frames: Vec<_> = outbound.frames.into_iter().map(frame).collect();
-        let offered = 0..proposals.len() as u32;
         let state = Mutex::new(State { proposals, turn });
         let round = Arc::new(Round {
             coordinator: coordinator.clone(),
@@ -149,10 +154,7 @@ impl Round {
             }
         }
         if leaves_out {
-            // If a draft's only voter fails, no response arrives that would start the settling.
-            for at in offered {
-                round.start_settling(at, &mut round.state.lock().proposals[at as usize]);
-            }
+            round.settle_if_unanswered();
         }
     }
 

@@ -4,7 +4,7 @@ use super::{CATCH_UPS_MAX, Ended, Op, OpState};
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::outbound::{Behind, Outbound, UNPLACED};
-use crate::coordinator::request::placement::{first_responsive_home, homes};
+use crate::coordinator::request::placement::{among_voters, first_responsive_home, homes};
 use crate::coordinator::request::read_op::Purpose;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
@@ -233,7 +233,7 @@ impl Op {
             OpState::GetMetadata(read_op) => (Purpose::Read(OperationKind::Probe), read_op.machine.needed(), None),
             _ => return,
         };
-        let n = ctx.view.policies[usize::from(self.key.database())].n;
+        let n = among_voters(ctx.view, ctx.view.policies[usize::from(self.key.database())]).n;
         let first = first_responsive_home(ctx.view, &self.key, n, &[])
             .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
         let (kind, node) = match purpose {

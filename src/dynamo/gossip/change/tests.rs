@@ -27,6 +27,7 @@ fn first(nodes: &[u8]) -> Configuration {
         splits: Vec::new(),
         quorums,
         is_even: false,
+        regions: Default::default(),
     })
 }
 

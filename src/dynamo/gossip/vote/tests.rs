@@ -19,6 +19,7 @@ fn known(nodes: u8) -> Configuration {
         splits: Vec::new(),
         quorums,
         is_even: false,
+        regions: Default::default(),
     })
 }
 

@@ -11,6 +11,11 @@ impl Link {
         }
     }
 
+    /// Closes the peer's connections to this node, as TCP keepalive does once their other end is gone.
+    pub fn close_incoming(&self) {
+        self.settings.inbound.close(self.peer);
+    }
+
     /// Drops the pending calls of a killed node. They hold their batches, which hold the links, so the simulated node
     /// would otherwise stay in memory and keep its directory locked.
     pub fn forget(&self) {

@@ -9,10 +9,13 @@ import { asText } from "./resp.js";
  * @typedef {{task: string, state: string, "bytes-per-s": number, backlog: number | null, unit: string,
  *   "seconds-left": number | null, "pause-ends-in-s": number, remark: string}} Task
  *
+ * @typedef {{name: string, local: "yes" | "no", nodes: number, reachable: number, "round-trip-us": number | null,
+ *   "behind-ms": number}} Region
+ *
  * @typedef {{version: string, commit: string, "clock-ahead-ms": number, "uptime-s": number, clients: number,
  *   "disk-used-bytes": number, "disk-free-bytes": number | null, "memory-bytes": number, "memory-limit-bytes": number,
  *   "disk-writable": number, rebuilding: number, "last-backup-age-s": number | null,
- *   "hinted-bytes": Record<string, number>, tasks: Task[], alerts: Alert[]}} Status
+ *   "hinted-bytes": Record<string, number>, tasks: Task[], regions?: Region[], alerts: Alert[]}} Status
  *
  * @typedef {{id: string, address: string, partitions: number, "partitions-done": number, "bytes-done": number,
  *   "bytes-per-s": number, "seconds-left": number, "partitions-to-hand-over": number, trouble: string}} Progress

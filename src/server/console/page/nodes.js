@@ -1,4 +1,4 @@
-// The nodes view: throughput and latency, and each node's resources.
+// The nodes view: throughput and latency, each node's resources, and the regions.
 
 import { HISTORY_S, chart, linear, logarithmic } from "./chart.js";
 import { run } from "./client.js";
@@ -26,7 +26,36 @@ export async function nodesView(cluster, route) {
   const headings = ["Node", "State", "Release", "Uptime", "Clients", "Disk", "Memory", "Clock"];
   const rows = listed(cluster).map((node) => [nodeLink("nodes", node, node === selected), stateOf(node), ...resources(node)]);
   const help = note("Select a node to see only its traffic. A clock is compared with the median of all clocks.");
-  return [traffic, card("Nodes", table("Resources of the nodes", headings, rows), help)];
+  return [traffic, card("Nodes", table("Resources of the nodes", headings, rows), help), ...regions(cluster)];
+}
+
+/**
+ * A card with one row for each direction between two regions, or no card if there are none.
+ * @param {import("./cluster.js").Cluster} cluster
+ */
+function regions(cluster) {
+  /** @type {Map<string, import("./cluster.js").Region[]>} */
+  const links = new Map();
+  for (const report of cluster.nodes.map((node) => node.status?.regions ?? [])) {
+    const own = report.find((region) => region.local === "yes");
+    for (const region of report.filter((region) => own && region !== own)) {
+      const name = `${own?.name} to ${region.name}`;
+      links.set(name, [...(links.get(name) ?? []), region]);
+    }
+  }
+  const rows = [...links].sort(([a], [b]) => a.localeCompare(b)).map(([name, reports]) => {
+    const roundTrips = reports.flatMap((region) => region["round-trip-us"] ?? []);
+    const behind = Math.max(...reports.map((region) => region["behind-ms"]));
+    return [
+      name,
+      `${Math.min(...reports.map((region) => region.reachable))} of ${reports[0].nodes}`,
+      roundTrips.length > 0 ? latency(Math.max(...roundTrips)) : "unknown",
+      behind > 0 ? duration(Math.ceil(behind / 1000)) : "up to date",
+    ];
+  });
+  const headings = ["Link", "Reachable nodes", "Round trip", "Behind"];
+  const help = note("Each figure is the worst that a node of the sending region reports.");
+  return rows.length > 0 ? [card("Regions", table("Links between the regions", headings, rows), help)] : [];
 }
 
 /**

@@ -22,6 +22,17 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
 impl Round {
+    /// Starts to settle the drafts that are still open after a pause. If a draft's only voter fails, no response arrives
+    /// that would start the settling.
+    pub(super) fn settle_if_unanswered(self: &Arc<Self>) {
+        let round = Arc::downgrade(self);
+        self.runtime.spawn(boxed(async move {
+            sleep(RETRY_PAUSE).await;
+            let Some(round) = round.upgrade() else { return };
+            (0..).zip(&mut round.state.lock().proposals).for_each(|(at, proposal)| round.start_settling(at, proposal));
+        }));
+    }
+
     /// Starts the task that ends the draft at a position, unless the outstanding votes do.
     pub(super) fn start_settling(self: &Arc<Self>, at: u32, proposal: &mut Proposal) {
         if proposal.open.is_none()
@@ -102,9 +113,12 @@ impl Round {
         let base =
             own.filter(|own| own.digest == proposal.offer.base || mark.is_some_and(|mark| own.seen.covers(&mark)));
         let (key, state) = (proposal.key.clone(), proposal.offer.state.clone()?);
+        // With more home nodes, a transaction can find a majority without this node and one of its voters.
+        let locks_both_voters = self.view.policies[usize::from(key.database())].n <= 4;
         Some(Request::Reoffer(Box::new(Reoffer {
             write: Write { key, state, gc_watermark: self.gc_watermark },
             is_traceable: is_dot == Some(true)
+                && locks_both_voters
                 && base.as_ref().is_some_and(|base| base.digest == proposal.offer.base)
                 && !self.coordinator.participant.is_unsure(),
             base: base.unwrap_or_default(),

@@ -92,12 +92,17 @@ impl RunningGroup {
     async fn collect_grants(&mut self, round: &mut LockRound, patience: Duration) -> Result<(), NotLocked> {
         let (Participant { peers, first_homes, .. }, view) = (&*self.participant, &*self.view);
         let (started, time_for_keys) = (Instant::now(), TIME_PER_KEY * round.wanted.len() as u32);
+        let serves = |node: u16| {
+            let node = &view.nodes[usize::from(node)];
+            node.is_in_service() && !first_homes.is_silent(node.tag)
+        };
+        // Other regions are asked too, but a local majority does not wait for them.
+        let is_local = view.has_regions()
+            && !round.awaits_stragglers
+            && round.homes().iter().all(|homes| homes.has_majority(|node| !view.is_distant(node) && serves(node)));
         let conditions = Conditions {
             may_be_first: &|homes, node| first_homes.may_be_first(view, homes, node),
-            is_in_service: &|node| {
-                let node = &view.nodes[usize::from(node)];
-                node.is_in_service() && !first_homes.is_silent(node.tag)
-            },
+            is_in_service: &|node| serves(node) && !(is_local && view.is_distant(node)),
             silence_max: peers.straggler_wait() + time_for_keys,
             timeout: peers.request_timeout() + time_for_keys,
         };

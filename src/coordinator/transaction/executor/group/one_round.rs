@@ -85,7 +85,10 @@ impl RunningGroup {
             homes.read.iter().filter(may_be_first).eq([&(view.me as u16)])
         };
         // With fsyncs, the lock and the two votes would have to wait for one another.
+        // If the only local peer declined, the group would have to wait for another region.
+        let are_equally_near = homes.count(|node| view.is_distant(node)) != 1;
         (view.phase == Phase::Stable
+            && are_equally_near
             && keys.len() <= KEYS_MAX
             && participant.replica.store().fsync() != Fsync::Always
             && participant.peers.membership.all_support(Level::V5)

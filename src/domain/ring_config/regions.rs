@@ -1,0 +1,113 @@
+//! Regions: groups of zones that are far from each other, such as data centres (Dynamo paper §4.6).
+//!
+//! # Contract
+//! - A node belongs to the longest name that is a prefix of its zone, so it needs no setting of its own.
+//! - The regions [take turns](crate::domain::ring::Ring::interleaved) in each preference list, in the order of their
+//!   names. A region may have no nodes.
+//! - A [`DatabaseKind`] is only a name for a policy. Nothing stores it.
+
+use super::Quorums;
+use crate::domain::policy::{COPIES_MAX, Policy};
+use serde::{Deserialize, Serialize};
+
+/// The number of copies that a regional database keeps in each region.
+const LOCAL_COPIES: u8 = 2;
+
+const REGIONS_MAX: usize = (COPIES_MAX / LOCAL_COPIES) as usize;
+const NAME_BYTES_MAX: usize = 64;
+
+/// The names of a cluster's regions, in order. Most clusters have none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Regions(pub Vec<String>);
+
+impl Regions {
+    /// Whether no region is named.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The region of a zone.
+    pub fn of(&self, zone: &str) -> Option<&str> {
+        self.0.iter().map(String::as_str).filter(|name| zone.starts_with(name)).max_by_key(|name| name.len())
+    }
+
+    /// Checks the names. They need no escaping in a log line or a metric's label.
+    pub fn check(&self) -> Result<(), &'static str> {
+        let is_valid = |name: &String| {
+            (1..=NAME_BYTES_MAX).contains(&name.len())
+                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+        };
+        if self.0.len() > REGIONS_MAX {
+            Err("a cluster can have at most 8 regions")
+        } else if !self.0.iter().all(is_valid) {
+            Err("the name of a region must have 1 to 64 letters, digits, dots, hyphens or underscores")
+        } else if (1..self.0.len()).any(|at| self.0[..at].contains(&self.0[at])) {
+            Err("a region is named twice")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Refuses a zone that would leave its node without a region.
+    pub fn check_zone(&self, zone: &str) -> Result<(), String> {
+        if self.is_empty() || self.of(zone).is_some() {
+            return Ok(());
+        }
+        Err(format!(
+            "a node with the zone {zone:?} would be in no region; set its zone to a name that starts with {}, or name \
+             its region in DYN.REGIONS",
+            self.0.join(" or ")
+        ))
+    }
+}
+
+/// The two ways to spread a database over regions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DatabaseKind {
+    /// Each region has its own quorums, and the regions merge their writes afterwards.
+    Regional,
+    /// All regions share one majority.
+    Exact,
+}
+
+impl DatabaseKind {
+    /// The kind whose promises a policy keeps in a cluster with regions.
+    pub fn of(policy: &Policy) -> Option<DatabaseKind> {
+        let is_exact = policy.uses_majorities() && !policy.sloppy;
+        policy.within_region().map(|_| DatabaseKind::Regional).or(is_exact.then_some(DatabaseKind::Exact))
+    }
+
+    /// The name that operators use.
+    pub fn word(self) -> &'static str {
+        match self {
+            DatabaseKind::Regional => "regional",
+            DatabaseKind::Exact => "exact",
+        }
+    }
+
+    /// N, R and W of this kind.
+    pub fn quorums(self, regions: &Regions) -> Quorums {
+        let n = if self == DatabaseKind::Regional { LOCAL_COPIES * regions.0.len() as u8 } else { 3 };
+        Quorums { n, r: 2, w: 2 }
+    }
+
+    /// Changes a policy to this kind.
+    pub fn put_into(self, policy: Policy, regions: &Regions) -> Policy {
+        Policy { sloppy: self == DatabaseKind::Regional, ..self.quorums(regions).put_into(policy) }
+    }
+
+    /// Refuses a layout in which this kind cannot keep its promise. `sizes` has the regions with nodes, in order.
+    pub fn check(self, sizes: &[(&str, usize)]) -> Result<(), String> {
+        match (self, sizes, sizes.iter().find(|(_, nodes)| *nodes < usize::from(LOCAL_COPIES))) {
+            (DatabaseKind::Regional, _, Some((name, _))) => Err(format!(
+                "a regional database needs two nodes in each region for a local quorum, but {name} has one; add a node \
+                 there"
+            )),
+            (DatabaseKind::Exact, [(name, 1), _], _) => Err(format!(
+                "with two regions, an exact database needs two nodes in the first for a local quorum, but {name} has \
+                 one; add a node there, or name the other region first"
+            )),
+            _ => Ok(()),
+        }
+    }
+}
