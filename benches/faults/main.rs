@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! benches/faults/run [--keys 200000] [--million 1000000] [--seconds 10] [--runs 3] [--times 20]
-//!                    [--only kill,wipe,cut,difference,takeover,redis-benchmark]
+//!                    [--only kill,wipe,cut,difference,takeover,regions,redis-benchmark]
 //! ```
 //!
 //! The benchmark runs three nodes of a release build (N=3, R=W=2), each in its own network namespace. Clients of every
@@ -23,13 +23,14 @@
 //! changed while the third node is down. The row shows how long anti-entropy takes to repair that node, and how many
 //! bytes the exchanges of all nodes transfer in that time.
 //!
-//! Two further tables show what the clients of healthy nodes notice: see [`takeover`] and [`redis_benchmark`].
+//! Further tables show what the clients of healthy nodes notice: see [`takeover`], [`regions`] and [`redis_benchmark`].
 
 #[path = "../../compat-tests/harness/mod.rs"]
 #[expect(dead_code, reason = "shared with the tests, `cargo test --test compat`, which use the rest of it")]
 mod harness;
 mod load;
 mod redis_benchmark;
+mod regions;
 mod standstill;
 mod takeover;
 
@@ -82,6 +83,9 @@ fn main() {
     if wanted(&matches, "takeover") {
         takeover::measure(Duration::from_secs(seconds), number("runs"), &standstills);
     }
+    if wanted(&matches, "regions") {
+        regions::measure(Duration::from_secs(seconds), number("runs"));
+    }
     if wanted(&matches, "redis-benchmark") && !redis_benchmark::always_finishes(number("times")) {
         std::process::exit(1);
     }
@@ -97,9 +101,9 @@ fn command() -> Command {
         number("keys", "200000").help("Keys that are there before the fault"),
         number("million", "1000000").help("Keys of the difference row"),
         number("seconds", "10").help("How long the node is away; cut off: three times that"),
-        number("runs", "3").help("Runs for each row of the takeover table"),
+        number("runs", "3").help("Runs for each row of the takeover and regions tables"),
         number("times", "20").help("Runs of redis-benchmark, which alternate between a kill and a pause"),
-        Arg::new("only").long("only").default_value("kill,wipe,cut,difference,takeover,redis-benchmark"),
+        Arg::new("only").long("only").default_value("kill,wipe,cut,difference,takeover,regions,redis-benchmark"),
     ])
 }
 
