@@ -264,18 +264,17 @@ fn a_layout_that_cannot_keep_its_promise_is_refused() {
 #[test]
 fn a_regional_database_gets_majorities_when_it_is_restored_without_regions() {
     let repository = tempfile::tempdir().unwrap();
-    let backup = |verb: &str, flag: &str, cluster: &Cluster| {
+    let run = |words: &[&str], flag: &str, cluster: &Cluster| {
         let url = format!("redis://{}", cluster.nodes[0].address);
-        let output =
-            node::command(None).args(["backup", verb]).arg(repository.path()).args([flag, &url]).output().unwrap();
+        let output = node::command(None).args(words).arg(repository.path()).args([flag, &url]).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     };
     let world = start(&[2, 2], "regional", 70);
     world.cluster.connect(3).done("SET cart milk");
-    backup("create", "--from", &world.cluster);
+    run(&["backup", "create"], "--from", &world.cluster);
     drop(world);
     let target = Cluster::single(&[]);
-    backup("restore", "--to", &target);
+    run(&["restore"], "--to", &target);
     assert_eq!(target.connect(0).done("GET cart").text(), "milk");
     assert_eq!(target.connect(0).done("DYN.DATABASE 0").field("n").integer(), 3);
 }
