@@ -212,11 +212,17 @@ impl Put {
         self.weakest().0
     }
 
-    /// The number of replicas that have the write, including learners while there is only one ring.
+    /// The number of replicas that have the write, including learners while there is only one ring. A number above that
+    /// of the local home nodes proves a copy in another region, so local fallback nodes never raise it that far.
     pub fn copies(&self) -> u8 {
-        let learners =
-            self.candidates.iter().zip(&self.states).filter(|(node, state)| node.learner && is_applied(state));
-        self.acknowledged() + if self.wanted.other.is_none() { learners.count() as u8 } else { 0 }
+        if !self.candidates.iter().any(|node| node.distant || node.learner) {
+            return self.acknowledged();
+        }
+        let holders = || self.candidates.iter().zip(&self.states).filter(|(_, state)| is_applied(state));
+        let learners = holders().filter(|(node, _)| node.learner && self.wanted.other.is_none()).count() as u8;
+        let local_homes = self.candidates.iter().filter(|node| (node.home || node.learner) && !node.distant);
+        let limit = if holders().any(|(node, _)| node.distant) { u8::MAX } else { local_homes.count() as u8 };
+        (self.acknowledged() + learners).min(limit)
     }
 
     /// The received and required acknowledgements in the ring that is furthest from its quorum.
@@ -464,6 +470,17 @@ mod tests {
         assert_eq!((sends.len(), put.verdict(), put.copies()), (4, Verdict::Pending, 2));
         put.applied(2, false);
         assert_eq!(put.verdict(), Verdict::Won);
+    }
+
+    #[test]
+    fn local_fallback_nodes_do_not_pass_for_a_distant_copy() {
+        let (mut put, _) = Put::start(0, candidates("HhdLFF"), wanted(2, 0, true)).unwrap();
+        for node in [0, 4, 5] {
+            put.applied(node, false);
+        }
+        assert_eq!((put.acknowledged(), put.copies()), (3, 2));
+        put.applied(3, false);
+        assert_eq!(put.copies(), 4);
     }
 
     #[test]
