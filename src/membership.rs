@@ -200,6 +200,7 @@ pub struct Membership {
     counters: Counters,
     leaving: AtomicBool,
     disk: Mutex<DiskState>,
+    sound_disks: Mutex<Vec<NodeId>>,
     round_trip_ms: AtomicU64,
     is_network_local: AtomicBool,
     /// The lowest protocol level that a peer has reported.

@@ -1,4 +1,5 @@
-//! Exchanges the [states of the nodes' disks](crate::dynamo::disk_watch). Only a node with an overdue disk asks.
+//! Exchanges the [states of the nodes' disks](crate::dynamo::disk_watch). Only a node whose disk is overdue or
+//! unwritable asks.
 
 use super::Membership;
 use super::view::Node;
@@ -22,6 +23,14 @@ impl Membership {
     /// Sets the state that this node reports for its disk.
     pub fn set_disk(&self, state: DiskState) {
         *self.disk.lock() = state;
+        if state == DiskState::Responsive {
+            self.sound_disks.lock().clear();
+        }
+    }
+
+    /// Whether a peer's disk was responsive and writable at the latest comparison. False while this node's disk is.
+    pub fn has_sound_disk(&self, peer: NodeId) -> bool {
+        self.sound_disks.lock().contains(&peer)
     }
 
     /// Reports this node's disk to its peers. Returns whether those with responsive disks make up a majority and a
@@ -29,6 +38,8 @@ impl Membership {
     pub async fn compare_disks(&self) -> bool {
         let view = self.view();
         let is_responsive = join_all(view.nodes.iter().map(|node| self.is_responsive_peer(node))).await;
+        let sound = view.nodes.iter().zip(&is_responsive).filter(|(_, is_responsive)| **is_responsive);
+        *self.sound_disks.lock() = sound.map(|(node, _)| node.id).collect();
         let policy = view.main_policy();
         (0..view.ring.partitions().count()).all(|partition| {
             let homes = view.ring.homes(Partition(partition as u16), policy.n.into());

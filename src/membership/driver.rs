@@ -94,6 +94,7 @@ impl Membership {
             counters: Counters::default(),
             leaving: AtomicBool::new(false),
             disk: Mutex::default(),
+            sound_disks: Mutex::default(),
             round_trip_ms: Default::default(),
             is_network_local: AtomicBool::new(true),
             lowest_level: u32::MAX.into(),

@@ -188,7 +188,7 @@ impl SharedRegisters {
     async fn save_if_behind(&self) {
         let mut file = self.file.lock().await;
         if file.is_behind
-            && self.membership.disk() == DiskState::Responsive
+            && matches!(self.membership.disk(), DiskState::Responsive | DiskState::Unwritable)
             && let Err(refusal) = self.adopt(&mut file, Registers::clone(&self.get()), sleep(SAVE_WAIT)).await
         {
             tracing::error!("could not store the cluster's users and settings: {refusal}; will retry");

@@ -22,8 +22,12 @@ pub(super) async fn run(
     loop {
         ticks.tick().await;
         let unfinished = Unfinished { lease: data_dir.unfinished_lease(), log: replica.store().unfinished_io() };
-        let is_replaceable = watch.observe(unfinished) && membership.compare_disks().await;
-        let state = watch.decide(is_replaceable);
+        let is_unwritable = !replica.is_writable() && !replica.is_stalled();
+        let is_replaceable = (watch.observe(unfinished) || is_unwritable) && membership.compare_disks().await;
+        let state = match watch.decide(is_replaceable) {
+            DiskState::Responsive if is_unwritable => DiskState::Unwritable,
+            state => state,
+        };
         membership.set_disk(state);
         let is_stalled = state == DiskState::Stalled;
         if is_stalled == replica.is_stalled() {

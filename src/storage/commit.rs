@@ -25,6 +25,7 @@ mod outcomes;
 mod stall;
 pub mod paged;
 mod reservations;
+pub mod exemptions;
 mod shared;
 mod hint_count;
 mod io_worker;

@@ -28,10 +28,12 @@ pub enum Fault {
     Overload,
     /// Every write to the node's file system blocks.
     HungDisk,
+    /// The node has less free space than `free-space-min-bytes`.
+    FullDisk,
 }
 
 /// Each fault, with its name in `LINEARIZABLE_FAULTS`.
-pub const FAULTS: [(&str, Fault); 11] = [
+pub const FAULTS: [(&str, Fault); 12] = [
     ("none", Fault::Nothing),
     ("kill", Fault::Kill),
     ("late-links", Fault::LateLinks),
@@ -43,6 +45,7 @@ pub const FAULTS: [(&str, Fault); 11] = [
     ("broken-link", Fault::BrokenLink),
     ("overload", Fault::Overload),
     ("hung-disk", Fault::HungDisk),
+    ("full-disk", Fault::FullDisk),
 ];
 
 impl Fault {
@@ -123,6 +126,11 @@ impl Fault {
             Fault::HungDisk => {
                 let thawed = disk.expect("the victim has its own disk").stand_still(5.5).wait();
                 assert!(thawed.is_ok_and(|status| status.success()), "the disk could not be thawed");
+            }
+            Fault::FullDisk => {
+                cluster.connect(victim).done("CONFIG SET free-space-min-bytes 1048576gb");
+                sleep_ms(2500, 4000);
+                cluster.connect(victim).done("CONFIG SET free-space-min-bytes 1mb");
             }
         }
         cluster.links().heal(&[victim], &others);

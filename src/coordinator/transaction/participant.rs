@@ -5,13 +5,15 @@
 //! - Every group that is open here holds an epoch guard, so garbage collection and ring changes wait until it has
 //!   ended.
 //! - A vote for writes locks and fences their keys, even if the lock request was lost.
-//! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery).
+//! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery). With a
+//!   [full disk](full_disk), it therefore stays out of new groups.
 //! - A node that has lost data may have lost locks and votes too. It [abstains](abstention) until all earlier
 //!   groups have ended. After a power failure, it [compares](reboot) each key before it grants the lock.
 
 mod large_commits;
 mod notes;
 mod entries;
+mod full_disk;
 mod copies;
 mod granting;
 mod accepting;

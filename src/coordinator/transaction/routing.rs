@@ -131,7 +131,7 @@ impl Routing {
     fn is_cheaper_here(&self, view: &View, keys: &[Token], policy: Policy) -> bool {
         let is_free =
             |key| homes(view, key, policy).contains(&(view.me as u16)) && !self.participant.locks.is_locked(key);
-        self.executor.is_busy() && !self.participant.replica.is_stalled() && keys.iter().copied().all(is_free)
+        self.executor.is_busy() && self.participant.replica.is_writable() && keys.iter().copied().all(is_free)
     }
 
     /// Checks whether other executors hold keys of a transaction that is about to run here, and announces a detour

@@ -123,6 +123,8 @@ pub enum DiskState {
     Busy,
     /// The node has stopped waiting for its disk, and refuses writes.
     Stalled,
+    /// The disk responds, but is full or has failed.
+    Unwritable,
 }
 
 /// A message that is encoded as a patch against an encoded cluster state.

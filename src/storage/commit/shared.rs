@@ -7,6 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::exemptions::Exemptions;
 use super::outcomes::Outcomes;
 use super::paged::indexes::Indexes;
 use super::paged::pages::PageStore;
@@ -43,6 +44,7 @@ pub(super) struct Shared {
     /// Notified when the number of queued bytes falls.
     pub room: Notify,
     pub disk_full: AtomicBool,
+    pub exemptions: Exemptions,
     /// Whether the disk has [stalled](crate::dynamo::disk_watch).
     pub disk_stalled: AtomicBool,
     pub commits: IoGauge,
@@ -84,6 +86,7 @@ impl Shared {
             synced: Notify::new(),
             room: Notify::new(),
             disk_full: AtomicBool::new(false),
+            exemptions: Exemptions::default(),
             disk_stalled: AtomicBool::new(false),
             commits: IoGauge::default(),
             fsyncs: IoGauge::default(),
@@ -145,11 +148,12 @@ impl Shared {
     }
 
     /// Returns an error if an edit could not be committed now.
-    pub(super) fn check_open(&self, frees_space: bool) -> Result<(), StorageError> {
+    pub(super) fn check_open(&self, key: &[u8], frees_space: bool) -> Result<(), StorageError> {
         if self.broken.load(Ordering::Relaxed) {
             return Err(StorageError::Poisoned);
         }
-        if self.disk_full.load(Ordering::Relaxed) && !frees_space {
+        let is_exempt = || self.reserve_used_bytes().is_some() && self.exemptions.contains(key);
+        if self.disk_full.load(Ordering::Relaxed) && !frees_space && !is_exempt() {
             return Err(StorageError::DiskFull { free_bytes_min: self.free_bytes_min.load(Ordering::Relaxed) });
         }
         if self.disk_stalled.load(Ordering::Relaxed) {

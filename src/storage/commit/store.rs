@@ -13,10 +13,12 @@
 //! - Readers may see uncommitted changes, just as they may see a write on another replica that missed its quorum.
 //! - Submitters must await [`wait_for_capacity`](Store::wait_for_capacity) regularly, because that is what bounds the
 //!   queue.
-//! - While free disk space is below the minimum, edits are refused. Reads, commits and the edits of batches that free
-//!   space continue. See [`recovery`](super::recovery) for what happens after a failed commit.
+//! - While free disk space is below the minimum, edits are refused. Reads, commits, the edits of batches that free
+//!   space and those of [exempt](Store::exempt) keys continue. See [`recovery`](super::recovery) for what happens
+//!   after a failed commit.
 
 use crate::util::simulated::is_simulated;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -34,6 +36,7 @@ use crate::domain::object::value::BlobValue;
 
 use super::batch::{Batch, Edit};
 use super::committer::Committer;
+use super::exemptions::Exemption;
 use super::hint_count::HintCount;
 use super::io_worker::THREADS;
 use super::paged::catalog;
@@ -164,7 +167,7 @@ impl Store {
     ) -> Result<T, StorageError> {
         let shared = &*self.shared;
         check_key(key)?;
-        self.begin_edit(batch)?;
+        self.begin_edit(batch, key)?;
         let mut changing = shared.pending_writes.lock(key);
         let (old, uncommitted) = match changing.look(key) {
             Some((old, entry_id)) => (old, Some(entry_id)),
@@ -240,10 +243,10 @@ impl Store {
         self.shared.pages.read.load(Ordering::Relaxed)
     }
 
-    /// Checks that edits are allowed, and attaches the batch to this store.
-    pub(super) fn begin_edit(&self, batch: &mut Batch) -> Result<(), StorageError> {
+    /// Checks that a key may be edited, and attaches the batch to this store.
+    pub(super) fn begin_edit(&self, batch: &mut Batch, key: &[u8]) -> Result<(), StorageError> {
         let shared = &*self.shared;
-        shared.check_open(batch.parts.frees_space)?;
+        shared.check_open(key, batch.parts.frees_space)?;
         batch.committer.get_or_insert_with(|| self.committer.clone());
         batch.parts.failures_seen.get_or_insert_with(|| shared.counters.failures.load(Ordering::Acquire));
         Ok(())
@@ -460,6 +463,11 @@ impl Store {
     /// gets half of the reserve, but at most 64 MiB.
     pub fn reserve_used_bytes(&self) -> Option<u64> {
         self.shared.reserve_used_bytes()
+    }
+
+    /// Lets edits of these keys use the part of the reserve that compaction does not need.
+    pub fn exempt(&self, keys: BTreeSet<Bytes>) -> Exemption {
+        self.shared.exemptions.add(keys)
     }
 
     /// Returns the engine's original failure if `error` is only a consequence of it. Otherwise returns `error`.

@@ -76,7 +76,7 @@ impl Store {
                 if owner.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             let Some(key) = owner else { return Ok(()) };
-            self.begin_edit(batch)?;
+            self.begin_edit(batch, &key)?;
             let changing = shared.pending_writes.lock(&key);
             if shared.newest(&key)?.is_none() {
                 let parts = shared.search_behind(&key)?;

@@ -50,12 +50,13 @@ impl Participant {
 
     async fn merge_all(self: &Arc<Self>, writes: &[Write], bytes_max: usize, sync: bool) -> Response {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
+        let exemption = self.exempt_locked(writes.iter().map(|write| &write.key));
         let mut slices =
             Slices { participant: self, view: &view, batch: Batch::new(), bytes: 0, bytes_max, has_failed: false };
         let mut refused = slices.merge_each(writes).await;
         if !refused.is_empty() {
             // The batch is stored first, because other writes of these keys would wait for it during the catch-up.
-            if !slices.store(false).await || !self.replica.is_writable() {
+            if !slices.store(false).await || !(self.replica.is_writable() || exemption.is_some()) {
                 return Response::Refused;
             }
             let keys: Vec<StorageKey> = refused.iter().map(|write| write.key.clone()).collect();

@@ -129,6 +129,7 @@ impl Participant {
     pub async fn catch_up_with(&self, sources: Vec<Source>) -> Response {
         offload::begin_if(offload::is_large(sources.len(), 0)).await;
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
+        let _exemption = self.exempt_locked(sources.iter().map(|source| &source.key));
         for source in &sources {
             if !self.catch_up_with_one(&view, source).await {
                 return Response::Refused;

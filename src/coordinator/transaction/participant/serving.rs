@@ -17,7 +17,9 @@ impl Participant {
             {
                 respond(Response::Abstained)
             }
-            Request::LockAndPropose(proposal) if self.abstains_from(proposal.group.id) || self.replica.is_stalled() => {
+            Request::LockAndPropose(proposal)
+                if self.abstains_from(proposal.group.id) || !self.replica.is_writable() =>
+            {
                 respond(Response::Declined)
             }
             Request::Lock(group, keys, _) | Request::LockAndFetch(group, keys, ..) if self.abstains_from(group.id) => {
@@ -42,6 +44,7 @@ impl Participant {
             {
                 respond(Response::Refused)
             }
+            _ if self.stays_out_of(&request) => respond(Response::Refused),
             Request::ListGroups => respond(self.list_groups()),
             Request::Bar(executors) => self.bar(&executors, respond),
             Request::Lock(group, keys, may_wait) => {

@@ -210,7 +210,7 @@ impl Store {
     ) -> Result<Option<T>, StorageError> {
         let shared = &*self.shared;
         check_key(key)?;
-        self.begin_edit(batch)?;
+        self.begin_edit(batch, key)?;
         let changing = shared.pending_writes.lock_narrowly(key);
         let Some(mut open) = shared.open(key)? else { return Ok(None) };
         let changes = open.indexed.changes();
@@ -262,7 +262,7 @@ impl Store {
             pages.push(KeyValue::new(page.sealed_behind(&key).into(), key.len()));
         });
         let Some(root) = root else { return Ok(false) };
-        self.begin_edit(batch)?;
+        self.begin_edit(batch, key)?;
         let changing = shared.pending_writes.lock_narrowly(key);
         if !is_vacant()? {
             return Ok(false);
@@ -295,7 +295,7 @@ impl Store {
         if self.has_index(key) {
             self.load_index(key)?;
         }
-        let may_write = self.begin_edit(batch).is_ok();
+        let may_write = self.begin_edit(batch, key).is_ok();
         let changing = shared.pending_writes.lock_narrowly(key);
         let Some(mut open) = shared.open(key)? else { return Ok(false) };
         open.is_queued = false;
@@ -376,7 +376,7 @@ impl Store {
         if !shared.indexes.is_open(key) && !shared.newest(key)?.is_some_and(|record| is_root(&record)) {
             return Ok(None);
         }
-        self.begin_edit(batch)?;
+        self.begin_edit(batch, key)?;
         let changing = shared.pending_writes.lock_narrowly(key);
         let Some(open) = shared.open(key)? else { return Ok(None) };
         let Some((answer, keyed)) = replace(&open.indexed) else {
@@ -398,7 +398,7 @@ impl Store {
     ) -> Result<bool, StorageError> {
         let (shared, key) = (&*self.shared, keyed.shared_key());
         let Some(record) = keyed.shared_value().filter(|record| is_large_collection(record)) else { return Ok(false) };
-        self.begin_edit(batch)?;
+        self.begin_edit(batch, &key)?;
         let changing = shared.pending_writes.lock_narrowly(&key);
         let Some(open) = shared.open(&key)? else { return Ok(false) };
         if !is_meant(&open.indexed, &indexed) {

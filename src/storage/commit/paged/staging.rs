@@ -70,7 +70,7 @@ impl Staging {
         store.shared.pages.staged.lock().push(name);
         let mut staging =
             Staging { store: store.clone(), key, name, losses, batch: Batch::new(), bytes: 0, result: Ok(()) };
-        store.begin_edit(&mut staging.batch)?;
+        store.begin_edit(&mut staging.batch, &staging.key)?;
         store.put_meta(&mut staging.batch, Keyspace::Meta, marker(&staging.key, name), Some(Bytes::new()));
         staging.commit()?;
         Ok(staging)
@@ -87,7 +87,7 @@ impl Staging {
     }
 
     fn try_write(&mut self, page: Unwritten) -> Result<(), StorageError> {
-        self.store.begin_edit(&mut self.batch)?;
+        self.store.begin_edit(&mut self.batch, &self.key)?;
         let key = page_key(&self.key, self.name, page.number);
         let page = KeyValue::new(page.sealed_behind(&key).into(), key.len());
         let bytes = page.bytes();
@@ -125,7 +125,7 @@ impl Staging {
     ) -> Result<bool, StorageError> {
         let (store, shared, key) = (&*self.store, &*self.store.shared, &self.key[..]);
         store.load_index(key)?;
-        store.begin_edit(batch)?;
+        store.begin_edit(batch, key)?;
         let changing = shared.pending_writes.lock(key);
         let (old, root) = (shared.newest(key)?, KeyValue::copied(key, built.root.clone()));
         let (mut layout, mut gone) = (None, Vec::new());
@@ -210,7 +210,7 @@ impl Store {
                 if pages.len() < REMOVED_AT_ONCE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
             let Some(last) = pages.last() else { return Ok(()) };
-            self.begin_edit(&mut batch)?;
+            self.begin_edit(&mut batch, key)?;
             for page in &pages {
                 batch.parts.touch(self.shared.pending_writes.put_behind(KeyValue::removed(page)), page.len());
             }
