@@ -13,6 +13,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;
 use crate::harness::still_disk::StillDisk;
+use crate::harness::wait;
 use crate::standstill::Standstills;
 use crate::{NODES, VICTIM};
 use std::ops::Range;
@@ -115,6 +116,9 @@ fn run(fault: Fault, down: Duration, standstills: &Standstills) -> Run {
         thread::sleep(MARGIN);
         outage
     });
+    // The counters are read from all nodes, and a node whose disk has stalled returns only after a probation.
+    wait::until("the node has returned", 30, || cluster.info(VICTIM, "disk_writable") == 1);
+    cluster.connect(0).done("DYN.STABLE 15000");
     let longest = |column: usize| {
         let counts = |client: &Client, pause: &Range<Instant>| {
             pause.end > outage.start && column == if pause.start < outage.end { client.column } else { COMMANDS.len() }
