@@ -28,7 +28,8 @@ impl Membership {
         }
     }
 
-    /// Whether a peer's disk was responsive and writable at the latest comparison. False while this node's disk is.
+    /// Whether a peer's disk was responsive and writable at the latest comparison. A node whose own disk is sound makes
+    /// no comparisons, so this is then false.
     pub fn has_sound_disk(&self, peer: NodeId) -> bool {
         self.sound_disks.lock().contains(&peer)
     }

@@ -9,6 +9,8 @@
 //! | A delete or a new expiry | This node holds a value of the key. Otherwise a fallback node may hold it, and the refusal sends the write there |
 //! | A tombstone from repair | Part of the reserve [is left](crate::storage::commit::store::Store::reserve_used_bytes) |
 //! | A value from repair | In addition, collecting the tombstones would restore the reserve |
+//!
+//! The keys that a transaction has locked here are [exempt](crate::storage::commit::store::Store::exempt) from these rules.
 
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
