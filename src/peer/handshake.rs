@@ -46,13 +46,15 @@ impl Level {
     pub const V4: Level = Level((1 << 16) - 1);
     /// The level of release 0.5.
     pub const V5: Level = Level((1 << 17) - 1);
+    /// The level of release 0.6.
+    pub const V6: Level = Level((1 << 18) - 1);
 }
 
 const PROTOCOL_LEVEL_MIN: Level = Level::V4;
 
 /// The level of this release. A check for a feature must name the level that introduced it instead, so that the check
 /// stays correct when this one rises.
-pub const PROTOCOL_LEVEL: Level = Level::V5;
+pub const PROTOCOL_LEVEL: Level = Level::V6;
 
 type Seal = [u8; 32];
 
@@ -349,7 +351,7 @@ mod tests {
 
     #[test]
     fn the_hello_extends_that_of_release_0_4_and_later_levels_are_accepted() {
-        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x1ffffu32)));
+        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x3ffffu32)));
         let level = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().level;
         assert_eq!([0xffff, 0x1ffff, 0x3ffff].map(level), [Level::V4, Level::V5, Level(0x3ffff)]);
         assert!(read_hello(&identity(1), &released_hello(&encode(&0x7fffu32))).is_err());
