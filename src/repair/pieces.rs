@@ -1,8 +1,7 @@
 //! Transfers a large collection between nodes in pieces, so that neither node holds all of it in memory.
 //!
 //! The receiver drives every transfer: it [borrows](borrow) a snapshot of the other node's copy, and [merges](fetch)
-//! one piece at a time. A node that wants to [send] its copy asks the other node to fetch it. A node of the previous
-//! release still sends and receives whole collections.
+//! one piece at a time. A node that wants to [send] its copy asks the other node to fetch it.
 //!
 //! A collection of more than 1 MiB moves in pieces of 1 MiB if the receiver has no copy, the difference would exceed 16
 //! MiB, or either node is not a home node. All nodes order members alike, so the receiver merges each piece with the
