@@ -33,6 +33,7 @@ mod gathering;
 mod histories;
 mod latency_histories;
 mod machine;
+mod model_node;
 mod moves;
 mod one_fault;
 mod one_round_histories;

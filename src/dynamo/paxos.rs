@@ -10,7 +10,7 @@ use crate::dynamo::message::change::Ballot;
 use serde::{Deserialize, Serialize};
 
 /// The durable state of an acceptor. After a change, it has to be logged before the response is sent.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Acceptor<V> {
     /// No lower ballot is accepted.
     pub promised: Ballot,

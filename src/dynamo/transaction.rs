@@ -11,6 +11,8 @@
 //! 4. It tells the home nodes to apply the writes. Each of them unlocks the keys as soon as it has done so.
 //! 5. Once a majority has applied each write, it releases the group, and the nodes forget their votes.
 //!
+//! The [voter] decides what a home node does in each step.
+//!
 //! Clients usually get their replies after step 3, and the next group's step 1 directly follows step 4 on each link.
 //! A lone transaction at its first home node usually locks only that node in step 1, and the others in step 3.
 //!
@@ -23,6 +25,7 @@
 //! A lock never expires. If the executor disappears, a node that holds one of its locks *recovers* the group: it asks
 //! the acceptors to abort, and applies the writes if it finds them there instead.
 
+pub mod abstention;
 pub mod bars;
 pub mod detours;
 pub mod homes;
@@ -30,5 +33,7 @@ pub mod locked_key;
 pub mod lock_round;
 pub mod placement;
 pub mod queue;
+pub mod reboot;
 pub mod receipt;
+pub mod voter;
 pub mod votes;

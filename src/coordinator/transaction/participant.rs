@@ -1,4 +1,5 @@
 //! A node's part in the groups of all executors, itself included: the locks that it grants and the votes that it casts.
+//! The [`Voter`] decides; this driver waits for locks, reads copies and writes the log.
 //!
 //! # Contract
 //! - A lock or vote is logged before the response is sent, and restored after a restart.
@@ -31,12 +32,11 @@ use crate::coordinator::ledger::SharedLedger;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::request::catch_up::CatchUps;
 use crate::coordinator::write_gate::WriteGate;
-use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Keys;
-use crate::dynamo::message::transaction::{GroupHeader, GroupId};
-use crate::dynamo::transaction::bars::Bars;
-use crate::dynamo::transaction::votes::Votes;
+use crate::dynamo::message::transaction::GroupId;
+use crate::dynamo::transaction::voter::{Group, Voter};
 use crate::membership::view::View;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -44,7 +44,6 @@ use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::{Memory, Share};
 use large_commits::Applying;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -72,11 +71,8 @@ pub struct Participant {
     pub(super) opened: Notify,
     /// Notified when a proposal has been applied or discarded.
     settled: Notify,
-    pub(super) abstains: AtomicBool,
     boot: Boot,
     pub(super) applying: Applying,
-    /// For each executor, a timestamp from after this node lost its data. It is set once all earlier groups have ended.
-    horizons: Mutex<Option<BTreeMap<NodeTag, Hlc>>>,
     /// Notified when an executor is barred.
     barred: Notify,
 }
@@ -104,34 +100,34 @@ impl Participant {
             state: Mutex::default(),
             opened: Notify::new(),
             settled: Notify::new(),
-            abstains: AtomicBool::new(false),
             boot: Boot::default(),
             applying: Applying::default(),
-            horizons: Mutex::default(),
             barred: Notify::new(),
         })
     }
 
     /// Whether this node has voted on a group that has not ended, and whose writes may therefore be partly applied.
     pub(in crate::coordinator) fn has_open_votes(&self) -> bool {
-        let state = self.state.lock();
-        state.groups.iter().any(|(id, entry)| !entry.has_ended && state.votes.open.contains_key(id))
+        self.state.lock().has_open_votes()
     }
 
     /// Whether the group that holds a key here cannot be recovered, because a majority that it needs is unreachable.
     pub(super) fn is_stuck(&self, view: &View, key: Token) -> bool {
-        self.state.lock().groups.values().any(|entry| entry.is_stuck(view) && entry.holds(key))
+        self.state.lock().groups.values().any(|entry| entry.held.is_stuck(view) && entry.held.holds(key))
     }
 
     /// The group that holds a key here, unless its executor is the `ignored` one.
     pub(super) fn holder(&self, key: Token, ignored: Option<NodeTag>) -> Option<GroupId> {
         let state = self.state.lock();
-        state.groups.iter().find(|(id, entry)| Some(id.executor) != ignored && entry.holds(key)).map(|(id, _)| *id)
+        state.groups.iter().find(|(id, entry)| Some(id.executor) != ignored && entry.held.holds(key)).map(|(id, _)| *id)
     }
 
     /// Whether a new group would be told that it is queued if it asked for these keys without waiting.
     pub(super) fn would_queue(&self, keys: &[StorageKey]) -> bool {
-        self.locks.are_in_use() && self.state.lock().could_deadlock(None, &tokens(keys))
+        self.locks.are_in_use() && {
+            let tokens = tokens(keys);
+            self.state.lock().could_deadlock(None, |held| held.locks.overlaps(&tokens))
+        }
     }
 
     /// The drafts of a group that is still running. If there are none yet, they start with the transaction `member`.
@@ -139,13 +135,13 @@ impl Participant {
         let new =
             || Hosted { workspace: Some(Workspace::for_group(&self.replica)), next_step: 0, member, _memory: None };
         let mut state = self.state.lock();
-        let entry = state.groups.get_mut(&id).filter(|entry| !entry.has_ended)?;
-        Some(entry.drafts.get_or_insert_with(|| Arc::new(new().into())).clone())
+        let entry = state.groups.get_mut(&id).filter(|entry| !entry.has_ended())?;
+        Some(entry.held.drafts.get_or_insert_with(|| Arc::new(new().into())).clone())
     }
 
     /// Whether this node holds drafts for another executor, whose group would abort without them.
     pub fn hosts_drafts(&self) -> bool {
-        self.state.lock().groups.values().any(|entry| entry.drafts.is_some() && !entry.has_ended)
+        self.state.lock().groups.values().any(|entry| entry.held.drafts.is_some() && !entry.has_ended())
     }
 
     /// How many groups hold locks or votes at this node.
@@ -162,31 +158,13 @@ struct Boot {
     start: OnceLock<(Vec<u8>, Instant)>,
 }
 
-#[derive(Default)]
-pub(super) struct State {
-    pub(super) groups: BTreeMap<GroupId, Entry>,
-    votes: Votes,
-    bars: Bars,
-    /// The most recently released groups. A release can overtake a large request, which would otherwise reopen the
-    /// group and leave it open until a recovery.
-    released: VecDeque<GroupId>,
-}
-
-impl State {
-    /// Whether a group that asks all nodes at once could deadlock by waiting for these keys. It may wait for groups
-    /// that have voted, because those have all their locks, and for younger groups that follow the same rule
-    /// (wait-die). `id` is `None` for a group that has not started yet.
-    fn could_deadlock(&self, id: Option<GroupId>, keys: &Keys) -> bool {
-        self.groups.iter().any(|(other, entry)| {
-            let gives_way = id.is_some_and(|id| *other >= id) && !entry.waits_for_any;
-            !gives_way && !self.votes.open.contains_key(other) && entry.locks.overlaps(keys)
-        })
-    }
-}
+pub(super) type State = Voter<Held>;
 
 /// A group that is open at this node.
-pub(super) struct Entry {
-    pub(super) group: GroupHeader,
+pub(super) type Entry = Group<Held>;
+
+/// The resources and timers of an open group.
+pub(super) struct Held {
     /// The keys whose locks were granted, by request.
     pub(super) keys: Vec<Arc<[StorageKey]>>,
     locks: LockSet,
@@ -194,22 +172,10 @@ pub(super) struct Entry {
     memory: Vec<Share>,
     /// When this node first heard of the group.
     pub(super) opened: Instant,
-    /// The number of the group's last lock note.
-    notes: u32,
     /// The drafts that this node holds for another executor.
     drafts: Option<Arc<HostedDrafts>>,
     /// When the executor was last known to be running the group.
     pub(super) heard: Instant,
-    /// Whether the group has asked to wait for its locks, whichever group holds them.
-    waits_for_any: bool,
-    /// Whether this node has accepted writes that may have been acknowledged, and has not applied them yet.
-    has_open_proposal: bool,
-    /// Whether this node is applying the writes, and will unlock the keys afterwards.
-    is_unlocking: bool,
-    /// Whether this node has applied the writes and unlocked the keys, so that only its vote is left.
-    is_unlocked: bool,
-    /// Whether the group has ended, so that this node only has to catch up.
-    pub(super) has_ended: bool,
     /// Whether a task is [resolving](super::recovery) the group.
     pub(super) is_being_resolved: bool,
     /// Whether the resolving task is running a recovery.
@@ -219,7 +185,7 @@ pub(super) struct Entry {
     _epoch: Option<EpochGuard>,
 }
 
-impl Entry {
+impl Held {
     /// Whether the group cannot be recovered, because a majority that it needs is unreachable.
     fn is_stuck(&self, view: &View) -> bool {
         let is_down = |node: &NodeTag| view.index_of_tag(*node).is_some_and(|at| !view.nodes[at].is_reachable());

@@ -74,11 +74,11 @@ impl Participant {
                 let (view, mut state) = (self.peers.view(), self.state.lock());
                 self.tidy_up(&mut state, stability);
                 for entry in state.groups.values_mut() {
-                    if entry.heard.elapsed() >= self.patience(&view, entry) {
+                    if entry.held.heard.elapsed() >= self.patience(&view, entry) {
                         self.start_resolving(entry);
                     }
                 }
-                state.groups.is_empty() && !self.abstains.load(Relaxed) && !self.is_unsure()
+                state.groups.is_empty() && !state.abstention.is_active() && !self.is_unsure()
             };
             if is_idle {
                 let _ = timeout(IDLE_TICK, self.opened.notified()).await;
@@ -89,11 +89,11 @@ impl Participant {
 
     /// How long a group may be silent before this node tries to resolve it.
     fn patience(&self, view: &View, entry: &Entry) -> Duration {
-        match view.index_of_tag(entry.group.id.executor).map(|at| &view.nodes[at]) {
+        match view.index_of_tag(entry.header.id.executor).map(|at| &view.nodes[at]) {
             Some(node) if node.is_reachable() => ASK_AFTER + 3 * self.peers.round_trip(),
             // The executor cannot be asked, but is still connected, so the fault may be this node's own.
             Some(node) if node.link.as_ref().is_some_and(|link| link.incoming().is_some()) => self.silence_max(),
-            _ if entry.opened.elapsed() < SILENCE_MAX => Duration::ZERO,
+            _ if entry.held.opened.elapsed() < SILENCE_MAX => Duration::ZERO,
             _ => ASK_AFTER,
         }
     }
@@ -104,16 +104,16 @@ impl Participant {
 
     /// Starts one attempt to close a group at this node, unless one is running.
     pub(super) fn start_resolving(self: &Arc<Self>, entry: &mut Entry) {
-        if std::mem::replace(&mut entry.is_being_resolved, true) {
+        if std::mem::replace(&mut entry.held.is_being_resolved, true) {
             return;
         }
-        let (participant, group) = (self.clone(), entry.group.clone());
+        let (participant, group) = (self.clone(), entry.header.clone());
         spawn(async move {
             let resolved = catch_panic(offload::scope(pin!(participant.resolve(&group)))).await;
             if let Some(entry) = participant.state.lock().groups.get_mut(&group.id) {
-                (entry.is_being_resolved, entry.heard) = (false, Instant::now());
-                entry.is_being_recovered = false;
-                entry.missing_nodes = resolved.ok().and_then(Result::err).unwrap_or_default().0;
+                (entry.held.is_being_resolved, entry.held.heard) = (false, Instant::now());
+                entry.held.is_being_recovered = false;
+                entry.held.missing_nodes = resolved.ok().and_then(Result::err).unwrap_or_default().0;
             }
         });
     }
@@ -128,7 +128,7 @@ impl Participant {
     async fn is_running_at(self: &Arc<Self>, view: &View, node: NodeTag, group: &GroupHeader) -> bool {
         let Some(node) = view.index_of_tag(node) else { return false };
         let (age, keys) =
-            self.with_entry(group, |entry| (entry.opened.elapsed(), entry.keys.clone())).unwrap_or_default();
+            self.with_entry(group, |entry| (entry.held.opened.elapsed(), entry.held.keys.clone())).unwrap_or_default();
         let mut extra = age.saturating_sub(2 * self.silence_max());
         for key in keys.iter().flat_map(|keys| keys.iter()) {
             extra += time_to_process(LOCK_BYTES + self.replica.paged_bytes(key));
@@ -144,11 +144,11 @@ impl Participant {
     async fn resolve(self: &Arc<Self>, group: &GroupHeader) -> Result<(), Unresolved> {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
         let applying = self.applying.first_keys();
-        if self.with_entry(group, |entry| applying.iter().any(|key| entry.holds(key.token()))) == Some(true) {
+        if self.with_entry(group, |entry| applying.iter().any(|key| entry.held.holds(key.token()))) == Some(true) {
             // A recovery or catch-up would only fetch the writes that this node is applying.
             return Ok(());
         }
-        let keys_if_ended = || self.with_entry(group, |entry| entry.has_ended.then(|| entry.keys.clone()));
+        let keys_if_ended = || self.with_entry(group, |entry| entry.has_ended().then(|| entry.held.keys.clone()));
         if keys_if_ended() == Some(None) {
             if self.is_running_at(&view, group.id.executor, group).await {
                 return Ok(());
@@ -164,9 +164,9 @@ impl Participant {
         }
         if keys_if_ended() == Some(None) {
             let _guard = self.write_gate.commit().await;
-            self.with_entry(group, |entry| entry.is_being_recovered = true);
+            self.with_entry(group, |entry| entry.held.is_being_recovered = true);
             let recovered = self.recover(group).await;
-            self.with_entry(group, |entry| entry.is_being_recovered = false);
+            self.with_entry(group, |entry| entry.held.is_being_recovered = false);
             if keys_if_ended() == Some(None) {
                 return recovered.map(drop);
             }

@@ -47,7 +47,7 @@ pub struct ChangeReport {
 }
 
 /// The number of a proposal. A higher one takes precedence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     /// Increases with each attempt.
     pub round: u64,

@@ -34,7 +34,7 @@ impl GroupId {
 }
 
 /// The information that any node needs in order to recover a group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GroupHeader {
     /// The group's identifier.
     pub id: GroupId,
@@ -45,7 +45,7 @@ pub struct GroupHeader {
 }
 
 /// A group's write to one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Write {
     /// The key.
     pub key: StorageKey,
@@ -69,7 +69,7 @@ pub fn size_of_writes(writes: &[Write]) -> usize {
 }
 
 /// The state of a key after a write.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum NewState {
     /// The whole object, encoded.
     Object(Bytes),
@@ -99,7 +99,7 @@ pub struct Record {
 }
 
 /// The outcome of a group.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Decision {
     /// The group changes nothing.
     Abort,
@@ -127,6 +127,16 @@ pub enum Ending {
         /// Whether the group was committed.
         is_committed: bool,
     },
+}
+
+impl Ending {
+    /// Whether a node may lack the group's writes.
+    pub fn may_have_missed(&self, node: NodeTag) -> bool {
+        match self {
+            Ending::Executed { missed } => missed.contains(&node),
+            Ending::Recovered { .. } => true,
+        }
+    }
 }
 
 /// A copy that a node is to merge into its own, unless it already includes that copy.

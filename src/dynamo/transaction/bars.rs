@@ -5,7 +5,7 @@ use crate::dynamo::message::transaction::GroupId;
 use std::collections::BTreeMap;
 
 /// The executors that are barred at this node.
-#[derive(Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Bars {
     /// For each executor, a timestamp that it has issued after it was barred, once one is known.
     pub horizons: BTreeMap<NodeTag, Option<Hlc>>,

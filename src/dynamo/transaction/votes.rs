@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// One node's votes.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Votes {
     /// The groups that have not ended, as far as this node knows.
     pub open: BTreeMap<GroupId, Acceptor<Decision>>,

@@ -5,15 +5,13 @@
 //! finished. The node therefore also surveys the others directly.
 //!
 //! # Contract
-//! - An executor's *horizon* is a timestamp that it has issued after the loss. It is compared only with the timestamps
-//!   of the same executor, so no clocks have to agree.
 //! - Only the node's *neighbors*, which share a partition with it, have to respond. A group that relies on a lost lock
 //!   also needs the lock of a neighbor. The neighbor either has that lock and reports the group, or
 //!   [bars](super::bars) the executors that have not responded, and so never grants it.
 //! - All nodes have to respond if a lost lock could have been a majority by itself, or together with the lock of a
 //!   neighbor that has lost data too.
-//! - Until the round completes, the node still abstains from the groups before each horizon, whose messages may be in
-//!   transit, and from all groups of an executor that has not responded yet.
+//! - Until the round completes, the node still abstains from the groups before each executor's
+//!   [horizon](crate::dynamo::transaction::abstention), and from all groups of one that has not responded yet.
 
 use super::Participant;
 use crate::coordinator::transaction::calls::Calls;
@@ -21,12 +19,12 @@ use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::Partition;
 use crate::dynamo::message::transaction::{GroupId, Request, Response};
+use crate::dynamo::transaction::abstention::Findings;
 use crate::dynamo::transaction::homes::Nodes;
 use crate::membership::view::{Node, View};
 use crate::peer::handshake::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -35,35 +33,10 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A group can move from a node that has not been asked yet to one that has, so one survey is not enough.
 const CLEAN_SURVEYS: usize = 2;
 
-/// What the surveys have found so far.
-#[derive(Default)]
-struct Findings {
-    horizons: BTreeMap<NodeTag, Hlc>,
-    /// The neighbors that have barred an executor, each with that executor.
-    bars: BTreeSet<(NodeTag, NodeTag)>,
-    /// The groups that were open at a neighbor when it barred their executor.
-    barred_groups: BTreeSet<GroupId>,
-}
-
-impl Findings {
-    /// Whether an open group may rely on a lock or vote that this node has lost.
-    fn is_earlier(&self, id: &GroupId) -> bool {
-        match self.horizons.get(&id.executor) {
-            Some(horizon) => id.timestamp <= *horizon,
-            None => self.barred_groups.contains(id) || !self.bars.iter().any(|(_, barred)| *barred == id.executor),
-        }
-    }
-}
-
 impl Participant {
     /// Whether this node has lost data, and takes part in no transactions yet.
     pub fn is_abstaining(&self) -> bool {
-        self.abstains.load(Relaxed) && (self.horizons.lock().is_none() || self.replica.is_rebuilding())
-    }
-
-    pub(super) fn abstains_from(&self, id: GroupId) -> bool {
-        let is_later = || self.horizons.lock().as_ref().is_some_and(|horizons| id.is_after(horizons));
-        self.abstains.load(Relaxed) && (self.replica.is_rebuilding() || !is_later())
+        self.state.lock().abstention.is_total(self.replica.is_rebuilding())
     }
 
     pub(super) fn list_groups(&self) -> Response {
@@ -98,7 +71,7 @@ impl Participant {
     /// horizons of the remaining executors as they return.
     pub async fn await_earlier_groups(self: &Arc<Self>) {
         let (mut findings, mut clean_surveys) = (Findings::default(), 0);
-        while self.abstains.load(Relaxed) {
+        while self.state.lock().abstention.is_active() {
             if clean_surveys < CLEAN_SURVEYS {
                 clean_surveys = if self.survey_groups(&mut findings).await { clean_surveys + 1 } else { 0 };
             } else {
@@ -109,7 +82,7 @@ impl Participant {
                 findings.horizons.extend(lists.into_iter().map(|(node, (now, _))| (node, now)));
             }
             if clean_surveys == CLEAN_SURVEYS {
-                *self.horizons.lock() = Some(findings.horizons.clone());
+                self.state.lock().abstention.narrow(&findings.horizons);
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -1,17 +1,34 @@
 //! Votes on a group at a home node, and applies the writes of that vote once they are committed.
 
-use super::notes::{Note, note_key};
-use super::{Entry, Participant};
+use super::notes::note_key;
+use super::{Held, Participant};
+use crate::coordinator::ledger::SharedLedger;
 use crate::coordinator::transaction::calls::{Respond, homes_of};
 use crate::coordinator::transaction::locks::LockSet;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Record, Response, Write, encode};
+use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Record, RequestId, Response, Write, encode};
 use crate::dynamo::paxos::Acceptor;
+use crate::dynamo::transaction::voter::accepting::{Cast, Records, VoteRequest};
+use crate::dynamo::transaction::voter::notes::Note;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
+
+impl Records for &SharedLedger {
+    fn add(&mut self, group: GroupId, records: &[Record]) -> Result<(), RequestId> {
+        self.admit(records, Some(group))
+    }
+
+    fn end(&mut self, group: GroupId, is_committed: bool) {
+        self.lock().end_group(group, is_committed);
+    }
+
+    fn show_commit(&self, group: GroupId) -> bool {
+        self.lock().is_committed(group)
+    }
+}
 
 impl Participant {
     /// Votes as an acceptor or a witness. `replies_early` says that the writes may be acknowledged before they are
@@ -29,73 +46,46 @@ impl Participant {
         let note = decision.clone().map(|decision| encode(&Note::Vote(group.clone(), accepted(decision))));
         let memory = self.charge_group(group.id, note.as_ref().map_or(0, Vec::len));
         let mut state = self.state.lock();
-        if let Some(is_committed) = state.votes.ended(group.id, self.replica.gc_watermark()) {
-            return respond(Response::Ended(is_committed));
-        }
-        if memory.is_some() && ballot == Ballot::default() && state.released.contains(&group.id) {
-            return respond(Response::Refused);
-        }
-        // A late recovery must not abort a forgotten group, because a node that missed its release would drop the records.
-        if ballot.round > 0 && self.ledger.lock().is_committed(group.id) {
-            return respond(Response::Ended(true));
-        }
-        if let Err(fenced) = self.ledger.admit(records, Some(group.id)) {
-            return respond(Response::Fenced(fenced));
-        }
-        let had_accepted = state.votes.open.get(&group.id).is_some_and(|acceptor| acceptor.accepted.is_some());
-        let response = state.votes.vote(group.id, ballot, decision.clone());
-        let entry = self.open_group(&mut state, &group);
-        if matches!(response, Response::Outbid(_)) {
-            return respond(response);
-        }
-        entry.memory.extend(memory.filter(|_| !had_accepted));
-        // A group that does not reply early may continue in place, so it needs its fences even if its commit has no
-        // writes.
-        if let Some(Decision::Commit(writes)) = &decision
-            && !(replies_early && writes.is_empty())
-            && !entry.is_unlocked
-        {
-            self.fence(entry, writes);
-            entry.has_open_proposal |= replies_early;
+        let (decision, is_large) = (decision.as_ref(), memory.is_some());
+        let request = VoteRequest { header: &group, ballot, decision, replies_early, records, is_large };
+        let Cast { response, held, had_accepted, writes, fences } =
+            match state.vote(request, self.replica.gc_watermark(), &mut &*self.ledger, self.hold()) {
+                Ok(cast) => cast,
+                Err(response) => return respond(response),
+            };
+        held.memory.extend(memory.filter(|_| !had_accepted));
+        self.lock_written(held, writes);
+        if fences {
+            held.locks.fence();
             if is_broken(Mutation::UnlocksAtVote) {
-                entry.locks = LockSet::default();
+                held.locks = LockSet::default();
             }
         }
-        let promise = || encode(&Note::Vote(group.clone(), state.votes.open[&group.id].clone()));
+        let promise = || encode(&state.vote_note(&group));
         self.log(note_key(group.id, 0), note.unwrap_or_else(promise), group.needs_fsync, response, respond);
     }
 
-    /// Makes reads wait for a group, and locks the written keys whose lock request has not arrived. A large group is
-    /// never acknowledged early, so its keys are not checked.
-    pub(super) fn fence(&self, entry: &mut Entry, writes: &[Write]) {
+    /// Locks the written keys whose lock request has not arrived. A large group is never acknowledged early, so its keys
+    /// are not checked.
+    pub(super) fn lock_written(&self, held: &mut Held, writes: &[Write]) {
         if !offload::is_large(writes.len(), 0) {
             let view = self.peers.glance();
             let is_missing = |key: &&StorageKey| {
-                entry.locks.get(key.token()).is_none()
+                held.locks.get(key.token()).is_none()
                     && homes_of(&view, key).all().any(|home| usize::from(home) == view.me)
             };
             let missing: Vec<Token> =
                 writes.iter().map(|write| &write.key).filter(is_missing).map(StorageKey::token).collect();
             if !missing.is_empty() {
-                entry.locks.request(&self.locks, &missing.into());
+                held.locks.request(&self.locks, &missing.into());
             }
-        }
-        if !is_broken(Mutation::VoteWithoutFence) {
-            entry.locks.fence();
         }
     }
 
     /// Applies writes that this node has accepted from their executor.
     pub(super) async fn apply_vote(self: &Arc<Self>, id: GroupId, positions: &[u32], unlocks: bool) -> Response {
         offload::begin_if(offload::is_large(positions.len(), 0)).await;
-        let (accepted, sync) = {
-            let state = &mut *self.state.lock();
-            let (Some(entry), Some(accepted)) = (state.groups.get_mut(&id), state.votes.proposed_writes(id)) else {
-                return Response::NoVote;
-            };
-            entry.is_unlocking = unlocks;
-            (accepted.clone(), entry.group.needs_fsync)
-        };
+        let Some((accepted, sync)) = self.state.lock().begin_applying(id, unlocks) else { return Response::NoVote };
         let writes: Option<Vec<Write>> = positions.iter().map(|at| accepted.get(*at as usize).cloned()).collect();
         let response = match writes {
             // An empty batch would wait for all earlier ones.
@@ -112,17 +102,7 @@ impl Participant {
 
     fn finish_unlocking(self: &Arc<Self>, id: GroupId, is_applied: bool) {
         let mut state = self.state.lock();
-        let Some(entry) = state.groups.get_mut(&id) else { return };
-        entry.is_unlocking = false;
-        match (is_applied, entry.has_ended) {
-            (true, false) => {
-                (entry.is_unlocked, entry.has_open_proposal) = (true, false);
-                (entry.locks, entry.keys) = (LockSet::default(), Vec::new());
-                self.settled.notify_waiters();
-            }
-            (true, true) => self.close_group(&mut state, id),
-            (false, true) => self.start_resolving(entry),
-            (false, false) => {}
-        }
+        let next = state.finish_unlocking(id, is_applied);
+        self.proceed(&mut state, id, next);
     }
 }

@@ -31,8 +31,8 @@ impl Participant {
     /// The groups with proposals that are worth waiting for, in ascending order.
     fn open_proposals(&self) -> Vec<GroupId> {
         let (view, state) = (self.peers.view(), self.state.lock());
-        let open = state.groups.values().filter(|entry| entry.has_open_proposal && !entry.is_stuck(&view));
-        open.map(|entry| entry.group.id).collect()
+        let open = state.groups.values().filter(|entry| entry.has_open_proposal() && !entry.held.is_stuck(&view));
+        open.map(|entry| entry.header.id).collect()
     }
 
     /// Waits for the open proposals at a majority of every key's home nodes, or else at all nodes that respond. A flush

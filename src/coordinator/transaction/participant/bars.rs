@@ -9,34 +9,29 @@
 
 use super::Participant;
 use super::abstention::{POLL_INTERVAL, nodes_where};
-use super::notes::{Note, bar_key};
+use super::notes::bar_key;
 use crate::coordinator::transaction::calls::Respond;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::transaction::{Response, encode};
+use crate::dynamo::transaction::voter::notes::Note;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::sleep;
 
 impl Participant {
     /// Serves [`Request::Bar`](crate::dynamo::message::transaction::Request::Bar).
     pub(super) fn bar(&self, executors: &[NodeTag], respond: Respond) {
-        // This node's list of groups proves nothing if it may have lost locks itself.
-        if self.is_unsure() || (self.abstains.load(Relaxed) && self.horizons.lock().is_none()) {
-            return respond(Response::Abstained);
-        }
         if executors.is_empty() {
             return respond(Response::Barred(Vec::new()));
         }
         let (mut state, mut batch) = (self.state.lock(), Batch::new());
         for &executor in executors {
-            state.bars.add(executor);
             let note = (!is_broken(Mutation::BarsNotLogged)).then(|| encode(&Note::Barred(executor)).into());
             self.replica.store().put_meta(&mut batch, Keyspace::Meta, bar_key(executor), note);
         }
-        let groups = state.groups.keys().copied().filter(|id| executors.contains(&id.executor)).collect();
+        let groups = state.bar(executors);
         self.replica.submit(batch, true, |logged| {
             respond(if logged.is_ok() { Response::Barred(groups) } else { Response::Refused })
         });

@@ -1,14 +1,16 @@
 //! Opens, releases and looks up the groups at a home node.
 
-use super::notes::{ABSTAINS, Note, note_key};
-use super::{Entry, Participant, State};
+use super::notes::{ABSTAINS, note_key};
+use super::{Held, Participant, State};
 use crate::coordinator::transaction::calls::{Calls, homes_of};
 use crate::coordinator::transaction::locks::LockSet;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Ending, GroupHeader, GroupId, Request, Response, encode};
+use crate::dynamo::transaction::abstention::Abstention;
 use crate::dynamo::transaction::homes::Nodes;
+use crate::dynamo::transaction::voter::{Closed, Next};
 use crate::membership::view::View;
 use crate::repair::stability::StabilityDriver;
 use crate::runtime::env::spawn_blocking;
@@ -16,44 +18,33 @@ use crate::runtime::memory_budget::Share;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
-/// The number of released groups that a node remembers.
-const RELEASED_MAX: usize = 4096;
-
 impl Participant {
-    /// The entry of a group, which is opened if necessary.
-    pub(super) fn open_group<'a>(&self, state: &'a mut State, group: &GroupHeader) -> &'a mut Entry {
-        if state.groups.is_empty() {
-            self.opened.notify_one();
+    /// The function that creates the resources of a group when the voter opens it.
+    pub(super) fn hold(&self) -> impl FnOnce(bool) -> Held {
+        move |is_first| {
+            if is_first {
+                self.opened.notify_one();
+            }
+            Held {
+                keys: Vec::new(),
+                locks: LockSet::default(),
+                memory: Vec::new(),
+                opened: Instant::now(),
+                drafts: None,
+                heard: Instant::now(),
+                is_being_resolved: false,
+                is_being_recovered: false,
+                missing_nodes: Vec::new(),
+                _epoch: (!is_broken(Mutation::LockWithoutEpoch)).then(|| self.replica.in_flight.enter()),
+            }
         }
-        let entry = state.groups.entry(group.id).or_insert_with(|| Entry {
-            group: group.clone(),
-            keys: Vec::new(),
-            locks: LockSet::default(),
-            memory: Vec::new(),
-            opened: Instant::now(),
-            notes: 0,
-            drafts: None,
-            heard: Instant::now(),
-            waits_for_any: false,
-            has_open_proposal: false,
-            is_unlocking: false,
-            is_unlocked: false,
-            has_ended: false,
-            is_being_resolved: false,
-            is_being_recovered: false,
-            missing_nodes: Vec::new(),
-            _epoch: (!is_broken(Mutation::LockWithoutEpoch)).then(|| self.replica.in_flight.enter()),
-        });
-        entry.group.needs_fsync |= group.needs_fsync;
-        entry
     }
 
     /// Takes over a group that its executor has left in doubt, so that it will be recovered.
     pub fn adopt(&self, group: &GroupHeader) {
-        self.open_group(&mut self.state.lock(), group);
+        self.state.lock().open(group, self.hold());
     }
 
     /// Charges memory that a group holds at this node, if it is large. The executor has already charged its own.
@@ -64,48 +55,46 @@ impl Participant {
 
     pub(super) fn release(self: &Arc<Self>, group: &GroupHeader, ending: Ending) {
         let (view, mut state) = (self.peers.view(), self.state.lock());
-        // An executor releases a group that it has proposed only after the commit.
-        self.ledger.lock().end_group(group.id, ending != Ending::Recovered { is_committed: false });
-        state.released.truncate(RELEASED_MAX - 1);
-        state.released.push_front(group.id);
-        let missed = match ending {
-            Ending::Executed { missed } => missed,
-            Ending::Recovered { is_committed } => {
-                if group.acceptors.contains(&view.own().tag)
-                    && state.votes.ended(group.id, self.replica.gc_watermark()).is_none()
-                    && !is_broken(Mutation::OutcomeForgotten)
-                {
-                    state.votes.open.remove(&group.id);
-                    state.votes.recovered.insert(group.id, is_committed);
-                    let note = Note::Recovered(group.id, is_committed);
-                    self.log(note_key(group.id, 0), encode(&note), group.needs_fsync, Response::Done, Box::new(drop));
-                }
-                view.nodes.iter().map(|node| node.tag).collect()
-            }
-        };
-        let Some(entry) = state.groups.get_mut(&group.id) else { return };
+        let (next, outcome) =
+            state.release((group, &ending), view.own().tag, self.replica.gc_watermark(), &mut &*self.ledger);
+        if let Some(note) = outcome {
+            self.log(note_key(group.id, 0), encode(&note), group.needs_fsync, Response::Done, Box::new(drop));
+        }
         // Drafts carry this node's timestamps, so its watermark must not pass them before it has compared its copies
         // with the nodes that missed the writes.
-        missed.iter().for_each(|node| self.replica.in_flight.miss(*node));
-        entry.has_ended = true;
-        if !missed.contains(&view.own().tag) || entry.keys.is_empty() || is_broken(Mutation::UnlocksWithoutCatchUp) {
-            self.close_group(&mut state, group.id);
-        } else if !entry.is_unlocking {
-            entry.locks.fence();
-            self.start_resolving(entry);
+        match ending {
+            _ if !state.groups.contains_key(&group.id) => {}
+            Ending::Executed { missed } => missed.iter().for_each(|node| self.replica.in_flight.miss(*node)),
+            Ending::Recovered { .. } => view.nodes.iter().for_each(|node| self.replica.in_flight.miss(node.tag)),
+        }
+        self.proceed(&mut state, group.id, next);
+    }
+
+    /// Takes the step that the voter has chosen for a group.
+    pub(super) fn proceed(self: &Arc<Self>, state: &mut State, id: GroupId, next: Next) {
+        let Some(entry) = state.groups.get_mut(&id) else { return };
+        match next {
+            Next::Wait => {}
+            Next::Unlock => {
+                (entry.held.locks, entry.held.keys) = (LockSet::default(), Vec::new());
+                self.settled.notify_waiters();
+            }
+            Next::CatchUp => {
+                entry.held.locks.fence();
+                self.start_resolving(entry);
+            }
+            Next::Close => self.close_group(state, id),
         }
     }
 
     /// Releases a group's locks and forgets it.
     pub(in crate::coordinator::transaction) fn close_group(&self, state: &mut State, id: GroupId) {
-        let Some(entry) = state.groups.remove(&id) else { return };
-        if entry.has_open_proposal {
+        let Some(Closed { group, vote, notes }) = state.close(id) else { return };
+        if group.has_open_proposal() {
             self.settled.notify_waiters();
         }
-        let vote = state.votes.open.remove(&id);
-        let first = u32::from(vote.is_none());
-        self.forget_notes((first..=entry.notes).map(|number| note_key(id, number)));
-        let Entry { keys, drafts, memory, .. } = entry;
+        self.forget_notes(notes.map(|number| note_key(id, number)));
+        let Held { keys, drafts, memory, .. } = group.held;
         if !memory.is_empty() || offload::is_large(keys.iter().map(|keys| keys.len()).sum(), 0) {
             // Freeing a large group takes a while.
             spawn_blocking(move || drop((keys, drafts, vote, memory)));
@@ -114,16 +103,16 @@ impl Participant {
 
     /// Discards the outcomes that no node can ask for any more, and stops abstaining once that is safe.
     pub(in crate::coordinator::transaction) fn tidy_up(&self, state: &mut State, stability: &StabilityDriver) {
-        let old = state.votes.collect_garbage(self.replica.gc_watermark());
+        let old = state.collect_garbage(self.replica.gc_watermark());
         self.forget_notes(old.into_iter().map(|id| note_key(id, 0)));
-        if self.abstains.load(Relaxed) && !stability.status().in_round {
-            self.abstains.store(false, Relaxed);
+        if state.abstention.is_active() && !stability.status().in_round {
+            state.abstention = Abstention::None;
             self.forget_notes([ABSTAINS].into_iter());
         }
         if self.is_unsure() && !stability.status().in_round {
             self.become_sure();
         }
-        self.first_homes.set_abstains(self.is_abstaining());
+        self.first_homes.set_abstains(state.abstention.is_total(self.replica.is_rebuilding()));
     }
 
     /// The node whose transaction holds a key at any of its home nodes.

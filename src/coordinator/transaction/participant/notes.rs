@@ -8,33 +8,18 @@
 use super::{Participant, tokens};
 use crate::coordinator::transaction::calls::Respond;
 use crate::domain::causality::NodeTag;
-use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::StorageKey;
-use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Response, decode, encode};
-use crate::dynamo::paxos::Acceptor;
+use crate::dynamo::message::transaction::{GroupId, Response, decode, encode};
+use crate::dynamo::transaction::voter::notes::{Note, Restored};
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 const PREFIX: &[u8] = b"transaction/";
 
 /// The key under which a node logs that it abstains.
 pub(super) const ABSTAINS: Bytes = Bytes::from_static(PREFIX);
-
-/// A record that a node logs for a group.
-#[derive(Serialize, Deserialize)]
-pub(super) enum Note {
-    Vote(GroupHeader, Acceptor<Decision>),
-    Recovered(GroupId, bool),
-    Lock(GroupHeader, Arc<[StorageKey]>),
-    Abstains,
-    Barred(NodeTag),
-}
 
 pub(super) fn note_key(id: GroupId, number: u32) -> Bytes {
     [PREFIX, &id.timestamp.0.to_be_bytes(), &id.executor.0.to_be_bytes(), &number.to_be_bytes()].concat().into()
@@ -73,33 +58,23 @@ impl Participant {
             notes.push((number, decode(note).unwrap_or(Note::Abstains)));
             ControlFlow::Continue(())
         })?;
-        let (mut state, mut abstains) = (self.state.lock(), self.replica.is_rebuilding());
+        notes.extend(self.replica.is_rebuilding().then_some((0, Note::Abstains)));
+        let mut state = self.state.lock();
         for (number, note) in notes {
-            match note {
-                Note::Lock(..) if is_broken(Mutation::LocksNotLogged) => {}
-                Note::Vote(..) if is_broken(Mutation::VotesNotLogged) => {}
-                Note::Lock(group, keys) => {
-                    let entry = self.open_group(&mut state, &group);
-                    entry.locks.request(&self.locks, &tokens(&keys));
-                    entry.keys.push(keys);
-                    entry.notes = number;
-                    entry.locks.fence();
+            match state.restore(number, note, self.hold()) {
+                Some(Restored::Lock(held, keys)) => {
+                    held.locks.request(&self.locks, &tokens(&keys));
+                    held.keys.push(keys);
+                    held.locks.fence();
                 }
-                Note::Vote(group, acceptor) => {
-                    let entry = self.open_group(&mut state, &group);
-                    if let Some((_, Decision::Commit(writes))) = &acceptor.accepted {
-                        self.fence(entry, writes);
-                        entry.has_open_proposal = !writes.is_empty();
-                    }
-                    state.votes.open.insert(group.id, acceptor);
+                Some(Restored::Writes(held, writes)) => {
+                    self.lock_written(held, &writes);
+                    held.locks.fence();
                 }
-                Note::Recovered(id, is_committed) => drop(state.votes.recovered.insert(id, is_committed)),
-                Note::Abstains => abstains = true,
-                Note::Barred(executor) => state.bars.add(executor),
+                None => {}
             }
         }
-        if abstains && !is_broken(Mutation::VotesAfterLoss) {
-            self.abstains.store(true, Relaxed);
+        if state.abstention.is_active() {
             self.first_homes.set_abstains(true);
             self.log(ABSTAINS, encode(&Note::Abstains), true, Response::Done, Box::new(drop));
         }

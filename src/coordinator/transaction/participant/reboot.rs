@@ -7,8 +7,7 @@
 //! # Contract
 //! - An unsure node accepts no drafts. It grants a lock only after it has caught up with every reachable home node, and
 //!   only if none of them holds the key for a group that it has forgotten.
-//! - If all of those are unsure too, an absent home node may have the only copy of a write. The node then abstains, for
-//!   [`BOOT_WAIT`] or, if that write was promised to be durable, until the other node returns or is removed.
+//! - If all of those are unsure too, it may have to [wait](crate::dynamo::transaction::reboot) for an absent one.
 //! - A process that was merely killed has lost nothing, and is not unsure.
 
 use super::{Entry, Participant, tokens};
@@ -18,6 +17,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Source, Write};
 use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::placement::Placement;
+use crate::dynamo::transaction::reboot::Comparison;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::peer::handshake::Level;
@@ -36,9 +36,6 @@ use tokio::time::Instant;
 const BOOT_KEY: Bytes = Bytes::from_static(b"boot");
 
 const UNSURE: &[u8] = b"unsure";
-
-/// How long a node waits after its start for other machines that have lost power with it.
-const BOOT_WAIT: Duration = Duration::from_secs(30);
 
 impl Participant {
     /// Finds out whether this node is unsure. Call it before peers are served.
@@ -96,10 +93,12 @@ impl Participant {
             let summaries = keys_of(from).zip(copies.summaries);
             sources.extend(summaries.filter_map(|(key, summary)| Some(Source { key, node, summary: summary? })));
         }
+        let fsyncs_always = self.replica.store().fsync() == Fsync::Always;
+        let uptime = self.boot.start.get().map_or(Duration::MAX, |(_, started)| started.elapsed());
         let must_wait = keys.iter().zip(sets).any(|(key, set)| {
             let (homes, dw) = (&placement.homes[set], view.policies[usize::from(key.database())].dw);
-            homes.count(|node| sure.contains(&node)) == 0
-                && self.waits_for(homes.count(|node| absent.contains(&node)), dw)
+            let [sure, absent] = [&sure, &absent].map(|nodes| homes.count(|node| nodes.contains(&node)));
+            Comparison { sure, absent, dw, fsyncs_always, uptime }.must_wait()
         });
         if must_wait || self.catch_up_with(sources).await != Response::Done { Err(Response::Abstained) } else { Ok(()) }
     }
@@ -107,35 +106,20 @@ impl Participant {
     /// A group, and the others that wait here for one of its keys. Waiting for them at another node would deadlock.
     fn groups_in_line(&self, id: GroupId, keys: &[StorageKey]) -> Vec<GroupId> {
         let (tokens, state) = (tokens(keys), self.state.lock());
-        let waits = |entry: &&Entry| entry.locks.overlaps(&tokens) && !state.votes.open.contains_key(&entry.group.id);
-        state.groups.values().filter(waits).map(|entry| entry.group.id).chain([id]).collect()
-    }
-
-    /// Whether this node waits for some absent home nodes of a key, given that all the others are unsure.
-    fn waits_for(&self, absent: usize, dw: u8) -> bool {
-        match dw {
-            _ if absent == 0 || self.replica.store().fsync() == Fsync::Always => false,
-            0 => self.boot.start.get().is_some_and(|(_, started)| started.elapsed() < BOOT_WAIT),
-            _ => absent >= usize::from(dw),
-        }
+        let waits = |entry: &&Entry| entry.held.locks.overlaps(&tokens);
+        state.locking_groups().filter(waits).map(|entry| entry.header.id).chain([id]).collect()
     }
 
     /// Serves [`Request::InspectUnlocked`].
     pub(super) async fn inspect_unlocked(&self, keys: &[StorageKey], known: &[GroupId]) -> Response {
         let is_rival =
-            |entry: &Entry| !known.contains(&entry.group.id) && keys.iter().any(|key| entry.holds(key.token()));
+            |entry: &Entry| !known.contains(&entry.header.id) && keys.iter().any(|key| entry.held.holds(key.token()));
         if self.state.lock().groups.values().any(is_rival) {
             return Response::Queued;
         }
         let is_unsure = self.is_unsure() || self.replica.is_rebuilding();
         let copies = self.inspect(keys).await;
         if is_unsure { Response::UnsureCopies(copies) } else { Response::Copies(copies) }
-    }
-
-    /// Serves [`Request::Remembers`].
-    pub(super) fn remembers(&self, id: GroupId) -> Response {
-        let has_lock = self.state.lock().groups.get(&id).is_some_and(|entry| entry.notes > 0);
-        if has_lock || !self.is_unsure() { Response::Done } else { Response::Abstained }
     }
 
     /// The writes of a recovered group, without those whose home nodes have lost the group's locks in a power failure.

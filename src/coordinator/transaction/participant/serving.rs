@@ -5,53 +5,42 @@ use super::{Participant, tokens};
 use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, Request, Response};
+use crate::dynamo::transaction::voter::admission::{Admission, Condition};
 use std::sync::Arc;
 
 impl Participant {
+    fn condition(&self) -> Condition {
+        Condition {
+            disk: self.disk(),
+            is_rebuilding: self.replica.is_rebuilding(),
+            is_unsure: self.is_unsure(),
+            is_cut_off: false,
+        }
+    }
+
     /// Serves a request of an executor or of a recovering node.
     pub fn serve(self: &Arc<Self>, request: Request, respond: Respond) {
-        let participant = self.clone();
-        match request {
-            Request::Vote(group, ..) | Request::Propose(group, _) | Request::ProposeRecorded(group, ..)
-                if self.abstains_from(group.id) =>
-            {
-                respond(Response::Abstained)
-            }
-            Request::LockAndPropose(proposal)
-                if self.abstains_from(proposal.group.id) || !self.replica.is_writable() =>
-            {
-                respond(Response::Declined)
-            }
-            Request::Lock(group, keys, _) | Request::LockAndFetch(group, keys, ..) if self.abstains_from(group.id) => {
-                // This node may become the first home of the keys while the group is still running.
-                let tokens = tokens(&keys);
-                let locks = self.open_group(&mut self.state.lock(), &group).locks.request(&self.locks, &tokens);
+        let (participant, condition) = (self.clone(), self.condition());
+        let admission = self.state.lock().admit(&request, condition, |keys| self.is_needed_for(keys));
+        let compares = match admission {
+            Admission::Serve => false,
+            Admission::CompareFirst => true,
+            Admission::Deny(response) => return respond(response),
+            Admission::FenceAndAbstain(group, keys) => {
+                let tokens = tokens(keys);
+                let locks = self.state.lock().open(group, self.hold()).held.locks.request(&self.locks, &tokens);
                 locks.iter().for_each(|lock| lock.fence(0));
-                respond(Response::Abstained)
+                return respond(Response::Abstained);
             }
-            // A stalled disk cannot log anything, and the groups that are stuck on it have to be recovered by others.
-            Request::Lock(..)
-            | Request::LockAndFetch(..)
-            | Request::Vote(..)
-            | Request::Propose(..)
-            | Request::ProposeRecorded(..)
-            | Request::Apply(..)
-            | Request::ApplyVote { .. }
-            | Request::CatchUp(_)
-            | Request::Bar(_)
-            | Request::IsRunning(_)
-                if self.replica.is_stalled() =>
-            {
-                respond(Response::Refused)
-            }
-            _ if self.stays_out_of(&request) => respond(Response::Refused),
+        };
+        match request {
             Request::ListGroups => respond(self.list_groups()),
             Request::Bar(executors) => self.bar(&executors, respond),
             Request::Lock(group, keys, may_wait) => {
-                self.lock(group, keys, may_wait, Purpose::Report(Vec::new()), respond)
+                self.lock(group, keys, may_wait, Purpose::Report { fetched: Vec::new(), compares }, respond)
             }
             Request::LockAndFetch(group, keys, may_wait, fetched) => {
-                self.lock(group, keys, may_wait, Purpose::Report(fetched), respond)
+                self.lock(group, keys, may_wait, Purpose::Report { fetched, compares }, respond)
             }
             Request::LockAndPropose(proposal) => {
                 let keys = proposal.bases.iter().map(|(key, _)| key.clone()).collect();
@@ -76,7 +65,8 @@ impl Participant {
             }
             Request::Release(group, ending) => self.release(&group, ending),
             Request::IsRunning(id) => {
-                let is_recovering = self.state.lock().groups.get(&id).is_some_and(|entry| entry.is_being_recovered);
+                let is_recovering =
+                    self.state.lock().groups.get(&id).is_some_and(|entry| entry.held.is_being_recovered);
                 respond(if is_recovering || self.own_groups.is_running(id) {
                     Response::Done
                 } else {
@@ -94,7 +84,8 @@ impl Participant {
             Request::InspectUnlocked(keys, known) => {
                 spawn_work(async move { respond(participant.inspect_unlocked(&keys, &known).await) })
             }
-            Request::Remembers(id) => respond(self.remembers(id)),
+            // A node that may have forgotten the group does not admit this request.
+            Request::Remembers(_) => respond(Response::Done),
             Request::Fetch(keys) => spawn_work(async move { respond(participant.lend(&keys).await) }),
             Request::CatchUp(sources) => spawn_work(async move { respond(participant.catch_up_with(sources).await) }),
             Request::Apply(writes, sync) => {

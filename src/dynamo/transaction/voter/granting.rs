@@ -1,0 +1,101 @@
+//! Decides whether a group may wait for its locks, and whether it gets them once it is first in line.
+
+use super::{Group, Voter};
+use crate::domain::causality::Hlc;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::dynamo::message::transaction::{Conditional, Copies, GroupHeader, GroupId, Response};
+
+/// A request for locks.
+#[derive(Clone, Copy, Debug)]
+pub struct LockRequest<'a> {
+    /// The group that asks.
+    pub header: &'a GroupHeader,
+    /// Whether the group waits for any holder, because it locks the nodes in order.
+    pub may_wait: bool,
+    /// Whether the request is so large that the group's release can have overtaken it.
+    pub is_large: bool,
+}
+
+/// Why a request does not join the lock queues.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotQueued {
+    /// The group needs no locks any more.
+    Ended,
+    /// The group is [barred](crate::dynamo::transaction::bars).
+    Barred,
+}
+
+/// A proposal that carries its lock request, and what this node has found under the lock.
+#[derive(Clone, Debug)]
+pub struct Inspection<'a> {
+    /// The proposal.
+    pub proposal: &'a Conditional,
+    /// This node's copies of its keys.
+    pub copies: Copies,
+    /// The first deadline of those keys or their fields after the executor locked them.
+    pub deadline_ms: Option<u64>,
+    /// The time after the copies were read.
+    pub now_ms: u64,
+}
+
+impl Inspection<'_> {
+    /// Whether this node's copies equal the executor's, and no read can have seen any of them expire since.
+    fn confirms_proposal(&self) -> bool {
+        let digests = self.copies.summaries.iter().map(|copy| copy.as_ref().map(|copy| copy.digest));
+        let has_bases = digests.eq(self.proposal.bases.iter().map(|(_, base)| Some(*base)));
+        self.copies.is_writable
+            && self.deadline_ms.is_none_or(|at_ms| at_ms > self.now_ms)
+            && (has_bases || is_broken(Mutation::ProposalBaseUnchecked))
+    }
+}
+
+impl<H> Voter<H> {
+    /// Lets a request join the lock queues, and returns its group's resources.
+    pub fn enqueue(
+        &mut self,
+        LockRequest { header, may_wait, is_large }: LockRequest<'_>,
+        gc_watermark: Hlc,
+        hold: impl FnOnce(bool) -> H,
+    ) -> Result<&mut H, NotQueued> {
+        if (is_large && self.released.contains(&header.id)) || self.votes.ended(header.id, gc_watermark).is_some() {
+            return Err(NotQueued::Ended);
+        }
+        if self.bars.contains(header.id) {
+            return Err(NotQueued::Barred);
+        }
+        let group = self.open(header, hold);
+        if group.is_unlocked {
+            return Err(NotQueued::Ended);
+        }
+        group.waits_for_any |= may_wait;
+        Ok(&mut group.held)
+    }
+
+    /// The groups that this node has not voted on, and that may therefore still be waiting for locks.
+    pub fn locking_groups(&self) -> impl Iterator<Item = &Group<H>> {
+        self.groups.values().filter(|group| !self.votes.open.contains_key(&group.header.id))
+    }
+
+    /// Whether a group that asks all nodes at once could deadlock by waiting for the groups that it `overlaps`. It may
+    /// wait for groups that have voted, because those have all their locks, and for younger groups that follow the same
+    /// rule (wait-die). `id` is `None` for a group that has not started yet.
+    pub fn could_deadlock(&self, id: Option<GroupId>, overlaps: impl Fn(&H) -> bool) -> bool {
+        self.locking_groups().any(|other| {
+            let gives_way = id.is_some_and(|id| other.header.id >= id) && !other.waits_for_any;
+            !gives_way && overlaps(&other.held)
+        })
+    }
+
+    /// Grants a request that is first in line for all its keys. Returns the number of the lock's note and the group's
+    /// resources, or else the response.
+    pub fn grant(&mut self, id: GroupId, inspection: Option<Inspection<'_>>) -> Result<(u32, &mut H), Response> {
+        if inspection.is_some_and(|inspection| !inspection.confirms_proposal()) {
+            return Err(Response::Declined);
+        }
+        let Some(group) = self.groups.get_mut(&id).filter(|group| !group.has_ended && !group.is_unlocked) else {
+            return Err(Response::Refused);
+        };
+        group.grants += 1;
+        Ok((group.grants, &mut group.held))
+    }
+}
