@@ -1,4 +1,4 @@
-//! The build script. It finds the Git commit that `dynamis-server --version` prints, and fixes Lua's string hash.
+//! The build script. It tells the server its Git commit and its profile, and fixes Lua's string hash.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -21,8 +21,14 @@ fn main() {
     println!("cargo::rerun-if-env-changed=DYNAMIS_COMMIT");
     // A build without the repository, such as the container image, passes the commit in the environment.
     let given = env::var("DYNAMIS_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let commit = given.or_else(checked_out_commit).unwrap_or_else(|| "unknown".to_owned());
+    // A new commit recompiles the whole library, so only the builds that are installed or measured look it up.
+    let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
+    let commit = given.or_else(|| is_release.then(checked_out_commit)?).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=DYNAMIS_COMMIT={commit}");
+    // Cargo does not reveal the name of a custom profile.
+    if !is_release && env::var("OPT_LEVEL").is_ok_and(|level| level != "0") {
+        println!("cargo::rustc-env=DYNAMIS_QUICK_BUILD=yes");
+    }
 }
 
 /// Lua 5.1 hashes only 32 bytes of a string, so long, similar strings collide, and creating them takes quadratic time.

@@ -74,6 +74,11 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     }
     heap::set_policy(heap::Policy { release: leave_memory, after_every_job: has_little_memory });
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
+    if option_env!("DYNAMIS_QUICK_BUILD").is_some() && !dev_cluster::has_parent() {
+        tracing::warn!(
+            "this quick build is not meant for benchmarks or production; use 'cargo run --release' for those"
+        );
+    }
     if let Err(error) = replace_redis(&mut loaded) {
         error.lines().for_each(|line| log.refuse(&line));
         return ExitCode::FAILURE;
