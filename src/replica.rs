@@ -113,9 +113,6 @@ const KEYS_AHEAD_MAX: usize = 256;
 /// Called before merging a copy that arrives by repair or handoff, long after it was written. It must not block.
 pub type OnLateCopy = Box<dyn Fn(&StorageKey) + Send + Sync>;
 
-/// Returns whether every node of the cluster can read member patches. It must not block.
-pub type PatchSupport = Box<dyn Fn() -> bool + Send + Sync>;
-
 /// This node's copies of keys, shared by all readers and writers.
 pub struct Replica {
     store: Arc<Store>,
@@ -163,7 +160,6 @@ pub struct Replica {
     pub gc_candidates: GcCandidates,
     evaluator: OnceLock<Evaluator>,
     on_late_copy: OnceLock<OnLateCopy>,
-    patch_support: OnceLock<PatchSupport>,
     /// The keys that have expired, recorded while expiry is being watched.
     pub expired: ExpiredKeys,
     /// Counters for INFO.
@@ -213,7 +209,6 @@ impl Replica {
             gc_candidates: GcCandidates::default(),
             evaluator: OnceLock::new(),
             on_late_copy: OnceLock::new(),
-            patch_support: OnceLock::new(),
             expired: ExpiredKeys::default(),
             stats: ReplicaStats::default(),
         }

@@ -75,7 +75,7 @@ pub struct Cluster {
     /// How long to wait for nodes that are down.
     pub timeout: Duration,
     pub pace: Arc<Pace>,
-    /// Whether a node of the previous release has refused `DYN.DUMP … SMALL`.
+    /// Whether a node of an older release has refused `DYN.DUMP … SMALL`.
     pub dumps_whole: bool,
     id: Arc<OnceLock<String>>,
     snapshot: Option<Arc<Snapshot>>,

@@ -28,7 +28,6 @@ use crate::dynamo::message::operation::{
     Basis, Edit, EditResult, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome, Put, Work,
 };
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use crate::replica::gc::expired::ExpiredCopy;
 use crate::runtime::env::{spawn_blocking, yield_to_ready};
 use crate::runtime::throttle::task::Task;
@@ -136,10 +135,6 @@ impl Coordinator {
         let (mut reads, mut writes, mut purges, mut left) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for copy in copies {
             match (confirming_r(&view, &copy.key), large_summary(&view, &copy)) {
-                // A node of release 0.4 cannot decode this write.
-                (Some(_), _) if !copy.fields.is_empty() && !self.membership().all_support(Level::V5) => {
-                    left.push(copy.key)
-                }
                 (Some(_), _) if !copy.fields.is_empty() => {
                     let changes = copy.fields.into_iter().map(Change::RemoveExpired).collect();
                     let work = Work::Write {

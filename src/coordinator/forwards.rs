@@ -14,7 +14,6 @@ use crate::dynamo::ledger::conclude;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::{Fate, Report, Request, put_trailer};
 use crate::dynamo::message::transaction::{RequestId, decode};
-use crate::peer::handshake::Level;
 use crate::peer::link::{CallError, Link};
 use crate::runtime::env::{catch_panic, random_u64, spawn};
 use crate::util::codec::body::Body;
@@ -131,13 +130,10 @@ impl Forwards {
     pub(super) fn send(
         self: &Arc<Self>,
         link: &Link,
-        (mut body, count, mut effects): (Body, usize, Effects),
+        (mut body, count, effects): (Body, usize, Effects),
         time: Duration,
         done: Box<dyn FnOnce(Forwarded) + Send>,
     ) -> RequestId {
-        if effects != Effects::None && !self.peers.membership.all_support(Level::V5) {
-            effects = Effects::Unrecorded;
-        }
         let (target, sent, count) = (link.peer().tag(), Instant::now(), count as u64);
         let done = Arc::new(Mutex::new(Some(done)));
         let id = {

@@ -21,7 +21,6 @@ use crate::dynamo::message::audience::{Channels, Request};
 use crate::dynamo::message::publish::{Published, Subscribed, Survey, read_surveyed};
 use crate::dynamo::message::transaction::{decode, encode};
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
 use crate::peer::link::{CallError, Link};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -121,10 +120,10 @@ impl PubSub {
         self.audience.lock().may_want(node.id, contact(node), slot(channel))
     }
 
-    /// Asks a node for the list of its channels, if that is due. A node of release 0.4 has none, and gets every message.
+    /// Asks a node for the list of its channels, if that is due.
     fn update_list(self: &Arc<Self>, node: &Node, link: &Link) {
         let (id, contact) = (node.id, contact(node));
-        if !link.supports(Level::V5) || !self.audience.lock().requests_list(id, contact) {
+        if !self.audience.lock().requests_list(id, contact) {
             return;
         }
         let pubsub = self.clone();

@@ -167,7 +167,6 @@ impl Driver {
             members: &members,
             reports: &self.changes.reports,
             ring: self.rings.as_ref()?.read(),
-            may_even_out: self.is_upgraded(),
             forced: &self.changes.forced,
         });
         if is_broken(Mutation::CancelLate)
@@ -297,11 +296,7 @@ impl Driver {
         state.desired_state.join(&proposal.desired_state);
         state.configuration = Some(proposal.configuration);
         // Pruning changes the membership fingerprint, so it costs an extra stability round at any other time.
-        if self.is_upgraded() {
-            state.prune()
-        } else {
-            state.discard_pruned()
-        }
+        state.prune();
         // Include the nodes that this step removes, because no node contacts them afterwards.
         let all: Vec<Peer> = self.reachable();
         match self.adopt(state).await {

@@ -16,7 +16,6 @@ use crate::domain::causality::NodeId;
 use crate::domain::key::Partition;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::control::Control;
-use crate::peer::handshake::Level;
 use crate::peer::link::{CallError, Link};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -66,13 +65,11 @@ fn send_heartbeat(view: &Arc<View>, link: &Link) {
     let done = move |response: Result<Bytes, CallError>| {
         let Ok(Ok(response)) = response.map(|body| Control::decode(&body)) else { return };
         for node in view.upgrade().iter().flat_map(|view| &view.nodes).filter(|node| node.id != peer) {
-            // A node of 0.4 has no list, so this node has to trust its own observations.
             let is_heard = matches!(&response, Control::Unheard(nodes) if !nodes.contains(&node.tag));
             node.health.set_unheard_by_peer(!is_heard);
         }
     };
-    let request = if link.supports(Level::V5) { Control::Heartbeat } else { Control::Ping };
-    link.call(request.encode_probe(), HEARTBEAT_TIME_MAX, Box::new(done));
+    link.call(Control::Heartbeat.encode_probe(), HEARTBEAT_TIME_MAX, Box::new(done));
 }
 
 fn ticks(time: Duration) -> u32 {

@@ -246,9 +246,6 @@ impl Driver {
             RingRequest::Weigh { zone: Some(zone), .. } => {
                 state.desired_state.regions.wanted.check_zone(zone).or_else(impossible)
             }
-            RingRequest::Regions(_) if !self.is_upgraded() => impossible(
-                "regions need release 0.5 on every node; upgrade or start the others, which DYN.STATUS lists",
-            ),
             RingRequest::Regions(regions) => check_regions(state, regions).or_else(impossible),
             RingRequest::Cancel if configuration.phase == Phase::Switched => {
                 impossible("reads already use the new ring; request the reverse change once this one has finished")
@@ -282,7 +279,6 @@ impl Driver {
         }
         // The cluster may hold data, so its ring must not change to suit the new node.
         state.fix_configuration();
-        self.check_release(&mut state, &request.joiner)?;
         let admitted = state.admit_for_place(request)?;
         let joiner = &request.joiner;
         tracing::info!(member = %joiner.id, address = joiner.host, port = joiner.cluster_port, ?admitted, "a node requested a place in the ring");

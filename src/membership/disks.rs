@@ -7,7 +7,6 @@ use crate::domain::causality::NodeId;
 use crate::domain::key::Partition;
 use crate::dynamo::message::control::{Control, DiskState};
 use crate::dynamo::transaction::homes::majority;
-use crate::peer::handshake::Level;
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -51,9 +50,6 @@ impl Membership {
 
     async fn is_responsive_peer(&self, node: &Node) -> bool {
         let Some(link) = node.link.as_ref().filter(|_| node.is_reachable()) else { return false };
-        if !link.supports(Level::V5) {
-            return true;
-        }
         let response = link.ask(Control::Disk(self.disk()).encode_probe(), TIMEOUT + 2 * link.round_trip()).await;
         response.is_ok_and(|body| Control::decode(&body) == Ok(Control::Disk(DiskState::Responsive)))
     }

@@ -12,7 +12,6 @@ use crate::membership::peer_table::{Peer, PeerTable};
 use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
 use crate::membership::{Command, Counters, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
-use crate::peer::handshake::Level;
 use crate::peer::own_address::OwnAddress;
 use crate::runtime::env::{catch_panic, restart_on_panic, spawn};
 use arc_swap::ArcSwap;
@@ -389,26 +388,12 @@ impl Driver {
     /// Admits a node, notifies the others, and returns the encoded state.
     pub(super) async fn admit(&mut self, request: &JoinRequest, holds_data: bool) -> Result<Vec<u8>, Refusal> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
-        self.check_release(&mut state, request)?;
         // Data that was written here while the other nodes were being asked also counts.
         let admitted = state.admit(request, holds_data || (self.hooks.holds_data)())?;
         tracing::info!(member = %request.id, address = request.host, port = request.cluster_port, ?admitted, "join");
         self.adopt(state).await?;
         spawn(broadcast::push(self.reachable(), self.news()));
         Ok(self.encoded())
-    }
-
-    /// Ensures that a new node can decode the state that it is about to receive.
-    pub(super) fn check_release(&self, state: &mut ClusterState, request: &JoinRequest) -> Result<(), Refusal> {
-        if state.is_stranger(request) && self.settings.peers.inbound.is_below(request.id, Level::V5.0) {
-            return state.accommodate_previous_release();
-        }
-        Ok(())
-    }
-
-    /// Whether every node runs release 0.5 or later.
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.membership.upgrade().is_some_and(|membership| membership.all_support(Level::V5))
     }
 
     async fn found(&mut self) -> Result<(), Refusal> {

@@ -12,7 +12,6 @@ use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::healing::{Outages, check};
 use crate::dynamo::message::change::OutageReport;
 use crate::dynamo::message::control::Control;
-use crate::peer::handshake::Level;
 use crate::runtime::env::spawn_blocking;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -84,7 +83,7 @@ impl Membership {
 
     async fn outage_report_of(&self, node: &Node) -> Option<(NodeId, OutageReport)> {
         let Some(link) = &node.link else { return Some((node.id, *self.outage.lock())) };
-        if !node.is_reachable() || !link.supports(Level::V5) {
+        if !node.is_reachable() {
             return None;
         }
         match ask(link, Control::AskOutage, TIMEOUT).await {

@@ -242,14 +242,6 @@ impl View {
         })
     }
 
-    /// The target ring of the current change, or else the only ring, with its policies.
-    pub fn newer(&self) -> (&Ring, &Policies) {
-        match &self.other {
-            Some(other) if self.phase == Phase::Transfer => (&other.ring, &other.policies),
-            _ => (&self.ring, &self.policies),
-        }
-    }
-
     /// Whether a node has a place in either ring. A node without one runs no requests and accepts no copies.
     pub fn is_in_ring(&self, node: usize) -> bool {
         let rings = [Some(&self.ring), self.other.as_ref().map(|other| &other.ring)];

@@ -15,13 +15,9 @@ const REGISTER: &str = "protocol-level";
 
 const POLL: Duration = Duration::from_secs(1);
 
-/// Tells the membership and the replica which level is confirmed, now and whenever the register changes. Call this
+/// Tells the membership which level is confirmed, now and whenever the register changes. Call this
 /// before clients or peers are served.
 pub(super) fn follow(coordinator: &Coordinator) {
-    let weak = Arc::downgrade(coordinator.membership());
-    coordinator
-        .replica()
-        .set_patch_support(Box::new(move || weak.upgrade().is_some_and(|all| all.all_support(Level::V5))));
     let membership = coordinator.membership().clone();
     coordinator.registers.follow(Box::new(move |registers| {
         let level = registers.get(REGISTER).and_then(|level| level.parse::<u32>().ok());

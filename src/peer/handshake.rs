@@ -18,7 +18,7 @@
 //!
 //! # Replacing the secret
 //! A node may have a previous secret too, and two nodes connect if they share either. Such an acceptor seals its welcome
-//! with the previous secret, and appends the seal of the current one, which release 0.4 ignores. The dialer continues
+//! with the previous secret, and appends the seal of the current one. The dialer continues
 //! with the newest of its secrets that matches one of the seals.
 //!
 //! # Protocol levels
@@ -42,15 +42,13 @@ pub const PROTOCOL_VERSION: u16 = 1;
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of release 0.4, which is the oldest that this release accepts.
-    pub const V4: Level = Level((1 << 16) - 1);
-    /// The level of release 0.5.
+    /// The level of release 0.5, which is the oldest that this release accepts.
     pub const V5: Level = Level((1 << 17) - 1);
     /// The level of release 0.6.
     pub const V6: Level = Level((1 << 18) - 1);
 }
 
-const PROTOCOL_LEVEL_MIN: Level = Level::V4;
+const PROTOCOL_LEVEL_MIN: Level = Level::V5;
 
 /// The level of this release. A check for a feature must name the level that introduced it instead, so that the check
 /// stays correct when this one rises.
@@ -119,8 +117,8 @@ pub enum Refusal {
     /// The node with this address has too old a protocol level. That node could not decode this variant, so [`refuse`]
     /// sends [`Refusal::Version`] instead.
     #[error(
-        "the node at {0:?} runs a release older than 0.4, which cannot share a cluster with this release; nothing was \
-         changed; upgrade every node to release 0.4 first, then to this release"
+        "the node at {0:?} runs a release older than 0.5, which cannot share a cluster with this release; nothing was \
+         changed; upgrade every node to release 0.5 first, then to this release"
     )]
     OldRelease(String),
 }
@@ -350,18 +348,18 @@ mod tests {
     }
 
     #[test]
-    fn the_hello_extends_that_of_release_0_4_and_later_levels_are_accepted() {
+    fn the_hello_extends_that_of_release_0_5_and_later_levels_are_accepted() {
         assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x3ffffu32)));
         let level = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().level;
-        assert_eq!([0xffff, 0x1ffff, 0x3ffff].map(level), [Level::V4, Level::V5, Level(0x3ffff)]);
-        assert!(read_hello(&identity(1), &released_hello(&encode(&0x7fffu32))).is_err());
+        assert_eq!([0x1ffff, 0x3ffff, 0x7ffff].map(level), [Level::V5, Level::V6, Level(0x7ffff)]);
+        assert!(read_hello(&identity(1), &released_hello(&encode(&0xffffu32))).is_err());
     }
 
     #[test]
     fn release_0_1_is_refused_in_both_directions() {
         let (new, old) = (identity(1), released_hello(&[]));
         let refusal = Refusal::OldRelease("127.0.0.1:17000".into());
-        assert!(refusal.to_string().contains("upgrade every node to release 0.4 first"));
+        assert!(refusal.to_string().contains("upgrade every node to release 0.5 first"));
 
         let accepted = Acceptor::start(&new, [1; 16], &encode(&Handshake::Hello(&old)));
         assert_eq!(accepted.err(), Some(HandshakeError::Ours(refusal.clone())));

@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 struct Inbound {
     since_ms: u64,
-    level: u32,
     outbox: Arc<Outbox>,
 }
 
@@ -30,16 +29,8 @@ pub struct InboundConnections(Mutex<BTreeMap<(NodeId, u64, u64), Inbound>>);
 
 impl InboundConnections {
     /// Registers a connection with its sequence number and the outbox for its responses.
-    pub(super) fn add(
-        &self,
-        node: NodeId,
-        start_number: u64,
-        number: u64,
-        outbox: Arc<Outbox>,
-        since_ms: u64,
-        level: u32,
-    ) {
-        self.0.lock().insert((node, start_number, number), Inbound { since_ms, level, outbox });
+    pub(super) fn add(&self, node: NodeId, start_number: u64, number: u64, outbox: Arc<Outbox>, since_ms: u64) {
+        self.0.lock().insert((node, start_number, number), Inbound { since_ms, outbox });
     }
 
     pub(super) fn remove(&self, node: NodeId, start_number: u64, number: u64) {
@@ -54,11 +45,6 @@ impl InboundConnections {
     /// How many connections a node has, over all its incarnations.
     pub fn count(&self, node: NodeId) -> usize {
         self.0.lock().range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).count()
-    }
-
-    /// Whether a node is connected with a protocol level below `level`.
-    pub fn is_below(&self, node: NodeId, level: u32) -> bool {
-        self.0.lock().range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).any(|(_, connection)| connection.level < level)
     }
 
     /// Closes all connections of a node.
@@ -87,7 +73,7 @@ mod tests {
     fn older_incarnation_is_listed_until_its_last_connection_closes() {
         let (inbound, a, b) = (InboundConnections::default(), NodeId([1; 20]), NodeId([2; 20]));
         let take = |node, incarnation, number| {
-            inbound.add(node, incarnation, number, Arc::new(Outbox::new(100, 100)), number * 10, 5)
+            inbound.add(node, incarnation, number, Arc::new(Outbox::new(100, 100)), number * 10)
         };
         take(a, 3, 1);
         take(a, 3, 2);
@@ -106,9 +92,8 @@ mod tests {
     fn latest_connection_reports_its_unsent_bytes() {
         let (inbound, node, outbox) = (InboundConnections::default(), NodeId([1; 20]), Arc::new(Outbox::new(100, 100)));
         assert_eq!(inbound.latest(node), None);
-        inbound.add(node, 7, 2, outbox.clone(), 20, 5);
-        inbound.add(node, 6, 3, Arc::new(Outbox::new(100, 100)), 30, 4);
-        assert!(inbound.is_below(node, 5) && !inbound.is_below(node, 4));
+        inbound.add(node, 7, 2, outbox.clone(), 20);
+        inbound.add(node, 6, 3, Arc::new(Outbox::new(100, 100)), 30);
         assert_eq!(inbound.latest(node), Some(InboundStats { since_ms: 20, unsent_bytes: 0 }));
         outbox.push(OutgoingFrame::new(Kind::Answer, 1, b"four".to_vec().into())).unwrap();
         assert_eq!(inbound.latest(node), Some(InboundStats { since_ms: 20, unsent_bytes: HEAD_BYTES + 4 }));

@@ -216,7 +216,7 @@ impl ListenerState {
             }
         }
         let (node, start_number, outbox) = (hello.node_id, hello.start_number, outbox.clone());
-        self.settings.inbound.add(node, start_number, number, outbox.clone(), wall_ms(), hello.level.0);
+        self.settings.inbound.add(node, start_number, number, outbox.clone(), wall_ms());
         connections.insert(number, Inbound { node, start_number, outbox });
         InboundGuard { shared: self, number }
     }

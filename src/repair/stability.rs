@@ -22,7 +22,6 @@ use crate::dynamo::stability::lag::{Lag, Lags};
 use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker, cycle};
 use crate::membership::Membership;
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use crate::peer::settings::PeerSettings;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EarlierEpochs;
@@ -431,7 +430,7 @@ impl Driver {
         let links = || view.nodes.iter().filter_map(|node| node.link.as_ref());
         links().for_each(|link| link.tell(body.clone()));
         if self.is_unable() {
-            links().filter(|link| link.supports(Level::V5)).for_each(|link| link.tell(Control::Unable.encode()));
+            links().for_each(|link| link.tell(Control::Unable.encode()));
         }
     }
 

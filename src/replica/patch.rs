@@ -1,6 +1,6 @@
 //! Creates and applies [patches](crate::domain::object::patch), using this node's records as their bases.
 
-use super::{PatchSupport, Replica};
+use super::Replica;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::changes::{encode_changes, encode_patched_changes};
@@ -10,23 +10,13 @@ use crate::domain::object::record::{self, Record, is_whole};
 use crate::domain::object::summary::Summary;
 use bytes::Bytes;
 
+/// Encodes deltas for replicas that can catch up with this node if they lack the base of a patch.
+pub(super) fn encode_for_replicas(before: &Summary, deltas: &[Delta]) -> Bytes {
+    let may_patch = deltas.iter().any(Delta::may_have_patches);
+    if may_patch { encode_patched_changes(before, deltas) } else { encode_changes(before, deltas) }
+}
+
 impl Replica {
-    /// Sets the test for whether every node reads [member patches](crate::domain::object::member_patch). A second call
-    /// changes nothing.
-    pub fn set_patch_support(&self, is_supported: PatchSupport) {
-        let _ = self.patch_support.set(is_supported);
-    }
-
-    /// Encodes deltas for replicas that can catch up with this node if they lack the base of a patch.
-    pub(super) fn encode_changes(&self, before: &Summary, deltas: &[Delta]) -> Bytes {
-        let may_patch = deltas.iter().any(Delta::may_have_patches) && self.sends_member_patches();
-        if may_patch { encode_patched_changes(before, deltas) } else { encode_changes(before, deltas) }
-    }
-
-    fn sends_member_patches(&self) -> bool {
-        self.patch_support.get().is_some_and(|is_supported| is_supported())
-    }
-
     /// The patch that turns the object in `base_record` into the encoded `object`, or `None` if that should be sent
     /// whole.
     pub fn patch(&self, key: &StorageKey, base_record: &Bytes, object: &Bytes) -> Option<Bytes> {

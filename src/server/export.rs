@@ -5,13 +5,11 @@
 //! # Contract
 //! - The file is a [snapshot](crate::coordinator::snapshot) of the cluster. If none can be taken or kept, the export
 //!   fails, because `redis-cli` cannot report a degraded result.
-//! - The previous release has no snapshots, so an export reads the live data until every node is upgraded.
 //! - After any failure, the connection closes without the second mark, so a short file cannot pass for a complete one.
 //! - Keys are read only as fast as the client and the background budget allow.
 
 use super::reply_writer::ReplyWriter;
 use crate::command::Server;
-use crate::command::dynamis::backup::generation;
 use crate::command::failure;
 use crate::command::rdb::file_writer::FileWriter;
 use crate::command::rdb::record::Record;
@@ -141,16 +139,12 @@ impl Export<'_> {
         let mark: String = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
         self.send(format!("$EOF:{mark}\r\n").into_bytes()).await?;
         server.functions().libraries.values().for_each(|library| self.file.add_library(&library.script.body));
-        let snapshot = self.session.acks.snapshot();
-        let databases = snapshot.as_ref().map_or_else(|| coordinator.databases(), |snapshot| snapshot.layout.databases);
-        for index in (0..DATABASES).filter(|_| !self.session.export.omits_keys) {
-            let (stored, before) =
-                (databases.stored(index), generation(server, snapshot.as_deref(), databases.stored(index)));
-            self.file.select(index);
-            let scan = Scan::new(coordinator, stored, Some(MAJORITY_OF_HOMES), slots.clone(), 0);
-            self.send_database(scan.in_snapshot(snapshot.clone())).await?;
-            if snapshot.is_none() && generation(server, None, coordinator.databases().stored(index)) != before {
-                return Err(format!("database {index} was flushed or swapped meanwhile; start the export again"));
+        if let Some(snapshot) = self.session.acks.snapshot() {
+            for index in 0..DATABASES {
+                self.file.select(index);
+                let stored = snapshot.layout.databases.stored(index);
+                let scan = Scan::new(coordinator, stored, Some(MAJORITY_OF_HOMES), slots.clone(), 0);
+                self.send_database(scan.in_snapshot(Some(snapshot.clone()))).await?;
             }
         }
         let rest = std::mem::take(&mut self.file).finish();

@@ -45,7 +45,7 @@ pub fn cursor_at(position: &Position) -> String {
 }
 
 /// Identifies the contents of a database. It changes when the database is flushed or swapped.
-pub fn generation(server: &Server, snapshot: Option<&Snapshot>, stored: u8) -> String {
+fn generation(server: &Server, snapshot: Option<&Snapshot>, stored: u8) -> String {
     let coordinator = &server.coordinator;
     format!("{:x}-{stored}-{:x}", coordinator.view().cluster_id, flush_digest(coordinator.replica(), snapshot, stored))
 }

@@ -24,7 +24,6 @@ use crate::membership::NotDone;
 use crate::membership::change_state::ChangeStatus;
 use crate::membership::ring_request::RingRequest;
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -255,8 +254,7 @@ pub fn plan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let replica = context.server.coordinator.replica().clone();
     let copies = policy::in_force(context, database).n;
     let configured = policy::configured(context, database);
-    let may_even_out = context.server.coordinator.membership().all_support(Level::V5);
-    let work = move || plan_reply(&view, (&desired_state, may_even_out), database, (copies, configured.n), &replica);
+    let work = move || plan_reply(&view, &desired_state, database, (copies, configured.n), &replica);
     Step::Wait(Box::pin(async move {
         crate::runtime::env::spawn_blocking(work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
     }))
@@ -313,16 +311,14 @@ fn parse_planned_change(
 
 fn plan_reply(
     view: &View,
-    (desired_state, may_even_out): (&DesiredState, bool),
+    desired_state: &DesiredState,
     database: u8,
     (copies, configured): (u8, u8),
     replica: &Replica,
 ) -> Reply {
     let now: &MemberList = view.configuration.target();
     let mut after = now.with(desired_state, &view.configuration.removed, None);
-    if may_even_out {
-        after.even_out(now);
-    }
+    after.even_out(now);
     if after.taken().next().is_none() {
         return Reply::error("ERR no nodes would be left; nothing would move");
     }

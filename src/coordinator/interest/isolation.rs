@@ -5,7 +5,6 @@ use crate::domain::causality::NodeId;
 use crate::dynamo::message::control::Control;
 use crate::dynamo::transaction::homes::majority;
 use crate::membership::view::Node;
-use crate::peer::handshake::Level;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -22,8 +21,7 @@ pub(super) async fn isolated(peers: &Peers, candidates: Vec<NodeId>) -> BTreeSet
     let is_silent = |node: &&Node| candidates.contains(&node.id) && !node.is_heard() && node.health.is_suspected();
     let mut silent: Vec<&Node> = members().filter(is_silent).collect();
     let witnesses: Vec<_> = members().filter(|node| node.is_heard()).filter_map(|node| node.link.as_ref()).collect();
-    let can_confirm =
-        witnesses.len() + 1 >= majority(members().count()) && witnesses.iter().all(|link| link.supports(Level::V5));
+    let can_confirm = witnesses.len() + 1 >= majority(members().count());
     if silent.is_empty() || !can_confirm {
         return BTreeSet::new();
     }

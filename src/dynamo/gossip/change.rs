@@ -117,8 +117,6 @@ pub struct Facts<'a> {
     pub reports: &'a BTreeMap<NodeId, ChangeReport>,
     /// The configuration's ring that serves reads.
     pub ring: &'a Ring,
-    /// Whether every node can compute a ring that is [spread evenly](MemberList::is_even) over the zones.
-    pub may_even_out: bool,
     /// Dead nodes whose removal an operator has forced, without waiting for other nodes and despite any data loss.
     pub forced: &'a BTreeSet<NodeId>,
 }
@@ -199,8 +197,8 @@ impl Facts<'_> {
         if target == *ring || target.check().is_err() {
             return None;
         }
-        // A transfer in progress is not restarted just because the upgrade has ended.
-        if planned.is_some_and(|planned| planned.is_even) || (self.may_even_out && planned != Some(&target)) {
+        // A transfer in progress is not restarted just to even out its ring.
+        if planned.is_some_and(|planned| planned.is_even) || planned != Some(&target) {
             target.even_out(ring);
         }
         Some(target)

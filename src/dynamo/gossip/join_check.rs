@@ -101,17 +101,6 @@ impl ClusterState {
         Ok(admitted)
     }
 
-    /// Prepares this state for a new node of release 0.4. A cluster that is still forming gives up its even ring.
-    pub fn accommodate_previous_release(&mut self) -> Result<(), Refusal> {
-        self.is_founded_even &= self.configuration.is_some();
-        match self.needs_even_format() {
-            true => {
-                Err(Refusal::Impossible("release 0.4 can no longer join this cluster; upgrade the node".to_owned()))
-            }
-            false => Ok(()),
-        }
-    }
-
     /// Whether a node can take the place of a dead one.
     pub fn check_replaceable(&self, id: NodeId, dead: NodeId) -> Result<(), Refusal> {
         let impossible = |why: String| Err(Refusal::Impossible(why));
@@ -233,15 +222,6 @@ mod tests {
     #[test]
     fn new_nodes_are_refused_once_the_cluster_holds_data() {
         assert_eq!(refused(&request(3), true), Refusal::HoldsData);
-    }
-
-    #[test]
-    fn the_previous_release_can_join_an_even_cluster_only_while_it_is_forming() {
-        let even = ClusterState { is_founded_even: true, ..state_of(&[1, 2]) };
-        let (mut forming, mut fixed) = (even.clone(), even);
-        assert_eq!((forming.accommodate_previous_release(), forming), (Ok(()), state_of(&[1, 2])));
-        fixed.fix_configuration();
-        assert!(matches!(fixed.accommodate_previous_release(), Err(Refusal::Impossible(_))));
     }
 
     #[test]

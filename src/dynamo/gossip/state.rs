@@ -104,8 +104,8 @@ pub struct ClusterState {
     /// The requested changes to the configuration, which are empty until one exists. Encoded separately.
     #[serde(skip)]
     pub desired_state: DesiredState,
-    /// Whether the ring that is derived from `members` is [even](MemberList::is_even). False wins a merge, so that a
-    /// node of release 0.4 can join while the cluster is forming. Encoded separately.
+    /// Whether the ring that is derived from `members` is [even](MemberList::is_even). False wins a merge.
+    /// Encoded separately.
     #[serde(skip)]
     pub is_founded_even: bool,
     /// The last generation of each pruned entry, which keeps the epoch from falling. Encoded separately.
@@ -247,7 +247,7 @@ impl ClusterState {
         (&self.members, &self.desired_state, &self.pruned) != (&before.0, &before.1, &before.2)
     }
 
-    /// Discards the entries of the removed nodes that are in neither ring. Release 0.4 cannot decode the result.
+    /// Discards the entries of the removed nodes that are in neither ring.
     pub fn prune(&mut self) {
         for id in self.departed() {
             self.pruned.entry(id).or_default();
@@ -256,7 +256,7 @@ impl ClusterState {
     }
 
     /// Discards the pruned entries that another node has sent again.
-    pub fn discard_pruned(&mut self) {
+    fn discard_pruned(&mut self) {
         for id in self.departed() {
             let Some(generation) = self.pruned.get_mut(&id) else { continue };
             *generation = self.members.remove(&id).map_or(0, |member| member.generation).max(*generation);
@@ -274,8 +274,8 @@ impl ClusterState {
         self.members.keys().chain(self.pruned.keys())
     }
 
-    /// Whether release 0.4 cannot decode this state.
-    pub fn needs_even_format(&self) -> bool {
+    /// Whether the formats before [`EVEN_FORMAT`] cannot hold this state.
+    fn needs_even_format(&self) -> bool {
         let has_even_ring = |known: &Configuration| known.other.iter().chain([&known.ring]).any(|list| list.is_even);
         self.is_founded_even
             || self.desired_state.has_named_regions()

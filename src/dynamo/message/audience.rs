@@ -1,5 +1,4 @@
 //! The messages with which a node learns [where its messages are wanted](crate::dynamo::audience), encoded with postcard.
-//! Release 0.4 does not know them.
 
 use super::data_plane::{DATA, RequestKind};
 use crate::domain::key::slot;

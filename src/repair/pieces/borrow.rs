@@ -81,7 +81,7 @@ pub async fn open_here(
     opening.await?
 }
 
-/// Like [`open_here`], but opens the copy on another node, which must not run an older release.
+/// Like [`open_here`], but opens the copy on another node.
 pub async fn open_at<'a>(link: &'a Link, key: &StorageKey, is_whole: bool) -> Result<(Lent<Loan<'a>>, bool), Failed> {
     let body = link.ask(PiecesRequest::Open { key: key.clone(), is_whole }.body(), COPIES_TIMEOUT).await?;
     let (lent, is_complete) = spawn_blocking(move || read_opened(&body)).await??;

@@ -35,6 +35,7 @@ use crate::dynamo::message::operation::{
 };
 use crate::dynamo::message::transaction::NewState;
 use crate::replica::Replica;
+use crate::replica::patch::encode_for_replicas;
 use crate::replica::read_indexed::answer;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
@@ -400,7 +401,7 @@ impl Draft {
         if let Form::Paged(paged) = &self.form
             && let Some((before, deltas)) = &paged.edits
         {
-            return Some(NewState::Changes(replica.encode_changes(before, &deltas.clone().into_vec())));
+            return Some(NewState::Changes(encode_for_replicas(before, &deltas.clone().into_vec())));
         }
         self.clone().into_state(replica, key, None)
     }

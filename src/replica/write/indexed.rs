@@ -30,6 +30,7 @@ use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::{Edit, Edited, Failure, NewExpiry, Work};
 use crate::replica::clock::{FUTURE_MS_MAX, wall_ms};
+use crate::replica::patch::encode_for_replicas;
 use crate::replica::summary::backfill::state::Share;
 use crate::replica::summary::slot_counter::KeyState;
 use crate::replica::{Replica, refusal};
@@ -134,7 +135,7 @@ impl Replica {
                 self.edit_index(indexed, &edit.work, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
-                let changes = is_replicated.then(|| self.encode_changes(&before, sent));
+                let changes = is_replicated.then(|| encode_for_replicas(&before, sent));
                 // If nearly all members were removed, the remaining collection is smaller than the changes.
                 (
                     delta.written.newest(),

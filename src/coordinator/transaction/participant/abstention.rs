@@ -22,7 +22,6 @@ use crate::dynamo::message::transaction::{GroupId, Request, Response};
 use crate::dynamo::transaction::abstention::Findings;
 use crate::dynamo::transaction::homes::Nodes;
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,9 +102,7 @@ impl Participant {
         let silent = nodes_where(&view, |node| !lists.contains_key(&node.tag));
         if !silent.is_empty() {
             let executors: Vec<NodeTag> = silent.iter().map(|at| node(at).tag).collect();
-            let can_bar = |at: &u16| {
-                lists.contains_key(&node(at).tag) && node(at).link.as_ref().is_some_and(|link| link.supports(Level::V5))
-            };
+            let can_bar = |at: &u16| lists.contains_key(&node(at).tag) && node(at).link.is_some();
             if silent.contains(&(view.me as u16)) || has_lone_copies(&view) || !neighbors.iter().all(can_bar) {
                 return false;
             }

@@ -20,7 +20,6 @@ use crate::dynamo::transaction::placement::Placement;
 use crate::dynamo::transaction::reboot::Comparison;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
-use crate::peer::handshake::Level;
 use crate::runtime::env::boot::boot_id;
 use crate::storage::commit::store::Fsync;
 use crate::storage::engine::Keyspace;
@@ -75,10 +74,7 @@ impl Participant {
         // The executor has to get its response even if another node is silent.
         let mut calls = Calls::new(self, &view, self.peers.request_timeout() / 2).extended(PROGRESS_MAX);
         for &node in &absent {
-            match is_outdated(&view, node) {
-                true => calls.send(node, Request::Inspect(keys_of(node).collect())),
-                false => calls.send(node, Request::InspectUnlocked(keys_of(node).collect(), known.clone())),
-            }
+            calls.send(node, Request::InspectUnlocked(keys_of(node).collect(), known.clone()));
         }
         let (mut sources, mut sure) = (Vec::new(), Nodes::new());
         while let Some((from, response)) = calls.next().await {
@@ -136,7 +132,7 @@ impl Participant {
         let mut doubtful = Placement::default();
         for (at, write) in writes.iter().enumerate().filter(|_| !is_broken(Mutation::RecoversForgottenWrites)) {
             let homes = homes_of(view, &write.key);
-            if !homes.read.iter().all(is_acceptor) && !homes.all().any(|node| is_outdated(view, node)) {
+            if !homes.read.iter().all(is_acceptor) {
                 doubtful.add(at, homes);
             }
         }
@@ -155,10 +151,4 @@ impl Participant {
             |homes: Homes| doubtful.homes.contains(&homes) && homes.has_majority(|node| forgetful.contains(&node));
         writes.iter().filter(|write| !is_lost(homes_of(view, &write.key))).cloned().collect()
     }
-}
-
-/// Whether a node is up, and runs a release that does not know the requests of this module.
-fn is_outdated(view: &View, node: u16) -> bool {
-    let node = &view.nodes[usize::from(node)];
-    node.is_reachable() && node.link.as_ref().is_some_and(|link| !link.supports(Level::V5))
 }

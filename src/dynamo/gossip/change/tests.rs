@@ -47,15 +47,13 @@ struct Table {
     members: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, ChangeReport>,
     forced: BTreeSet<NodeId>,
-    may_even_out: bool,
 }
 
 impl Table {
     fn new(nodes: &[u8]) -> Table {
         let members = nodes.iter().map(|n| id(*n)).collect();
         let (desired_state, reports, forced) = Default::default();
-        let mut table =
-            Table { configuration: first(nodes), desired_state, members, reports, forced, may_even_out: true };
+        let mut table = Table { configuration: first(nodes), desired_state, members, reports, forced };
         table.all_say(true, false);
         table
     }
@@ -77,7 +75,6 @@ impl Table {
             members: &self.members,
             reports: &self.reports,
             ring: &ring_of(&self.configuration),
-            may_even_out: self.may_even_out,
             forced: &self.forced,
         })
     }
@@ -262,22 +259,20 @@ fn the_predicted_loss_matches_a_search_for_write_quorums_without_a_survivor() {
 }
 
 #[test]
-fn a_ring_is_evened_out_only_by_a_change_that_moves_data_and_only_after_the_upgrade() {
-    let is_even_after = |may_even_out: bool, request: &dyn Fn(&mut Table)| {
-        let mut table = Table { may_even_out, ..Table::in_zones("aaabbcc") };
+fn a_ring_is_evened_out_only_by_a_change_that_moves_data() {
+    let is_even_after = |request: &dyn Fn(&mut Table)| {
+        let mut table = Table::in_zones("aaabbcc");
         assert_eq!(table.next(), Err(Waiting::Nothing));
         request(&mut table);
         assert_eq!(table.advance(), Phase::Transfer);
-        table.may_even_out = !may_even_out;
         assert!(matches!(table.next(), Err(Waiting::ToKnow(_))), "the transfer is not restarted");
         assert!(!table.configuration.ring.is_even);
         table.configuration.target().is_even
     };
-    assert!(is_even_after(true, &|table| table.join(8)));
-    assert!(is_even_after(true, &|table| table.desired_state.quorums(0, Quorums { n: 5, r: 3, w: 3 })));
-    assert!(!is_even_after(false, &|table| table.join(8)));
-    assert!(!is_even_after(true, &|table| table.desired_state.splits(1)));
-    assert!(!is_even_after(true, &|table| {
+    assert!(is_even_after(&|table| table.join(8)));
+    assert!(is_even_after(&|table| table.desired_state.quorums(0, Quorums { n: 5, r: 3, w: 3 })));
+    assert!(!is_even_after(&|table| table.desired_state.splits(1)));
+    assert!(!is_even_after(&|table| {
         table.join(8);
         table.desired_state.place(id(8), RequestedPosition::InsteadOf { dead: id(1), zone: String::new(), weight: 1 });
     }));
@@ -400,15 +395,7 @@ impl Model {
         let has_deaths = !actor.desired_state.deaths(configuration).is_empty();
         let ring = &if has_deaths { ring_of(configuration) } else { Ring::new(&[], Partitions::new(1).unwrap()) };
         let (desired_state, forced) = (&actor.desired_state, &BTreeSet::new());
-        let facts = Facts {
-            configuration,
-            desired_state,
-            members: &members,
-            reports: &reports,
-            ring,
-            may_even_out: true,
-            forced,
-        };
+        let facts = Facts { configuration, desired_state, members: &members, reports: &reports, ring, forced };
         if let Ok(following) = next(facts) {
             assert_eq!((following.version, following.before), (configuration.version + 1, configuration.digest()));
             assert_eq!(following.check(), Ok(()));

@@ -13,7 +13,6 @@ use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::failover::{Reoffer, Request};
 use crate::dynamo::message::transaction::{Write, decode};
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote};
-use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::runtime::env::boxed;
 use bytes::Bytes;
@@ -65,7 +64,7 @@ impl Round {
         let (key, policy) = self.if_open(at, |proposal| (proposal.key.clone(), proposal.policy))?;
         let own = coordinator.participant.inspect(std::slice::from_ref(&key)).await.summaries.pop().flatten();
         let body = self.if_open(at, |proposal| self.reoffer(proposal, own))??.body();
-        let link = |node: u16| view.nodes[usize::from(node)].link.as_ref().filter(|link| link.supports(Level::V5));
+        let link = |node: u16| view.nodes[usize::from(node)].link.as_ref();
         let has_fallback = policy.sloppy && view.nodes.len() > usize::from(policy.n);
         loop {
             let is_in_time = since.elapsed() < coordinator.lock_wait_max() * 3 / 4;
@@ -86,9 +85,7 @@ impl Round {
             }
             let may_commit = merges && has_fallback;
             let is_split = has_lost_home(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy);
-            // A node of 0.4 takes no second offer.
-            let is_upgrading = !coordinator.membership().all_support(Level::V5);
-            if !is_pending && ((may_commit && is_split) || (merges && is_upgrading)) {
+            if !is_pending && may_commit && is_split {
                 return Some(if self.claim(at).await? { Decision::CommitUnchecked } else { Decision::Abandon });
             }
             // A broken link may return, and an origin that is recovering the draft relies on this node's vote.

@@ -22,7 +22,6 @@ use crate::dynamo::message::transaction::{Conditional, Copies, Request, Response
 use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::lock_round::{Locking, NotLocked};
 use crate::dynamo::transaction::locked_key::{LockedKey, share};
-use crate::peer::handshake::Level;
 use crate::storage::commit::store::Fsync;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +90,6 @@ impl RunningGroup {
             && are_equally_near
             && keys.len() <= KEYS_MAX
             && participant.replica.store().fsync() != Fsync::Always
-            && participant.peers.membership.all_support(Level::V5)
             && !participant.is_unsure()
             && keys.iter().all(qualifies)
             && is_first_home())
