@@ -3,7 +3,7 @@
 #
 #   benches/measure.sh NAME [--binary PATH] [OPTION...]
 set -euo pipefail
-name=$1 profile=bench options=()
+name=$1 profile=bench config=() options=()
 shift
 while (($#)); do
     case $1 in
@@ -13,7 +13,8 @@ while (($#)); do
             COMPAT_BINARY=$(realpath "$2")
             export COMPAT_BINARY
             # Cargo builds this checkout's server with every benchmark, so use the optimized profile that takes least time.
-            profile=quick
+            # The load generator itself has to be fast.
+            profile=quick config=(--config profile.quick.package.dynamis-server.opt-level=2)
             shift 2
             ;;
         *) options+=("$1"); shift ;;
@@ -22,4 +23,4 @@ done
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 # A directory of its own keeps the build from replacing the binary that is to be measured.
 [[ $profile == bench ]] || export CARGO_TARGET_DIR=target/benchmarks
-exec cargo bench --quiet --profile "$profile" --bench "$name" -- --measure "${options[@]}"
+exec cargo bench --quiet --profile "$profile" "${config[@]}" --bench "$name" -- --measure "${options[@]}"

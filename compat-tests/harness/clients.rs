@@ -36,11 +36,7 @@ pub fn run(program: &str, arguments: &[&str]) -> ClientOutput {
     let mut command = Command::new("timeout");
     command.arg(CLIENT_SECONDS).arg(program).args(arguments).stdin(Stdio::null());
     let output = command.output().unwrap_or_else(|error| panic!("{program} cannot be started: {error}"));
-    assert_ne!(
-        output.status.code(),
-        Some(127),
-        "{program} is not installed; compat-tests/run installs what these tests need"
-    );
+    assert_ne!(output.status.code(), Some(127), "{program} is not installed; run compat-tests/install");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     ClientOutput { output: text(&output.stdout), errors: text(&output.stderr), well: output.status.success() }
 }
@@ -60,14 +56,14 @@ pub fn redis_benchmark(address: SocketAddr, arguments: &[&str]) -> ClientOutput 
 /// Runs a Python script in the tests' virtual environment. Panics if it fails.
 pub fn python(script: &str, arguments: &[&str]) {
     let interpreter = folder().join(".venv/bin/python");
-    assert!(interpreter.exists(), "{} is missing; compat-tests/run makes it", interpreter.display());
+    assert!(interpreter.exists(), "{} is missing; run compat-tests/install", interpreter.display());
     script_of(&interpreter.to_string_lossy(), script, arguments);
 }
 
 /// Runs a Node.js script. Panics if it fails.
 pub fn node(script: &str, arguments: &[&str]) {
     let modules = folder().join("clients/node_modules");
-    assert!(modules.exists(), "{} is missing; compat-tests/run makes it", modules.display());
+    assert!(modules.exists(), "{} is missing; run compat-tests/install", modules.display());
     script_of("node", script, arguments);
 }
 
@@ -97,7 +93,7 @@ pub fn php(script: &str, arguments: &[&str]) {
 /// The path of the program that tests the Rust client libraries. It is a separate package.
 pub fn rust_clients() -> PathBuf {
     let program = folder().join("clients/rust/target/debug/examples/dynamis-compat-clients");
-    assert!(program.exists(), "{} is missing; compat-tests/run builds it", program.display());
+    assert!(program.exists(), "{} is missing; run compat-tests/install", program.display());
     program
 }
 

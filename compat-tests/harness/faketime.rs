@@ -31,5 +31,5 @@ pub fn environment(clock: &Path) -> [(&'static str, PathBuf); 4] {
 fn library() -> PathBuf {
     let places = std::fs::read_dir(LIBRARIES).into_iter().flatten().flatten();
     let found = places.map(|place| place.path().join("faketime/libfaketimeMT.so.1")).find(|path| path.exists());
-    found.expect("libfaketime is not installed; compat-tests/run installs what these tests need")
+    found.expect("libfaketime is not installed; run compat-tests/install")
 }

@@ -211,7 +211,7 @@ impl Script {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("compat-tests/run installs what this needs");
+            .expect("compat-tests/install provides this client");
         let input = process.stdin.take().expect("it was piped");
         let output = BufReader::new(process.stdout.take().expect("it was piped"));
         Script { process, input, output }

@@ -10,6 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from steps import excerpt
 from steps.process import execute
 from steps.step import Step
 
@@ -17,7 +18,6 @@ PASSED, FAILED, SKIPPED, PARTLY_SKIPPED = "passed", "FAILED", "skipped", "partly
 # A test that this machine cannot run prints such a line, and passes.
 SKIP_NOTICE = re.compile(r"SKIPPED(?:, NOT TESTED)?: (.*)")
 RUST_TOTAL = re.compile(r"(?m)^test result: ok\. (\d+) passed")
-LINES_SHOWN = 1000
 
 
 @dataclass
@@ -67,26 +67,26 @@ def attempt(step: Step, needed: list[Result], log: Path, interrupted: threading.
 def announce(result: Result) -> None:
     heading = f"== {result.step.name}: {result.verdict} in {clock(result.seconds)}"
     if result.outcome == FAILED:
-        lines = [line for line in result.output.splitlines() if not line.endswith(" ... ok")]
-        say(heading, *lines[-LINES_SHOWN:])
+        say(heading, *excerpt.failures(result.output), f"== {result.step.name}: {result.reasons[0]}")
     else:
         tests = sum(map(int, RUST_TOTAL.findall(result.output)))
         say(heading + (f" ({tests} tests)" if tests else ""))
 
 
-def summarize(results: list[Result], seconds: float) -> None:
+def summarize(results: list[Result], seconds: float, suggests_repeat: bool) -> None:
     row = "{:14} {:14} {:>6}  {}".format
     say("", row("step", "result", "time", "command"))
     say(*(row(result.step.name, result.verdict, clock(result.seconds), result.step.command) for result in results))
     say(row("total", "", clock(seconds), "").rstrip(), "")
     say(*(f"{result.step.name}: {reason}" for result in results for reason in result.reasons))
-    if failed := [result.step.name for result in results if result.verdict == FAILED]:
+    failed = [result.step.name for result in results if result.verdict == FAILED]
+    if failed and suggests_repeat:
         say(f"To repeat the failed steps, run: compat-tests/run {' '.join(failed)}")
     passed = sum(result.verdict == PASSED for result in results)
     say(f"{passed} passed, {len(failed)} failed, {len(results) - passed - len(failed)} skipped")
 
 
-def run(stages: list[list[Step]], logs: Path) -> int:
+def run(stages: list[list[Step]], logs: Path, suggests_repeat: bool = True) -> int:
     """Returns the exit status. A failed step is never retried, because it may have found a real race."""
     logs.mkdir(parents=True, exist_ok=True)
     start, interrupted = time.monotonic(), threading.Event()
@@ -108,5 +108,5 @@ def run(stages: list[list[Step]], logs: Path) -> int:
                 futures[step.name] = pool.submit(perform, step)
             wait([futures[step.name] for step in stage if not step.in_idle_time])
     results = [future.result() for future in futures.values()]
-    summarize(results, time.monotonic() - start)
+    summarize(results, time.monotonic() - start, suggests_repeat)
     return 130 if interrupted.is_set() else int(any(result.verdict == FAILED for result in results))

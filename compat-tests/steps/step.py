@@ -9,6 +9,10 @@ from enum import IntEnum
 # Returns the reason why a step cannot run here, or None if it can.
 Requirement = Callable[[], str | None]
 
+# Cargo builds the server with any integration test, and this is the smallest one. Building the server alone would give
+# the dependencies other features, and compile them again.
+SERVER_TARGETS = ("--test=tail",)
+
 
 class Tier(IntEnum):
     """Each tier includes the ones before it."""
@@ -29,6 +33,8 @@ class Step:
     command: str
     # Earlier steps that must succeed first. Selecting this step selects them too.
     needs: tuple[str, ...] = ("install", "build")
+    # Cargo's options for the programs that the step runs, if it needs the step `build`.
+    targets: tuple[str, ...] = SERVER_TARGETS
     requires: Requirement | None = None
     # The time limit. It only catches hangs, so it is several times the usual duration.
     minutes: float = 10

@@ -32,6 +32,14 @@ class Scheduler(unittest.TestCase):
         steps = [step("a", "echo $((6 * 7)); false"), step("b", "true", ("a",)), step("c", "kill $$"), step("d", "true")]
         self.assertIn("\n42\n", self.expect(steps, 1, "1 passed, 2 failed, 1 skipped"))
 
+    def test_a_failure_shows_its_case_and_leaves_the_rest_in_the_log(self) -> None:
+        noise = "yes noise | head -n 500"
+        case = f"echo '---- a::b stdout ----'; {noise}; echo 'thread panicked at a.rs'; echo $((6 * 7))"
+        output = self.expect([step("a", f"{noise}; {case}; seq 1000 2000; false")], 1, "0 passed, 1 failed, 0 skipped")
+        self.assertIn("\n---- a::b stdout ----\nthread panicked at a.rs\n42\n", output)
+        self.assertNotIn("\nnoise\n", output)
+        self.assertLess(output.count("\n"), 100)
+
     def test_a_skip_is_named_and_fails_only_in_ci(self):
         steps = [
             step("a", "echo 'SKIPPED, NOT TESTED: no disk' >&2"),

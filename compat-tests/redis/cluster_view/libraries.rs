@@ -45,7 +45,7 @@ impl Load {
         };
         command.args(cluster.nodes.iter().map(|node| node.view.to_string()));
         let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = piped.spawn().expect("compat-tests/run installs what this needs");
+        let mut child = piped.spawn().expect("compat-tests/install provides this client");
         let mut output = BufReader::new(child.stdout.take().expect("it was piped"));
         let mut line = String::new();
         output.read_line(&mut line).expect("its output is text");

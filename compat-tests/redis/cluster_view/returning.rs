@@ -111,7 +111,7 @@ fn a_cluster_client_discovers_a_returned_node() {
     let mut command = Command::new(folder().join(".venv/bin/python"));
     command.arg(folder().join("clients/returning.py")).args(cluster.nodes.iter().map(|node| node.view.to_string()));
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = piped.spawn().expect("compat-tests/run installs what this needs");
+    let mut child = piped.spawn().expect("compat-tests/install provides this client");
     let mut output = BufReader::new(child.stdout.take().expect("it was piped"));
     let mut input = child.stdin.take().expect("it was piped");
     let mut printed = |wanted: &str| {
