@@ -29,6 +29,7 @@ mod redis {
 
 mod cluster {
     mod clocks;
+    mod copied_disks;
     mod counters;
     mod detection;
     mod exchange;

@@ -66,6 +66,7 @@ use crate::domain::object::flush::FlushVectors;
 use crate::domain::policy::Policy;
 use crate::domain::ring_config::Quorums;
 use crate::dynamo::gossip::detector;
+use crate::dynamo::gossip::identity::Dismissal;
 use crate::dynamo::gossip::state::StateError;
 use crate::dynamo::message::change::{Ballot, OutageReport, Progress, Proposal, VoteRequest, VoteResponse};
 use crate::dynamo::message::control::{Control, DiskState, JoinRequest, Reached, Refusal};
@@ -112,6 +113,8 @@ pub struct Settings {
     pub vote: Option<Vec<u8>>,
     /// The dead node that this new node replaces.
     pub instead_of: Option<NodeId>,
+    /// Whether this node may create a cluster. The successor of a forgotten node knows that one exists.
+    pub may_found: bool,
 }
 
 /// A future that resolves when a save has succeeded or failed.
@@ -188,8 +191,8 @@ pub struct Membership {
     /// The version of the configuration that the view shows.
     versions: watch::Sender<u64>,
     change: watch::Sender<Arc<ChangeStatus>>,
-    /// Whether this node has been removed from the cluster.
-    gone: watch::Sender<bool>,
+    /// Why this node must stop serving, if it must.
+    gone: watch::Sender<Option<Dismissal>>,
     /// Whether this node has lost [`contact`] with a quorum.
     cut_off: watch::Sender<bool>,
     /// This node's progress in the current ring change.
@@ -289,12 +292,17 @@ impl Membership {
         drop(waited);
     }
 
-    /// Waits until this node is permanently removed from the cluster, because it left or was declared dead.
-    pub async fn gone(&self) {
+    /// Waits until this node must stop serving, because it was removed or is not the current node with its id.
+    pub async fn gone(&self) -> Dismissal {
         // The sender lives in `self`, so waiting cannot fail.
         let mut gone = self.gone.subscribe();
-        let waited = gone.wait_for(|gone| *gone).await;
-        drop(waited);
+        let dismissal = gone.wait_for(Option::is_some).await.ok().and_then(|dismissal| *dismissal);
+        dismissal.unwrap_or(Dismissal::Removed)
+    }
+
+    /// Whether [`Membership::gone`] has returned, or would.
+    pub fn is_gone(&self) -> bool {
+        self.gone.borrow().is_some()
     }
 
     /// Waits until this node, which has just started, has merged another node's cluster state and has tried to connect

@@ -18,6 +18,7 @@ mod error;
 mod cluster;
 pub mod dev_cluster;
 mod disk_watch;
+mod dismissal;
 mod founding;
 pub mod hidden_flags;
 mod listen;
@@ -25,6 +26,7 @@ pub mod logging;
 pub mod notify;
 mod protection;
 mod recovery;
+mod roll_call;
 mod start;
 pub mod threads;
 mod upgrade;
@@ -41,16 +43,14 @@ use crate::server::ClientServer;
 use crate::storage::data_dir::DataDir;
 use recovery::save_sums;
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-pub use error::StartError;
-
-/// An empty marker file that records that this node has left its cluster.
-const REMOVED_FILE: &str = "removed";
+pub use error::{Exit, StartError};
 
 /// How often a stopping node checks whether its clients have disconnected and its requests have finished.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -88,19 +88,19 @@ impl Node {
         &self.coordinator
     }
 
-    /// Returns once this node is no longer in its cluster. A leaving node redirects its clients as soon as it is out of
+    /// Returns once this node may no longer serve. A leaving node redirects its clients as soon as it is out of
     /// the ring, because it can no longer serve them and their writes would be lost with it.
-    pub async fn gone(&self) {
-        tokio::select! {
+    pub async fn gone(&self) -> Exit {
+        let dismissal = tokio::select! {
             biased;
-            () = self.membership.gone() => {}
-            () = self.retire() => {}
-        }
-        note_removal(&self.data_dir);
+            dismissal = self.membership.gone() => dismissal,
+            never = self.retire() => match never {},
+        };
+        dismissal::record(dismissal, &self.server.config.load(), &self.data_dir)
     }
 
     /// Stops serving clients once this node is out of the ring. It never returns.
-    async fn retire(&self) {
+    async fn retire(&self) -> Infallible {
         if is_broken(Mutation::UnplacedServes) {
             return pending().await;
         }
@@ -133,7 +133,9 @@ impl Node {
         self.tasks.iter().for_each(JoinHandle::abort);
         self.server.coordinator.stop_drafting();
         let (replica, data_dir) = (self.replica, self.data_dir);
+        let stability = self.coordinator.stability().clone();
         let stopped = spawn_blocking(move || {
+            stability.save_positions(&data_dir);
             replica.stop_acking_hints();
             if let Err(error) = replica.store().commit_barrier() {
                 tracing::error!(%error, "could not store the last writes on this node; those that other nodes also acknowledged are \
@@ -163,7 +165,9 @@ impl Node {
     /// clients are served as usual in the meantime.
     async fn drain(&self) {
         let view = self.membership.view();
-        if !view.nodes.iter().any(|node| node.link.is_some() && node.is_reachable() && !node.is_leaving()) {
+        if self.membership.is_gone()
+            || !view.nodes.iter().any(|node| node.link.is_some() && node.is_reachable() && !node.is_leaving())
+        {
             return;
         }
         self.membership.leave_service().await;
@@ -182,14 +186,6 @@ impl Node {
         if tokio::time::timeout(drain, left).await.is_err() {
             tracing::info!("{} connections are still open after {drain:?}", remaining());
         }
-    }
-}
-
-/// Records that this node has left its cluster, for `--dev-cluster` and for the init container in
-/// `config/kubernetes.yml`.
-fn note_removal(data_dir: &DataDir) {
-    if let Err(error) = data_dir.write_checksummed(REMOVED_FILE, &[]) {
-        tracing::warn!(%error, "could not record that this node has left its cluster; the other nodes know");
     }
 }
 

@@ -41,6 +41,7 @@ pub mod own_address;
 pub mod seal;
 pub mod settings;
 pub mod handshake;
+pub mod witness;
 pub mod stream;
 pub mod outbox;
 pub mod dial;

@@ -6,7 +6,7 @@ use crate::config::ConfigError;
 use crate::config::load::{self, Asked, Loaded};
 use crate::node::logging::LogHandle;
 use crate::node::threads::Threads;
-use crate::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify};
+use crate::node::{Exit, Node, StartError, dev_cluster, hidden_flags, logging, notify};
 use crate::runtime::env::spawn;
 use crate::runtime::heap;
 use crate::runtime::memory_budget::sizes::Sizes;
@@ -158,7 +158,8 @@ async fn serve(Loaded { config, file, given, .. }: Loaded, log: LogHandle) -> Re
     let node = tokio::select! {
         started = Node::start(config, file, &given, Some(log)) => match started {
             Ok(node) => node,
-            Err(StartError::ToldToStop) => return Ok(()),
+            Err(StartError::ToldToStop | StartError::Dismissed(Exit::Stop)) => return Ok(()),
+            Err(StartError::Dismissed(Exit::Restart)) => return Err(restart()),
             Err(error) => return Err(error.to_string()),
         },
         _ = terminate.recv() => return Ok(()),
@@ -169,11 +170,25 @@ async fn serve(Loaded { config, file, given, .. }: Loaded, log: LogHandle) -> Re
         _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
         _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
         () = node.server().shutdown.asked() => {}
-        () = node.gone() => tracing::info!("this node is no longer a member; stopping"),
+        exit = node.gone() => match exit {
+            Exit::Stop => {}
+            Exit::Restart => return Err(restart()),
+            Exit::Fail(why) => return Err(why),
+        },
     }
     notify::report(notify::STOPPING);
     node.stop().await;
     Ok(())
+}
+
+/// Replaces this process with a new run of the same command, so that a restart needs no service manager. It returns
+/// only with an error.
+fn restart() -> String {
+    let mut arguments = std::env::args_os();
+    let name = arguments.next().unwrap_or_default();
+    let exec = |program| Command::new(program).arg0(name).args(arguments).exec();
+    let error = std::env::current_exe().map_or_else(|error| error, exec);
+    format!("this node could not restart itself: {error}; start it again")
 }
 
 fn refuse(error: &dyn std::fmt::Display) -> ExitCode {

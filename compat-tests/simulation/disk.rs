@@ -14,7 +14,7 @@ const LOG_COMMITS: usize = 400;
 #[derive(Default)]
 pub struct Disk(Mutex<State>);
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct State {
     spaces: [BTreeMap<Bytes, Bytes>; 3],
     /// The undo writes of each recent commit, and whether it has been synced.
@@ -81,6 +81,11 @@ impl Disk {
         let objects = &mut self.state().spaces[Keyspace::Objects.index()];
         let page = objects.iter().find(|(_, value)| value.first() == Some(&MEMBERS)).map(|(key, _)| key.clone());
         page.is_some_and(|page| objects.remove(&page).is_some())
+    }
+
+    /// Replaces the contents with those of another disk.
+    pub fn copy_from(&self, other: &Disk) {
+        *self.state() = other.state().clone();
     }
 
     /// Loses everything.

@@ -5,11 +5,12 @@ use crate::disk::Disk;
 use crate::faults::Plan;
 use dynamis::config::Config;
 use dynamis::coordinator::Coordinator;
-use dynamis::node::{Node, StartError};
+use dynamis::node::{Exit, Node, StartError};
 use dynamis::runtime::env::simulation::{self, Host};
 use dynamis::storage::open::EngineChoice;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -28,8 +29,16 @@ pub struct Machine {
     pub waits: Cell<bool>,
     /// Whether the machine has left its cluster, or will never run again.
     pub gone: Cell<bool>,
+    /// Whether the node has ended, and asked to be started again.
+    pub restarts: Cell<bool>,
     config: Config,
     dir: tempfile::TempDir,
+}
+
+/// A copy of a machine's store and data directory at one moment.
+pub struct Snapshot {
+    disk: Disk,
+    files: Vec<(OsString, Vec<u8>)>,
 }
 
 /// A machine's name in the simulated network.
@@ -70,6 +79,7 @@ impl Machine {
             stopping: Cell::new(false),
             waits: Cell::new(number >= plan.nodes),
             gone: Cell::new(false),
+            restarts: Cell::new(false),
             config,
             dir,
         })
@@ -84,9 +94,8 @@ impl Machine {
         }
         let engine = EngineChoice::Given(self.disk.clone());
         let node = match Node::start_on(engine, self.config.clone(), None, &BTreeSet::new(), None).await {
-            // The node was removed while it was down, or before it had joined the ring.
-            Err(StartError::ToldToStop) => {
-                self.gone.set(true);
+            Err(StartError::Dismissed(exit)) => {
+                self.note(&exit);
                 return Ok(());
             }
             started => started?,
@@ -101,11 +110,47 @@ impl Machine {
         tokio::select! {
             biased;
             () = stopping => {}
-            () = node.gone() => self.gone.set(true),
+            exit = node.gone() => {
+                self.note(&exit);
+                if !matches!(exit, Exit::Stop) {
+                    *self.node.borrow_mut() = None;
+                    return Ok(());
+                }
+            }
         }
         *self.node.borrow_mut() = None;
         node.stop().await;
         Ok(())
+    }
+
+    fn note(&self, exit: &Exit) {
+        match exit {
+            Exit::Restart => self.restarts.set(true),
+            Exit::Stop | Exit::Fail(_) => self.gone.set(true),
+        }
+    }
+
+    fn files(&self) -> impl Iterator<Item = std::fs::DirEntry> {
+        std::fs::read_dir(self.dir.path()).expect("the directory exists").flatten()
+    }
+
+    /// Takes a snapshot of the volume, which lacks the commits that were not fsynced.
+    pub fn snapshot(&self) -> Snapshot {
+        let disk = Disk::default();
+        disk.copy_from(&self.disk);
+        disk.lose_unsynced(disk.unsynced());
+        let files = self.files().map(|file| (file.file_name(), std::fs::read(file.path()).expect("a readable file")));
+        Snapshot { disk, files: files.collect() }
+    }
+
+    /// Replaces the volume. The node must be down.
+    pub fn restore(&self, snapshot: &Snapshot) {
+        self.disk.copy_from(&snapshot.disk);
+        self.host.reboot();
+        self.files().for_each(|file| std::fs::remove_file(file.path()).expect("the file can be removed"));
+        for (name, bytes) in &snapshot.files {
+            std::fs::write(self.dir.path().join(name), bytes).expect("the directory is writable");
+        }
     }
 
     /// The contents of the clock lease file, which bounds the timestamps that the node has issued.

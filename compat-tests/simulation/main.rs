@@ -21,6 +21,7 @@ mod checker;
 mod clients;
 mod collection_histories;
 mod connection;
+mod copied_disks;
 mod counter_load;
 mod counting;
 mod disk;

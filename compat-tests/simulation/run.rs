@@ -360,6 +360,9 @@ impl Run {
 
     fn step(&mut self) -> Result<(), String> {
         self.now_ms += TICK.as_millis() as u64;
+        while let Some(node) = self.machines.iter().position(|machine| machine.restarts.take()) {
+            self.start(node);
+        }
         self.sim.step().map(drop).map_err(|error| format!("a node did not start, or a client failed: {error}"))
     }
 

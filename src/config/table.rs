@@ -474,6 +474,10 @@ settings! {
         cluster_name("cluster-name"): String = "dynamis", "", Range::Word(1, 64), at_start,
             "The name of the cluster. Nodes with different names refuse each other, so a wrong seed cannot merge two \
              clusters. A data directory remembers its cluster. Give each cluster its own name.";
+        copied_from("copied-from"): String = "", "", Range::Word(0, 64), at_start,
+            "The name of the cluster from which the data directory was copied. The directory then moves to the \
+             separate cluster that cluster-name names, and can no longer reach the original. Set both on all copies, \
+             for example in a restore drill. It is ignored once the directory has moved.";
         cluster_secret("cluster-secret"): String = "", "", Range::Text(512), at_start,
             "The shared secret with which nodes authenticate each other. They prove that they know it in the \
              handshake, and use it to protect all later traffic from tampering. If it is empty, anyone who can reach \
@@ -535,10 +539,15 @@ settings! {
              time without a quorum, but at least 500 ms, a node reports that it is not ready. Use the same value on \
              all nodes.";
         auto_forget_after_ms("auto-forget-after-ms"): u64 = "0", "ms", Range::Between(0, 2_592_000_000), mutable,
-            "How long a node may be down before the others forget it and restore its copies. 0 means never. They do so \
-             only if no other node is down, it is not the last of its zone, no acknowledged write is lost, and N nodes \
-             with enough disk space remain. A forgotten node cannot return, so allow for your longest maintenance. Use \
-             the same value on all nodes.";
+            "How long a node may be down before the others forget it and restore its copies. 0 means never. They do \
+             so only if no other node is down, it is not the last of its zone, no acknowledged write is lost, and N \
+             nodes with enough disk space remain. A forgotten node returns as a new, empty node and copies its share \
+             again, so allow for your longest maintenance. Use the same value on all nodes.";
+        auto_forget_below_n("auto-forget-below-n"): bool = "no", "", Range::YesNo, mutable,
+            "Whether auto-forget-after-ms may also leave N - 1 nodes, or remove the last node of a zone. This lets a \
+             cluster of three nodes heal. It never lowers R, W or a majority, and does not apply to a cluster with \
+             regions. The forgotten node can no longer restore a quorum if a second node fails. Use the same value on \
+             all nodes.";
         hint_ttl_ms("hint-ttl-ms"): u64 = "10800000", "ms", Range::Between(100, 2_592_000_000), mutable,
             "How long this node keeps a hint, the per-key record of a copy that it holds for a home node that is \
              down. The copy itself stays after its hint expires, but must be found by scanning all copies when the \

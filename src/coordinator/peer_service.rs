@@ -125,6 +125,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
 fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::membership::Responder) {
     match Control::decode(body) {
         Ok(Control::Report(report)) => coordinator.stability.heard(from, report),
+        Ok(Control::Position(position)) => coordinator.stability.heard_position(from, position),
         Ok(Control::Unable) => coordinator.stability.heard_unable(from),
         Ok(message @ (Control::Registers(_) | Control::SetRegisters(_))) => {
             coordinator.registers.handle(from, message, answer)
@@ -217,7 +218,7 @@ async fn serve_slow(
         }
         RequestKind::Durable => {
             if stability.make_durable(from).await {
-                answer.send(Vec::new());
+                answer.send(stability.position_message().unwrap_or_default());
             }
         }
         RequestKind::Fsync => answer.send(vec![u8::from(stability.fsync_now().await)]),

@@ -74,6 +74,12 @@ pub enum Mutation {
     UnplacedServes,
     /// Messages from a node that was declared dead are accepted (rule 18).
     DeadMayReturn,
+    /// A node that starts from an old copy of its disk is trusted.
+    OldDiskTrusted,
+    /// A restored node hands over its old copies of partitions that have moved since.
+    OldStraysStay,
+    /// A clone is admitted while its original is connected.
+    CloneAdmitted,
     /// Nodes are declared dead although too few home nodes remain (rule 19).
     TwoDeadAtOnce,
     /// The recovery of a transaction waits for a majority that includes dead nodes.
@@ -217,7 +223,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 101] = [
+    pub const ALL: [Mutation; 104] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -250,6 +256,9 @@ impl Mutation {
         Mutation::DeletesUnasked,
         Mutation::UnplacedServes,
         Mutation::DeadMayReturn,
+        Mutation::OldDiskTrusted,
+        Mutation::OldStraysStay,
+        Mutation::CloneAdmitted,
         Mutation::TwoDeadAtOnce,
         Mutation::RecoveryWaitsForDead,
         Mutation::DeadHaveNoFallbacks,

@@ -4,6 +4,7 @@
 //! # Modules
 //! - [`state`]: the replicated member list and policies. Merging is idempotent, commutative and associative.
 //! - [`join_check`]: decides whether a node may join the cluster.
+//! - [`identity`]: decides whether a node is the current one, or runs on a copy of its directory.
 //! - [`bootstrap`]: decides whether a node without a cluster creates one, joins one, or waits.
 //! - [`detector`]: SWIM failure detection (§4.8.3) as a state machine.
 //! - [`median_clock`]: the median of all clocks that can be read.
@@ -22,6 +23,7 @@ pub mod registers;
 pub mod state;
 pub mod membership_fingerprint;
 pub mod join_check;
+pub mod identity;
 pub mod bootstrap;
 pub mod detector;
 pub mod median_clock;

@@ -3,7 +3,9 @@
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::databases::Shown;
+use crate::domain::ring_config::desired_state::RequestedPosition;
 use crate::dynamo::gossip::detector::{Detector, Effect};
+use crate::dynamo::gossip::identity::Dismissal;
 use crate::dynamo::gossip::state::{ClusterState, NotMerged};
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
 use crate::membership::change_state::Changes;
@@ -85,7 +87,7 @@ impl Membership {
             compared: watch::Sender::new(false),
             versions: watch::Sender::new(0),
             change: watch::Sender::new(Arc::default()),
-            gone: watch::Sender::new(false),
+            gone: watch::Sender::new(None),
             cut_off: watch::Sender::new(false),
             progress: Mutex::default(),
             outage: Mutex::default(),
@@ -199,6 +201,7 @@ impl Driver {
             if catch_panic(self.handle(event)).await.is_err() {
                 tracing::error!("dropped a membership event whose handler panicked; this is a bug, please report it");
             }
+            self.publish_dismissal();
         }
     }
 
@@ -250,9 +253,6 @@ impl Driver {
             membership.counters.packets_refused.store(self.detector.refused(), Ordering::Relaxed);
         }
         self.peers.iter().for_each(|peer| peer.health.age());
-        if self.settings.peers.was_removed.load(Ordering::Relaxed) && self.peers.reachable().next().is_none() {
-            self.go("the other nodes permanently refuse this node: it was removed from the cluster, or declared dead");
-        }
         let partners = self.peers.some(GOSSIP_PARTNERS, &mut self.random);
         self.compare_with(partners);
     }
@@ -353,7 +353,10 @@ impl Driver {
                     self.mention(&refusal);
                 }
             }
-            Command::Foreign(refusal) => self.mention(&refusal),
+            Command::Foreign(refusal) => {
+                self.heed(&refusal);
+                self.mention(&refusal);
+            }
             Command::Meet { other, done } => self.meet(other, done),
             Command::NeedsVote { w, done } => self.needs_vote(w, done),
             Command::SetPolicy { index, policy, done } => {
@@ -399,6 +402,11 @@ impl Driver {
     async fn found(&mut self) -> Result<(), Refusal> {
         if self.state.is_some() {
             return Ok(());
+        }
+        if !self.settings.may_found {
+            return Err(Refusal::Impossible(
+                "no seed belongs to the cluster that forgot this node; check seeds".into(),
+            ));
         }
         self.locate().await;
         let Settings { partitions, policies, .. } = &self.settings;
@@ -452,7 +460,7 @@ impl Driver {
         }
         if changed {
             state.place_latecomers();
-            state.admit(&self.me, true)?;
+            state.admit(&self.me, true).inspect_err(|refusal| self.heed(refusal))?;
             self.adopt(state).await?;
         }
         if self.state.as_ref() != Some(&theirs) {
@@ -507,7 +515,7 @@ impl Driver {
         }
         let present: Vec<NodeId> = state.present().map(|member| member.id).collect();
         if !present.contains(&self.me.id) {
-            self.go("this node has been removed from the cluster");
+            self.settings.peers.witness.dismiss(Dismissal::Removed);
         }
         if let Some(now) = &state.configuration {
             self.announce_configuration(before.map(ClusterState::configuration).as_ref(), now);
@@ -521,14 +529,29 @@ impl Driver {
         Ok(())
     }
 
-    /// Stops this node, because it is no longer a member.
-    fn go(&self, why: &str) {
-        if let Some(membership) = self.membership.upgrade().filter(|membership| !*membership.gone.borrow()) {
-            tracing::warn!(
-                "{why}; stopping; keep its directory until you have checked that the remaining nodes hold all the \
-                 data"
-            );
-            membership.gone.send_replace(true);
+    /// Dismisses this node if the cluster's member list does not allow it.
+    fn heed(&self, refusal: &Refusal) {
+        let witness = &self.settings.peers.witness;
+        match refusal {
+            Refusal::OlderIncarnation { known, .. } => witness.dismiss(Dismissal::Outdated(*known)),
+            Refusal::WasToldToLeave(_) => witness.dismiss(Dismissal::Forgotten),
+            _ => {}
+        }
+    }
+
+    /// Stops this node once it has been dismissed, however many other nodes it still reaches.
+    fn publish_dismissal(&self) {
+        let Some(mut dismissal) = self.settings.peers.witness.dismissal() else { return };
+        let stays_out = self.state.as_ref().is_some_and(|state| {
+            let requested = state.desired_state.members.get(&self.me.id);
+            requested.is_some_and(|requested| requested.wanted == RequestedPosition::None)
+                || state.desired_state.regions.wanted.0.len() > 1
+        });
+        if dismissal == Dismissal::Forgotten && stays_out {
+            dismissal = Dismissal::Removed;
+        }
+        if let Some(membership) = self.membership.upgrade().filter(|membership| !membership.is_gone()) {
+            membership.gone.send_replace(Some(dismissal));
         }
     }
 

@@ -29,6 +29,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub struct HealingInputs {
     /// `auto-forget-after-ms`. Zero disables self-healing.
     pub delay: Duration,
+    /// `auto-forget-below-n`.
+    pub below_n: bool,
     /// The size of the store.
     pub used_bytes: u64,
     /// By how much the store can grow before it refuses writes.
@@ -48,14 +50,14 @@ impl Membership {
                 (*self.outage.lock(), logged) = (OutageReport::default(), None);
                 continue;
             };
-            let HealingInputs { delay, used_bytes, spare_bytes } = inputs();
+            let HealingInputs { delay, below_n, used_bytes, spare_bytes } = inputs();
             let is_overdue = !delay.is_zero() && lasted > delay;
             *self.outage.lock() = OutageReport { missing: Some(dead), is_overdue, used_bytes, spare_bytes };
             // The nodes take turns, because each attempt involves all of them.
             if !is_overdue || tick % view.nodes.len() != view.me {
                 continue;
             }
-            match self.forget_if_safe(view, dead).await {
+            match self.forget_if_safe(view, dead, below_n).await {
                 Ok(()) => {
                     tracing::warn!(member = %dead, "forgetting a node that has been down for auto-forget-after-ms")
                 }
@@ -68,12 +70,13 @@ impl Membership {
         }
     }
 
-    async fn forget_if_safe(&self, view: Arc<View>, dead: NodeId) -> Result<(), String> {
+    async fn forget_if_safe(&self, view: Arc<View>, dead: NodeId, below_n: bool) -> Result<(), String> {
         let reports = join_all(view.nodes.iter().map(|node| self.outage_report_of(node))).await;
         let reports: BTreeMap<NodeId, OutageReport> = reports.into_iter().flatten().collect();
         let version = view.version;
         // Computing the ring of a large cluster takes a while.
-        let checked = spawn_blocking(move || check(dead, &view.configuration, (&view.ring, view.founded), &reports));
+        let checked =
+            spawn_blocking(move || check(dead, &view.configuration, (&view.ring, view.founded), &reports, below_n));
         checked.await.map_err(|error| error.to_string())?.map_err(|obstacle| obstacle.to_string())?;
         if self.view().version != version {
             return Err("the ring has just changed".to_owned());

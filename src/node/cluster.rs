@@ -7,16 +7,20 @@ use crate::domain::causality::NodeId;
 use crate::domain::key::Partitions;
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::gossip::detector;
-use crate::dynamo::message::control::JoinRequest;
+use crate::dynamo::gossip::identity::Lineage;
+use crate::dynamo::gossip::state::ClusterState;
+use crate::dynamo::message::control::{Incarnation, JoinRequest};
 use crate::membership::announced_address::AnnouncedAddress;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::{Hooks, Membership, Saving, Settings as MembershipSettings};
 use crate::peer::settings::{Identity, Limits, PeerSettings};
+use crate::peer::witness::SharedWitness;
 use crate::replica::Replica;
 use crate::runtime::env::{random_u64, spawn_blocking};
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::tls::Tls;
 use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::checksummed_file::{FileError, absent_if_damaged};
 use crate::storage::open::Opened;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,20 +36,45 @@ const VOTE_FILE: &str = "vote";
 /// The file that stores the registers that all nodes share.
 const REGISTERS_FILE: &str = "registers";
 
-pub(super) fn peer_settings(config: &Config, opened: &Opened, memory: Arc<Memory>, tls: Arc<Tls>) -> Arc<PeerSettings> {
+/// The file that stores the directory's [`Lineage`], in postcard.
+const LINEAGE_FILE: &str = "lineage";
+
+/// The saved cluster state, if this node has joined a cluster.
+pub(super) fn saved_state(data_dir: &DataDir) -> Result<Option<ClusterState>, StartError> {
+    let state = data_dir.read_checksummed(CLUSTER_FILE)?.map(|saved| ClusterState::decode(&saved));
+    Ok(state.transpose().map_err(crate::membership::StartError::Saved)?)
+}
+
+/// Durably adds this incarnation to the directory's lineage.
+fn extend_lineage(opened: &Opened) -> Result<Lineage, FileError> {
+    let saved = absent_if_damaged(opened.data_dir.read_checksummed(LINEAGE_FILE))?.filter(|_| !opened.lost);
+    let mut lineage: Lineage = saved.and_then(|saved| postcard::from_bytes(&saved).ok()).unwrap_or_default();
+    lineage.begin(Incarnation { start_number: opened.start_number, nonce: random_u64() }, opened.last_commit);
+    opened.data_dir.write_checksummed(LINEAGE_FILE, &postcard::to_allocvec(&lineage).unwrap_or_default())?;
+    Ok(lineage)
+}
+
+pub(super) fn peer_settings(
+    config: &Config,
+    opened: &Opened,
+    memory: Arc<Memory>,
+    tls: Arc<Tls>,
+) -> Result<Arc<PeerSettings>, FileError> {
     let identity = Identity {
         cluster_name: config.cluster_name.clone(),
         secret: config.cluster_secret.clone().into_bytes(),
         previous_secret: Some(config.previous_cluster_secret.clone().into_bytes()).filter(|secret| !secret.is_empty()),
         node_id: opened.node_id,
         start_number: opened.start_number,
+        lineage: extend_lineage(opened)?,
         host: config.announced_host().to_owned(),
         cluster_port: config.announced_cluster_port(),
     };
     let mut peers = PeerSettings::new(identity, Limits::default(), memory, PeerSettings::random_seed());
     peers.tls = tls;
     peers.protected_mode.store(config.protected_mode, Ordering::Relaxed);
-    Arc::new(peers)
+    peers.witness = SharedWitness::load(&opened.data_dir)?;
+    Ok(Arc::new(peers))
 }
 
 /// The database policies to use if this node founds a cluster.
@@ -66,6 +95,7 @@ pub(super) async fn start_membership(
     opened: &Opened,
     replica: &Arc<Replica>,
     peers: Arc<PeerSettings>,
+    is_successor: bool,
 ) -> Result<Arc<Membership>, StartError> {
     let partitions = Partitions::new(config.partitions.into())
         .ok_or_else(|| StartError::Setting(format!("partitions must be a power of two, not {}", config.partitions)))?;
@@ -96,7 +126,8 @@ pub(super) async fn start_membership(
         is_zone_given: given.contains("zone"),
         is_weight_given: given.contains("weight"),
         vote: opened.data_dir.read_checksummed(VOTE_FILE)?,
-        instead_of: instead_of(config)?,
+        instead_of: instead_of(config)?.filter(|_| !is_successor),
+        may_found: !is_successor,
     };
     let votes = opened.data_dir.clone();
     let (data_dir, holder, clock) = (opened.data_dir.clone(), replica.clone(), replica.clock.clone());

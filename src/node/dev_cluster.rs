@@ -7,7 +7,7 @@
 
 mod node_log;
 
-use super::REMOVED_FILE;
+use super::dismissal::REMOVED_FILE;
 use crate::config::load::Loaded;
 use crate::config::{CLUSTER_PORT_OFFSET, Config, DevCluster, VIEW_PORT_OFFSET};
 use crate::node::{hidden_flags, logging};

@@ -6,6 +6,20 @@ use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::error::{OpenError, StorageError};
 use crate::storage::open::Opened;
 
+/// What the process of a node that may no longer serve has to do.
+#[derive(Debug, thiserror::Error)]
+pub enum Exit {
+    /// Shut down cleanly.
+    #[error("this node is no longer a member of its cluster")]
+    Stop,
+    /// End at once, as in a crash, and start again.
+    #[error("this node has to restart")]
+    Restart,
+    /// End at once with this error.
+    #[error("{0}")]
+    Fail(String),
+}
+
 /// Why a node failed to start. Nothing that other nodes can see has changed.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -30,6 +44,9 @@ pub enum StartError {
     /// The node was stopped before it found its cluster.
     #[error("the node was stopped while it was looking for its cluster")]
     ToldToStop,
+    /// The node may not serve.
+    #[error(transparent)]
+    Dismissed(#[from] Exit),
     /// A startup task panicked or was cancelled.
     #[error("startup was interrupted: {0}")]
     Interrupted(#[from] tokio::task::JoinError),

@@ -1,13 +1,13 @@
 //! Starts a node, step by step.
 
 use super::cluster::{CLUSTER_FILE, peer_settings, shared_registers, start_membership};
-use super::error::StartError;
+use super::error::{Exit, StartError};
 use super::listen::{ListenError, listen};
 use super::logging::LogHandle;
 use super::notify;
 use super::protection::{self, Protection, is_exposed};
 use super::recovery::{engine, fsync, open_storage, restore_clock, take_gc_watermark, take_sums};
-use super::{Node, disk_watch, note_removal, upgrade};
+use super::{Node, disk_watch, dismissal, roll_call, upgrade};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
@@ -19,6 +19,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::expiry_events::OnExpired;
 use crate::coordinator::peer_service::PeerService;
 use crate::domain::collection::Evaluator;
+use crate::dynamo::gossip::identity::Dismissal;
 use crate::dynamo::handoff::hint_limits::HintLimits;
 use crate::membership::Membership;
 use crate::membership::healing::HealingInputs;
@@ -45,6 +46,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -91,6 +93,7 @@ impl Node {
         let sentinel_addresses = sentinel_addresses(&config).await?;
 
         let (checkpoint, is_volatile) = (engine.checkpoint(), matches!(engine, EngineChoice::Memory));
+        let is_successor = dismissal::prepare_directory(&config)?;
         let opened = open_storage(engine, &config).await?;
         let data_dir = opened.data_dir.clone();
         let is_exposed = is_exposed(entrances.iter().flat_map(|entrance| &entrance.listeners).chain(&nodes));
@@ -99,19 +102,27 @@ impl Node {
         let newcomer = data_dir.read_checksummed(CLUSTER_FILE)?.is_none();
         let sizes = Sizes::of(&config);
         let memory = Memory::with_request_limit(sizes.large_value_bytes, sizes.request_bytes());
-        let peers = peer_settings(&config, &opened, memory.clone(), tls.clone());
+        let peers = peer_settings(&config, &opened, memory.clone(), tls.clone())?;
         let peer_service = Arc::new(PeerService::default());
         let mut tasks = replica_tasks(&replica, &data_dir);
 
+        peers.witness.is_checking_itself.store(true, Ordering::Relaxed);
         for socket in nodes {
             tasks.push(spawn(listener::serve(socket, peers.clone(), peer_service.clone())));
         }
+        roll_call::run(&config, &peers, &data_dir).await?;
+        // Whether a forgotten node may return depends on the member list, so membership decides that.
+        if let Some(dismissal) = peers.witness.dismissal().filter(|dismissal| *dismissal != Dismissal::Forgotten) {
+            return Err(dismissal::record(dismissal, &config, &data_dir).into());
+        }
+        peers.witness.is_checking_itself.store(false, Ordering::Relaxed);
         let stability = StabilityDriver::new(opened.node_id.tag(), peers.clone(), replica.clone());
         let protection = Protection::new(peers.clone(), data_dir.clone(), is_exposed);
-        let membership = start_membership(&config, given, &opened, &replica, peers.clone()).await?;
+        let membership = start_membership(&config, given, &opened, &replica, peers.clone(), is_successor).await?;
         // The simulated disk never hangs.
         if !is_simulated() {
             let (watched, members, place) = (replica.clone(), membership.clone(), data_dir.clone());
+            let peers = peers.clone();
             tasks.push(spawn_supervised("watching the disk", move || {
                 disk_watch::run(watched.clone(), members.clone(), peers.clone(), place.clone())
             }));
@@ -129,8 +140,10 @@ impl Node {
         upgrade::follow(&coordinator);
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
+        let is_outdated = data_dir.is_outdated()?;
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
-        coordinator.participant.restore_groups().map_err(|error| StartError::of_store(&opened, error))?;
+        let restored = coordinator.participant.restore_groups(is_outdated && replica.is_rebuilding());
+        restored.map_err(|error| StartError::of_store(&opened, error))?;
         coordinator.participant.detect_reboot(&opened).map_err(|error| StartError::of_store(&opened, error))?;
         let watcher = coordinator.clone();
         tasks.push(spawn_supervised("watching requests", move || {
@@ -139,7 +152,7 @@ impl Node {
         }));
         replica.set_hint_limits(hint_limits(&config));
         peer_service.open(coordinator.clone());
-        tasks.extend(cluster_tasks(&coordinator, &stability, &opened, &config, is_volatile).await);
+        tasks.extend(cluster_tasks(&coordinator, &stability, &opened, &config, is_volatile, is_outdated).await);
 
         let exchange_interval = Arc::new(exchange::Interval::new(config.exchange_interval_ms));
         let (id, port, cluster_port) = (opened.node_id, config.main_port(), config.cluster_port());
@@ -157,14 +170,24 @@ impl Node {
         for socket in admin {
             tasks.push(spawn(admin::serve(socket, server.clone())));
         }
+        // A joining node takes part too, because its join may be waiting for the dead node.
+        let (healed, watched) = (membership.clone(), server.clone());
+        tasks.push(spawn_supervised("self-healing", move || {
+            let watched = watched.clone();
+            healed.clone().heal(move || healing_inputs(&watched))
+        }));
 
         // A node that restarted while it was waiting to join also counts as new.
         let newcomer = newcomer || !membership.is_formed();
-        let found = find_cluster(&server, &users, newcomer.then_some(&*stability), &data_dir);
-        let gone = async {
-            membership.gone().await;
-            note_removal(&data_dir);
+        let found = async {
+            find_cluster(&server, &users, newcomer.then_some(&*stability), &data_dir).await?;
+            if peers.witness.dismissal().is_some() {
+                // Membership is about to report this, and no client may be served until then.
+                std::future::pending::<()>().await;
+            }
+            Ok(())
         };
+        let gone = async { dismissal::record(membership.gone().await, &configured, &data_dir) };
         let client_server = open_to_clients(found, entrances, &server, gone).await?;
         shared_settings::found(&server, &configured, given).await;
         tracing::info!(%id, port, cluster_port, "ready");
@@ -230,6 +253,7 @@ async fn cluster_tasks(
     opened: &Opened,
     config: &Config,
     is_volatile: bool,
+    is_outdated: bool,
 ) -> Vec<JoinHandle<()>> {
     let (membership, replica) = (coordinator.membership(), coordinator.replica());
     let (registers, data_dir) = (coordinator.registers.clone(), &opened.data_dir);
@@ -246,7 +270,9 @@ async fn cluster_tasks(
     let shared = registers.clone();
     tasks.push(spawn_supervised("comparing shared registers", move || shared.clone().run()));
     rebuild::report::follow(&registers, replica.clone());
-    let rebuilder = Rebuilder { membership: membership.clone(), replica: replica.clone(), registers, is_volatile };
+    let outdated = is_outdated.then(|| data_dir.clone());
+    let rebuilder =
+        Rebuilder { membership: membership.clone(), replica: replica.clone(), registers, is_volatile, outdated };
     let rebuilding = rebuilder.clone();
     tasks.push(spawn_supervised("rebuilding", move || rebuilding.clone().run()));
     rebuilder.decided_if_alone().await;
@@ -328,11 +354,6 @@ fn serving_tasks(
     tasks.push(spawn_supervised("watching alerts", move || status::watch_alerts(watched.clone())));
     let watched = membership.clone();
     tasks.push(spawn_supervised("sending heartbeats", move || watched.clone().watch_contact()));
-    let (healed, watched) = (membership.clone(), server.clone());
-    tasks.push(spawn_supervised("self-healing", move || {
-        let watched = watched.clone();
-        healed.clone().heal(move || healing_inputs(&watched))
-    }));
     tasks
 }
 
@@ -340,6 +361,7 @@ fn healing_inputs(server: &Server) -> HealingInputs {
     let (config, store) = (server.config.load(), server.coordinator.replica().store().stats());
     HealingInputs {
         delay: Duration::from_millis(config.auto_forget_after_ms),
+        below_n: config.auto_forget_below_n,
         used_bytes: store.disk_bytes,
         spare_bytes: store.free_bytes.saturating_sub(config.free_space_min_bytes),
     }
@@ -451,9 +473,15 @@ async fn open_to_clients(
     found: impl Future<Output = Result<(), StartError>>,
     entrances: Vec<Entrance>,
     server: &Arc<Server>,
-    gone: impl Future<Output = ()>,
+    gone: impl Future<Output = Exit>,
 ) -> Result<ClientServer, StartError> {
-    let mut found = std::pin::pin!(found);
+    let mut found = std::pin::pin!(async {
+        tokio::select! {
+            biased;
+            exit = gone => Err(StartError::Dismissed(exit)),
+            found = found => found,
+        }
+    });
     if let Ok(found) = timeout(ACCEPT_DELAY_MAX, &mut found).await {
         found?;
         server.found_cluster();
@@ -466,7 +494,6 @@ async fn open_to_clients(
     tokio::select! {
         found = found => found?,
         () = server.shutdown.asked() => return Err(StartError::ToldToStop),
-        () = gone => return Err(StartError::ToldToStop),
     }
     server.found_cluster();
     notify::report(notify::SERVING);

@@ -7,6 +7,7 @@ use super::seal::SealKeys;
 use super::settings::{PeerSettings, PeerStats};
 use super::stream::{Reader, Writer, split};
 use crate::domain::causality::NodeId;
+use crate::dynamo::gossip::identity::Dismissal;
 use crate::runtime::env::net::{self, Keepalive, TcpStream};
 use crate::runtime::tls::stream::Stream;
 use bytes::{Bytes, BytesMut};
@@ -115,12 +116,20 @@ async fn dial_untimed(settings: &PeerSettings, address: &str, expect: Option<Nod
     if settings.is_removed(&hello.node_id) {
         return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Removed)).await);
     }
+    if let Err(objection) = settings.witness.check(hello.node_id, &hello.lineage) {
+        return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Identity(objection))).await);
+    }
     handshaker.send(&proof).await?;
     let accepted = handshaker.receive().await?;
     if let Err(error) = dialer.accepted(&accepted) {
-        if error == HandshakeError::Theirs(Refusal::Removed) {
-            settings.was_removed.store(true, Ordering::Relaxed);
-        }
+        // Only here has the refusing node proved that it knows the secret. Two nodes that refuse each other never get
+        // this far, so both keep running apart.
+        let dismissal = match &error {
+            HandshakeError::Theirs(Refusal::Removed) => Some(Dismissal::Forgotten),
+            HandshakeError::Theirs(Refusal::Identity(objection)) => objection.dismissal(),
+            _ => None,
+        };
+        dismissal.into_iter().for_each(|dismissal| settings.witness.dismiss(dismissal));
         return Err(error.into());
     }
     Ok(handshaker.into_connection(hello, keys))
@@ -141,8 +150,17 @@ async fn accept_untimed(settings: &PeerSettings, stream: TcpStream) -> Result<Co
     let greeting = handshaker.receive().await?;
     let (acceptor, welcome) = match Acceptor::start(&settings.identity, settings.nonce(), &greeting) {
         Ok(started) => started,
-        Err(error) => return Err(handshaker.refuse(error).await),
+        Err(error) => {
+            settings
+                .witness
+                .has_met_own_id
+                .fetch_or(error == HandshakeError::Ours(Refusal::SameNode), Ordering::Relaxed);
+            return Err(handshaker.refuse(error).await);
+        }
     };
+    if settings.witness.is_checking_itself.load(Ordering::Relaxed) {
+        return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into());
+    }
     if settings.is_refused(&handshaker.stream) {
         return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Protected)).await);
     }
@@ -154,6 +172,12 @@ async fn accept_untimed(settings: &PeerSettings, stream: TcpStream) -> Result<Co
     };
     if settings.is_removed(&hello.node_id) {
         return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Removed)).await);
+    }
+    // The source address is included, because a cloned machine may announce the same address as its original.
+    let place = format!("{} {}:{}", handshaker.stream.tcp().peer_addr()?.ip(), hello.host, hello.cluster_port);
+    let is_connected = settings.inbound.count(hello.node_id) > 0;
+    if let Err(objection) = settings.witness.admit(hello.node_id, &hello.lineage, place, is_connected) {
+        return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Identity(objection))).await);
     }
     handshaker.send(&accepted).await?;
     settings.own_address.note(handshaker.stream.tcp().local_addr()?);

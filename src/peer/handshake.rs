@@ -28,9 +28,11 @@
 use super::seal::SealKeys;
 use super::settings::Identity;
 use crate::domain::causality::NodeId;
+use crate::dynamo::gossip::identity::{Lineage, Objection};
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
+use std::sync::Arc;
 use subtle::ConstantTimeEq;
 
 /// The protocol this program speaks.
@@ -76,6 +78,9 @@ pub struct Hello {
     /// The node's protocol level, which is sent after the other fields.
     #[serde(skip)]
     pub level: Level,
+    /// The history of the node's directory, which follows the level from release 0.6 on.
+    #[serde(skip)]
+    pub lineage: Arc<Lineage>,
 }
 
 /// Why a node refuses a connection. Only handshake messages have been exchanged.
@@ -121,6 +126,9 @@ pub enum Refusal {
          changed; upgrade every node to release 0.5 first, then to this release"
     )]
     OldRelease(String),
+    /// The refused node is not the current one with its id.
+    #[error("{0}")]
+    Identity(Objection),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -239,8 +247,12 @@ fn hello_bytes(identity: &Identity, nonce: [u8; 16]) -> Vec<u8> {
         cluster_port: identity.cluster_port,
         nonce,
         level: PROTOCOL_LEVEL,
+        lineage: Arc::default(),
     });
     hello.extend(encode(&PROTOCOL_LEVEL.0));
+    if identity.lineage.current().is_some() {
+        hello.extend(encode(&identity.lineage));
+    }
     hello
 }
 
@@ -257,11 +269,13 @@ fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
     if hello.node_id == identity.node_id {
         return Err(Refusal::SameNode);
     }
-    let level = Level(postcard::take_from_bytes(rest).map_or(0, |(level, _)| level));
+    let (level, rest) = postcard::take_from_bytes::<u32>(rest).unwrap_or_default();
+    let level = Level(level);
     if level < PROTOCOL_LEVEL_MIN {
         return Err(Refusal::OldRelease(format!("{}:{}", hello.host, hello.cluster_port)));
     }
-    Ok(Hello { level, ..hello })
+    let lineage = Arc::new(postcard::from_bytes::<Lineage>(rest).unwrap_or_default());
+    Ok(Hello { level, lineage, ..hello })
 }
 
 /// The seals and keys that one secret yields for one pair of hellos.
@@ -314,6 +328,7 @@ mod tests {
             cluster_name: "town".into(),
             secret: b"sesame".to_vec(),
             previous_secret: None,
+            lineage: Default::default(),
             node_id: NodeId([node; 20]),
             start_number: 7,
             host: "127.0.0.1".into(),

@@ -18,6 +18,7 @@ use super::outbox::{Hold, NotQueued, Outbox, OutgoingFrame, Size};
 use super::settings::{PeerSettings, PeerStats};
 use super::stream::Reader;
 use crate::domain::causality::NodeId;
+use crate::dynamo::message::control::Incarnation;
 use crate::runtime::env::net::{TcpListener, TcpStream};
 use crate::runtime::env::wall_ms;
 use crate::runtime::memory_budget::Share;
@@ -162,6 +163,7 @@ pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: 
 struct Inbound {
     node: NodeId,
     start_number: u64,
+    incarnation: Option<Incarnation>,
     outbox: Arc<Outbox>,
 }
 
@@ -210,14 +212,17 @@ impl ListenerState {
     /// Registers a connection, and closes those of the node's other incarnations.
     fn register<'a>(&'a self, number: u64, hello: &Hello, outbox: &Arc<Outbox>) -> InboundGuard<'a> {
         let mut connections = self.connections.lock();
+        let incarnation = hello.lineage.current();
         for connection in connections.values() {
-            if connection.node == hello.node_id && connection.start_number != hello.start_number {
+            if connection.node == hello.node_id
+                && (connection.start_number, connection.incarnation) != (hello.start_number, incarnation)
+            {
                 connection.outbox.close();
             }
         }
         let (node, start_number, outbox) = (hello.node_id, hello.start_number, outbox.clone());
         self.settings.inbound.add(node, start_number, number, outbox.clone(), wall_ms());
-        connections.insert(number, Inbound { node, start_number, outbox });
+        connections.insert(number, Inbound { node, start_number, incarnation, outbox });
         InboundGuard { shared: self, number }
     }
 

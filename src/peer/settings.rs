@@ -2,7 +2,9 @@
 
 use super::inbound_connections::InboundConnections;
 use super::own_address::OwnAddress;
+use super::witness::SharedWitness;
 use crate::domain::causality::NodeId;
+use crate::dynamo::gossip::identity::Lineage;
 use crate::runtime::env::net::is_from_here;
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::tls::Tls;
@@ -30,6 +32,8 @@ pub struct Identity {
     pub node_id: NodeId,
     /// This node's incarnation, which increases with every start.
     pub start_number: u64,
+    /// The history of this node's directory.
+    pub lineage: Lineage,
     /// The host that this node announced at startup. The member list has the current one.
     pub host: String,
     /// The bus port that this node announced at startup.
@@ -102,8 +106,8 @@ pub struct PeerSettings {
     pub protected_mode: AtomicBool,
     /// The nodes that were removed from the cluster, and are refused permanently.
     removed: ArcSwap<BTreeSet<NodeId>>,
-    /// Whether another node has refused this one because it was removed.
-    pub was_removed: AtomicBool,
+    /// What this node and the others know about each other's directories.
+    pub witness: SharedWitness,
     /// Whether this node reports no progress, so that its callers time out. Its work may be stuck on a stalled disk.
     pub withholds_progress: AtomicBool,
     random: Mutex<StdRng>,
@@ -115,7 +119,7 @@ impl PeerSettings {
     pub fn new(identity: Identity, limits: Limits, memory: Arc<Memory>, seed: [u8; 32]) -> PeerSettings {
         let random = Mutex::new(StdRng::from_seed(seed));
         let (stats, inbound, own_address, tls, protected_mode) = Default::default();
-        let (removed, was_removed, withholds_progress) = Default::default();
+        let (removed, witness, withholds_progress) = Default::default();
         PeerSettings {
             identity,
             limits,
@@ -126,7 +130,7 @@ impl PeerSettings {
             tls,
             protected_mode,
             removed,
-            was_removed,
+            witness,
             withholds_progress,
             random,
         }
@@ -137,6 +141,7 @@ impl PeerSettings {
         if **self.removed.load() != *nodes {
             self.removed.store(Arc::new(nodes.clone()));
             nodes.iter().for_each(|node| self.inbound.close(*node));
+            self.witness.forget(nodes);
         }
     }
 

@@ -29,6 +29,7 @@ fn identity(node: u8) -> Identity {
         cluster_name: "town".into(),
         secret: b"sesame".to_vec(),
         previous_secret: None,
+        lineage: Default::default(),
         node_id: NodeId([node; 20]),
         start_number: 1,
         host: "127.0.0.1".into(),

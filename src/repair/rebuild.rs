@@ -7,7 +7,8 @@
 //!   complete, and reaches a verdict for each database. Then it copies what can be restored.
 //! - Slots that cannot be restored stay incomplete, and the [`report`] makes every node refuse requests for them. Once
 //!   an operator accepts the loss, this node copies whatever the others still have. A node that keeps its data in
-//!   memory needs no operator, because it is expected to start empty.
+//!   memory needs no operator, because it is expected to start empty. Neither does a node that was restored from an old
+//!   copy of its directory, because an operator has chosen that state.
 //! - Nodes report completeness per partition: a node with one incomplete slot counts as incomplete for all of that
 //!   partition.
 //! - A page is requested by its partition number, which has the same meaning only on nodes that use the same ring. A
@@ -28,6 +29,7 @@ use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::runtime::env::{boxed, spawn_blocking};
 use crate::runtime::throttle::task::Task;
+use crate::storage::data_dir::DataDir;
 use bytes::Bytes;
 use copy::{Given, Wanted};
 use report::Report;
@@ -40,6 +42,9 @@ use verdict::{Source, Verdict, verdict};
 
 /// The pause between two passes.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// How long an outdated node waits for the current ring, in case all other nodes are gone.
+const RING_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// How many partitions are surveyed at the same time.
 const SURVEYS_AT_ONCE: usize = 8;
@@ -69,6 +74,8 @@ pub struct Rebuilder {
     pub registers: Arc<SharedRegisters>,
     /// Whether this node keeps its data in memory only.
     pub is_volatile: bool,
+    /// The data directory, for as long as it is an old copy.
+    pub outdated: Option<Arc<DataDir>>,
 }
 
 /// The state that a rebuild keeps between passes.
@@ -139,11 +146,21 @@ fn mask_of(databases: impl Iterator<Item = u8>) -> DatabaseMask {
 
 impl Rebuilder {
     /// Rebuilds whenever slots are incomplete. Never returns.
-    pub async fn run(self) {
+    pub async fn run(mut self) {
         self.knows_its_place().await;
         let nothing = SlotSet::default();
-        let mut report = Report::new(&self.registers, &self.replica, self.membership.view().own().id);
+        let (registers, replica) = (self.registers.clone(), self.replica.clone());
+        let mut report = Report::new(&registers, &replica, self.membership.view().own().id);
+        if self.outdated.is_some() {
+            // The saved ring may be as old as the store.
+            self.membership.caught_up(RING_WAIT_MAX).await;
+        }
         loop {
+            if let Some(data_dir) = self.outdated.take_if(|_| !replica.is_rebuilding())
+                && let Ok(Err(error)) = spawn_blocking(move || data_dir.forget_outdated()).await
+            {
+                tracing::warn!(%error, "could not record that the old copy was rebuilt; check this node's disk");
+            }
             while !self.replica.is_rebuilding() && report.update(&nothing, &nothing).await.is_err() {
                 sleep(PAUSE).await;
             }
@@ -218,7 +235,7 @@ impl Rebuilder {
         unrecoverable.retain(&incomplete);
 
         let mut outcome = Ok(());
-        let accepted = match self.is_volatile {
+        let accepted = match self.is_volatile || self.outdated.is_some() {
             true => unrecoverable.clone(),
             false => report.update(&incomplete, &unrecoverable).await.unwrap_or_else(|why| {
                 outcome = Err(NotRebuilt::Report(why));
@@ -304,6 +321,10 @@ impl Rebuilder {
     ) -> Result<DatabaseMask, NotRebuilt> {
         let partition = survey.partition;
         let lost = incomplete.databases(view.ring.partitions().run(partition));
+        if self.outdated.is_some() {
+            let foreign = mask_of(databases_in(lost).filter(|database| survey.sources_of(view, *database).is_none()));
+            copy::drop_old_strays(&self.replica, view, partition, foreign).await?;
+        }
         let finishable = survey.finishable(view, lost, accepted);
         let orphaned = survey.orphaned(view, finishable);
         let wanted = Wanted { view: view.clone(), partition, slots: incomplete.clone(), orphaned };

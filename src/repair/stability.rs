@@ -15,13 +15,15 @@
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
-use crate::dynamo::message::control::Control;
+use crate::dynamo::message::control::{Control, Position};
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::stability::{Report, Stage};
 use crate::dynamo::stability::lag::{Lag, Lags};
 use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker, cycle};
 use crate::membership::Membership;
 use crate::membership::view::View;
+use crate::peer::handshake::Level;
+use crate::peer::link::Link;
 use crate::peer::settings::PeerSettings;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EarlierEpochs;
@@ -31,7 +33,7 @@ use crate::storage::commit::store::Fsync;
 use crate::storage::data_dir::DataDir;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
@@ -70,6 +72,8 @@ pub struct StabilityDriver {
     /// The status as of the driver's last step.
     status: Mutex<StabilityStatus>,
     lags: Mutex<Lags>,
+    /// The directory whose position is reported, once the driver runs.
+    data_dir: OnceLock<Arc<DataDir>>,
 }
 
 /// A pending durability confirmation. While the membership tag stays the same, a node repeats its request until it gets
@@ -98,13 +102,42 @@ impl StabilityDriver {
         let machine = Mutex::new(StabilityTracker::new(me));
         let status =
             Mutex::new(StabilityStatus { cluster_watermark: Hlc(0), holder: me, is_stalled: false, in_round: true });
-        let (compare, asked, unable, lags) = Default::default();
-        Arc::new(StabilityDriver { machine, peers, replica, compare, asked, unable, status, lags })
+        let (compare, asked, unable, lags, data_dir) = Default::default();
+        Arc::new(StabilityDriver { machine, peers, replica, compare, asked, unable, status, lags, data_dir })
     }
 
     /// Records another node's report.
     pub fn heard(&self, from: NodeId, report: Report) {
         self.machine.lock().heard(from.tag(), report);
+    }
+
+    /// Records how far another node's disk has come.
+    pub fn heard_position(&self, from: NodeId, position: Position) {
+        self.peers.witness.heard(from, position);
+    }
+
+    /// The message with this node's position. It accompanies each confirmation of durability, so that a node which
+    /// relies on one also recognizes a copy of the directory from before it.
+    pub fn position_message(&self) -> Option<Vec<u8>> {
+        let (incarnation, commit) = (self.peers.identity.lineage.current()?, self.data_dir.get()?.fsynced_commit());
+        Some(Control::Position(Position { incarnation, commit }).encode())
+    }
+
+    /// Saves the other nodes' positions. Blocks for several fsyncs. A failure is only logged, because it must not keep
+    /// a full disk from collecting garbage.
+    pub fn save_positions(&self, data_dir: &DataDir) {
+        if let Err(error) = self.peers.witness.save(data_dir) {
+            tracing::warn!(%error, "could not save how far the other nodes' disks have come; check this node's disk");
+        }
+    }
+
+    /// Asks a node to fsync, and returns whether it has.
+    async fn ask_durable(&self, link: &Link) -> bool {
+        let Ok(response) = link.ask(vec![DATA, RequestKind::Durable as u8], SYNC_TIMEOUT).await else { return false };
+        if let Ok(Control::Position(position)) = Control::decode(&response) {
+            self.heard_position(link.peer(), position);
+        }
+        true
     }
 
     /// Records that another node cannot store or compare copies.
@@ -229,6 +262,7 @@ async fn commit_nothing(replica: &Arc<Replica>, sync: bool) -> Option<crate::sto
 
 /// Drives causal stability, and never returns. `lost` means that copies were lost before this incarnation started.
 pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, data_dir: Arc<DataDir>, lost: bool) {
+    stability.data_dir.get_or_init(|| data_dir.clone());
     // Start before the node serves clients, because a new node must know the watermark before it accepts copies.
     while membership.view().epoch == 0 {
         sleep(STEP_EVERY).await;
@@ -408,11 +442,11 @@ impl Driver {
             if !node.is_reachable() || !self.syncing.insert((generation, tag)) {
                 continue;
             }
-            let (link, replica) = (node.link.clone(), self.stability.replica.clone());
+            let (link, stability) = (node.link.clone(), self.stability.clone());
             self.syncs.spawn(boxed(async move {
                 let done = match link {
-                    Some(link) => link.ask(vec![DATA, RequestKind::Durable as u8], SYNC_TIMEOUT).await.is_ok(),
-                    None => fsynced(&replica).await,
+                    Some(link) => stability.ask_durable(&link).await,
+                    None => fsynced(&stability.replica).await,
                 };
                 (generation, tag, done)
             }));
@@ -428,6 +462,9 @@ impl Driver {
         self.last_sent = Some((report, Instant::now()));
         let body = Control::Report(report).encode();
         let links = || view.nodes.iter().filter_map(|node| node.link.as_ref());
+        if let Some(position) = self.stability.position_message() {
+            links().filter(|link| link.supports(Level::V6)).for_each(|link| link.tell(position.clone()));
+        }
         links().for_each(|link| link.tell(body.clone()));
         if self.is_unable() {
             links().for_each(|link| link.tell(Control::Unable.encode()));
@@ -463,10 +500,12 @@ impl Driver {
     }
 
     async fn write(&self, gc_watermark: Hlc) -> bool {
-        let data_dir = self.data_dir.clone();
-        let written =
-            spawn_blocking(move || data_dir.write_checksummed(GC_WATERMARK_FILE, &gc_watermark.0.to_le_bytes())).await;
-        match written {
+        let (data_dir, stability) = (self.data_dir.clone(), self.stability.clone());
+        let written = spawn_blocking(move || {
+            stability.save_positions(&data_dir);
+            data_dir.write_checksummed(GC_WATERMARK_FILE, &gc_watermark.0.to_le_bytes())
+        });
+        match written.await {
             Ok(Ok(())) => {
                 self.stability.replica.raise_gc_watermark(gc_watermark);
                 true
@@ -504,6 +543,7 @@ mod tests {
             cluster_name: "town".into(),
             secret: Vec::new(),
             previous_secret: None,
+            lineage: Default::default(),
             node_id: B,
             start_number: 1,
             host: "b".into(),

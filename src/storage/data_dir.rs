@@ -10,8 +10,10 @@
 //! | `mark` | double-buffered: number (u64) and checksum (u32) of the last engine batch known to be fsynced | after fsyncs |
 //! | `clean` | checksummed: number (u64) of the last engine batch; exists only after a clean stop | at stop; removed at start |
 //! | `lost` | checksummed, empty: exists from the discovery of data loss until the data is rebuilt | [`DataDir::note_loss`] |
+//! | `outdated` | checksummed, empty: the data that is being rebuilt is an old copy | [`DataDir::note_outdated`] |
 //! | `protected` | checksummed, empty: `protected-mode` is yes for this directory unless the configuration says no | when the directory is created; [`DataDir::note_protected`] |
 //! | `objects/` | the engine's files | |
+//! | `former-member-*` | the directories of forgotten nodes | [`DataDir::replace_node`] |
 //! | `objects.corrupt-*` | engine directories that were set aside for an operator to inspect and delete | [`DataDir::set_aside`] |
 //!
 //! [`checksummed_file`] and `double_buffered_file` describe the two formats. All numbers are big-endian. Other modules
@@ -29,6 +31,7 @@ pub(super) mod directories;
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -50,7 +53,9 @@ const LOCK: &str = "lock";
 const ENGINE: &str = "objects";
 const LOST: &str = "lost";
 const PROTECTED: &str = "protected";
-const OWN_NAMES: [&str; 8] = [IDENTITY, LEASE, COMMIT_ID, CLEAN, LOCK, ENGINE, LOST, PROTECTED];
+const OUTDATED: &str = "outdated";
+const FORMER_PREFIX: &str = "former-member-";
+const OWN_NAMES: [&str; 9] = [IDENTITY, LEASE, COMMIT_ID, CLEAN, LOCK, ENGINE, LOST, PROTECTED, OUTDATED];
 
 /// A data directory in use. It is locked until this is dropped.
 pub struct DataDir {
@@ -63,6 +68,7 @@ pub struct DataDir {
     lease: Mutex<DoubleBufferedFile<8>>,
     lease_writes: IoGauge,
     commit_id: Mutex<Option<DoubleBufferedFile<12>>>,
+    fsynced_commit: AtomicU64,
     writing: Mutex<()>,
     _lock: File,
 }
@@ -107,6 +113,7 @@ impl DataDir {
             lease: Mutex::new(lease),
             lease_writes: IoGauge::default(),
             commit_id: Mutex::new(commit_id),
+            fsynced_commit: AtomicU64::new(0),
             writing: Mutex::new(()),
             _lock: lock,
         })
@@ -174,15 +181,83 @@ impl DataDir {
 
     /// Durably records the start number and removes the clean-stop marker. Call it once, after the engine is open.
     pub fn begin(&self) -> Result<(), FileError> {
-        let identity =
-            Identity { node_id: self.node_id, start_number: self.start_number, cluster: self.cluster.clone() };
-        checksummed_file::write(&self.dir, IDENTITY, &identity.encode())?;
+        self.write_identity(&self.dir, self.start_number)?;
         let clean = self.dir.join(CLEAN);
         match fs::remove_file(&clean) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(FileError::failed(&clean, error)),
             Ok(()) => checksummed_file::sync_dir(&self.dir).map_err(|error| FileError::failed(&self.dir, error)),
         }
+    }
+
+    fn write_identity(&self, dir: &Path, start_number: u64) -> Result<(), FileError> {
+        let identity = Identity { node_id: self.node_id, start_number, cluster: self.cluster.clone() };
+        checksummed_file::write(dir, IDENTITY, &identity.encode())
+    }
+
+    /// Durably moves the directory to another cluster. The store must not be open.
+    pub fn rename_cluster(&mut self, cluster: &str) -> Result<(), FileError> {
+        cluster.clone_into(&mut self.cluster);
+        self.write_identity(&self.dir, self.start_number - 1)
+    }
+
+    /// Records that the directory is an old copy. The next start counts its store as incomplete, and has a higher
+    /// number than `seen_start`.
+    pub fn note_outdated(&self, seen_start: u64) -> Result<(), FileError> {
+        checksummed_file::write(&self.dir, OUTDATED, &[])?;
+        self.note_loss()?;
+        self.write_identity(&self.dir, self.start_number.max(seen_start))
+    }
+
+    /// Whether the directory is an old copy that has not been rebuilt yet.
+    pub fn is_outdated(&self) -> Result<bool, FileError> {
+        Ok(checksummed_file::read(&self.dir, OUTDATED)?.is_some())
+    }
+
+    /// Records that an old copy has been rebuilt.
+    pub fn forget_outdated(&self) -> Result<(), FileError> {
+        checksummed_file::remove(&self.dir, OUTDATED)
+    }
+
+    /// Moves this node's files, except `kept`, into a data directory of their own, and returns its path. This directory
+    /// gets a new node id. That happens last, so an interrupted call can be repeated. The store must not be open.
+    pub fn replace_node(&mut self, kept: &[&str]) -> Result<PathBuf, FileError> {
+        let aside = self.dir.join(format!("{FORMER_PREFIX}{}", self.node_id));
+        directories::create(&aside)?;
+        DoubleBufferedFile::create(&aside, LEASE, self.lease_found.0.to_be_bytes())?;
+        DoubleBufferedFile::create(&aside, COMMIT_ID, self.commit_id_found.unwrap_or_default().encode())?;
+        self.write_identity(&aside, self.start_number - 1)?;
+        let mut names = checksummed_file::names_uncached(&self.dir)?;
+        names.retain(|name| ![IDENTITY, LEASE, COMMIT_ID, PROTECTED].iter().chain(kept).any(|stays| stays == name));
+        names.extend(self.engine_folder().try_exists().at(&self.dir)?.then(|| ENGINE.to_owned()));
+        for name in names {
+            fs::rename(self.dir.join(&name), aside.join(&name)).at(&aside)?;
+        }
+        checksummed_file::sync_dir(&aside).at(&aside)?;
+        checksummed_file::sync_dir(&self.dir).at(&self.dir)?;
+        *self.commit_id.lock() = Some(DoubleBufferedFile::create(&self.dir, COMMIT_ID, CommitId::default().encode())?);
+        (self.node_id, self.start_number) = (NodeId(random_bytes()), 1);
+        self.write_identity(&self.dir, 0)?;
+        Ok(aside)
+    }
+
+    /// How many other nodes have their files set aside here.
+    pub fn former_nodes(&self) -> Result<usize, FileError> {
+        let own = self.node_id.to_string();
+        let is_former = |entry: &fs::DirEntry| {
+            entry.file_name().to_string_lossy().strip_prefix(FORMER_PREFIX).is_some_and(|id| id != own)
+        };
+        Ok(fs::read_dir(&self.dir).at(&self.dir)?.flatten().filter(is_former).count())
+    }
+
+    /// The disk space that the engine's files take.
+    pub fn engine_bytes(&self) -> u64 {
+        directories::used_bytes(&self.engine_folder())
+    }
+
+    /// The number of the last commit that this incarnation is known to have fsynced, or 0.
+    pub fn fsynced_commit(&self) -> u64 {
+        self.fsynced_commit.load(Ordering::Acquire)
     }
 
     /// Persists a lease before it is used. Blocks for two fsyncs. After an error, either lease may be on disk.
@@ -210,6 +285,7 @@ impl DataDir {
             Some(slots) => slots.write(commit_id.encode())?,
             None => *slots = Some(DoubleBufferedFile::create(&self.dir, COMMIT_ID, commit_id.encode())?),
         }
+        self.fsynced_commit.store(commit_id.number, Ordering::Release);
         Ok(())
     }
 

@@ -93,7 +93,8 @@ pub enum OpenError {
     },
     /// The directory belongs to a node of another cluster.
     #[error(
-        "{} belongs to a node of cluster {found:?}, not {wanted:?}; correct the setting `cluster-name` or `dir`",
+        "{} belongs to a node of cluster {found:?}, not {wanted:?}; correct the setting `cluster-name` or `dir`, or set \
+         `copied-from` if this is a copy that should form a separate cluster",
         dir.display()
     )]
     OtherCluster {

@@ -73,6 +73,8 @@ pub struct Opened {
     pub node_id: NodeId,
     /// The number of this incarnation, starting at 1.
     pub start_number: u64,
+    /// The number of the last commit of the earlier incarnations.
+    pub last_commit: u64,
     /// The previous incarnation's clock lease. No new timestamp may be lower. Zero for a new node.
     pub lease: Hlc,
     /// Whether the previous incarnation stopped cleanly and the engine is unchanged since then.
@@ -146,6 +148,7 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
         store: Arc::new(store),
         node_id: data_dir.node_id(),
         start_number: data_dir.start_number(),
+        last_commit: onwards.number,
         lease: data_dir.lease_found(),
         clean,
         truncated,

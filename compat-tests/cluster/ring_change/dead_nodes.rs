@@ -1,8 +1,9 @@
 //! Tests the removal of several dead nodes, and self-healing, under load.
 
-use super::transfers::Transfers;
-use super::{addresses, check, with_load};
+use super::transfers::{self, Transfers};
+use super::{addresses, check, keys, keys_of, with_load};
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
+use crate::harness::node::is_serving;
 use crate::harness::wait;
 
 /// Starts a cluster with one letter for each node's zone.
@@ -87,6 +88,78 @@ fn self_healing_needs_a_majority_and_keeps_n_nodes() {
     cluster.nodes[2].kill9();
     await_log(&cluster, "fewer than N = 3 nodes would remain");
     assert_eq!(cluster.info(0, "members_down"), 1);
+}
+
+/// Starts a cluster that heals itself. The setting waits until it has formed, which may be slow.
+fn self_healing(nodes: usize) -> Cluster {
+    let settings = [("partitions", "32"), ("auto-forget-after-ms", "600000"), ("auto-forget-below-n", "yes")];
+    let cluster = Cluster::start(nodes, &settings);
+    (0..nodes).for_each(|at| drop(cluster.connect(at).done("CONFIG SET auto-forget-after-ms 3000")));
+    cluster
+}
+
+/// The first node dies under load. `start_successor` returns the node that takes its place.
+fn heals(nodes: usize, start_successor: impl FnOnce(&mut Cluster) -> usize) -> Cluster {
+    let (mut cluster, load) = with_load(self_healing(nodes));
+    let mut living: Vec<usize> = (1..nodes).collect();
+    load.turn_to(addresses(&cluster, &living));
+    cluster.nodes[0].kill9();
+    let successor = start_successor(&mut cluster);
+    wait::until("the successor serves", CHANGE_SECONDS, || is_serving(cluster.nodes[successor].address));
+    living.push(successor);
+    cluster.wait_until_stable(&living);
+    load.wait_for(100);
+    let observed = load.stop();
+    check(&cluster, &[successor], &observed);
+    wait::until("every key has three copies", CHANGE_SECONDS, || {
+        let held = living.iter().map(|at| keys_of(&cluster.connect(*at).run("INFO keyspace").text()));
+        held.sum::<usize>() == 3 * (keys() + transfers::KEYS + observed.acknowledged.len())
+    });
+    cluster
+}
+
+#[test]
+fn three_nodes_heal_after_one_restarts_with_an_empty_volume() {
+    heals(3, |cluster| {
+        std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+        cluster.nodes[0].start();
+        0
+    });
+}
+
+#[test]
+fn five_nodes_heal_while_an_empty_node_waits_at_a_new_address() {
+    heals(5, |cluster| {
+        let seeds = cluster.nodes[1].bus.to_string();
+        cluster.add(&seeds, &[]).start();
+        5
+    });
+}
+
+#[test]
+fn a_forgotten_node_returns_as_a_new_one_but_one_that_left_stays_out() {
+    let mut cluster = heals(3, |cluster| {
+        cluster.wait_until_stable(&[1, 2]);
+        std::fs::write(cluster.nodes[0].dir.join("notes"), "a file of the operator").unwrap();
+        cluster.nodes[0].start();
+        wait::until("it has restarted", CHANGE_SECONDS, || cluster.nodes[0].log().contains("files aside"));
+        0
+    });
+    let node = &mut cluster.nodes[0];
+    let entries = std::fs::read_dir(&node.dir).unwrap().map(|entry| entry.unwrap().path());
+    let former: Vec<_> = entries.filter(|path| path.join("objects").exists()).collect();
+    assert!(former.len() == 1 && node.dir.join("notes").exists(), "{former:?}");
+    node.connect().done("DYN.LEAVE");
+    assert!(node.wait_until_ended().success());
+    node.start();
+    assert!(node.wait_until_ended().success());
+
+    // The files that were set aside can still be read.
+    node.dir.clone_from(&former[0]);
+    node.set("copied-from", "dynamis");
+    node.set("cluster-name", "salvage");
+    node.restart();
+    assert!(node.connect().done("DYN.GET old:777 R 1").to_string().contains("777"));
 }
 
 #[test]

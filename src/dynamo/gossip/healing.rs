@@ -5,7 +5,9 @@
 //! - Every other node reports that exactly this node is missing. A network partition or the loss of a zone therefore
 //!   never qualifies, and neither does a node that some peer still reaches.
 //! - A majority of the voters has missed it for the configured time.
-//! - No acknowledged write is lost, N nodes remain, and the node is not the last of its zone.
+//! - No acknowledged write is lost, N nodes remain, and the node is not the last of its zone. With
+//!   `auto-forget-below-n`, a zone may disappear, and N − 1 nodes are enough if that lowers neither R, W nor the
+//!   majority of any database. That setting does not apply to a cluster with regions.
 //! - Every node has room for the partitions that it gains.
 //!
 //! The removal itself is an ordinary [ring change](super::change).
@@ -14,9 +16,9 @@ use super::loss::Loss;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Partitions;
 use crate::domain::ring::Ring;
-use crate::domain::ring_config::Configuration;
 use crate::domain::ring_config::desired_state::DesiredState;
 use crate::domain::ring_config::plan::Plan;
+use crate::domain::ring_config::{Configuration, Quorums};
 use crate::dynamo::message::change::OutageReport;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -73,6 +75,7 @@ pub fn check(
     configuration: &Configuration,
     (ring, founded): (&Ring, Partitions),
     reports: &BTreeMap<NodeId, OutageReport>,
+    below_n: bool,
 ) -> Result<(), Obstacle> {
     if !configuration.removed.is_disjoint(&configuration.in_ring()) {
         return Err(Obstacle::StillHealing);
@@ -92,11 +95,14 @@ pub fn check(
     }
     let after = configuration.target().with(&DesiredState::default(), &removed, None);
     let n = after.quorums.iter().map(|quorums| usize::from(quorums.n)).max().unwrap_or_default();
-    if after.taken().count() < n {
+    let (left, below_n) = (after.taken().count(), below_n && after.regions.0.len() < 2);
+    let keeps = |of: &Quorums| left >= usize::from(of.r.max(of.w)) && left / 2 >= usize::from(of.n) / 2;
+    if left < n && !(below_n && after.quorums.iter().all(keeps)) {
         return Err(Obstacle::TooFewNodes(n));
     }
     if let Some(zone) = configuration.position_of(&dead).map(|position| &position.zone)
         && !zone.is_empty()
+        && !below_n
         && after.taken().all(|position| position.zone != *zone)
     {
         return Err(Obstacle::LastOfZone(zone.clone()));
@@ -127,6 +133,14 @@ mod tests {
 
     /// Checks node 1 in a cluster with one letter for each node's zone, after `change` has altered the facts.
     fn checked(zones: &str, change: impl FnOnce(&mut Configuration, &mut Reports)) -> Result<(), Obstacle> {
+        checked_with(false, zones, change)
+    }
+
+    fn checked_with(
+        below_n: bool,
+        zones: &str,
+        change: impl FnOnce(&mut Configuration, &mut Reports),
+    ) -> Result<(), Obstacle> {
         let mut state = state_of(&Vec::from_iter(1..=zones.len() as u8));
         for (member, zone) in state.members.values_mut().zip(zones.chars()) {
             member.zone = zone.to_string().replace('-', "");
@@ -136,7 +150,7 @@ mod tests {
         let (mut configuration, mut reports) =
             (state.configuration(), ids[1..].iter().map(|id| (*id, report)).collect());
         change(&mut configuration, &mut reports);
-        check(id(1), &configuration, (&configuration.ring.ring(founded, &ids), founded), &reports)
+        check(id(1), &configuration, (&configuration.ring.ring(founded, &ids), founded), &reports, below_n)
     }
 
     fn with_report(zones: &str, of: &[u8], change: impl Fn(&mut OutageReport)) -> Result<(), Obstacle> {
@@ -164,6 +178,16 @@ mod tests {
         // Only the other node of the zone gains partitions, and its data doubles.
         assert_eq!(with_report("aabbcc", &[3, 4, 5, 6], |report| report.spare_bytes = 0), Ok(()));
         assert_eq!(with_report("aabbcc", &[2], |report| report.spare_bytes = 1 << 30), Err(Obstacle::NoSpace(id(2))));
+    }
+
+    #[test]
+    fn fewer_than_n_nodes_may_remain_only_if_no_quorum_shrinks() {
+        let with = |zones, n, r, w| checked_with(true, zones, |known, _| known.ring.quorums[7] = Quorums { n, r, w });
+        assert_eq!(with("abc", 3, 2, 2), Ok(()));
+        assert_eq!(with("-----", 5, 3, 3), Ok(()));
+        assert_eq!(with("---", 3, 1, 3), Err(Obstacle::TooFewNodes(3)));
+        assert_eq!(with("----", 4, 3, 3), Err(Obstacle::TooFewNodes(4)));
+        assert_eq!(with("----", 5, 3, 3), Err(Obstacle::TooFewNodes(5)));
     }
 
     #[test]

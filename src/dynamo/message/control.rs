@@ -111,6 +111,26 @@ pub enum Control {
     AskOutage,
     /// The response to [`Control::AskOutage`].
     Outage(OutageReport),
+    /// How far the sender's disk has come. It has no response, and needs level V6.
+    Position(Position),
+}
+
+/// One run of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Incarnation {
+    /// How many times the node has been started.
+    pub start_number: u64,
+    /// A random number, which distinguishes the runs of two copies of a directory.
+    pub nonce: u64,
+}
+
+/// A point in the history of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Position {
+    /// The incarnation that was running.
+    pub incarnation: Incarnation,
+    /// The number of a commit that it had fsynced.
+    pub commit: u64,
 }
 
 /// How a node's disk responds.

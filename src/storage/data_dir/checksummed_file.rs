@@ -149,6 +149,18 @@ fn overwrite(path: &Path, read: &File, bytes: &[u8], offset: u64) -> io::Result<
 /// Reads every checksummed file in `dir` from the disk. A damaged file is repaired if it has an intact copy, and is
 /// otherwise only counted and logged.
 pub fn check_all(dir: &Path) -> Result<(), FileError> {
+    for name in names_uncached(dir)? {
+        match read(dir, &name) {
+            Err(FileError::Damaged { path }) => damage_log::record(&path, "it has no intact copy"),
+            read => drop(read?),
+        }
+    }
+    Ok(())
+}
+
+/// Lists the checksummed files in `dir`, and evicts them from the page cache.
+pub(super) fn names_uncached(dir: &Path) -> Result<Vec<String>, FileError> {
+    let mut names = Vec::new();
     for entry in fs::read_dir(dir).at(dir)? {
         let (path, mut start) = (entry.at(dir)?.path(), [0; MAGIC.len()]);
         let Some(name) = path.file_name().and_then(|name| name.to_str()).filter(|name| !name.contains('.')) else {
@@ -159,13 +171,10 @@ pub fn check_all(dir: &Path) -> Result<(), FileError> {
         evict_from_page_cache(&file);
         let middle = file.metadata().at(&path)?.len() / 2;
         if [0, middle].into_iter().any(|at| file.read_exact_at(&mut start, at).is_ok() && start == *MAGIC) {
-            match read(dir, name) {
-                Err(FileError::Damaged { path }) => damage_log::record(&path, "it has no intact copy"),
-                read => drop(read?),
-            }
+            names.push(name.to_owned());
         }
     }
-    Ok(())
+    Ok(names)
 }
 
 /// Encodes a file. Only data that can be recomputed reaches 4 MiB, so such files are not worth a second copy.

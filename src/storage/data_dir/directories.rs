@@ -15,6 +15,16 @@ pub(in crate::storage) fn create(dir: &Path) -> Result<(), FileError> {
     sync_dir(parent).at(parent)
 }
 
+/// The disk space that the readable files below `dir` take.
+pub(super) fn used_bytes(dir: &Path) -> u64 {
+    let bytes = |entry: fs::DirEntry| {
+        entry
+            .metadata()
+            .map_or(0, |facts| if facts.is_dir() { used_bytes(&entry.path()) } else { facts.blocks() * 512 })
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
+}
+
 /// Fsyncs every directory above `dir` on its file system, since this process or an operator may have just created any
 /// of them.
 pub(super) fn sync_ancestors(dir: &Path) -> Result<(), FileError> {

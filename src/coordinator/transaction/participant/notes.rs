@@ -45,19 +45,25 @@ impl Participant {
         }
     }
 
-    /// Restores the locks and votes from before a restart. Call it before anything else uses the coordinator.
-    pub fn restore_groups(&self) -> Result<(), StorageError> {
+    /// Restores the locks and votes from before a restart. Call it before anything else uses the coordinator. Those in
+    /// an outdated store are dropped, because recovery could commit a group again that the others ended long ago.
+    pub fn restore_groups(&self, is_outdated: bool) -> Result<(), StorageError> {
         self.ledger.restore()?;
-        let mut notes = Vec::new();
+        let (mut notes, mut dropped) = (Vec::new(), Vec::new());
         self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |key, note| {
             if !key.starts_with(PREFIX) {
                 return ControlFlow::Break(());
             }
             let number = key.last_chunk().map_or(0, |number| u32::from_be_bytes(*number));
             // A note that cannot be read is lost data.
-            notes.push((number, decode(note).unwrap_or(Note::Abstains)));
+            let note = decode(note).unwrap_or(Note::Abstains);
+            match is_outdated && !matches!(note, Note::Abstains | Note::Barred(_)) {
+                true => dropped.push(Bytes::copy_from_slice(key)),
+                false => notes.push((number, note)),
+            }
             ControlFlow::Continue(())
         })?;
+        self.forget_notes(dropped.into_iter());
         notes.extend(self.replica.is_rebuilding().then_some((0, Note::Abstains)));
         let mut state = self.state.lock();
         for (number, note) in notes {
