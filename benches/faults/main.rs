@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! benches/faults/run [--keys 200000] [--million 1000000] [--seconds 10] [--runs 3] [--times 20]
-//!                    [--only kill,wipe,cut,difference,takeover,regions,redis-benchmark]
+//!                    [--only kill,wipe,cut,difference,repair,takeover,regions,redis-benchmark]
 //! ```
 //!
 //! The benchmark runs three nodes of a release build (N=3, R=W=2), each in its own network namespace. Clients of every
@@ -23,21 +23,23 @@
 //! changed while the third node is down. The row shows how long anti-entropy takes to repair that node, and how many
 //! bytes the exchanges of all nodes transfer in that time.
 //!
-//! Further tables show what the clients of healthy nodes notice: see [`takeover`], [`regions`] and [`redis_benchmark`].
+//! Further tables show what the clients of healthy nodes notice: see [`repair`], [`takeover`], [`regions`] and
+//! [`redis_benchmark`].
 
 #[path = "../../compat-tests/harness/mod.rs"]
 #[expect(dead_code, reason = "shared with the tests, `cargo test --test compat`, which use the rest of it")]
 mod harness;
-mod load;
+mod clients;
 mod redis_benchmark;
 mod regions;
+mod repair;
 mod standstill;
 mod takeover;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clients::{Records, fill, held};
 use harness::cluster::Cluster;
 use harness::info;
-use load::{Load, fill, held};
 use standstill::Standstills;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -80,6 +82,9 @@ fn main() {
     if wanted(&matches, "difference") {
         converge(number("million"));
     }
+    if wanted(&matches, "repair") {
+        repair::measure(number("million"));
+    }
     if wanted(&matches, "takeover") {
         takeover::measure(Duration::from_secs(seconds), number("runs"), &standstills);
     }
@@ -99,11 +104,11 @@ fn command() -> Command {
         Arg::new("measure").long("measure").action(ArgAction::SetTrue).help("Does it"),
         Arg::new("bench").long("bench").action(ArgAction::SetTrue).hide(true),
         number("keys", "200000").help("Keys that are there before the fault"),
-        number("million", "1000000").help("Keys of the difference row"),
+        number("million", "1000000").help("Keys of the difference row, and fields of the repair table"),
         number("seconds", "10").help("How long the node is away; cut off: three times that"),
         number("runs", "3").help("Runs for each row of the takeover and regions tables"),
         number("times", "20").help("Runs of redis-benchmark, which alternate between a kill and a pause"),
-        Arg::new("only").long("only").default_value("kill,wipe,cut,difference,takeover,regions,redis-benchmark"),
+        Arg::new("only").long("only").default_value("kill,wipe,cut,difference,repair,takeover,regions,redis-benchmark"),
     ])
 }
 
@@ -124,13 +129,13 @@ fn measure_fault(fault: Fault, keys: usize, away: Duration, standstills: &Stands
     let mut cluster = cluster();
     let addresses = addresses(&cluster);
     fill(&addresses, 0..keys, 1);
-    let mut load = Load::start(&addresses, keys);
+    let (load, records) = clients::start(&addresses, keys);
     std::thread::sleep(away / 5);
-    load.begin();
+    records.begin();
     let others = [0, 1];
     std::thread::sleep(away);
-    let before = longest_gap(&load, others, standstills).0;
-    load.begin();
+    let before = longest_gap(&records, others, standstills).0;
+    records.begin();
     let begun = Instant::now();
     let name = match fault {
         Fault::Kill | Fault::Wipe => {
@@ -156,13 +161,13 @@ fn measure_fault(fault: Fault, keys: usize, away: Duration, standstills: &Stands
         }
     };
     let returned = Instant::now();
-    let whole = time_until_repaired(addresses[VICTIM], &load.acknowledged(), returned);
-    let (gap, ended) = longest_gap(&load, others, standstills);
-    let stood_still = others.map(|node| load.seen(node, NODES).gaps);
+    let whole = time_until_repaired(addresses[VICTIM], &records.acknowledged(), returned);
+    let (gap, ended) = longest_gap(&records, others, standstills);
+    let stood_still = others.map(|node| records.seen(node, NODES).gaps);
     let stood_still = stood_still.iter().flatten().map(|gap| standstills.within(gap.from, gap.to)).max();
-    let seen: Vec<_> = (0..NODES).map(|node| load.seen(node, NODES)).collect();
+    let seen: Vec<_> = (0..NODES).map(|node| records.seen(node, NODES)).collect();
     load.stop();
-    let lost = lost(&addresses, &load.acknowledged());
+    let lost = lost(&addresses, &records.acknowledged());
     println!(
         "| {name} | {} | {} | {} | {:.1} | {:.1} | {:.1} | {:.1} | {lost} | {} |",
         seen.iter().map(|seen| seen.done).sum::<u64>(),
@@ -177,8 +182,8 @@ fn measure_fault(fault: Fault, keys: usize, away: Duration, standstills: &Stands
 }
 
 /// The longest gap that a client of these nodes saw, and when it ended.
-fn longest_gap(load: &Load, nodes: [usize; 2], standstills: &Standstills) -> (Duration, Option<Instant>) {
-    nodes.map(|node| load.seen(node, NODES).longest_gap(standstills)).into_iter().max().unwrap_or_default()
+fn longest_gap(records: &Records, nodes: [usize; 2], standstills: &Standstills) -> (Duration, Option<Instant>) {
+    nodes.map(|node| records.seen(node, NODES).longest_gap(standstills)).into_iter().max().unwrap_or_default()
 }
 
 fn milliseconds(time: Duration) -> f64 {
@@ -243,7 +248,7 @@ fn converge(keys: usize) {
 fn change(address: SocketAddr, keys: &[usize]) {
     let mut connection = harness::resp::Connection::open(address).expect("a node accepts connections");
     for number in keys {
-        let reply = connection.ask(&["SET", &load::key(*number), &load::value(2)]);
+        let reply = connection.ask(&["SET", &clients::key(*number), &clients::value(2)]);
         assert_eq!(reply.to_string(), "+OK");
     }
 }

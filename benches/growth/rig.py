@@ -71,11 +71,23 @@ class Rig(ExitStack):
             wait_until("all nodes accept writes", lambda: all(node.client()("MSET", "a", 1, "b", 1) for node in self.cluster.nodes))
             self.push(starting.pop_all())
         self.ports = [node.port for node in self.cluster.nodes]
-        self.pids = [int(self.info("process_id", node)) for node in range(len(self.ports))]
+        self.pids = self.find_pids()
         time.sleep(0.5)
         before = self.cpu_s()
         time.sleep(0.5)
         self.idle_share: float = (self.cpu_s() - before) / 0.5
+
+    def find_pids(self) -> list[int]:
+        return [int(self.info("process_id", node)) for node in range(len(self.ports))]
+
+    def restart(self) -> None:
+        """Empties the nodes' caches. The operating system keeps their files in its own."""
+        self.wait_for_write_back()
+        for node in self.cluster.nodes:
+            node.end()
+        self.cluster.start(*range(len(self.ports)))
+        self.cluster.wait_until_healthy()
+        self.pids = self.find_pids()
 
     def cpu_s(self) -> float:
         """Sums the nodes' CPU clocks, whose IDs are computed as in clock_getcpuclockid(3). Ticks would be too coarse."""

@@ -102,6 +102,24 @@ def rescore(rig: Rig, size: int) -> Work:
     return partial(rig.send_each, [b"".join(b"ZADD zset %d m%d\r\n" % (draw(), draw()) for _ in range(100)) for _ in range(size // 500)])
 
 
+def at_random(command: str, is_cold: bool, rig: Rig, size: int) -> Work:
+    """Sends a command 100 times to the data set that its key names. `{0}` stands for a random element."""
+    rig.send_each(data.requests(command.split()[1], size))
+    if is_cold:
+        rig.restart()
+    return partial(rig.send_each, [f"{command.format(at)}\r\n".encode() for at in random.Random(1).sample(range(size), 100)])
+
+
+def extend_expiry(rig: Rig, size: int) -> Work:
+    rig.send_each([*data.requests("list", size), b"EXPIRE list 3600\r\n"])
+    return partial(rig.send_each, [b"EXPIRE list 3600\r\n"] * 100)
+
+
+# These commands also run on collections whose pages are not in memory.
+COLD = (
+    *("HSET hash m{0} 1", "HGET hash m{0}", "SADD set new{0}", "LPUSH list 1", "LRANGE list {0} {0}"),
+    *("ZADD zset {0}.5 m{0}", "ZRANK zset m{0}", "ZRANGE zset {0} {0}", "ZRANGEBYSCORE zset {0} inf LIMIT 0 10"),
+)
 SMALL = ("--maxmemory", "256mb")
 
 # Each has a title, the settings of its nodes, and whether its cost should be linear. n is the size.
@@ -123,4 +141,7 @@ WORKLOADS: list[tuple[str, tuple[str, ...], bool, Callable[[Rig, int], Work]]] =
     ("export of a hash", (), True, export_rdb),
     ("import of a hash", (), True, import_rdb),
     ("a ring change copies a hash", (), True, copy),
+    ("100 times `WATCH` on a hash", (), False, partial(at_random, "WATCH hash", False)),
+    ("100 extensions of a list's expiry", (), False, extend_expiry),
+    *((f"100 times `{line.split()[0]}` after a restart", ("--index-bytes", "32mb"), False, partial(at_random, line, True)) for line in COLD),
 ]

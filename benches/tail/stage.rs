@@ -247,6 +247,10 @@ impl Stage {
         let verb = if has_ended { "took" } else { "was still running after" };
         self.facts.push(format!("The join {verb} {:.1} s.", (self.now() - begun).as_secs_f64()));
         self.last(begun, 10.0);
+        if has_ended {
+            let begun = self.begin("after the join, while any old copies are removed");
+            self.last(begun, 10.0);
+        }
         Ok(())
     }
 

@@ -11,15 +11,16 @@
 //! relative to individual packets. `compat-tests/soak-processes` keeps running these tests with new seeds.
 
 mod history;
-mod load;
 mod storm;
+mod writers;
 
 use crate::harness::cluster::Cluster;
+use crate::harness::load::Load;
 use crate::harness::random::Random;
 use crate::harness::wait;
-use load::{Histories, Load};
 use std::time::{Duration, Instant};
 use storm::Fault;
+use writers::{Histories, Writer};
 
 const NODES: usize = 5;
 /// Writes acknowledged under each fault, and again after it.
@@ -64,7 +65,7 @@ fn soak() {
 fn run(cluster: &mut Cluster, seed: u64) -> (usize, usize) {
     println!("seed {seed}; again: compat-tests/soak-processes --seed {seed} --minutes 0");
     let mut random = Random::new(seed);
-    let load = Load::start(cluster, seed, &format!("run-{seed}"));
+    let load = writers::start(cluster, seed, &format!("run-{seed}"));
     load.wait_for(WRITES_PER_FAULT);
     for fault in Fault::each(&mut random, NODES) {
         inject_faults(cluster, &load, &[fault]);
@@ -83,7 +84,7 @@ fn run(cluster: &mut Cluster, seed: u64) -> (usize, usize) {
 }
 
 /// Injects the faults one by one, and then heals them in the same order. Clients write between the steps.
-fn inject_faults(cluster: &mut Cluster, load: &Load, faults: &[Fault]) {
+fn inject_faults(cluster: &mut Cluster, load: &Load<Writer>, faults: &[Fault]) {
     let begun = Instant::now();
     for fault in faults {
         fault.begin(cluster);

@@ -4,8 +4,8 @@
 //! errors only on connections to a node that was killed.
 //! `MOVING_RING_KEYS=200000` runs the same tests with that many additional keys.
 
+mod clients;
 mod dead_nodes;
-mod load;
 mod queued_writes;
 mod transfers;
 
@@ -13,7 +13,7 @@ use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::disk::BadDisk;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
-use load::{Load, Observations};
+use clients::{Clients, Observations};
 use std::net::SocketAddr;
 
 /// The number of keys that are written before the ring changes, and never modified.
@@ -22,11 +22,11 @@ fn keys() -> usize {
 }
 
 /// Starts a cluster with those keys, and a load on it.
-fn loaded(nodes: usize) -> (Cluster, Load) {
+fn loaded(nodes: usize) -> (Cluster, Clients) {
     with_load(Cluster::start(nodes, &[]))
 }
 
-fn with_load(cluster: Cluster) -> (Cluster, Load) {
+fn with_load(cluster: Cluster) -> (Cluster, Clients) {
     let mut connection = cluster.connect(0);
     let all: Vec<usize> = (0..keys()).collect();
     for numbers in all.chunks(500) {
@@ -35,7 +35,7 @@ fn with_load(cluster: Cluster) -> (Cluster, Load) {
             .for_each(|n| connection.send(&["SET", &format!("old:{n}"), &n.to_string()]).expect("send succeeds"));
         numbers.iter().for_each(|_| assert_eq!(connection.receive().expect("it answers").to_string(), "+OK"));
     }
-    let load = Load::start(addresses(&cluster, &(0..cluster.nodes.len()).collect::<Vec<_>>()));
+    let load = Clients::start(addresses(&cluster, &(0..cluster.nodes.len()).collect::<Vec<_>>()));
     load.wait_for(200);
     (cluster, load)
 }
@@ -55,7 +55,7 @@ fn check(cluster: &Cluster, nodes: &[usize], observed: &Observations) {
     assert_eq!(observed.errors, [""; 0], "clients saw errors");
     assert_eq!(observed.hidden, [""; 0], "acknowledged writes were hidden");
     // As with plain writes, the outcome can be unknown if the node that ran a transaction was killed.
-    let failure = observed.ledger.errors.iter().find(|error| !error.contains(load::FORWARD_LOST));
+    let failure = observed.ledger.errors.iter().find(|error| !error.contains(clients::FORWARD_LOST));
     assert_eq!(failure, None, "a transaction failed");
     observed.ledger.check(&mut cluster.connect(nodes[0]));
     let old = (0..keys()).map(|n| (format!("old:{n}"), n as u64));

@@ -13,6 +13,7 @@
 //!   ([`cluster::Cluster::start_linked`]).
 //! - A node has the server's default settings, except for its addresses and those that the test passes.
 //! - [`faketime`] gives a node a wrong clock, which can be changed while the node runs.
+//! - [`load::Load`] runs clients in the background.
 //! - [`relay::Relay`] delays the traffic to a node.
 //! - [`reference::Reference`] starts a real Redis or Valkey to compare with.
 //! - [`resp`] is a client written for these tests, so that a lenient client library cannot hide an error.
@@ -26,6 +27,7 @@ pub mod faketime;
 pub mod http;
 pub mod info;
 pub mod links;
+pub mod load;
 pub mod network;
 pub mod node;
 pub mod panics;

@@ -2,7 +2,7 @@
 //! explains why.
 
 mod damage;
-pub mod load;
+pub mod writers;
 mod loss;
 mod queue;
 mod refusals;
@@ -10,7 +10,6 @@ mod refusals;
 use crate::harness::cluster::Cluster;
 use crate::harness::permits::alone;
 use crate::harness::resp::{Connection, Value, request};
-use load::Load;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -27,7 +26,7 @@ const STOPS: usize = 5;
 #[test]
 fn killing_a_node_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(3, &[]);
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     cluster.nodes[2].kill9();
     load.wait_for(WRITES_PER_PHASE);
@@ -51,7 +50,7 @@ fn killing_a_node_loses_no_acknowledged_write() {
 fn killing_all_nodes_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.set_policy(0, 3, "N 2 R 1 W 1");
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     cluster.nodes.iter_mut().for_each(|node| node.kill9());
     let results = load.stop();
@@ -105,7 +104,7 @@ fn a_killed_node_recounts_its_keys_in_the_background() {
 #[test]
 fn killing_nodes_in_turn_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(3, &[]);
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     for round in 0..6 {
         load.wait_for(WRITES_PER_PHASE / 2);
         cluster.nodes[round % 3].kill9();
@@ -123,7 +122,7 @@ fn killing_nodes_in_turn_loses_no_acknowledged_write() {
 fn a_killed_single_node_keeps_what_it_acknowledged() {
     for appendfsync in ["always", "everysec", "no"] {
         let mut cluster = Cluster::single(&[("appendfsync", appendfsync)]);
-        let load = Load::start(&cluster);
+        let load = writers::start(&cluster);
         for _ in 0..3 {
             load.wait_for(WRITES_PER_PHASE / 2);
             cluster.nodes[0].kill9();
@@ -138,7 +137,7 @@ fn a_killed_single_node_keeps_what_it_acknowledged() {
 #[test]
 fn killing_the_coordinator_of_forwarded_requests_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(5, &[]);
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     cluster.nodes[4].kill9();
     load.wait_for(WRITES_PER_PHASE);
@@ -225,7 +224,7 @@ fn a_killed_node_binds_its_ports_again_at_once() {
 #[test]
 fn a_clean_stop_under_load_loses_nothing() {
     let mut cluster = Cluster::start(3, &[]);
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     assert_eq!(cluster.nodes[1].sigterm().code(), Some(0));
     load.wait_for(WRITES_PER_PHASE);

@@ -12,7 +12,7 @@ use crate::harness::permits::alone;
 use crate::harness::resp::Value;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::wait;
-use crate::storage::crash_recovery::load::{Load, Observations};
+use crate::storage::crash_recovery::writers::{self, Observations};
 use crate::storage::transfers::Transfers;
 use std::time::{Duration, Instant};
 
@@ -81,7 +81,7 @@ fn other_nodes_take_the_writes_while_one_is_low_on_disk_space() {
     let Some((cluster, disk)) = on_a_small_disk("24mb") else { return };
     assert!(info(&cluster, BAD, "disk_free_bytes") <= (DISK_MEBIBYTES as i64) << 20);
     let transfers = Transfers::start(&cluster);
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     disk.fill_up_to(20 << 20);
     wait_until_writable(&cluster, false);
@@ -133,7 +133,7 @@ fn a_node_recovers_from_a_completely_full_disk() {
     let Some((cluster, disk)) = on_a_small_disk("0") else { return };
     let pid = cluster.nodes[BAD].pid();
     let transfers = Transfers::start(&cluster);
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     disk.fill_up_to(0);
     wait_until_writable(&cluster, false);
@@ -188,7 +188,7 @@ fn data_dropped_by_a_failed_fsync_is_rewritten() {
     for appendfsync in ["everysec", "always"] {
         let Some(disk) = BadDisk::new() else { return };
         let mut cluster = single_node_on(&disk, appendfsync);
-        let load = Load::start(&cluster);
+        let load = writers::start(&cluster);
         load.wait_for(WRITES_PER_PHASE);
         cluster.connect(0).ask(&["SET", "large", &"x".repeat(3 << 20)]);
         disk.fail();
@@ -235,7 +235,7 @@ fn a_node_killed_while_fsyncs_fail_reports_its_lost_writes() {
     for appendfsync in ["everysec", "always"] {
         let Some(disk) = BadDisk::new() else { return };
         let mut cluster = single_node_on(&disk, appendfsync);
-        let load = Load::start(&cluster);
+        let load = writers::start(&cluster);
         load.wait_for(WRITES_PER_PHASE);
         disk.fail();
         wait_until_writable(&cluster, false);
@@ -266,7 +266,7 @@ fn a_node_recovers_from_failed_fsyncs() {
     cluster.nodes[BAD].environment = disk.environment();
     cluster.start_all();
     let transfers = Transfers::start(&cluster);
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     load.wait_for(WRITES_PER_PHASE);
     disk.fail();
     wait_until_writable(&cluster, false);

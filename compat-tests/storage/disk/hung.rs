@@ -8,7 +8,7 @@ use crate::harness::info::total;
 use crate::harness::resp::Connection;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::wait;
-use crate::storage::crash_recovery::load::Load;
+use crate::storage::crash_recovery::writers;
 use crate::storage::transfers::Transfers;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -43,7 +43,7 @@ fn a_node_with_a_hung_disk_leaves_its_work_to_the_others_and_returns() {
     wait_until_writable(&cluster, false);
     assert_eq!(get(admin, "/readyz", ""), (503, "the disk has stalled\n".to_owned()));
     wait_for_other_sentinels(sentinels[0], 1);
-    let load = Load::start(&cluster);
+    let load = writers::start(&cluster);
     cluster.connect(1).done("ACL SETUSER late on nopass");
     cluster.connect(BAD).done("AUTH late any");
     assert!(cluster.connect(BAD).run("ACL DELUSER late").error().contains("nothing changed"));
@@ -70,7 +70,7 @@ fn a_node_with_a_hung_disk_leaves_its_work_to_the_others_and_returns() {
 
 /// Writes while a renewal of the clock lease takes longer than the lease lasts.
 fn assert_slowness_causes_no_errors(cluster: &Cluster, disk: &BadDisk) {
-    let load = Load::start(cluster);
+    let load = writers::start(cluster);
     load.wait_for(WRITES_PER_PHASE);
     disk.slow(5500);
     std::thread::sleep(Duration::from_secs(5));

@@ -11,14 +11,12 @@
 //!   counts as an error, and is recorded with the node's index.
 
 use super::transfers::{Ledger, Transfers};
+use crate::harness::load::{Client, Load, connect};
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
-use crate::harness::wait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// The number of clients.
@@ -31,14 +29,6 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub const FORWARD_LOST: &str = "the node this request was forwarded to did not answer";
 /// The pause after an attempt to connect.
 const PAUSE: Duration = Duration::from_millis(10);
-
-#[derive(Default)]
-struct Shared {
-    nodes: Mutex<Vec<SocketAddr>>,
-    stop: AtomicBool,
-    writes: AtomicU64,
-    observed: Mutex<Observations>,
-}
 
 /// What the clients have observed.
 #[derive(Debug, Default)]
@@ -54,136 +44,131 @@ pub struct Observations {
 }
 
 /// A load on a changing set of nodes.
-pub struct Load {
-    shared: Arc<Shared>,
-    workers: Vec<JoinHandle<()>>,
+pub struct Clients {
+    nodes: Arc<Mutex<Vec<SocketAddr>>>,
+    workers: Load<Worker>,
     transfers: Transfers,
 }
 
-impl Load {
+impl Clients {
     /// Starts clients that use these nodes.
-    pub fn start(nodes: Vec<SocketAddr>) -> Load {
-        let transfers = Transfers::start(nodes.clone());
-        let shared = Arc::new(Shared { nodes: Mutex::new(nodes), ..Shared::default() });
-        let worker = |number: usize| {
-            let shared = shared.clone();
-            std::thread::spawn(move || Worker::new(shared, number).work())
-        };
-        Load { workers: (0..WORKERS).map(worker).collect(), shared, transfers }
+    pub fn start(nodes: Vec<SocketAddr>) -> Clients {
+        let (transfers, nodes) = (Transfers::start(nodes.clone()), Arc::new(Mutex::new(nodes)));
+        let workers = Load::start((0..WORKERS).map(|number| Worker::new(nodes.clone(), number)));
+        Clients { nodes, workers, transfers }
     }
 
     /// Directs new connections to these nodes. Open connections are used until they break.
     pub fn turn_to(&self, nodes: Vec<SocketAddr>) {
         self.transfers.turn_to(nodes.clone());
-        *self.shared.nodes.lock().expect("no worker panicked") = nodes;
+        *self.nodes.lock().expect("no worker panicked") = nodes;
     }
 
     /// Waits until this many more writes were acknowledged, and some transactions.
-    pub fn wait_for(&self, writes: u64) {
-        let goal = self.shared.writes.load(Ordering::Relaxed) + writes;
+    pub fn wait_for(&self, writes: usize) {
+        self.workers.wait_for(writes);
         self.transfers.wait_for(10);
-        let reached = || self.shared.writes.load(Ordering::Relaxed) >= goal;
-        wait::until(&format!("{writes} more writes are acknowledged"), 60, reached);
     }
 
     /// Stops the clients, and returns what they have observed.
     pub fn stop(self) -> Observations {
-        self.shared.stop.store(true, Ordering::Relaxed);
-        self.workers.into_iter().for_each(|worker| worker.join().expect("a worker does not panic"));
-        let observed = std::mem::take(&mut *self.shared.observed.lock().expect("no worker panicked"));
+        let observed = self.workers.stop();
         Observations { ledger: self.transfers.stop(), ..observed }
     }
 }
 
 struct Worker {
-    shared: Arc<Shared>,
+    nodes: Arc<Mutex<Vec<SocketAddr>>>,
     number: usize,
     random: Random,
     /// The connection for writes.
     writes: Option<(SocketAddr, Connection)>,
     /// The connection for reads, which is replaced occasionally.
     reads: Option<(SocketAddr, Connection)>,
-    acknowledged: BTreeMap<String, u64>,
+    observed: Observations,
     /// Numbers that may have been written, or may yet be.
     unsure: BTreeSet<u64>,
     next: u64,
 }
 
+impl Client for Worker {
+    type Observations = Observations;
+
+    fn step(&mut self) -> bool {
+        let [key, other] = [(); 2].map(|()| format!("w{}:{}", self.number, self.random.below(KEYS)));
+        let is_acknowledged = self.write(&key);
+        self.read(&key);
+        self.read(&other);
+        if self.random.below(20) == 0 {
+            self.reads = None;
+        }
+        is_acknowledged
+    }
+
+    fn report(self, all: &mut Observations) {
+        all.errors.extend(self.observed.errors);
+        all.hidden.extend(self.observed.hidden);
+        all.acknowledged.extend(self.observed.acknowledged);
+    }
+}
+
 impl Worker {
-    fn new(shared: Arc<Shared>, number: usize) -> Worker {
+    fn new(nodes: Arc<Mutex<Vec<SocketAddr>>>, number: usize) -> Worker {
         let random = Random::new(number as u64 + 1);
         Worker {
-            shared,
+            nodes,
             number,
             random,
             writes: None,
             reads: None,
-            acknowledged: BTreeMap::new(),
+            observed: Observations::default(),
             unsure: BTreeSet::new(),
             next: 1,
         }
     }
 
-    fn work(mut self) {
-        while !self.shared.stop.load(Ordering::Relaxed) {
-            let key = format!("w{}:{}", self.number, self.random.below(KEYS));
-            self.write(&key);
-            self.read(&key);
-            let other = format!("w{}:{}", self.number, self.random.below(KEYS));
-            self.read(&other);
-            if self.random.below(20) == 0 {
-                self.reads = None;
-            }
-        }
-        self.shared.observed.lock().expect("no worker panicked").acknowledged.append(&mut self.acknowledged);
-    }
-
-    fn write(&mut self, key: &str) {
-        let Some((node, mut connection)) = self.writes.take().or_else(|| self.open()) else { return };
+    fn write(&mut self, key: &str) -> bool {
+        let Some((node, mut connection)) = self.writes.take().or_else(|| self.open()) else { return false };
         let number = self.next;
         self.next += 1;
         match connection.try_ask(&["SET", key, &number.to_string()]) {
             Ok(Value::Simple(_)) => {
-                self.acknowledged.insert(key.to_owned(), number);
-                self.shared.writes.fetch_add(1, Ordering::Relaxed);
+                self.observed.acknowledged.insert(key.to_owned(), number);
                 self.writes = Some((node, connection));
+                return true;
             }
             // The write was forwarded to a node that was killed.
             Ok(Value::Error(error)) if error.contains(FORWARD_LOST) => drop(self.unsure.insert(number)),
-            Ok(reply) => self.record_error(format!("{node}: SET {key}: {reply}")),
+            Ok(reply) => self.observed.errors.push(format!("{node}: SET {key}: {reply}")),
             // The connection broke, so the outcome is unknown.
             Err(_) => drop(self.unsure.insert(number)),
         }
+        false
     }
 
     fn read(&mut self, key: &str) {
-        let Some(last) = self.acknowledged.get(key).copied() else { return };
+        let Some(last) = self.observed.acknowledged.get(key).copied() else { return };
         let Some((node, mut connection)) = self.reads.take().or_else(|| self.open()) else { return };
         match connection.try_ask(&["GET", key]) {
             Ok(reply @ (Value::Bulk(_) | Value::Nil)) => {
                 let shown = if let Value::Bulk(_) = &reply { reply.text().parse().ok() } else { None };
                 if shown.is_none_or(|shown: u64| shown < last && !self.unsure.contains(&shown)) {
                     let hidden = format!("{node}: GET {key}: {reply} where {last} was acknowledged");
-                    self.shared.observed.lock().expect("no worker panicked").hidden.push(hidden);
+                    self.observed.hidden.push(hidden);
                 }
                 self.reads = Some((node, connection));
             }
-            Ok(reply) => self.record_error(format!("{node}: GET {key}: {reply}")),
+            Ok(reply) => self.observed.errors.push(format!("{node}: GET {key}: {reply}")),
             Err(_) => {}
         }
     }
 
-    fn record_error(&self, error: String) {
-        self.shared.observed.lock().expect("no worker panicked").errors.push(error);
-    }
-
     fn open(&mut self) -> Option<(SocketAddr, Connection)> {
-        let nodes = self.shared.nodes.lock().expect("no worker panicked").clone();
+        let nodes = self.nodes.lock().expect("no worker panicked").clone();
         let node = nodes[self.random.below(nodes.len())];
-        let opened = Connection::open(node);
-        let patient = opened.and_then(|open| open.socket().set_read_timeout(Some(PATIENCE)).map(|()| open));
+        let opened = connect(node, PATIENCE);
         // The pause also ensures that the next write, which may use another node, falls in a later millisecond.
         std::thread::sleep(PAUSE);
-        patient.ok().map(|connection| (node, connection))
+        opened.map(|connection| (node, connection))
     }
 }

@@ -1,11 +1,11 @@
 //! Clients that time every operation. Each client uses its own keys.
 
+use crate::harness::load::{Client, Load};
 use crate::harness::resp::{Connection, Value};
 use crate::standstill::Standstills;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// There are few clients, so that a gap is not merely a wait for one of two busy cores.
@@ -91,11 +91,11 @@ pub struct Gap {
     pub to: Instant,
 }
 
-struct Shared {
-    stop: AtomicBool,
+/// What the clients have recorded so far.
+pub struct Records {
     /// The highest version acknowledged, for each key.
     acknowledged: Vec<AtomicU64>,
-    /// Each client's results since [`Load::begin`].
+    /// Each client's results since [`Records::begin`].
     seen: Vec<Mutex<Seen>>,
 }
 
@@ -107,36 +107,33 @@ impl Seen {
     }
 }
 
-/// A load in which every client alternately sets and gets one of its keys.
-pub struct Load {
-    shared: Arc<Shared>,
-    clients: Vec<JoinHandle<()>>,
+/// Starts clients on every node, over keys that hold version 1.
+pub fn start(addresses: &[SocketAddr], keys: usize) -> (Load<TimedClient>, Arc<Records>) {
+    let clients = addresses.len() * CLIENTS_PER_NODE;
+    let records = Arc::new(Records {
+        acknowledged: (0..keys).map(|_| AtomicU64::new(1)).collect(),
+        seen: (0..clients).map(|_| Mutex::default()).collect(),
+    });
+    let client = |number: usize| TimedClient {
+        records: records.clone(),
+        number,
+        address: addresses[number % addresses.len()],
+        connection: None,
+        turn: 0,
+        last_reply: Instant::now(),
+    };
+    (Load::start((0..clients).map(client)), records)
 }
 
-impl Load {
-    /// Starts clients on every node, over keys that hold version 1.
-    pub fn start(addresses: &[SocketAddr], keys: usize) -> Load {
-        let clients = addresses.len() * CLIENTS_PER_NODE;
-        let shared = Arc::new(Shared {
-            stop: AtomicBool::new(false),
-            acknowledged: (0..keys).map(|_| AtomicU64::new(1)).collect(),
-            seen: (0..clients).map(|_| Mutex::default()).collect(),
-        });
-        let start = |client: usize| {
-            let (shared, address) = (shared.clone(), addresses[client % addresses.len()]);
-            std::thread::spawn(move || run(&shared, client, clients, address))
-        };
-        Load { clients: (0..clients).map(start).collect(), shared }
-    }
-
+impl Records {
     /// Forgets what the clients have seen so far.
     pub fn begin(&self) {
-        self.shared.seen.iter().for_each(|seen| *seen.lock().expect("no client panicked") = Seen::default());
+        self.seen.iter().for_each(|seen| *seen.lock().expect("no client panicked") = Seen::default());
     }
 
     /// Combines the results of a node's clients.
     pub fn seen(&self, node: usize, nodes: usize) -> Seen {
-        let mine = self.shared.seen.iter().skip(node).step_by(nodes);
+        let mine = self.seen.iter().skip(node).step_by(nodes);
         mine.map(|seen| seen.lock().expect("no client panicked").clone()).fold(Seen::default(), |sum, seen| Seen {
             done: sum.done + seen.done,
             failed: sum.failed + seen.failed,
@@ -146,52 +143,55 @@ impl Load {
 
     /// The highest acknowledged version of every key.
     pub fn acknowledged(&self) -> Vec<u64> {
-        self.shared.acknowledged.iter().map(|version| version.load(Ordering::Acquire)).collect()
-    }
-
-    /// Stops the clients.
-    pub fn stop(&mut self) {
-        self.shared.stop.store(true, Ordering::Relaxed);
-        self.clients.drain(..).for_each(|client| client.join().expect("a client does not panic"));
+        self.acknowledged.iter().map(|version| version.load(Ordering::Acquire)).collect()
     }
 }
 
-fn run(shared: &Shared, client: usize, clients: usize, address: SocketAddr) {
-    let mut connection = None;
-    let mut last = Instant::now();
-    // The prime stride below visits the client's keys in a scattered order.
-    let mine = shared.acknowledged.len() / clients;
-    for turn in 0u64.. {
-        if shared.stop.load(Ordering::Relaxed) {
-            return;
-        }
-        let Some(open) = connection.take().or_else(|| Connection::open(address).ok()) else {
+/// Alternately sets and gets one of its keys.
+pub struct TimedClient {
+    records: Arc<Records>,
+    number: usize,
+    address: SocketAddr,
+    connection: Option<Connection>,
+    turn: usize,
+    last_reply: Instant,
+}
+
+impl Client for TimedClient {
+    /// The benchmark reads the [`Records`] while the clients run.
+    type Observations = ();
+
+    fn step(&mut self) -> bool {
+        let Some(open) = self.connection.take().or_else(|| Connection::open(self.address).ok()) else {
             std::thread::sleep(RECONNECT_AFTER);
-            continue;
+            return false;
         };
-        let number = (turn as usize).wrapping_mul(7919) % mine * clients + client;
-        let (open, good) = operate(shared, open, number, turn + 2);
-        let mut seen = shared.seen[client].lock().expect("no client panicked");
-        match good {
-            true => {
-                seen.done += 2;
-                let now = Instant::now();
-                if now - last >= GAP_MIN {
-                    seen.gaps.push(Gap { from: last, to: now });
-                }
-                last = now;
-            }
-            false => seen.failed += 1,
+        self.turn += 1;
+        // The prime stride visits the client's keys in a scattered order.
+        let clients = self.records.seen.len();
+        let key = self.turn * 7919 % (self.records.acknowledged.len() / clients) * clients + self.number;
+        let (open, has_succeeded) = operate(&self.records, open, key, self.turn as u64 + 1);
+        self.connection = open;
+        let mut seen = self.records.seen[self.number].lock().expect("no client panicked");
+        if has_succeeded {
+            let gap = Gap { from: self.last_reply, to: Instant::now() };
+            seen.done += 2;
+            seen.gaps.extend((gap.to - gap.from >= GAP_MIN).then_some(gap));
+            self.last_reply = gap.to;
+        } else {
+            seen.failed += 1;
         }
-        connection = open;
+        has_succeeded
     }
+
+    fn report(self, (): &mut ()) {}
 }
 
 /// Sends one `SET` and one `GET`. Returns the connection if it is still open, and whether both succeeded.
-fn operate(shared: &Shared, mut open: Connection, number: usize, version: u64) -> (Option<Connection>, bool) {
+fn operate(records: &Records, mut open: Connection, number: usize, version: u64) -> (Option<Connection>, bool) {
     let key = key(number);
     match open.try_ask(&["SET", &key, &value(version)]) {
-        Ok(Value::Simple(_)) => shared.acknowledged[number].fetch_max(version, Ordering::AcqRel),
+        Ok(Value::Simple(_)) => records.acknowledged[number].fetch_max(version, Ordering::AcqRel),
         Ok(_) => return (Some(open), false),
         Err(_) => return (None, false),
     };
