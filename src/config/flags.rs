@@ -255,7 +255,7 @@ fn flag(setting: &'static Setting) -> Arg {
 /// The text of `--version`. The format version rises with each release that stores data that the previous release
 /// cannot read.
 fn version() -> &'static str {
-    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 5)")
+    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 6)")
 }
 
 #[cfg(test)]
@@ -340,6 +340,6 @@ mod tests {
         }
         assert!(!long.contains("--appendonly"));
         assert_eq!(read("--version"), Ok(Flags::Print(format!("dynamis-server {}\n", version()))));
-        assert!(version().ends_with(", format version 5)") && version().contains(env!("DYNAMIS_COMMIT")));
+        assert!(version().ends_with(", format version 6)") && version().contains(env!("DYNAMIS_COMMIT")));
     }
 }
