@@ -44,6 +44,7 @@
 //! - A node that lacks a majority waits for twice `request-timeout-ms`, unless a peer confirms a network partition.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
+pub mod caller;
 pub mod request;
 pub mod first_homes;
 pub mod backlog;
@@ -82,6 +83,7 @@ use crate::runtime::env::boxed;
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::policy::Lane;
 use arc_swap::Guard;
+use caller::CallerState;
 use deliveries::Deliveries;
 use eviction::Eviction;
 use first_homes::FirstHomes;
@@ -103,13 +105,14 @@ use request::overdue::Overdue;
 use request::read_budget::ReadBudget;
 use scan::local_keys::LocalKeys;
 use scan::local_scans::LocalScans;
-use snapshot::Snapshots;
+use snapshot::{Snapshot, Snapshots};
 use stats::CoordinatorStats;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use transaction::executor::Executor;
 use transaction::locks::Locks;
+use transaction::open::Open;
 use transaction::participant::Participant;
 use transaction::routing::Routing;
 use write_gate::WriteGate;
@@ -117,8 +120,8 @@ use write_gate::WriteGate;
 /// The caller of a batch, and its options.
 #[derive(Clone, Copy, Default)]
 pub struct Caller<'a> {
-    /// Records the acknowledgements of the caller's writes; `None` if they are not needed.
-    pub acks: Option<&'a AckLog>,
+    /// The state that outlasts the batch; `None` if the caller keeps none.
+    pub state: Option<&'a CallerState>,
     /// The caller's memory budget for large values. With `None`, they are neither counted nor limited.
     pub read_budget: Option<&'a Arc<ReadBudget>>,
     /// Whether reads may return their objects [undecoded](crate::dynamo::message::operation::Outcome::Packed).
@@ -127,6 +130,30 @@ pub struct Caller<'a> {
     pub holds_locks: bool,
     /// Identifies a forwarded batch whose writes have to be recorded.
     pub ticket: Option<&'a Arc<Ticket>>,
+}
+
+impl<'a> Caller<'a> {
+    /// The log for the acknowledgements of the caller's writes.
+    #[inline]
+    pub fn acks(&self) -> Option<&'a AckLog> {
+        self.state.map(|state| &state.acks)
+    }
+
+    /// See [`CallerState::transaction`].
+    #[inline]
+    pub fn transaction(&self) -> Option<Arc<Open>> {
+        self.state?.transaction()
+    }
+
+    /// See [`CallerState::snapshot`].
+    pub fn snapshot(&self) -> Option<Arc<Snapshot>> {
+        self.state?.snapshot()
+    }
+
+    /// See [`CallerState::writer`].
+    pub fn writer(&self) -> u64 {
+        self.state.map_or(0, CallerState::writer)
+    }
 }
 
 /// Runs requests on this node. Shared by all connections and by the peer links.
@@ -200,7 +227,7 @@ impl Coordinator {
         let run_write = |own: Weak<Coordinator>| {
             move |operation| {
                 let own = own.upgrade();
-                boxed(async move { own?.run(vec![operation], &AckLog::default()).await.pop() })
+                boxed(async move { own?.run(vec![operation], &CallerState::default()).await.pop() })
             }
         };
         Arc::new_cyclic(|own| Coordinator {

@@ -20,7 +20,7 @@ pub mod tracking;
 pub mod transaction;
 pub mod waiters;
 
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::key::StorageKey;
 use crate::domain::key::databases::Databases;
@@ -134,8 +134,8 @@ pub struct Session {
     /// The position of the push queue when the current command changed the subscriptions, protocol or `MONITOR` mode,
     /// or 0 if it changed none. Earlier messages are written before the command's reply, and later ones after it.
     pub after: u64,
-    /// Which replicas acknowledged this connection's writes, for WAIT.
-    pub acks: Arc<AckLog>,
+    /// What the coordinator keeps about this connection between its batches.
+    pub caller: Arc<CallerState>,
     /// Limits the memory that the client's requests may use for large values. It is unlimited by default.
     pub read_budget: Arc<ReadBudget>,
     /// The commands queued since `MULTI`, or `None` outside a transaction.
@@ -164,8 +164,12 @@ impl Session {
 
     /// A session for a script of this connection, with the same user, database and quorums.
     pub fn for_script(&self) -> Session {
-        let mut session =
-            Session::with(self.client.alias(), (self.user.clone(), true), self.acks.clone(), self.read_budget.clone());
+        let mut session = Session::with(
+            self.client.alias(),
+            (self.user.clone(), true),
+            self.caller.clone(),
+            self.read_budget.clone(),
+        );
         session.swap_scope(self.scope());
         (session.protocol, session.is_script) = (self.protocol, true);
         session.tracking = self.tracking.as_ref().map(|tracking| Box::new(tracking.for_script()));
@@ -175,7 +179,7 @@ impl Session {
     fn with(
         client: Entry,
         (user, authenticated): (Arc<User>, bool),
-        acks: Arc<AckLog>,
+        caller: Arc<CallerState>,
         read_budget: Arc<ReadBudget>,
     ) -> Session {
         Session {
@@ -196,7 +200,7 @@ impl Session {
             subscriptions: Counts::default(),
             is_monitor: false,
             after: 0,
-            acks,
+            caller,
             read_budget,
             transaction: None,
             changed: None,
@@ -221,7 +225,7 @@ impl Session {
 
     /// The database mapping for backup reads, which is that of the connection's snapshot if it has one.
     pub fn backup_databases(&self) -> Databases {
-        self.acks.snapshot().map_or(self.databases, |snapshot| snapshot.layout.databases)
+        self.caller.snapshot().map_or(self.databases, |snapshot| snapshot.layout.databases)
     }
 
     /// Restores the scope of a restarted command, and returns the previous scope.
@@ -255,14 +259,14 @@ impl Session {
         self.end_transaction();
         self.watches.take();
         self.stop_tracking();
-        self.acks.set_snapshot(None);
+        self.caller.set_snapshot(None);
         self.client.reset();
     }
 
     /// Turns `CLIENT TRACKING` off.
     pub fn stop_tracking(&mut self) {
         self.tracking = None;
-        self.acks.set_writer(0);
+        self.caller.set_writer(0);
     }
 
     /// Switches the protocol of all later replies and pushed messages.

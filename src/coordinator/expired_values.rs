@@ -15,7 +15,7 @@
 //! - The work does not use the background budget, because it has to keep up with the clients.
 
 use super::Coordinator;
-use super::request::acks::AckLog;
+use super::caller::CallerState;
 use super::request::placement::homes;
 use crate::domain::collection::{Change, Kind, Write};
 use crate::domain::key::{DATABASES, StorageKey};
@@ -59,8 +59,8 @@ const BATCH_BYTES: usize = 4 << 20;
 impl Coordinator {
     /// Runs forever.
     pub async fn replace_expired_values(self: Arc<Self>) {
-        let (replica, acks) = (&self.replica, AckLog::default());
-        acks.set_background();
+        let (replica, caller) = (&self.replica, CallerState::default());
+        caller.set_background();
         let mut patient_until = [Instant::now(); DATABASES as usize];
         loop {
             sleep(PAUSE).await;
@@ -76,7 +76,7 @@ impl Coordinator {
                 let is_patient = !is_urgent && Instant::now() < patient_until;
                 let patience_ms = if is_patient { SPLIT_PATIENCE.as_millis() as u64 } else { 0 };
                 if self.may_replace_expired() {
-                    self.replace_in(database, patience_ms + replica.clock.drift_ms_max(), &acks).await;
+                    self.replace_in(database, patience_ms + replica.clock.drift_ms_max(), &caller).await;
                 }
             }
         }
@@ -93,7 +93,7 @@ impl Coordinator {
     }
 
     /// Replaces the values of one database that expired at least `age_ms` ago.
-    async fn replace_in(self: &Arc<Self>, database: u8, age_ms: u64, acks: &AckLog) {
+    async fn replace_in(self: &Arc<Self>, database: u8, age_ms: u64, caller: &CallerState) {
         let until_ms = || self.now_ms().saturating_sub(age_ms);
         for leaves in self.replica.gc_candidates.expired_leaves(database, until_ms()).chunks(LEAVES) {
             if !self.may_replace_expired() {
@@ -121,7 +121,7 @@ impl Coordinator {
             };
             while !found.is_empty() {
                 let batch = found.drain(..batch_len(&found)).collect();
-                for key in self.replace(batch, acks).await {
+                for key in self.replace(batch, caller).await {
                     self.replica.gc_candidates.note_expiry(&key, until_ms + RETRY_MS);
                 }
                 yield_to_ready().await;
@@ -130,7 +130,7 @@ impl Coordinator {
     }
 
     /// Confirms the expiries and writes the tombstones. Returns the keys that have to be examined again.
-    async fn replace(self: &Arc<Self>, copies: Vec<ExpiredCopy>, acks: &AckLog) -> Vec<StorageKey> {
+    async fn replace(self: &Arc<Self>, copies: Vec<ExpiredCopy>, caller: &CallerState) -> Vec<StorageKey> {
         let view = self.view();
         let (mut reads, mut writes, mut purges, mut left) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for copy in copies {
@@ -154,7 +154,7 @@ impl Coordinator {
                 _ => left.push(copy.key),
             }
         }
-        for (key, outcome) in self.run_keyed(reads, acks).await {
+        for (key, outcome) in self.run_keyed(reads, caller).await {
             match outcome {
                 // The tombstone exists, and repair brings it to a home node. A fallback node gets only new writes.
                 Outcome::GotMetadata(head) if !head.has_value() && rank(&view, &key).is_some() => left.push(key),
@@ -164,24 +164,28 @@ impl Coordinator {
                 _ => left.push(key),
             }
         }
-        for (key, outcome) in self.run_keyed(writes, acks).await {
+        for (key, outcome) in self.run_keyed(writes, caller).await {
             if has_changed(&outcome) {
                 self.replica.stats.expired.fetch_add(1, Relaxed);
             } else {
                 left.push(key);
             }
         }
-        let purged = self.run_keyed(purges, acks).await;
+        let purged = self.run_keyed(purges, caller).await;
         left.extend(purged.into_iter().filter(|(_, outcome)| !has_changed(outcome)).map(|(key, _)| key));
         left
     }
 
-    async fn run_keyed(self: &Arc<Self>, operations: Vec<Operation>, acks: &AckLog) -> Vec<(StorageKey, Outcome)> {
+    async fn run_keyed(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+        caller: &CallerState,
+    ) -> Vec<(StorageKey, Outcome)> {
         if operations.is_empty() {
             return Vec::new();
         }
         let keys: Vec<StorageKey> = operations.iter().map(|operation| operation.key.clone()).collect();
-        keys.into_iter().zip(self.run(operations, acks).await).collect()
+        keys.into_iter().zip(self.run(operations, caller).await).collect()
     }
 
     /// Whether enough home nodes have nothing that this node's copy of a large collection lacks, and none has more.

@@ -10,7 +10,7 @@
 //!   sleeps for as long as that step took.
 
 use super::Coordinator;
-use super::request::acks::AckLog;
+use super::caller::CallerState;
 use super::request::placement::first_reachable_home;
 use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::key::StorageKey;
@@ -94,7 +94,8 @@ impl Coordinator {
     async fn have_expired(self: &Arc<Self>, due: &[Expiry]) -> Vec<Option<bool>> {
         let reads: Vec<Option<Operation>> = due.iter().map(confirming_read).collect();
         let operations: Vec<Operation> = reads.iter().flatten().cloned().collect();
-        let outcomes = if operations.is_empty() { Vec::new() } else { self.run(operations, &AckLog::default()).await };
+        let outcomes =
+            if operations.is_empty() { Vec::new() } else { self.run(operations, &CallerState::default()).await };
         let (mut outcomes, now_ms) = (outcomes.into_iter(), self.now_ms());
         let mut confirm = |expiry: &Expiry| match outcomes.next()? {
             Outcome::GotMetadata(head) => Some(has_expired(&head, now_ms)),

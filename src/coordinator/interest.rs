@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_secs(1);
 const UNSETTLED_MAX: usize = 10_000;
 
 /// Receives the changed keys (`None`: any key may have changed) and their
-/// [writer](crate::coordinator::request::acks::AckLog::writer). It must not block.
+/// [writer](crate::coordinator::caller::CallerState::writer). It must not block.
 pub type Listener = Box<dyn Fn(Option<&[StorageKey]>, u64) + Send + Sync>;
 
 /// The interests of this node, and those of other nodes in its writes.

@@ -11,8 +11,8 @@
 //! - The receivers on a node that does not respond within `request-timeout-ms` are not counted. Delivery of the message
 //!   never waits for a response.
 
+use super::caller::CallerState;
 use super::peers::Peers;
-use super::request::acks::AckLog;
 use super::transaction::open::Received;
 use crate::domain::causality::NodeId;
 use crate::domain::key::slot;
@@ -215,8 +215,8 @@ impl PubSub {
     }
 
     /// As [`PubSub::publish`], but a transaction that may still abort keeps the message until it has committed.
-    pub fn publish_after_commit(self: &Arc<Self>, acks: Option<&AckLog>, published: Published) -> Received {
-        let Some(open) = acks.and_then(AckLog::transaction).filter(|open| open.may_abort) else {
+    pub fn publish_after_commit(self: &Arc<Self>, caller: Option<&CallerState>, published: Published) -> Received {
+        let Some(open) = caller.and_then(CallerState::transaction).filter(|open| open.may_abort) else {
             return self.publish(&published);
         };
         let (report, sent) = oneshot::channel();

@@ -35,11 +35,11 @@ mod admission;
 mod drafts;
 pub mod open;
 
+use super::caller::CallerState;
 use super::deliveries::Popped;
 use super::interest::writes::TransactionWrites;
 use super::ledger::record;
 use super::peers::RETRY_PAUSE;
-use super::request::acks::AckLog;
 use super::request::waits::Times;
 use super::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
@@ -69,10 +69,10 @@ pub use options::TransactionOptions;
 /// in total.
 const MANY_REPEATS: usize = 1024;
 
-/// The open transaction of a connection. It covers every operation that is run with the connection's [`AckLog`].
+/// The open transaction of a connection. It covers every operation that is run with the connection's [`CallerState`].
 pub struct Transaction {
     coordinator: Arc<Coordinator>,
-    acks: Arc<AckLog>,
+    caller: Arc<CallerState>,
     open: Arc<Open>,
     /// The forwarded requests that take effect if the transaction commits.
     records: Vec<Record>,
@@ -115,7 +115,7 @@ impl Transaction {
     /// Commits the writes so far and continues in place, for a command that uses the store directly.
     pub async fn continue_in_place(&self) -> Result<(), Failure> {
         let replicas = self.open.continue_in_place(&self.coordinator, &mut *self.open.state.lock().await).await?;
-        replicas.into_iter().for_each(|count| self.acks.note_ended(count));
+        replicas.into_iter().for_each(|count| self.caller.acks.note_ended(count));
         Ok(())
     }
 
@@ -135,8 +135,8 @@ impl Transaction {
     /// Commits the transaction unless it has failed, and releases its locks.
     pub async fn commit(mut self) -> Commit {
         let (records, is_counted) = (std::mem::take(&mut self.records), self.open.kind != TransactionKind::PlainWrites);
-        let (coordinator, acks, mut state) =
-            (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
+        let (coordinator, caller, mut state) =
+            (self.coordinator.clone(), self.caller.clone(), self.open.state.lock().await);
         offload::begin_if(state.is_large()).await;
         self.open.validate(&mut state).await;
         self.open.footprint.update(|usage| usage.is_committing = true);
@@ -150,24 +150,24 @@ impl Transaction {
         let commit = match self.open.failure().cloned() {
             Some(failure) => Box::pin(async { Err(failure) }),
             None => {
-                let acks = acks.clone();
-                state.commit(&coordinator, move |receipt| acks.note_receipt(receipt))
+                let caller = caller.clone();
+                state.commit(&coordinator, move |receipt| caller.acks.note_receipt(receipt))
             }
         };
         let is_visible = matches!(std::mem::replace(&mut *state, State::Ended), State::Alone(_));
         let mut messages = std::mem::take(&mut *self.open.messages.lock());
-        let mut publish = move |coordinator: &Coordinator, acks: &AckLog| {
+        let mut publish = move |coordinator: &Coordinator, caller: &CallerState| {
             if !messages.is_empty() {
-                acks.relay(&mut messages);
+                caller.acks.relay(&mut messages);
             }
             messages
                 .drain(..)
                 .for_each(|(published, report)| drop(report.send(coordinator.pubsub.publish(&published))));
         };
         if is_visible && self.open.failure().is_none() {
-            publish(&coordinator, &acks);
+            publish(&coordinator, &caller);
         }
-        let mut writes = TransactionWrites::take(&coordinator.interests, &self.open, &acks).filter(|_| !is_visible);
+        let mut writes = TransactionWrites::take(&coordinator.interests, &self.open, &caller).filter(|_| !is_visible);
         let commit: Commit = Box::pin(async move {
             let replicas = commit.await.inspect_err(|_| {
                 coordinator.stats.transactions_aborted.fetch_add(is_counted.into(), Relaxed);
@@ -175,8 +175,8 @@ impl Transaction {
             })?;
             drop(writes);
             coordinator.stats.transactions.add(is_counted.into());
-            publish(&coordinator, &acks);
-            Ok(replicas.inspect(|count| acks.note_ended(*count)))
+            publish(&coordinator, &caller);
+            Ok(replicas.inspect(|count| caller.acks.note_ended(*count)))
         });
         // The connection's next transaction must not start before this one has released its memory.
         if memory.is_some() { Box::pin(std::future::ready(commit.await)) } else { commit }
@@ -185,9 +185,9 @@ impl Transaction {
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        self.acks.set_transaction(None);
+        self.caller.set_transaction(None);
         // The transaction may have written in place.
-        drop(TransactionWrites::take(&self.coordinator.interests, &self.open, &self.acks));
+        drop(TransactionWrites::take(&self.coordinator.interests, &self.open, &self.caller));
         // A script's thread may outlive the transaction, and must not keep its locks.
         self.open.fail(Failure::Aborted);
         match self.open.state.try_lock() {
@@ -205,7 +205,7 @@ impl Coordinator {
     /// Locks the keys and starts a transaction. Returns `None` if its commands have to run as plain ones.
     pub async fn begin(
         self: &Arc<Self>,
-        acks: &Arc<AckLog>,
+        caller: &Arc<CallerState>,
         mut options: TransactionOptions,
     ) -> Result<Option<Transaction>, Failure> {
         let kind = options.kind;
@@ -222,7 +222,7 @@ impl Coordinator {
             return Err(Failure::TransactionTooLarge);
         }
         let borrows = (kind.has_script() && named > MANY_KEYS) || named - options.keys.len() >= MANY_REPEATS;
-        let ticket = acks.ticket();
+        let ticket = caller.ticket();
         let state = match self.lock_alone(&options).await? {
             Some(alone) => Some((State::Alone(alone), Mode::Isolated)),
             None => Box::pin(joining::join(self, options, ticket.as_deref())).await?,
@@ -233,8 +233,8 @@ impl Coordinator {
             Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
         }
         let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named, ticket));
-        acks.set_transaction(Some(open.clone()));
-        let transaction = Transaction { coordinator: self.clone(), acks: acks.clone(), open, records: Vec::new() };
+        caller.set_transaction(Some(open.clone()));
+        let transaction = Transaction { coordinator: self.clone(), caller: caller.clone(), open, records: Vec::new() };
         if mode == Mode::InPlace {
             Box::pin(transaction.continue_in_place()).await?;
         }
@@ -243,8 +243,8 @@ impl Coordinator {
 
     /// The clock reading that a connection's expiry checks use. As in Redis, it is frozen during a transaction.
     #[inline]
-    pub fn now_ms_for(&self, acks: &AckLog) -> u64 {
-        acks.transaction().map_or_else(|| self.now_ms(), |open| open.now_ms)
+    pub fn now_ms_for(&self, caller: &CallerState) -> u64 {
+        caller.transaction().map_or_else(|| self.now_ms(), |open| open.now_ms)
     }
 
     /// The policy of a stored database under a connection's R and W.
@@ -325,17 +325,17 @@ impl Coordinator {
             first_attempt: None,
             holder: caller.read_budget.map_or_else(|| self.memory.holder(Lane::Client), |budget| budget.holder.clone()),
         };
-        let (acks, count) = (Arc::new(AckLog::default()), operations.len());
-        acks.set_writer(caller.acks.map_or(0, AckLog::writer));
-        acks.set_ticket(caller.ticket.cloned());
+        let (state, count) = (Arc::new(CallerState::default()), operations.len());
+        state.set_writer(caller.writer());
+        state.set_ticket(caller.ticket.cloned());
         let failed = |failure| Some((vec![Outcome::Failed(failure); count], Times::at(Instant::now())));
-        let mut transaction = match self.begin(&acks, options).await {
+        let mut transaction = match self.begin(&state, options).await {
             Ok(transaction) => transaction?,
             Err(failure) => return failed(failure),
         };
         let ids: Vec<_> =
             caller.ticket.iter().flat_map(|ticket| operations.iter().map(|one| ticket.id_of(one))).collect();
-        let inner = Caller { acks: Some(&acks), ticket: None, takes_packed: false, ..caller };
+        let inner = Caller { state: Some(&state), ticket: None, takes_packed: false, ..caller };
         let ran = self.run_part(std::mem::take(operations).into_owned(), inner).await;
         transaction.records =
             ids.into_iter().zip(&ran.0).filter_map(|(id, outcome)| Some(record(id?, outcome))).collect();
@@ -344,13 +344,7 @@ impl Coordinator {
             *transaction.open.changes.lock() = Default::default();
         }
         let committed = transaction.commit().await.await;
-        caller.acks.inspect(|own| own.include(&acks));
+        caller.acks().inspect(|own| own.include(&state.acks));
         committed.map_or_else(failed, |_| Some(ran))
-    }
-
-    /// The connection's open transaction.
-    #[inline]
-    pub(super) fn open_transaction(&self, acks: Option<&AckLog>) -> Option<Arc<Open>> {
-        acks?.transaction()
     }
 }

@@ -62,7 +62,7 @@ struct Export<'a> {
 
 /// Exports the keys in some slots. The connection has to be closed afterwards.
 pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut ReplyWriter, slots: SlotRanges) {
-    session.acks.set_snapshot(None);
+    session.caller.set_snapshot(None);
     let mut export =
         Export { server, session, writer, file: FileWriter::default(), failing_since: None, modules: BTreeSet::new() };
     let result = match server.exports.try_acquire() {
@@ -75,7 +75,7 @@ pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut Re
                 .await
         }
     };
-    if let Some(snapshot) = session.acks.snapshot() {
+    if let Some(snapshot) = session.caller.snapshot() {
         server.coordinator.snapshots.release(snapshot.id).await;
     }
     if let Err(why) = result {
@@ -85,7 +85,7 @@ pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut Re
 
 impl Export<'_> {
     async fn send(&mut self, bytes: Vec<u8>) -> Result<(), String> {
-        self.session.acks.snapshot().inspect(|snapshot| snapshot.note_use());
+        self.session.caller.snapshot().inspect(|snapshot| snapshot.note_use());
         let mut rest = Bytes::from(bytes);
         while !rest.is_empty() {
             let reply = Reply::Encoded(rest.split_to(rest.len().min(PIECE_BYTES)));
@@ -118,7 +118,7 @@ impl Export<'_> {
         let deadline = Instant::now() + RETRY_MAX;
         loop {
             match self.keep_alive(coordinator.snapshots.create()).await? {
-                Ok(snapshot) => self.session.acks.set_snapshot(Some(snapshot)),
+                Ok(snapshot) => self.session.caller.set_snapshot(Some(snapshot)),
                 Err(obstacle) if !obstacle.is_lasting() && Instant::now() < deadline => continue,
                 Err(obstacle) => {
                     let why = format!("no snapshot was taken, because {obstacle}; {NO_SNAPSHOT_REMEDY}");
@@ -132,14 +132,14 @@ impl Export<'_> {
 
     async fn send_file(&mut self, slots: SlotRanges) -> Result<(), String> {
         let (server, coordinator) = (self.server, &self.server.coordinator);
-        self.session.acks.set_background();
+        self.session.caller.set_background();
         if !self.session.export.omits_keys {
             self.take_snapshot().await?;
         }
         let mark: String = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
         self.send(format!("$EOF:{mark}\r\n").into_bytes()).await?;
         server.functions().libraries.values().for_each(|library| self.file.add_library(&library.script.body));
-        if let Some(snapshot) = self.session.acks.snapshot() {
+        if let Some(snapshot) = self.session.caller.snapshot() {
             for index in 0..DATABASES {
                 self.file.select(index);
                 let stored = snapshot.layout.databases.stored(index);
@@ -171,18 +171,18 @@ impl Export<'_> {
 
     /// Returns the keys that have to be read again.
     async fn send_keys(&mut self, keys: Vec<StorageKey>) -> Result<Vec<StorageKey>, String> {
-        let (coordinator, Session { acks, read_budget, client, .. }) = (&self.server.coordinator, self.session);
+        let (coordinator, Session { caller, read_budget, client, .. }) = (&self.server.coordinator, self.session);
         if self.server.is_stopping() || client.is_killed() {
             return Err("the node is stopping, or the client was killed".to_owned());
         }
         let read = |key: &StorageKey| Operation {
             key: key.clone(),
-            kind: large_record::read_if_small(coordinator, acks, key),
+            kind: large_record::read_if_small(coordinator, caller, key),
             r: Some(MAJORITY_OF_HOMES),
             w: None,
             local: Default::default(),
         };
-        let (outcomes, _) = coordinator.run_timed(keys.iter().map(read).collect(), acks, read_budget).await;
+        let (outcomes, _) = coordinator.run_timed(keys.iter().map(read).collect(), caller, read_budget).await;
         let (now_ms, asked, mut again, mut failure) = (coordinator.now_ms(), keys.len(), Vec::new(), None);
         let mut large = Vec::new();
         for (key, outcome) in keys.into_iter().zip(outcomes) {
@@ -226,7 +226,7 @@ impl Export<'_> {
     /// Sends the record of a large collection. It cannot be read again once a part of it has been sent.
     async fn send_large(&mut self, key: &StorageKey) -> Result<(), String> {
         let (mut pieces, mut piece) = loop {
-            let mut pieces = large_record::start(&self.server.coordinator, &self.session.acks, key);
+            let mut pieces = large_record::start(&self.server.coordinator, &self.session.caller, key);
             match pieces.recv().await {
                 Some(first) => break (pieces, first),
                 None => self.wait_after(Failure::ValueUnknown).await?,
@@ -265,7 +265,7 @@ impl Export<'_> {
 
     /// Waits before a retry, unless reads have failed for too long or the snapshot is gone.
     async fn wait_after(&mut self, failed: Failure) -> Result<(), String> {
-        if let Some(snapshot) = self.session.acks.snapshot()
+        if let Some(snapshot) = self.session.caller.snapshot()
             && self.server.coordinator.snapshots.open(snapshot.id).await.is_none()
         {
             return Err(format!("its snapshot is gone, because {}; {NO_SNAPSHOT_REMEDY}", Obstacle::Gone));

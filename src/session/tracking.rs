@@ -134,7 +134,7 @@ impl Tracking {
         &self.options
     }
 
-    /// Replaces the tracking options. Returns the [writer](crate::coordinator::request::acks::AckLog::writer) for its
+    /// Replaces the tracking options. Returns the [writer](crate::coordinator::caller::CallerState::writer) for its
     /// connection.
     pub fn set_options(&mut self, options: Options) -> u64 {
         let (Some(client), coordinator) = (&self.client, &self.tracker.coordinator) else { return 0 };

@@ -13,8 +13,8 @@ pub mod lines;
 
 use super::client::{Client, Unblock, Unblockable};
 use crate::coordinator::Coordinator;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::deliveries::Popped;
-use crate::coordinator::request::acks::AckLog;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::runtime::env::spawn;
@@ -185,7 +185,7 @@ impl Waiters {
                 local: Default::default(),
             };
             for keys in keys.chunks(PROBES_MAX) {
-                let outcomes = coordinator.run(keys.iter().map(probe).collect(), &AckLog::default()).await;
+                let outcomes = coordinator.run(keys.iter().map(probe).collect(), &CallerState::default()).await;
                 let now_ms = coordinator.now_ms();
                 for (key, outcome) in keys.iter().zip(outcomes) {
                     let is_missing =

@@ -157,16 +157,16 @@ pub fn spublish(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 fn send(context: &mut CommandContext, arguments: &[Bytes], shard: bool) -> Step {
-    let (coordinator, acks) = (context.server.coordinator.clone(), context.session.acks.clone());
+    let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
     let published = Published { shard, channel: arguments[1].clone(), message: arguments[2].clone() };
     if context.session.is_script {
         // The message is sent after the script has ended, so only this node's subscribers can be counted.
         let count = coordinator.pubsub.count_subscribers(&published);
-        drop(coordinator.pubsub.publish_after_commit(Some(&acks), published));
+        drop(coordinator.pubsub.publish_after_commit(Some(&caller), published));
         return Step::Reply(Reply::Integer(count as i64));
     }
     Step::Start(Box::new(move || {
-        let received = coordinator.pubsub.publish_after_commit(Some(&acks), published);
+        let received = coordinator.pubsub.publish_after_commit(Some(&caller), published);
         Box::pin(async move { Reply::Integer(received.await as i64) })
     }))
 }

@@ -28,7 +28,7 @@ use crate::command::run::collection::excerpt;
 use crate::command::step::Step;
 use crate::command::{CommandContext, done};
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::domain::causality::Hlc;
 use crate::domain::collection::AccessPattern;
 use crate::domain::key::StorageKey;
@@ -139,7 +139,7 @@ fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -
 /// Reads watched keys without borrowing the session. No other command of the connection runs meanwhile.
 struct WatchedState {
     coordinator: Arc<Coordinator>,
-    acks: Arc<AckLog>,
+    caller: Arc<CallerState>,
     watches: Arc<WatchList>,
     /// The mapping from indexes to stored databases.
     places: Places,
@@ -153,7 +153,7 @@ impl WatchedState {
         WatchedState {
             places,
             coordinator: context.server.coordinator.clone(),
-            acks: context.session.acks.clone(),
+            caller: context.session.caller.clone(),
             watches: context.session.watches.clone(),
         }
     }
@@ -168,7 +168,7 @@ impl WatchedState {
 
     /// Reads the keys and records their versions.
     async fn remember(self, looks: Vec<Operation>, index: u8) -> Reply {
-        let outcomes = self.coordinator.run(looks.clone(), &self.acks).await;
+        let outcomes = self.coordinator.run(looks.clone(), &self.caller).await;
         // Use an upper bound on the GC watermarks. The home node that was just read may have garbage-collected beyond
         // this node's watermark, and the home node that `EXEC` reads may have collected less.
         let gc_watermark = self.coordinator.replica().gc_watermark_max();
@@ -195,9 +195,9 @@ impl WatchedState {
         };
         let outcomes = self
             .coordinator
-            .run(watched.iter().map(|watched| self.by_version(get(watched))).collect(), &self.acks)
+            .run(watched.iter().map(|watched| self.by_version(get(watched))).collect(), &self.caller)
             .await;
-        verdict(watched, outcomes, self.coordinator.now_ms_for(&self.acks))
+        verdict(watched, outcomes, self.coordinator.now_ms_for(&self.caller))
     }
 }
 

@@ -23,19 +23,21 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Ok(read) => read,
         Err(reply) => return done(reply),
     };
-    let acks = context.session.acks.clone();
+    let caller = context.session.caller.clone();
     let others = copies(context).saturating_sub(1);
     let known = |acknowledged: usize| Reply::Integer(i64::try_from(acknowledged).unwrap_or(i64::MAX));
     if !context.may_wait {
-        return Step::Wait(Box::pin(async move { known(acks.wait(replicas, Some(Duration::ZERO), others).await) }));
+        return Step::Wait(Box::pin(
+            async move { known(caller.acks.wait(replicas, Some(Duration::ZERO), others).await) },
+        ));
     }
     let (server, client) = (context.server.clone(), context.session.client.share());
     Step::Wait(Box::pin(async move {
         let _waiting = server.stats.wait();
         let _blocked = client.block();
         let waiting = async {
-            let timeout = server.coordinator.confirm_receipts(&acks, replicas, timeout).await;
-            acks.wait(replicas, timeout, others).await
+            let timeout = server.coordinator.confirm_receipts(&caller.acks, replicas, timeout).await;
+            caller.acks.wait(replicas, timeout, others).await
         };
         let unblocked = tokio::select! {
             biased;
@@ -43,7 +45,7 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             how = client.unblocked() => how,
         };
         match unblocked {
-            Unblock::TimedOut => known(acks.wait(replicas, Some(Duration::ZERO), others).await),
+            Unblock::TimedOut => known(caller.acks.wait(replicas, Some(Duration::ZERO), others).await),
             Unblock::WithError => Reply::error(UNBLOCKED),
         }
     }))
@@ -63,7 +65,8 @@ pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Err(reply) => return done(reply),
     };
 
-    let (server, client, acks) = (context.server.clone(), context.session.client.share(), context.session.acks.clone());
+    let (server, client, caller) =
+        (context.server.clone(), context.session.client.share(), context.session.caller.clone());
     let (all, timeout) = (copies(context), if context.may_wait { timeout } else { Some(Duration::ZERO) });
     Step::Wait(Box::pin(async move {
         let (_waiting, _blocked) = (server.stats.wait(), client.block());
@@ -72,7 +75,7 @@ pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             loop {
                 let retry = deadline.into_iter().fold(Instant::now() + RETRY_INTERVAL, Instant::min);
                 let patience = retry.saturating_duration_since(Instant::now());
-                fsynced = server.coordinator.fsync_writes(&acks, wanted, patience, all).await;
+                fsynced = server.coordinator.fsync_writes(&caller.acks, wanted, patience, all).await;
                 if fsynced >= wanted || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                     return;
                 }

@@ -90,7 +90,7 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
             _ => return Err(syntax_error()),
         };
     }
-    let (server, snapshot) = (context.server.clone(), context.session.acks.snapshot());
+    let (server, snapshot) = (context.server.clone(), context.session.caller.snapshot());
     let stored = context.session.backup_databases().stored(context.session.database);
     let mut scan = Scan::new(&server.coordinator, stored, Some(MAJORITY_OF_HOMES), slots, 0)
         .starting_at(from)
@@ -124,7 +124,7 @@ pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Target::for_backup(context, &arguments[1]).and_then(|target| match &arguments[2..] {
         [] => Ok(dump_whole(target, OperationKind::Get, false)),
         [option] if is(option, "SMALL") => {
-            let read = large_record::read_if_small(&context.server.coordinator, &context.session.acks, target.key());
+            let read = large_record::read_if_small(&context.server.coordinator, &context.session.caller, target.key());
             Ok(dump_whole(target, read, true))
         }
         [option, cursor] if is(option, "CURSOR") => dump_piece(context, target.key(), integer(cursor)?),
@@ -166,15 +166,15 @@ fn dump_piece(context: &mut CommandContext, key: &StorageKey, cursor: i64) -> Re
     let dump = context.session.dump.as_mut().filter(|dump| dump.key == *key && dump.cursor == cursor);
     let dump = dump.ok_or_else(|| Reply::error("ERR invalid cursor"))?;
     dump.cursor += 1;
-    let acks = context.session.acks.clone();
-    acks.snapshot().inspect(|snapshot| snapshot.note_use());
+    let caller = context.session.caller.clone();
+    caller.snapshot().inspect(|snapshot| snapshot.note_use());
     let (pieces, coordinator, key) = (dump.pieces.clone(), context.server.coordinator.clone(), key.clone());
     Ok(Step::Wait(Box::pin(async move {
         if let Some(slots) = coordinator.replica().fenced(&key) {
             return failure::reply_to_read(Failure::DataLost { slots });
         }
         // The read starts only now, so that it sees the connection's earlier writes.
-        match pieces.lock().await.get_or_insert_with(|| large_record::start(&coordinator, &acks, &key)).recv().await {
+        match pieces.lock().await.get_or_insert_with(|| large_record::start(&coordinator, &caller, &key)).recv().await {
             None => Reply::error(format!("TRYAGAIN {}; start again from cursor 0", large_record::INTERRUPTED)),
             Some(piece) if piece.bytes.is_empty() && cursor == 0 => Reply::Null,
             Some(RecordPiece { digest, bytes, is_last, .. }) => Reply::Array(vec![

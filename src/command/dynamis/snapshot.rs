@@ -10,13 +10,13 @@ use bytes::Bytes;
 
 /// `DYN.SNAPSHOT CREATE | USE id | RELEASE id`
 pub fn snapshot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let (coordinator, acks) = (context.server.coordinator.clone(), context.session.acks.clone());
+    let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
     let id = arguments.get(2).and_then(|id| SnapshotId::from_str_radix(str::from_utf8(id).ok()?, 16).ok());
     match (&arguments[1..], id) {
         ([action], _) if is(action, "CREATE") => Step::Wait(Box::pin(async move {
             match coordinator.snapshots.create().await {
                 Ok(snapshot) => {
-                    acks.set_snapshot(Some(snapshot.clone()));
+                    caller.set_snapshot(Some(snapshot.clone()));
                     Reply::text(format!("{:016x}", snapshot.id))
                 }
                 Err(obstacle) => {
@@ -29,11 +29,11 @@ pub fn snapshot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             let Some(snapshot) = coordinator.snapshots.open(id).await else {
                 return Reply::error(format!("NOSNAPSHOT the snapshot is gone, because {}", Obstacle::Gone));
             };
-            acks.set_snapshot(Some(snapshot));
+            caller.set_snapshot(Some(snapshot));
             Reply::Ok
         })),
         ([action, _], Some(id)) if is(action, "RELEASE") => Step::Wait(Box::pin(async move {
-            acks.set_snapshot(acks.snapshot().filter(|snapshot| snapshot.id != id));
+            caller.set_snapshot(caller.snapshot().filter(|snapshot| snapshot.id != id));
             coordinator.snapshots.release(id).await;
             Reply::Ok
         })),

@@ -19,7 +19,7 @@ use crate::command::arguments::scan::{Options, read_cursor};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, failure};
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::scan::Scan;
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
@@ -85,7 +85,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
     let of_type = options.kind.clone().map(|kind| OfType {
         coordinator: context.server.coordinator.clone(),
-        acks: context.session.acks.clone(),
+        caller: context.session.caller.clone(),
         database: context.session.stored(),
         r: context.session.r,
         kind,
@@ -109,7 +109,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// A filter for keys of one type.
 struct OfType {
     coordinator: Arc<Coordinator>,
-    acks: Arc<AckLog>,
+    caller: Arc<CallerState>,
     database: u8,
     r: Option<u8>,
     kind: Bytes,
@@ -132,7 +132,7 @@ impl OfType {
                 }),
                 _ => None,
             };
-            let outcomes = self.coordinator.run(some.iter().filter_map(look).collect(), &self.acks).await;
+            let outcomes = self.coordinator.run(some.iter().filter_map(look).collect(), &self.caller).await;
             let now_ms = self.coordinator.now_ms();
             for (key, outcome) in some.into_iter().zip(outcomes) {
                 match outcome {

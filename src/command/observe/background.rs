@@ -275,7 +275,7 @@ pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// `DYN.BACKGROUND CLIENT`: marks this connection as background work. Otherwise, a backup's large pipelines would count
 /// as client latency, and the backup would throttle itself.
 pub fn client(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    context.session.acks.set_background();
+    context.session.caller.set_background();
     done(Reply::Ok)
 }
 

@@ -20,7 +20,7 @@ use crate::command::step::{Step, Waiting};
 use crate::command::table::{Entry, flag};
 use crate::config::KeyspaceEvents;
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::expiry_events::{Expired, Expiry};
 use crate::dynamo::message::publish::Published;
@@ -33,7 +33,7 @@ use switch::Switch;
 use trace::Trace;
 
 /// Sends an event to its subscribers on all nodes, if its class is wanted.
-fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEvents, event: &Event) {
+fn publish(coordinator: &Coordinator, caller: Option<&CallerState>, wanted: KeyspaceEvents, event: &Event) {
     if !wanted.has(event.class) {
         return;
     }
@@ -43,7 +43,7 @@ fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEve
     let send = |channel: Vec<u8>, message: &Bytes| {
         let published = Published { shard: false, channel: channel.into(), message: message.clone() };
         // The message is sent regardless, and the number of receivers is not needed.
-        drop(coordinator.pubsub.publish_after_commit(acks, published));
+        drop(coordinator.pubsub.publish_after_commit(caller, published));
     };
     if wanted.has(b'K') {
         send([format!("__keyspace@{index}__:").as_bytes(), &key].concat(), &name);
@@ -128,8 +128,8 @@ impl Watching {
     }
 
     /// Sends events.
-    pub fn publish(&self, coordinator: &Coordinator, acks: &AckLog, events: &[Event]) {
-        events.iter().for_each(|event| publish(coordinator, Some(acks), self.wanted, event));
+    pub fn publish(&self, coordinator: &Coordinator, caller: &CallerState, events: &[Event]) {
+        events.iter().for_each(|event| publish(coordinator, Some(caller), self.wanted, event));
     }
 }
 

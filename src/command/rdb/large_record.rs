@@ -16,7 +16,7 @@ use super::writer::put_length;
 use crate::command::types::stream::layout::{self, NODE_ENTRIES, Stream, id_of};
 use crate::command::types::stream::producers::Idempotency;
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::domain::allowance::Allowance;
 use crate::domain::causality::Dot;
 use crate::domain::collection::{AccessPattern, Collection, FieldDeadlines, Held, Kind, Member, Request};
@@ -43,10 +43,10 @@ pub const INTERRUPTED: &str = "could not read all pieces of a large collection, 
     or the client was too slow";
 
 /// A read that returns the whole key, or an empty reply if the key has to be read in pieces.
-pub fn read_if_small(coordinator: &Coordinator, acks: &AckLog, key: &StorageKey) -> OperationKind {
+pub fn read_if_small(coordinator: &Coordinator, caller: &CallerState, key: &StorageKey) -> OperationKind {
     let is_small = (1..=whole_bytes_max()).contains(&coordinator.replica().paged_bytes(key)) || !coordinator.asks(key);
     // The live copy says nothing about the size in a snapshot.
-    if acks.snapshot().is_none() && is_small {
+    if caller.snapshot().is_none() && is_small {
         return OperationKind::Get;
     }
     OperationKind::Query(Box::new(Request::excerpt(AccessPattern::AllIfSmall, [])))
@@ -59,9 +59,9 @@ pub fn expands_too_much(record: &Record) -> bool {
 }
 
 /// Starts to read a key from a majority of its home nodes, in the connection's snapshot if it has one.
-pub fn start(coordinator: &Arc<Coordinator>, acks: &AckLog, key: &StorageKey) -> RecordPieces {
+pub fn start(coordinator: &Arc<Coordinator>, caller: &CallerState, key: &StorageKey) -> RecordPieces {
     let (coordinator, key, (sender, receiver)) = (coordinator.clone(), key.clone(), mpsc::channel(1));
-    let snapshot = acks.snapshot();
+    let snapshot = caller.snapshot();
     spawn(boxed(async move {
         let Ok(_turn) = timeout(WAIT_MAX, coordinator.replica().loans.dumps.acquire()).await else { return };
         let view = coordinator.view();

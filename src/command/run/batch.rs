@@ -125,7 +125,7 @@ async fn run_in_rounds<P: Presence + Sync>(
     if session.tracking.is_some() {
         Box::pin(tracking::begin_batch(session, requests)).await;
     }
-    let now_ms = server.coordinator.now_ms_for(&session.acks);
+    let now_ms = server.coordinator.now_ms_for(&session.caller);
     let mut batch = RequestBatch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
     batch.refuse_until_upgraded();
     let ended = scheduler::run(&mut batch).await;
@@ -134,7 +134,7 @@ async fn run_in_rounds<P: Presence + Sync>(
     batch.account();
     if let Some(watching) = &mut batch.watching {
         let rest = watching.rest();
-        watching.publish(&server.coordinator, &batch.session.acks, &rest);
+        watching.publish(&server.coordinator, &batch.session.caller, &rest);
     }
     let RequestBatch { mut pending, requests: mut done, order, mut asked, attempt, .. } = batch;
     // A delayed request is never a child of an EXEC, so its slot equals its index among the requests.
@@ -577,7 +577,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
     fn can_sequence(&self, operations: &[Operation]) -> bool {
         let coordinator = &self.server.coordinator;
         !coordinator.is_single_node()
-            && self.session.acks.transaction().is_none()
+            && self.session.caller.transaction().is_none()
             && self.session.tracking.is_none()
             && coordinator.can_draft(operations)
     }
@@ -607,7 +607,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         if let Some(watching) = &mut self.watching {
             let (found, arguments) = (self.pending[pending_reply].found, &self.requests[pending_reply].arguments);
             let events = watching.answered(number, found, arguments, &reply);
-            watching.publish(&self.server.coordinator, &self.session.acks, &events);
+            watching.publish(&self.server.coordinator, &self.session.caller, &events);
         }
         let pending_reply = &mut self.pending[pending_reply];
         if let Some(entry) = pending_reply.found {
@@ -617,7 +617,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         // A plain pipeline can send its replies in parts, so a segment is split if they do not fit into memory together.
         if self.proxied == Some(Shape::Mixed)
             && (self.reply_memory.is_full() || matches!(&reply, Reply::Error(line) if line.starts_with("OOM ")))
-            && let Some(open) = self.session.acks.transaction()
+            && let Some(open) = self.session.caller.transaction()
         {
             open.fail(Failure::Aborted);
         }
@@ -636,7 +636,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
             }
             self.early_replies.send(&mut self.pending[..may_send], self.session, self.presence).await
         };
-        let Session { acks, read_budget, .. } = &*self.session;
+        let Session { caller, read_budget, .. } = &*self.session;
         // Writes release their memory when they finish, so the deferred operations are retried after them.
         let is_postponed =
             !has_room && self.may_postpone && operations.iter().any(|operation| !operation.kind.is_read());
@@ -645,7 +645,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
             read_budget.close();
         }
         let (mut outcomes, Times { begun, ended, waits }) =
-            self.server.coordinator.run_timed(operations, acks, read_budget).await;
+            self.server.coordinator.run_timed(operations, caller, read_budget).await;
         if self.early_replies.is_exhausted() && !is_postponed {
             early_replies::fail(&mut outcomes);
         }
@@ -685,7 +685,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
     }
 
     fn now_ms(&mut self) -> u64 {
-        self.now_ms = self.server.coordinator.now_ms_for(&self.session.acks);
+        self.now_ms = self.server.coordinator.now_ms_for(&self.session.caller);
         self.now_ms
     }
 }

@@ -20,7 +20,7 @@ use crate::command::types::held::members;
 use crate::command::types::listed::listed;
 use crate::command::types::{Call, Effect, Evaluate, FurtherKeys};
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};
 use crate::domain::allowance::{Allowance, Meter};
 use crate::domain::collection::{
@@ -248,9 +248,9 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                     let read_budget = context.session.read_budget.clone();
                     let others =
                         Others { further, database: context.session.stored(), r: context.session.r, read_budget };
-                    let (coordinator, acks) = (context.server.coordinator.clone(), context.session.acks.clone());
+                    let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
                     Ok(Step::Wait(Box::pin(async move {
-                        others.run(many, &coordinator, &acks).await.unwrap_or_else(|error| error)
+                        others.run(many, &coordinator, &caller).await.unwrap_or_else(|error| error)
                     })))
                 }
                 None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many)),
@@ -259,7 +259,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                 None if command.combines_collections()
                     && many.targets.len() > 1
                     && context.server.coordinator.is_single_node()
-                    && context.session.acks.transaction().is_none() =>
+                    && context.session.caller.transaction().is_none() =>
                 {
                     read_all(many, writes, context.now_ms)
                 }
@@ -313,10 +313,10 @@ struct Others {
 
 impl Others {
     /// Reads everything that the command needs, evaluates it, and applies its writes.
-    async fn run(self, many: Many, coordinator: &Arc<Coordinator>, acks: &AckLog) -> Result<Reply, Reply> {
+    async fn run(self, many: Many, coordinator: &Arc<Coordinator>, caller: &CallerState) -> Result<Reply, Reply> {
         let allowance = &Allowance::immediate(self.read_budget.clone());
         let (mut held, mut meter) = (Vec::new(), allowance.meter());
-        let outcomes = coordinator.read_within(many.reads().into_vec(), acks, &self.read_budget).await;
+        let outcomes = coordinator.read_within(many.reads().into_vec(), caller, &self.read_budget).await;
         read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
         let Request { arguments, resp3, seed, .. } = &many.request;
         let call = |now_ms| Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
@@ -334,7 +334,8 @@ impl Others {
             };
             let _names = allowance.claim(keys.iter().map(|key| key.len() + size_of::<Bytes>()).sum())?;
             for keys in keys.chunks(READS_AT_ONCE) {
-                let outcomes = coordinator.read_within(keys.iter().map(read).collect(), acks, &self.read_budget).await;
+                let outcomes =
+                    coordinator.read_within(keys.iter().map(read).collect(), caller, &self.read_budget).await;
                 read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
             }
         }
@@ -345,7 +346,7 @@ impl Others {
             step = match step {
                 Step::Reply(reply) => return Ok(reply),
                 Step::Ask(operations, then) => {
-                    let outcomes = coordinator.run_timed(operations.into_vec(), acks, &self.read_budget).await.0;
+                    let outcomes = coordinator.run_timed(operations.into_vec(), caller, &self.read_budget).await.0;
                     then.run(outcomes.into(), coordinator.now_ms())
                 }
                 Step::Wait(_) | Step::Start(_) => return Err(failure::out_of_step()),

@@ -55,7 +55,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
 }
 
 fn write(context: &CommandContext, entry: &Entry, key: &Bytes, arguments: &[Bytes]) -> Result<Operation, Reply> {
-    if context.session.acks.transaction().is_none() && !context.server.coordinator.is_single_node() {
+    if context.session.caller.transaction().is_none() && !context.server.coordinator.is_single_node() {
         return Err(Reply::error(NOT_ISOLATED));
     }
     let mut request = request(entry, arguments, AccessPattern::Ordered, context.session.protocol);

@@ -6,7 +6,7 @@ use super::tally::Tally;
 use crate::command::acl::check::{Denied, check};
 use crate::command::table::{self, Entry, Found, flag, sort};
 use crate::command::{CommandContext, DirectCall, Server};
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::transaction::open::Open;
 use crate::dynamo::message::operation::Failure;
@@ -66,7 +66,7 @@ impl Calls {
         session.read_budget = ReadBudget::new(caller.read_budget.holder.clone());
         if let Place::Thread(..) = place {
             // The thread may outlive the transaction, and its commands must then fail.
-            session.acks = Arc::new(AckLog::within(open.clone()));
+            session.caller = Arc::new(CallerState::within(open.clone()));
         }
         Calls {
             server: server.clone(),

@@ -43,8 +43,8 @@ async fn run_queue(server: Arc<Server>) {
         // The scripts may have committed, so they must not run again.
         Err(_) => (vec![failure::out_of_step(); clients.len()], None),
     };
-    for ((acks, report), reply) in clients.into_iter().zip(replies) {
-        replicas.into_iter().for_each(|count| acks.note_ended(count));
+    for ((caller, report), reply) in clients.into_iter().zip(replies) {
+        replicas.into_iter().for_each(|count| caller.acks.note_ended(count));
         // The connection may have closed, but what it wrote remains in effect.
         let _ = report.send(reply);
     }

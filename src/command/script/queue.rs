@@ -1,7 +1,7 @@
 //! The scripts of different clients that are about to [share a transaction](super::combine).
 
 use super::invocation::Invocation;
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::resp::reply::Reply;
 use crate::session::Session;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ pub(super) struct Queue {
     pub session: Session,
     pub invocations: Vec<Invocation>,
     /// The reply channel of each script's client. If a channel is dropped, that client runs its script separately.
-    pub clients: Vec<(Arc<AckLog>, oneshot::Sender<Reply>)>,
+    pub clients: Vec<(Arc<CallerState>, oneshot::Sender<Reply>)>,
 }
 
 impl Queue {
     pub fn new(first: &Session) -> Queue {
         let mut session = first.for_script();
-        session.acks = Arc::default();
+        session.caller = Arc::default();
         Queue { session, invocations: Vec::new(), clients: Vec::new() }
     }
 
@@ -33,7 +33,7 @@ impl Queue {
         (is_alike && self.clients.len() < SCRIPTS_MAX).then(|| {
             let (report, reply) = oneshot::channel();
             self.invocations.push(invocation.clone());
-            self.clients.push((session.acks.clone(), report));
+            self.clients.push((session.caller.clone(), report));
             reply
         })
     }

@@ -147,7 +147,7 @@ impl Supervisor<'_> {
     pub async fn run(self) -> Reply {
         let client = &self.session.client;
         let shown = (client.last_command.load(Relaxed), client.database.load(Relaxed));
-        let reply = match self.session.acks.transaction() {
+        let reply = match self.session.caller.transaction() {
             // The reply to the enclosing `EXEC` reports the cause of the failure.
             Some(open) => Box::pin(self.run_within(&open)).await.map_err(|_| failure::reply(Failure::ScriptStopped)),
             None => self.run_as_transaction().await,
@@ -197,7 +197,7 @@ impl Supervisor<'_> {
         sharing: Sharing,
         first_attempt: Option<Instant>,
     ) -> Result<(Transaction, Arc<Open>), Reply> {
-        let Session { acks, r, w, .. } = self.session;
+        let Session { caller, r, w, .. } = self.session;
         let options = TransactionOptions {
             keys,
             kind,
@@ -208,8 +208,8 @@ impl Supervisor<'_> {
             first_attempt,
             holder: self.session.read_budget.holder.clone(),
         };
-        let transaction = self.server.coordinator.begin(acks, options).await.map_err(failure::reply)?;
-        transaction.zip(acks.transaction()).ok_or_else(failure::out_of_step)
+        let transaction = self.server.coordinator.begin(caller, options).await.map_err(failure::reply)?;
+        transaction.zip(caller.transaction()).ok_or_else(failure::out_of_step)
     }
 
     async fn run_as_transaction(&self) -> Result<Vec<Reply>, Reply> {

@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::config::value::EvictionPolicy;
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::eviction::accesses::Measure;
@@ -38,7 +38,7 @@ struct Round<'a> {
     settings: &'a (dyn Fn() -> Arc<Config> + Sync),
     policy: EvictionPolicy,
     on_evicted: OnEvicted<'a>,
-    acks: AckLog,
+    caller: CallerState,
     /// The number and the size of the keys that stay.
     kept: (u64, u64),
 }
@@ -72,7 +72,7 @@ impl Coordinator {
                 }
             };
             let round =
-                Round { coordinator: self, settings, policy, on_evicted, acks: AckLog::default(), kept: (0, 0) };
+                Round { coordinator: self, settings, policy, on_evicted, caller: CallerState::default(), kept: (0, 0) };
             tokio::select! {
                 biased;
                 () = round.run(&mut rounds, start_bytes, limit) => {}
@@ -89,7 +89,7 @@ impl Round<'_> {
         if !replica.counted().await {
             return;
         }
-        self.acks.set_background();
+        self.caller.set_background();
         let flushed_before = replica.store().stats().background.flushed_bytes;
         let is_stalled = coordinator.stability.status().is_stalled;
         let live_limit = live_limit(limit, if is_stalled { replica.gc_candidates.tombstone_bytes() } else { 0 });
@@ -173,7 +173,7 @@ impl Round<'_> {
         }
         // The metadata of a large collection is large too.
         for batch in reads.chunk_by(|a, b| a.1.max(b.1) < 64 << 10).flat_map(|similar| similar.chunks(BATCH_KEYS)) {
-            let outcomes = coordinator.run(batch.iter().map(|(read, _)| read.clone()).collect(), &self.acks).await;
+            let outcomes = coordinator.run(batch.iter().map(|(read, _)| read.clone()).collect(), &self.caller).await;
             for ((Operation { key, .. }, _), outcome) in batch.iter().zip(outcomes) {
                 if let (Outcome::GotMetadata(head), now_ms) = (outcome, coordinator.now_ms())
                     && usage_of(key, &head, 0, now_ms).is_some_and(|usage| is_chosen(&usage))
@@ -186,7 +186,8 @@ impl Round<'_> {
         }
         let mut evicted = 0;
         for batch in deletes.chunks(BATCH_KEYS) {
-            for (Operation { key, .. }, outcome) in batch.iter().zip(coordinator.run(batch.to_vec(), &self.acks).await)
+            for (Operation { key, .. }, outcome) in
+                batch.iter().zip(coordinator.run(batch.to_vec(), &self.caller).await)
             {
                 if matches!(&outcome, Outcome::Written(_))
                     || matches!(&outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)

@@ -2,7 +2,7 @@
 //! whose client has gone is reported too.
 
 use super::Interests;
-use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::request::placement::global_policy;
 use crate::coordinator::transaction::open::Open;
 use crate::domain::collection::EncodedReply;
@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// The writes of a running batch.
 pub struct BatchWrites<'a> {
     interests: &'a Interests,
-    acks: Option<&'a AckLog>,
+    caller: Option<&'a CallerState>,
     transaction: Option<&'a Open>,
     /// The tracked writes, or `None` if no node was interested when the batch began.
     writes: Option<Vec<Write>>,
@@ -34,7 +34,7 @@ impl<'a> BatchWrites<'a> {
     pub fn of(
         interests: &'a Interests,
         operations: &[Operation],
-        acks: Option<&'a AckLog>,
+        caller: Option<&'a CallerState>,
         transaction: Option<&'a Open>,
     ) -> Option<BatchWrites<'a>> {
         let mut writes = operations.iter().enumerate().filter(|(_, operation)| !operation.kind.is_read()).peekable();
@@ -48,7 +48,7 @@ impl<'a> BatchWrites<'a> {
             };
             writes.map(write).collect()
         });
-        Some(BatchWrites { interests, acks, transaction, writes })
+        Some(BatchWrites { interests, caller, transaction, writes })
     }
 
     /// Leaves out the writes that have changed nothing, and reports the others.
@@ -77,7 +77,7 @@ impl Drop for BatchWrites<'_> {
         }
         match self.transaction {
             Some(open) => open.changes.lock().append(changes),
-            None => self.interests.report_changes(changes, self.acks.map_or(0, AckLog::writer)),
+            None => self.interests.report_changes(changes, self.caller.map_or(0, CallerState::writer)),
         }
     }
 }
@@ -103,10 +103,10 @@ pub struct TransactionWrites {
 
 impl TransactionWrites {
     /// Takes the changes that a transaction has collected. Returns `None` if there are none.
-    pub fn take(interests: &Arc<Interests>, open: &Open, acks: &AckLog) -> Option<TransactionWrites> {
+    pub fn take(interests: &Arc<Interests>, open: &Open, caller: &CallerState) -> Option<TransactionWrites> {
         let changes = std::mem::take(&mut *open.changes.lock());
         let has_written = changes.is_incomplete || !changes.keys.is_empty();
-        has_written.then(|| TransactionWrites { interests: interests.clone(), changes, writer: acks.writer() })
+        has_written.then(|| TransactionWrites { interests: interests.clone(), changes, writer: caller.writer() })
     }
 
     /// Marks the commit as failed. Other nodes may still complete it.

@@ -4,16 +4,12 @@
 //! that all N home nodes have acknowledged counts as N−1.
 
 use super::in_flight_batch::InFlightBatch;
-use crate::coordinator::ledger::Ticket;
-use crate::coordinator::snapshot::Snapshot;
-use crate::coordinator::transaction::open::Open;
 use crate::dynamo::message::publish::Published;
 use crate::dynamo::transaction::receipt::Receipt;
 use crate::runtime::env::wall_ms;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -30,17 +26,8 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 pub struct AckLog {
     wake: Arc<Notify>,
     log: Mutex<Log>,
-    /// The connection's open transaction. It is kept here because every operation of the connection is given this
-    /// struct.
-    transaction: Mutex<Option<Arc<Open>>>,
-    /// Lets plain commands avoid locking `transaction`.
-    has_transaction: AtomicBool,
-    writer: AtomicU64,
-    is_background: AtomicBool,
-    snapshot: Mutex<Option<Arc<Snapshot>>>,
     /// The messages of committed transactions, if the client is connected to another node.
     relayed: Mutex<Option<Vec<Published>>>,
-    ticket: Mutex<Option<Arc<Ticket>>>,
 }
 
 /// The effects of a forwarded transaction that concern its client's node.
@@ -116,66 +103,6 @@ impl Log {
 }
 
 impl AckLog {
-    /// The snapshot that the connection's backup reads use.
-    pub fn snapshot(&self) -> Option<Arc<Snapshot>> {
-        self.snapshot.lock().clone()
-    }
-
-    /// Directs the connection's backup reads at a snapshot, or at the live data.
-    pub fn set_snapshot(&self, snapshot: Option<Arc<Snapshot>>) {
-        *self.snapshot.lock() = snapshot;
-    }
-
-    /// Identifies the forwarded request to which the connection's transactions belong.
-    pub fn ticket(&self) -> Option<Arc<Ticket>> {
-        self.ticket.lock().clone()
-    }
-
-    /// Sets the [ticket](AckLog::ticket).
-    pub fn set_ticket(&self, ticket: Option<Arc<Ticket>>) {
-        *self.ticket.lock() = ticket;
-    }
-
-    /// Marks the connection as background work.
-    pub fn set_background(&self) {
-        self.is_background.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether the throttle ignores the connection's latency.
-    pub fn is_background(&self) -> bool {
-        self.is_background.load(Ordering::Relaxed)
-    }
-
-    /// The ID that identifies the connection's changes to this node's listener; 0 unless it was set.
-    #[inline]
-    pub fn writer(&self) -> u64 {
-        self.writer.load(Ordering::Relaxed)
-    }
-
-    /// Sets the [writer](AckLog::writer). The writes of a connection that has one are not combined with those of
-    /// others.
-    pub fn set_writer(&self, writer: u64) {
-        self.writer.store(writer, Ordering::Relaxed);
-    }
-
-    /// The connection's open transaction.
-    #[inline]
-    pub fn transaction(&self) -> Option<Arc<Open>> {
-        if self.has_transaction.load(Ordering::Relaxed) { self.transaction.lock().clone() } else { None }
-    }
-
-    pub(in crate::coordinator) fn set_transaction(&self, open: Option<Arc<Open>>) {
-        self.has_transaction.store(open.is_some(), Ordering::Relaxed);
-        *self.transaction.lock() = open;
-    }
-
-    /// Creates a log whose operations run in the given transaction. They fail once the transaction has ended.
-    pub fn within(open: Arc<Open>) -> AckLog {
-        let log = AckLog::default();
-        log.set_transaction(Some(open));
-        log
-    }
-
     /// Adds the writes of a group in which this connection took part.
     pub(in crate::coordinator) fn include(&self, group: &AckLog) {
         let (least, open) = {

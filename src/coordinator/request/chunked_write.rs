@@ -123,7 +123,7 @@ pub(super) async fn run(
     mut operations: Vec<Operation>,
     caller: Caller<'_>,
 ) -> (Vec<Outcome>, Times) {
-    if caller.acks.is_none_or(|acks| acks.transaction().is_none()) {
+    if caller.transaction().is_none() {
         match coordinator.run_isolated(operations, caller).await {
             Ok(ran) => return ran,
             Err(all) => operations = all,
@@ -142,7 +142,7 @@ async fn write_chunks(
     let (count, now) = (operations.len(), Instant::now());
     // Large chunks suit a draft: an edit holds no mutex of the store, but copies each leaf that it touches, which
     // in an index of scores or deadlines can be every leaf.
-    let drafting = || coordinator.open_transaction(caller.acks).filter(|open| !open.is_in_place());
+    let drafting = || caller.transaction().filter(|open| !open.is_in_place());
     let chunk_members = if drafting().is_some() { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
     let cutting = spawn_blocking(move || {
         let with_target =

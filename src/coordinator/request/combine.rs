@@ -8,8 +8,8 @@
 //! - A group starts when any round of its key ends, and after [`GATHERING_MAX`] at the latest.
 //! - The members of a group succeed or fail together, apart from the errors of individual commands.
 
-use super::acks::AckLog;
 use super::waits::Times;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
@@ -34,7 +34,7 @@ const LOCAL_ROUNDS_MAX: usize = 3;
 /// Larger edits run by themselves, under their connection's memory budget.
 const EDIT_BYTES_MAX: usize = 1024;
 
-type Ran = (Outcome, Times, Arc<AckLog>);
+type Ran = (Outcome, Times, Arc<CallerState>);
 
 /// The keys that have combinable writes in flight.
 #[derive(Default)]
@@ -77,11 +77,11 @@ pub(super) struct Member(oneshot::Receiver<Ran>);
 
 impl Member {
     /// Waits for this connection's part of the outcome.
-    pub(super) async fn ran(self, acks: &AckLog) -> (Vec<Outcome>, Times) {
+    pub(super) async fn ran(self, state: &CallerState) -> (Vec<Outcome>, Times) {
         let begun = Instant::now();
         let lost = || (Outcome::Failed(Failure::ForwardLost), Times::at(Instant::now()), Arc::default());
         let (outcome, times, of_group) = self.0.await.unwrap_or_else(|_| lost());
-        acks.include(&of_group);
+        state.acks.include(&of_group.acks);
         (vec![outcome], Times { begun, ..times })
     }
 }
@@ -146,8 +146,8 @@ async fn run_combined(coordinator: Arc<Coordinator>, key: StorageKey, started: o
     let _ = timeout(GATHERING_MAX, started).await;
     let group = coordinator.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
     let Some(CombinedWrite { operation, members }) = group else { return };
-    let (acks, read_budget) = (Arc::new(AckLog::default()), coordinator.read_budget());
-    let caller = Caller { acks: Some(&acks), read_budget: Some(&read_budget), ..Caller::default() };
+    let (state, read_budget) = (Arc::new(CallerState::default()), coordinator.read_budget());
+    let caller = Caller { state: Some(&state), read_budget: Some(&read_budget), ..Caller::default() };
     let mut retry = operation.kind.updates().is_some().then(|| operation.clone());
     let (mut outcomes, mut times) = coordinator.run_part(vec![operation], caller).await;
     // An update of a large string may have to wait for memory, and no member can widen the group's budget.
@@ -161,6 +161,6 @@ async fn run_combined(coordinator: Arc<Coordinator>, key: StorageKey, started: o
     let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));
     for (part, member) in members {
         // The connection may have closed, but what it wrote remains in effect.
-        let _ = member.send((outcome.take_part(part), times, acks.clone()));
+        let _ = member.send((outcome.take_part(part), times, state.clone()));
     }
 }

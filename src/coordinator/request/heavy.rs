@@ -4,8 +4,8 @@
 //! transaction works on a private draft on another thread, and its commit is applied in slices. Only the commands on
 //! its own keys wait for it. Without a majority of home nodes, the batch runs as plain operations after all.
 
-use super::acks::AckLog;
 use super::waits::Waits;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::runtime::env::spawn;
@@ -19,23 +19,23 @@ type Attempt = Result<(Vec<Outcome>, Waits), Vec<Operation>>;
 /// Runs the transaction on a separate task. The caller's task has to stay free, because it may be reporting
 /// progress to the node that forwarded the batch.
 pub async fn run(coordinator: &Arc<Coordinator>, operations: Vec<Operation>, caller: Caller<'_>) -> Attempt {
-    let (coordinator, read_budget, acks) = (coordinator.clone(), caller.read_budget.cloned(), AckLog::default());
-    acks.set_writer(caller.acks.map_or(0, AckLog::writer));
+    let (coordinator, read_budget, state) = (coordinator.clone(), caller.read_budget.cloned(), CallerState::default());
+    state.set_writer(caller.writer());
     let (count, ticket) = (operations.len(), caller.ticket.cloned());
     let work = async move {
         offload::begin_if(true).await;
         let caller = Caller {
-            acks: Some(&acks),
+            state: Some(&state),
             read_budget: read_budget.as_ref(),
             ticket: ticket.as_ref(),
             ..Caller::default()
         };
         let ran = coordinator.run_isolated(operations, caller).await;
-        (ran, acks)
+        (ran, state)
     };
-    let Ok((ran, acks)) = spawn(async move { offload::scope(pin!(work)).await }).await else {
+    let Ok((ran, state)) = spawn(async move { offload::scope(pin!(work)).await }).await else {
         return Ok((vec![Outcome::Failed(Failure::InDoubt); count], Waits::default()));
     };
-    caller.acks.inspect(|own| own.include(&acks));
+    caller.acks().inspect(|own| own.include(&state.acks));
     ran.map(|(outcomes, times)| (outcomes, times.waits))
 }

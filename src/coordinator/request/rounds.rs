@@ -85,7 +85,7 @@ impl<'a> Rounds<'a> {
             let written = match coordinator.admit(&operations, caller).await {
                 Ok(_pass) if only_reads => fast_path::read(coordinator, &operations, caller)
                     .map(|outcomes| (outcomes, Vec::new(), Waits::default())),
-                Ok(pass) => fast_path::write(coordinator, &operations, caller.acks, pass).await,
+                Ok(pass) => fast_path::write(coordinator, &operations, caller.acks(), pass).await,
                 Err(failure) => Some(refused(&operations, failure)),
             };
             if let Some(written) = written {
@@ -144,7 +144,7 @@ impl<'a> Rounds<'a> {
             Started::Going(in_flight) => {
                 in_flight.ended().await;
                 let ended = in_flight.take();
-                caller.acks.inspect(|acks| acks.note(in_flight));
+                caller.acks().inspect(|acks| acks.note(in_flight));
                 ended
             }
         };

@@ -1,7 +1,6 @@
 //! The entry points for batches. Each batch gets a [route](super::route), reserves what it needs, loads its keys, and
 //! runs.
 
-use super::acks::AckLog;
 use super::placement::Forwarding;
 use super::read_budget::{ReadBudget, set_allowances};
 use super::reservation::{Reservation, reserved_bytes};
@@ -9,6 +8,7 @@ use super::rounds::Rounds;
 use super::route::{Facts, Route, direct, first_slice, route};
 use super::waits::{Times, Waits};
 use super::{chunked_write, combine, heavy, large_write_limiter, oversized, validated_read};
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::{Caller, Coordinator};
@@ -23,9 +23,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Coordinator {
-    /// Runs a batch. `acks` records the acknowledgements of the connection's writes, for WAIT.
-    pub async fn run(self: &Arc<Self>, operations: Vec<Operation>, acks: &AckLog) -> Vec<Outcome> {
-        self.run_batch(operations, Caller { acks: Some(acks), ..Caller::default() }, Instant::now()).await.0
+    /// Runs a batch for a caller without a read budget.
+    pub async fn run(self: &Arc<Self>, operations: Vec<Operation>, state: &CallerState) -> Vec<Outcome> {
+        self.run_batch(operations, Caller { state: Some(state), ..Caller::default() }, Instant::now()).await.0
     }
 
     /// Like [`Coordinator::run`], but also returns the batch's times. Reads that exceed the read budget are
@@ -33,18 +33,18 @@ impl Coordinator {
     pub async fn run_timed(
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
-        acks: &AckLog,
+        state: &CallerState,
         read_budget: &Arc<ReadBudget>,
     ) -> (Vec<Outcome>, Times) {
-        let caller = Caller { acks: Some(acks), read_budget: Some(read_budget), ..Caller::default() };
+        let caller = Caller { state: Some(state), read_budget: Some(read_budget), ..Caller::default() };
         let mut _round = None;
         if operations.len() == 1
-            && acks.writer() == 0
-            && self.open_transaction(Some(acks)).is_none()
+            && state.writer() == 0
+            && caller.transaction().is_none()
             && let Some(operation) = operations.pop_if(|operation| combine::is_combinable(self, operation))
         {
             match self.busy_keys.join(self, operation) {
-                Ok(member) => return member.ran(acks).await,
+                Ok(member) => return member.ran(state).await,
                 Err((operation, round)) => {
                     operations.push(operation);
                     _round = Some(round);
@@ -60,8 +60,7 @@ impl Coordinator {
         operations: Vec<Operation>,
         caller: Caller<'_>,
     ) -> (Vec<Outcome>, Times) {
-        let (snapshot, read_budget) =
-            caller.acks.and_then(AckLog::snapshot).zip(caller.read_budget).expect("the route requires both");
+        let (snapshot, read_budget) = caller.snapshot().zip(caller.read_budget).expect("the route requires both");
         let positions: Vec<usize> = (0..operations.len()).filter(|at| operations[*at].is_backup_read()).collect();
         let (reads, others) = operations.into_iter().partition(Operation::is_backup_read);
         let (others, times) = self.run_part(others, caller).await;
@@ -90,7 +89,7 @@ impl Coordinator {
     pub async fn read_within(
         self: &Arc<Self>,
         reads: Vec<Operation>,
-        acks: &AckLog,
+        state: &CallerState,
         read_budget: &Arc<ReadBudget>,
     ) -> Vec<Outcome> {
         let mut outcomes = vec![Outcome::Failed(Failure::NoMemory); reads.len()];
@@ -98,7 +97,7 @@ impl Coordinator {
         while !left.is_empty() && (!read_budget.is_over() || read_budget.widen(made_progress).await) {
             let asked = std::mem::take(&mut left);
             let operations = asked.iter().map(|place| reads[*place].clone()).collect();
-            for (place, outcome) in asked.iter().zip(self.run_timed(operations, acks, read_budget).await.0) {
+            for (place, outcome) in asked.iter().zip(self.run_timed(operations, state, read_budget).await.0) {
                 match outcome {
                     Outcome::Deferred => left.push(*place),
                     outcome => outcomes[*place] = outcome,
@@ -141,13 +140,12 @@ impl Coordinator {
 
     #[inline]
     fn route(&self, operations: &[Operation], caller: Caller<'_>, forwarding: Forwarding) -> Route {
-        let (in_transaction, has_budget) =
-            (caller.acks.and_then(AckLog::transaction).is_some(), caller.read_budget.is_some());
+        let (in_transaction, has_budget) = (caller.transaction().is_some(), caller.read_budget.is_some());
         let facts = Facts {
             is_forwarded: forwarding == Forwarding::Never,
             reads_snapshot: has_budget
                 && operations.iter().any(Operation::is_backup_read)
-                && caller.acks.and_then(AckLog::snapshot).is_some(),
+                && caller.snapshot().is_some(),
             has_budget,
             in_transaction,
             is_heavy: !in_transaction && !caller.holds_locks && self.is_heavy(operations),
@@ -165,10 +163,10 @@ impl Coordinator {
         operations: &[Operation],
         caller: Caller<'_>,
     ) -> Result<(), Failure> {
-        if let Some(acks) = caller.acks
-            && let Some(open) = acks.transaction()
+        if let Some(state) = caller.state
+            && let Some(open) = state.transaction()
         {
-            open.prepare(self, operations).await?.into_iter().for_each(|count| acks.note_ended(count));
+            open.prepare(self, operations).await?.into_iter().for_each(|count| state.acks.note_ended(count));
         }
         Ok(())
     }
@@ -181,7 +179,7 @@ impl Coordinator {
         caller: Caller<'_>,
         now: Instant,
     ) -> (Vec<Outcome>, Times) {
-        let transaction = caller.acks.and_then(AckLog::transaction);
+        let transaction = caller.transaction();
         if transaction.is_some()
             && let Err(failure) = Box::pin(self.lock_keys(&operations, caller)).await
         {
@@ -196,7 +194,7 @@ impl Coordinator {
             }
         };
         let begun = if reserved.has_waited { Instant::now() } else { now };
-        let writes = BatchWrites::of(&self.interests, &operations, caller.acks, transaction.as_deref());
+        let writes = BatchWrites::of(&self.interests, &operations, caller.state, transaction.as_deref());
         let (outcomes, waits) =
             self.execute(route, operations, caller, (Forwarding::Once, begun + reserved.allowed)).await;
         if let Some(writes) = writes {
@@ -205,7 +203,7 @@ impl Coordinator {
         let ended = Instant::now();
         let took = ended - begun;
         reserved.release(took);
-        if caller.acks.is_some_and(|acks| !acks.is_background()) {
+        if caller.state.is_some_and(|state| !state.is_background()) {
             self.replica.throttle.observe(took);
         }
         let turn_us = if begun > now { (begun - now).as_micros() as u64 } else { 0 };
@@ -267,7 +265,7 @@ impl Coordinator {
         }
         let mut sequences = Answered::default();
         if route == Route::InTransaction
-            && let Some(open) = caller.acks.and_then(AckLog::transaction)
+            && let Some(open) = caller.transaction()
         {
             if let Some(outcomes) = Box::pin(open.run(self, &operations, caller.read_budget)).await {
                 return (outcomes, Waits::default());

@@ -69,7 +69,7 @@ fn turn_on(context: &mut CommandContext, mut options: Options, is_broadcast: boo
     options.prefixes.dedup();
 
     let new = || Box::new(Tracking::new(server.tracker.clone(), session.client.share()));
-    session.acks.set_writer(session.tracking.get_or_insert_with(new).set_options(options));
+    session.caller.set_writer(session.tracking.get_or_insert_with(new).set_options(options));
     // The reply must wait until the other nodes have registered the tracking. The batch ensures that for `Step::Wait`.
     Ok(Step::Wait(Box::pin(async { Reply::Ok })))
 }

@@ -91,7 +91,7 @@ pub async fn finish(
     mut delivery: Option<Delivery>,
 ) -> Attempt {
     if let Some(popped) = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().take()) {
-        delivery = Some(server.coordinator.deliveries.begin(popped, session.acks.ticket().as_deref()).await);
+        delivery = Some(server.coordinator.deliveries.begin(popped, session.caller.ticket().as_deref()).await);
     }
     let found_nothing = is_null(&pending[position]);
     // An empty result usually needs no commit, but `XREADGROUP` may have created its consumer.

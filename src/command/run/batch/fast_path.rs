@@ -129,7 +129,7 @@ pub async fn run(
     operations.extend(requests.iter().map(|request| operation(session, request, path)));
     let caller = Caller {
         ticket: None,
-        acks: Some(&session.acks),
+        state: Some(&session.caller),
         read_budget: Some(&session.read_budget),
         takes_packed: true,
         holds_locks: false,
@@ -140,7 +140,7 @@ pub async fn run(
         outcomes.truncate(left_out.unwrap_or(outcomes.len()));
     }
     let took = ended - started;
-    let now_ms = LazyCell::new(|| server.coordinator.now_ms_for(&session.acks));
+    let now_ms = LazyCell::new(|| server.coordinator.now_ms_for(&session.caller));
     let reply = |outcome| match path {
         FastPath::GetString => reads::get(outcome, || *now_ms),
         FastPath::GetHash => reads::hgetall(outcome, session.protocol, || *now_ms),

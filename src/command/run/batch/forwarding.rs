@@ -127,7 +127,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             Forwarded::Lost(fates, _) => match &fates[..] {
                 [Fate::NotRun] => Some(Verdict::Declined),
                 [Fate::Ran(record)] => {
-                    self.session.acks.note_ended(usize::from(policy.n / 2));
+                    self.session.caller.acks.note_ended(usize::from(policy.n / 2));
                     message::decode_record(record, segment.shape).map(Verdict::Ran)
                 }
                 _ => None,
@@ -147,7 +147,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             }
         };
         ran.relayed.messages.iter().for_each(|message| drop(coordinator.pubsub.publish(message)));
-        self.session.acks.note_relayed(std::mem::take(&mut ran.relayed));
+        self.session.caller.acks.note_relayed(std::mem::take(&mut ran.relayed));
         if let Some(handover) = ran.handover.take() {
             self.delivery = Some(Box::pin(coordinator.deliveries.take_over(executor, *handover)).await);
         }

@@ -160,7 +160,7 @@ impl Isolation {
         if let Some(options) = options {
             let is_read = options.kind == TransactionKind::MultiKey && !options.writes;
             let refusal = if is_read { failure::reply_to_read } else { failure::reply };
-            let transaction = coordinator.begin(&session.acks, options).await.map_err(refusal)?;
+            let transaction = coordinator.begin(&session.caller, options).await.map_err(refusal)?;
             self.open = transaction.map(|transaction| (positions, transaction));
         }
         Ok(())

@@ -56,7 +56,7 @@ pub fn handler(server: &Arc<Server>) -> Execute {
             let Some(server) = server else { return Vec::new() };
             let reused = idle.lock().pop();
             let Some(mut session) = reused.or_else(|| new_session(&server)) else { return Vec::new() };
-            session.acks.set_ticket(ticket.clone());
+            session.caller.set_ticket(ticket.clone());
             let verdict = offload::scope(pin!(serve(&server, &mut session, body))).await;
             let is_declined = ticket.is_some_and(|ticket| ticket.is_declined.load(Relaxed));
             let verdict = verdict.filter(|_| !is_declined).unwrap_or(Verdict::Declined);
@@ -76,7 +76,7 @@ pub fn handler(server: &Arc<Server>) -> Execute {
 fn new_session(server: &Server) -> Option<Session> {
     let mut session = Session::new(Clients::new().enter(1, "peer:0".to_owned(), String::new(), -1)?, true);
     session.read_budget = server.coordinator.read_budget();
-    session.acks.start_relaying();
+    session.caller.acks.start_relaying();
     Some(session)
 }
 
@@ -102,7 +102,7 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
         if server.is_stopping() && was_interrupted(shape, &ran.replies) {
             return None;
         }
-        ran.relayed = session.acks.take_relayed();
+        ran.relayed = session.caller.acks.take_relayed();
     }
     Some(verdict)
 }
@@ -148,7 +148,7 @@ pub(super) fn run<'a>(
         if let Shape::Attempt { has_blocked } = shape {
             batch.begin_detached_attempt(has_blocked);
         }
-        batch.now_ms = server.coordinator.now_ms_for(&batch.session.acks);
+        batch.now_ms = server.coordinator.now_ms_for(&batch.session.caller);
         scheduler::run(&mut batch).await;
         batch.settle().await;
         batch.session.waiter = None;

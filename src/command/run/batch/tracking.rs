@@ -38,7 +38,7 @@ pub fn track(session: &mut Session, entry: Option<&'static Entry>, arguments: &[
         && entry.command.is(flag::READONLY)
         && !entry.command.runs_script()
     {
-        tracking.track(keys(entry, arguments), session.acks.transaction().is_some());
+        tracking.track(keys(entry, arguments), session.caller.transaction().is_some());
     }
 }
 

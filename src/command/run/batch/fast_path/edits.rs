@@ -41,7 +41,7 @@ pub async fn run(
             let context = CommandContext { session, server, now_ms: 0, may_wait: false };
             groups.iter().map(|group| operation(&context, requests, repeated, group)).collect()
         };
-        let (outcomes, times) = server.coordinator.run_timed(operations, &session.acks, &session.read_budget).await;
+        let (outcomes, times) = server.coordinator.run_timed(operations, &session.caller, &session.read_budget).await;
         waits = waits.and(times.waits);
         let mut raced = Vec::new();
         for (group, outcome) in groups.into_iter().zip(outcomes) {
