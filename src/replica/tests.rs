@@ -141,19 +141,6 @@ fn actors_are_invalidated_before_any_write_can_follow_a_failed_commit() {
 }
 
 #[test]
-fn a_conditional_put_fails_after_a_stale_read() {
-    let replica = replica();
-    put(&replica, &value("a", Basis::Local)).unwrap();
-    let seen = replica.read(&key()).unwrap();
-    put(&replica, &value("b", Basis::Local)).unwrap();
-    assert_eq!(put(&replica, &value("c", Basis::seen(seen))), Err(NotStored::Raced));
-    assert_eq!(values(&replica.read(&key()).unwrap()), ["b"]);
-    let seen = replica.read(&key()).unwrap();
-    put(&replica, &value("c", Basis::seen(seen))).unwrap();
-    assert_eq!(values(&replica.read(&key()).unwrap()), ["c"]);
-}
-
-#[test]
 fn forged_contexts_cannot_grow_a_key_without_limit() {
     let replica = replica();
     let made_up = |from: u64| -> Context {

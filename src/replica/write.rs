@@ -27,7 +27,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::{Record, is_whole, object_bytes};
 use crate::domain::object::request::{actor_of, request_actor};
-use crate::domain::object::value::{Held, Metadata, Value};
+use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::operation::{Basis, Counted, Edited, Failure, Outcome, Put};
@@ -36,7 +36,6 @@ use crate::storage::key_value::KeyValue;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use std::borrow::Cow;
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
 /// A write that was stored here and goes to the other replicas.
@@ -140,7 +139,7 @@ impl Replica {
         }
         self.rewrite(batch, key, (home, now_ms), |old| {
             self.put_packed(key, old.as_ref(), put, now_ms).unwrap_or_else(|| {
-                self.change_decoded(key, old, |record| self.apply_put(record, key, put, (conflict, home), now_ms))
+                self.change_decoded(key, old, |record| self.apply_put(record, key, put, conflict, now_ms))
             })
         })
     }
@@ -282,7 +281,7 @@ impl Replica {
         record: &Record,
         key: &StorageKey,
         put: &Put,
-        (conflict, home): (Conflict, Option<NodeTag>),
+        conflict: Conflict,
         now_ms: u64,
     ) -> Result<Option<Record>, NotStored> {
         let requested = put.id.as_ref().map(|id| request_actor(key, id));
@@ -291,10 +290,6 @@ impl Replica {
         }
         let nothing = Context::new();
         let (object, given) = match &put.basis {
-            Basis::Seen(seen) => {
-                let seen = Object::clone(seen).into_metadata();
-                (Cow::Owned(self.take_overwritten(record, key, seen, (conflict, home), now_ms)?), None)
-            }
             Basis::Local => (Cow::Borrowed(&record.object), None),
             Basis::Covering(others) => {
                 let mut object = record.object.clone();
@@ -334,52 +329,6 @@ impl Replica {
         };
         check_context(&record.object, &object, given.is_some() || requested.is_some())?;
         Ok(Some(Record { actor_epoch: Some(actor_epoch), object }))
-    }
-
-    /// Like [`Replica::take_unraced`], for a write that replaces all values. The returned object has empty values,
-    /// because they are about to be overwritten.
-    fn take_overwritten(
-        &self,
-        record: &Record,
-        key: &StorageKey,
-        seen: Metadata,
-        (conflict, home): (Conflict, Option<NodeTag>),
-        now_ms: u64,
-    ) -> Result<Object<Held>, NotStored> {
-        let taken = self.take_unraced(record, key, seen, conflict, home.is_none(), now_ms)?;
-        let Ok(hollow) = taken.with(|_| Ok::<_, Infallible>(Held::Here(Bytes::new())));
-        Ok(hollow)
-    }
-
-    /// Merges the local copy with what the command has seen. Reports a race if the local copy has a version that the
-    /// command has not seen, or if the command has seen one that has since been garbage-collected here. A tombstone
-    /// that only this home node has collected is not a race.
-    fn take_unraced(
-        &self,
-        record: &Record,
-        key: &StorageKey,
-        mut seen: Metadata,
-        conflict: Conflict,
-        at_home: bool,
-        now_ms: u64,
-    ) -> Result<Metadata, NotStored> {
-        if at_home {
-            let gc_watermark = self.gc_watermark();
-            seen.drop_forgotten_past(gc_watermark, &record.object, now_ms);
-            if seen.has_forgotten(gc_watermark, &record.object) {
-                return Err(NotStored::Raced);
-            }
-        }
-        // Other nodes may have garbage-collected causally stable entries, so a reader need not have seen them.
-        let settled = self.collectable_up_to();
-        let is_known =
-            |(actor, hlc): &(Actor, Hlc)| *hlc <= settled || seen.context.get(actor).is_some_and(|at| at >= *hlc);
-        let is_known = record.object.context.entries().iter().all(is_known);
-        let mut own = record.object.clone().into_metadata();
-        own.drop_forgotten_past(settled, &seen, now_ms);
-        let digest = seen.digest(key);
-        let whole = own.merge(seen, conflict);
-        if digest == whole.digest(key) && is_known { Ok(whole) } else { Err(NotStored::Raced) }
     }
 
     /// Returns a new timestamp and the actor epoch to write under. The epoch is `kept`, the one stored in the record,

@@ -282,7 +282,7 @@ fn covers(declared: &Declared, operations: &Operations) -> bool {
 
 /// Whether an operation is a blind write, which cannot race and does not depend on the key's state.
 fn writes_blindly(operation: &Operation) -> bool {
-    matches!(&operation.kind, OperationKind::Put(put) if !put.basis.may_race())
+    matches!(operation.kind, OperationKind::Put(_))
 }
 
 /// Runs rounds until no task is left. Returns their number, or `None` if the client has gone.

@@ -344,7 +344,7 @@ impl<'a> Dispatch<'a> {
     /// Starts the quorum read on which a write depends.
     fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, candidates: Candidates) -> Op {
         let kind = &operation.kind;
-        let compares_metadata = kind.is_conditional() || kind.overwrites() || kind.updates().is_some();
+        let compares_metadata = kind.overwrites() || kind.updates().is_some();
         let needs_values = !compares_metadata || self.reads_whole || self.uses_index(&operation, policy.n);
         let readers = Readers { candidates, allows_fallbacks: kind.merges(), ..Readers::default() };
         let (key, purpose) = (operation.key.clone(), Purpose::Write(Box::new(operation)));

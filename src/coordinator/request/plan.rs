@@ -128,8 +128,6 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
             may_forward: may_leave && counts_here,
             if_behind,
         }),
-        // The command may have read while another node was the first home, so this node can lack a later write.
-        kind if kind.is_conditional() && first.is_some() => Plan::ReadThenWrite(candidates),
         // Timestamps cannot order a `SET` after acknowledged writes that this node has missed, so the `SET` first reads
         // a quorum to find them.
         kind if kind.overwrites() && first.is_some() && policy.r > 1 && !facts.is_current => {
@@ -143,9 +141,7 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
 
 /// Whether an operation is a Redis write without a condition, which neither a draft nor a transaction would check.
 pub(super) fn is_unconditional_write(kind: &OperationKind) -> bool {
-    kind.needs_first_home()
-        && !kind.is_conditional()
-        && !matches!(kind, OperationKind::Edit(edit) if edit.seen.is_some())
+    kind.needs_first_home() && !matches!(kind, OperationKind::Edit(edit) if edit.seen.is_some())
 }
 
 /// Whether an operation's kind, size and quorums allow it to run on a draft.
@@ -192,9 +188,6 @@ mod tests {
             "set" | "set R 1" => {
                 OperationKind::Put(Put { value: Some("v".into()), expiry: None, basis: Basis::Local, id: None })
             }
-            "set nx" => {
-                OperationKind::Put(Put { value: None, expiry: None, basis: Basis::Seen(Box::default()), id: None })
-            }
             "incr" => OperationKind::Increment([1].into_iter().collect()),
             _ => OperationKind::GetString,
         };
@@ -240,7 +233,6 @@ mod tests {
             (0, "set", runs, Once, "read, write"),
             (0, "set", current, Once, "write"),
             (0, "set R 1", runs, Once, "write"),
-            (0, "set nx", runs, Once, "read, write"),
             (0, "incr", runs, Once, "read, write"),
             (0, "incr", small, Once, "transaction"),
             (1, "incr", small, Once, "to 0"),

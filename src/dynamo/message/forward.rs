@@ -6,8 +6,7 @@
 //!             key piece, u8 R, u8 W (0: use the database's policy), u8 kind:
 //!               0 get
 //!               1 put           u8 flags (1 value, 2 expiry, 4 id), [value piece], [u64 Unix ms], [id piece],
-//!                               u8 basis: 0 local, 1 given (context as object piece), 2 nothing, 3 seen (object
-//!                               piece; its values may be empty, because all of them are overwritten)
+//!                               u8 basis: 0 local, 1 given (context as object piece), 2 nothing; 3 is retired
 //!               2 (reserved)
 //!               3 increment     list of i64
 //!               4 get metadata  like get; the response is metadata
@@ -45,7 +44,6 @@ use crate::domain::object::value::Metadata;
 use crate::util::codec::body::Body;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_i64, put_u8, put_u64};
 use bytes::Bytes;
-use std::convert::Infallible;
 
 const VALUE: u8 = 1;
 const EXPIRY: u8 = 2;
@@ -309,15 +307,7 @@ fn put_after_value(out: &mut Vec<u8>, put: &Put) {
             put_context(out, context);
         }
         Basis::Nothing => put_u8(out, 2),
-        // Only the dots are compared, so the values are not sent.
-        Basis::Seen(object) => put_without_values(out, Object::clone(object).into_metadata()),
     }
-}
-
-fn put_without_values(out: &mut Vec<u8>, head: Metadata) {
-    put_u8(out, 3);
-    let Ok(hollow) = head.with(|_| Ok::<_, Infallible>(Bytes::new()));
-    hollow.encode_piece(out);
 }
 
 fn put_context(out: &mut Vec<u8>, context: &Context) {
@@ -377,7 +367,6 @@ fn read_put(reader: &mut Reader<'_>) -> Result<Put, Damaged> {
         0 => Basis::Local,
         1 => Basis::given(read_object(reader)?.context),
         2 => Basis::Nothing,
-        3 => Basis::seen(read_object(reader)?),
         _ => return Err(Damaged::Malformed("basis")),
     };
     Ok(Put { value, expiry, basis, id })
@@ -399,13 +388,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn object() -> Object {
-        holding(b"value")
-    }
-
-    fn holding(value: &'static [u8]) -> Object {
         let dot = Dot { hlc: Hlc(9), actor: Actor { node: NodeTag(3), actor_epoch: Hlc(4) } };
         let mut object = Object::default();
-        object.overwrite(Sibling::new(dot, NodeTag(8), Some(Bytes::from_static(value)), None));
+        object.overwrite(Sibling::new(dot, NodeTag(8), Some(Bytes::from_static(b"value")), None));
         object
     }
 
@@ -471,8 +456,6 @@ mod tests {
             put(Basis::Local, true),
             put(Basis::given(object().context), false),
             put(Basis::Nothing, true),
-            // Its values are not sent.
-            put(Basis::seen(holding(b"")), false),
             OperationKind::Increment([1, -2, i64::MIN].into_iter().collect()),
             Edit::kind(Work::Run(vec![request(AccessPattern::Last(3))])),
             OperationKind::Query(Box::new(request(AccessPattern::Named))),

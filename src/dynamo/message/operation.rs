@@ -291,7 +291,7 @@ impl OperationKind {
     /// writes of `DYN.SET` and `DYN.DEL` run at any home node.
     pub fn needs_first_home(&self) -> bool {
         match self {
-            OperationKind::Put(put) => put.basis.may_race() || self.overwrites(),
+            OperationKind::Put(_) => self.overwrites(),
             OperationKind::Edit(edit) => !matches!(edit.work, Work::Resolve { .. }),
             kind => !kind.is_read(),
         }
@@ -306,7 +306,7 @@ impl OperationKind {
     /// not seen.
     pub fn merges(&self) -> bool {
         match self {
-            OperationKind::Put(put) => !put.basis.may_race(),
+            OperationKind::Put(_) => true,
             OperationKind::Edit(edit) => match &edit.work {
                 Work::Run(requests) => requests.iter().all(|request| request.merges),
                 work => matches!(work, Work::Resolve { .. }),
@@ -339,11 +339,6 @@ impl OperationKind {
             OperationKind::Sequence(steps) => steps.iter().map(|step| step.kind.written_bytes()).sum(),
             _ => 0,
         }
-    }
-
-    /// Whether the operation is a write that takes effect only if the key has not changed since its command read it.
-    pub fn is_conditional(&self) -> bool {
-        matches!(self, OperationKind::Put(put) if put.basis.may_race())
     }
 
     /// The number of increments or commands in the operation.
@@ -396,26 +391,12 @@ pub enum Basis {
     Given(Box<Context>),
     /// Nothing: the value becomes a new sibling.
     Nothing,
-    /// The object that a command read before it decided to write. If the coordinator holds a version that this read did
-    /// not return, nothing is written and the outcome is [`Outcome::Raced`], so the command has to read again. Only
-    /// nodes of release 0.4 send it, to delete the old key of a `RENAME`.
-    Seen(Box<Object>),
 }
 
 impl Basis {
     /// [`Basis::Given`].
     pub fn given(context: Context) -> Basis {
         Basis::Given(Box::new(context))
-    }
-
-    /// Whether a write with this basis can end in [`Outcome::Raced`].
-    pub fn may_race(&self) -> bool {
-        matches!(self, Basis::Seen(_))
-    }
-
-    /// [`Basis::Seen`].
-    pub fn seen(object: Object) -> Basis {
-        Basis::Seen(Box::new(object))
     }
 }
 

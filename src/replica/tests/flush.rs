@@ -11,7 +11,6 @@ use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::Basis;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
-use crate::replica::write::NotStored;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
@@ -110,18 +109,6 @@ fn under_last_write_wins_a_flushed_value_never_beats_a_live_one() {
     assert_eq!(values(&after_merge.read(&key()).unwrap()), ["8:5"]);
     take_in(&after_merge, &key(), minted(9, 100), Conflict::Newest);
     assert_eq!(values(&after_merge.read(&key()).unwrap()), ["8:5"]);
-}
-
-#[test]
-fn a_conditional_put_fails_if_the_value_was_flushed_after_the_read() {
-    let replica = replica();
-    put(&replica, &value("old", Basis::Local)).unwrap();
-    let seen = replica.read(&key()).unwrap();
-    replica.apply_flush(&flush_now(&replica));
-    assert_eq!(put(&replica, &value("new", Basis::seen(seen))), Err(NotStored::Raced));
-    let seen = replica.read(&key()).unwrap();
-    put(&replica, &value("new", Basis::seen(seen))).unwrap();
-    assert_eq!(values(&replica.read(&key()).unwrap()), ["new"]);
 }
 
 #[test]

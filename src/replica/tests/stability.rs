@@ -16,7 +16,6 @@ use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::gc::candidates::Reaped;
 use crate::replica::serve::{OldCopy, Terms};
-use crate::replica::write::NotStored;
 use crate::replica::write::edit::Change;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
@@ -222,48 +221,6 @@ fn a_node_that_lost_data_accepts_copies_only_from_complete_home_nodes() {
     replica.gc_watermark_known();
     assert_eq!(merge(&replica, &later, Hlc(0), None), Ok(()));
     assert_eq!(values(&replica.read(&key()).unwrap()), ["x", "y"]);
-}
-
-#[test]
-fn a_conditional_put_fails_if_the_value_was_collected_after_the_read() {
-    let seen = written([sibling(2, 100, Some("gone"))]);
-    let on_seen = value("after", Basis::seen(seen));
-    let replica = with_gc_watermark();
-    assert_eq!(put(&replica, &on_seen), Err(NotStored::Raced));
-    assert!(!is_stored(&replica));
-    let lower = super::replica();
-    lower.raise_gc_watermark(Hlc(99));
-    put(&lower, &on_seen).unwrap();
-    assert_eq!(values(&lower.read(&key()).unwrap()), ["after"]);
-}
-
-#[test]
-fn a_tombstone_collected_only_locally_does_not_fail_a_conditional_put() {
-    let seen = written([sibling(2, 100, None)]);
-    let replica = with_gc_watermark();
-    put(&replica, &value("after", Basis::seen(seen.clone()))).unwrap();
-    assert_eq!(values(&replica.read(&key()).unwrap()), ["after"]);
-    assert_eq!(values(&replica.read(&key()).unwrap().merge(seen, Conflict::Siblings)), ["after"]);
-    // A value that has expired since the read is not a race either.
-    let mut expired = sibling(2, 100, Some("expired"));
-    expired.expiry = (Hlc(100), Some(5));
-    let replica = with_gc_watermark();
-    put(&replica, &value("after", Basis::seen(written([expired])))).unwrap();
-    assert_eq!(values(&replica.read(&key()).unwrap()), ["after"]);
-}
-
-/// The node that evaluates a conditional put may still hold a stable tombstone that the replicas in the quorum read
-/// have already collected.
-#[test]
-fn a_tombstone_collected_only_elsewhere_does_not_fail_a_conditional_put() {
-    let replica = replica();
-    delete(&replica);
-    let unseen = value("after", Basis::seen(Object::default()));
-    assert_eq!(put(&replica, &unseen), Err(NotStored::Raced), "other nodes may not have the tombstone yet");
-    replica.raise_cluster_watermark(replica.read(&key()).unwrap().highest());
-    put(&replica, &unseen).unwrap();
-    assert_eq!(values(&replica.read(&key()).unwrap()), ["after"]);
-    assert_eq!(put(&replica, &unseen), Err(NotStored::Raced), "a live value that the read missed is always a race");
 }
 
 #[test]

@@ -30,9 +30,7 @@ use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Evaluated};
-use crate::dynamo::message::operation::{
-    Basis, Counted, Edit, EditResult, Edited, Failure, OperationKind, Outcome, Put, Work,
-};
+use crate::dynamo::message::operation::{Counted, Edit, EditResult, Edited, Failure, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::NewState;
 use crate::replica::Replica;
 use crate::replica::patch::encode_for_replicas;
@@ -451,9 +449,7 @@ fn write_record(
     let reading = Reading::own(replica.gc_watermark());
     match kind {
         OperationKind::Put(put) => {
-            let basis = if put.basis.may_race() { Basis::Local } else { put.basis.clone() };
-            let put = Put { value: put.value.clone(), expiry: put.expiry, basis, id: put.id.clone() };
-            let new = replica.apply_put(record, key, &put, (conflict, None), now_ms)?;
+            let new = replica.apply_put(record, key, put, conflict, now_ms)?;
             let record = new.unwrap_or_else(|| record.clone());
             let context = record.object.context.clone();
             Ok((record, Outcome::Written(context)))

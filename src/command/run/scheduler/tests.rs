@@ -83,6 +83,11 @@ fn put(number: u8, value: u64, basis: Basis) -> Operation {
     Operation { key: key(number), kind: OperationKind::Put(put), r: None, w: None, local: Default::default() }
 }
 
+/// A write that can lose a race. The fake store takes its value from the expiry.
+fn conditional_put(number: u8, value: u64) -> Operation {
+    Operation::new(key(number), Edit::kind(Work::Write { writes: Vec::new(), expiry: Some(value), if_absent: true }))
+}
+
 fn get(number: u8) -> Operation {
     Operation { key: key(number), kind: OperationKind::Get, r: None, w: None, local: Default::default() }
 }
@@ -144,9 +149,14 @@ impl Fake {
     fn run_together(&self, operations: Vec<Operation>) -> Vec<Outcome> {
         let mut store = self.store.lock();
         let mut write = |operation: Operation| match operation.kind {
-            OperationKind::Put(put) if matches!(put.basis, Basis::Seen(_)) && *self.races_left.lock() > 0 => {
-                *self.races_left.lock() -= 1;
-                Outcome::Raced
+            OperationKind::Edit(edit) if matches!(edit.work, Work::Write { .. }) => {
+                if *self.races_left.lock() > 0 {
+                    *self.races_left.lock() -= 1;
+                    return Outcome::Raced;
+                }
+                let Work::Write { expiry: Some(value), .. } = edit.work else { unreachable!() };
+                store.insert(operation.key.as_bytes().to_vec(), value);
+                Outcome::Written(Default::default())
             }
             OperationKind::Put(put) => {
                 let value = String::from_utf8(put.value.unwrap().to_vec()).unwrap().parse().unwrap();
@@ -240,7 +250,7 @@ impl Host for Fake {
                 let operations = keys.iter().map(|key| get(*key)).collect();
                 let then = Then::With(Box::new(move |outcomes, _| {
                     let sum = outcomes.iter().map(seen).sum::<u64>() + 1;
-                    let puts = keys.iter().map(|key| put(*key, sum, Basis::seen(Object::default()))).collect();
+                    let puts = keys.iter().map(|key| conditional_put(*key, sum)).collect();
                     Step::Ask(puts, Then::Answer(Box::new(move |_, _| Reply::Integer(sum as i64))))
                 }));
                 (Step::Ask(operations, then), false)
@@ -258,7 +268,7 @@ impl Host for Fake {
                 };
                 let then = Then::With(Box::new(move |outcomes, _| {
                     let value = seen(&outcomes[0]);
-                    let write = put(to, value, Basis::seen(Object::default()));
+                    let write = conditional_put(to, value);
                     Step::Ask([write].into_iter().collect(), Then::With(Box::new(move |_, _| clear(value))))
                 }));
                 (Step::Ask([get(from), get(to)].into_iter().collect(), then), false)
@@ -293,7 +303,7 @@ impl Host for Fake {
                 let then = Then::Committed(Box::new(|outcomes, _| {
                     Step::Reply(Reply::Integer(matches!(outcomes[0], Outcome::Raced).into()))
                 }));
-                let write = put(to, 1, Basis::seen(Object::default()));
+                let write = conditional_put(to, 1);
                 (Step::Ask([write].into_iter().collect(), then), false)
             }
             Order::Held(from) => {

@@ -69,7 +69,7 @@ impl Paged {
             OperationKind::Put(Put { basis, id: None, .. }) => match basis {
                 Basis::Given(context) => indexed.unseen_by(context),
                 Basis::Nothing => None,
-                Basis::Local | Basis::Covering(_) | Basis::Seen(_) => Some(indexed.past()),
+                Basis::Local | Basis::Covering(_) => Some(indexed.past()),
             },
             OperationKind::Edit(edit) if edit.work.deletes() => indexed.part(&[]),
             OperationKind::Edit(edit) if edit.work.replaces() && !indexed.may_have_passed_register(now_ms) => {

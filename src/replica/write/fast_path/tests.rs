@@ -158,7 +158,7 @@ fn a_fast_path_put_writes_the_same_bytes_as_the_general_path() {
         let compare = |(state, expiry)| {
             let (key, put, now_ms) = (twins.holding(state), Put { expiry, ..value("v", Basis::Local) }, wall_ms());
             let fast = twins.fast.put_packed(&key, twins.record(&key).as_ref(), &put, now_ms)?;
-            let apply = |record: &Record| twins.general.apply_put(record, &key, &put, (Siblings, None), now_ms);
+            let apply = |record: &Record| twins.general.apply_put(record, &key, &put, Siblings, now_ms);
             let general = twins.general.change_decoded(&key, twins.record(&key), apply);
             assert_eq!(format!("{fast:?}"), format!("{general:?}"));
             Some(())
