@@ -5,6 +5,7 @@
 
 mod conditions;
 mod failures;
+mod full_disk;
 mod long_links;
 mod one_fault;
 mod overwrites;

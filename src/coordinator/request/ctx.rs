@@ -11,6 +11,7 @@ use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
 use crate::membership::view::View;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
+use crate::runtime::memory_budget::policy::Lane;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,6 +33,11 @@ impl Ctx<'_> {
     /// The tag of a node of the view.
     pub fn tag(&self, node: u16) -> NodeTag {
         self.view.nodes[usize::from(node)].tag
+    }
+
+    /// Whether another node has forwarded the batch.
+    pub fn is_forwarded(&self) -> bool {
+        self.read_budget.is_some_and(|read_budget| read_budget.holder.lane() == Lane::Forwarded)
     }
 
     /// Whether this node's copy may contain a write that is not on a quorum yet. `agreed` is a state that a quorum had.

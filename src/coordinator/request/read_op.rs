@@ -5,13 +5,14 @@
 //!   the batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed
 //!   during the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this
 //!   purpose.
+//! - A read does not depend on this node's ability to store a newer copy.
 //! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
 
 use super::catch_up::CaughtUp;
 use super::ctx::Ctx;
 use super::outbound::{Next, Outbound};
 use super::placement::has_lost_home;
-use crate::domain::causality::Hlc;
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
@@ -242,6 +243,16 @@ impl<V: ReadValue> ReadOp<V> {
         }
     }
 
+    /// Like [`ReadOp::take_operation`], but leaves a write in place.
+    pub fn take_read(&mut self, key: &StorageKey) -> Option<Box<Operation>> {
+        if matches!(self.purpose, Purpose::Read(_)) { self.take_operation(key) } else { None }
+    }
+
+    /// The home nodes that are down, or have refused to coordinate this read.
+    pub fn avoided(&self, ctx: &Ctx<'_>) -> Vec<NodeTag> {
+        self.machine.unreachable_homes().map(|home| ctx.tag(home)).collect()
+    }
+
     /// Whether fallback nodes have had to stand in for a majority of the home nodes.
     fn lacks_majority(&self) -> bool {
         self.machine.home_answers() < usize::from(self.machine.needed().min(self.policy.n / 2 + 1))
@@ -464,6 +475,8 @@ impl ReadOp {
     ) {
         let known = ctx.coordinator.replica.summary_indexed(key, ctx.coordinator.now_ms());
         match (caught_up, known) {
+            // The fault is this node's own. It can still merge the two copies in memory.
+            (CaughtUp::Failed, _) if !ctx.coordinator.replica.is_writable() => outbound.read_whole(node, key, at),
             (CaughtUp::Failed, _) => self.failed(key, (node, None), at, ctx, outbound),
             (CaughtUp::Fully, Some(_)) => self.machine.answered(key, node, self.own, None),
             (CaughtUp::Perhaps, Some(known)) => {

@@ -246,6 +246,14 @@ impl<V: Value> Get<V> {
         self.candidates.iter().filter(|candidate| candidate.home && candidate.reachable).map(|candidate| candidate.node)
     }
 
+    /// The home nodes that are never asked.
+    pub fn unreachable_homes(&self) -> impl Iterator<Item = u16> {
+        self.candidates
+            .iter()
+            .filter(|candidate| candidate.home && !candidate.reachable)
+            .map(|candidate| candidate.node)
+    }
+
     /// Whether [`Get::hedge`] would ask another node.
     pub fn can_hedge(&self) -> bool {
         let spare = |at: usize| self.is_spare(at) && self.candidates[at].home;

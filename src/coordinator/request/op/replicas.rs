@@ -166,6 +166,11 @@ impl Op {
                 return;
             }
         }
+        if matches!(answer, Response::Refused(Refusal::Ahead | Refusal::Large))
+            && self.hand_over(node, at, ctx, outbound)
+        {
+            return;
+        }
         match (&mut self.state, answer) {
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Locked)) => {
                 self.conclude(Outcome::Failed(Failure::Busy))
@@ -225,16 +230,43 @@ impl Op {
         }
     }
 
+    /// Gives a read to another coordinator if this node is behind the node `ahead`, and cannot store what it lacks.
+    /// Returns false if the read stays here.
+    fn hand_over(&mut self, ahead: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) -> bool {
+        let (coordinator, peer) = (ctx.coordinator, ctx.view.nodes[usize::from(ahead)].id);
+        if self.decided || coordinator.replica.is_writable() || !coordinator.membership().has_sound_disk(peer) {
+            return false;
+        }
+        let operation = match &mut self.state {
+            OpState::Get(read_op) => read_op.take_read(&self.key),
+            OpState::GetMetadata(read_op) => read_op.take_read(&self.key),
+            _ => None,
+        };
+        let Some(operation) = operation else { return false };
+        if ctx.is_forwarded() {
+            // The origin chooses the next node, so that a read cannot travel in a circle.
+            self.conclude(Outcome::Failed(Failure::NotHome));
+        } else {
+            self.state = OpState::away(*operation, ahead, ctx);
+            outbound.forward(ahead, at);
+        }
+        true
+    }
+
     /// Forwards a read because `refuser` has a large value or a newer copy. A read of a collection goes to the first
     /// home, which is never behind.
     fn forward(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
-        let (purpose, r, if_behind) = match &mut self.state {
-            OpState::Get(read_op) => (read_op.purpose.take(), read_op.machine.needed(), read_op.if_behind),
-            OpState::GetMetadata(read_op) => (Purpose::Read(OperationKind::Probe), read_op.machine.needed(), None),
+        let (purpose, r, if_behind, avoided) = match &mut self.state {
+            OpState::Get(read_op) => {
+                (read_op.purpose.take(), read_op.machine.needed(), read_op.if_behind, read_op.avoided(ctx))
+            }
+            OpState::GetMetadata(read_op) => {
+                (Purpose::Read(OperationKind::Probe), read_op.machine.needed(), None, read_op.avoided(ctx))
+            }
             _ => return,
         };
         let n = among_voters(ctx.view, ctx.view.policies[usize::from(self.key.database())]).n;
-        let first = first_responsive_home(ctx.view, &self.key, n, &[])
+        let first = first_responsive_home(ctx.view, &self.key, n, &avoided)
             .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
         let (kind, node) = match purpose {
             Purpose::Read(kind @ (OperationKind::Query(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),
@@ -256,6 +288,9 @@ impl Op {
         ctx: &Ctx<'_>,
         outbound: &mut Outbound,
     ) {
+        if caught_up == CaughtUp::Failed && self.hand_over(waiting.node, at, ctx, outbound) {
+            return;
+        }
         if self.starts_over {
             let operation = match &mut self.state {
                 OpState::Get(read_op) if !self.decided => read_op.take_operation(&self.key),

@@ -1,0 +1,48 @@
+//! A node with a full disk cannot catch up with the other home nodes, which must not make any read fail.
+
+use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::table::{Row, check};
+use crate::harness::wait;
+
+const READS: &[Row] = &[
+    ("HTTL k FIELDS 1 missed", "[:-1]"),
+    ("HGET k missed", r#""new""#),
+    ("HLEN k", ":301"),
+    ("TTL k", ":-1"),
+    ("TYPE k", "+hash"),
+    ("GET k", "-WRONGTYPE …"),
+];
+
+fn fill_disk(cluster: &Cluster, node: usize) {
+    cluster.connect(node).done("CONFIG SET free-space-min-bytes 1048576gb");
+    wait::until("the node refuses writes", VIEW_SECONDS, || cluster.info(node, "disk_writable") == 0);
+}
+
+fn read_at_every_node(cluster: &Cluster) {
+    for node in cluster.nodes.iter().filter(|node| node.runs()) {
+        let mut connection = node.connect();
+        check(&mut connection, READS);
+        assert_eq!(connection.done("HGETALL k").items().len(), 2 * 301);
+    }
+}
+
+#[test]
+fn every_node_reads_a_large_hash_whose_first_home_node_is_full_and_behind() {
+    let mut cluster = Cluster::start_linked(5, &[], 2);
+    let homes = cluster.homes(0, 0, "k");
+    let mut writer = cluster.connect(homes[1]);
+    let fields: Vec<String> = (0..300).map(|number| format!("field:{number} {number:0100}")).collect();
+    writer.done(&format!("HSET k {}", fields.join(" ")));
+    check(&mut writer, &[("WAIT 2 10000", ":2")]);
+    fill_disk(&cluster, homes[0]);
+    writer.done("HSET k missed new");
+    read_at_every_node(&cluster);
+
+    // The full node now has to be part of every quorum.
+    cluster.nodes[homes[2]].sigterm();
+    read_at_every_node(&cluster);
+
+    // No node with a copy can store anything now.
+    fill_disk(&cluster, homes[1]);
+    read_at_every_node(&cluster);
+}
