@@ -217,6 +217,9 @@ impl Coordinator {
         request_timeout_ms: u64,
         registers: Arc<SharedRegisters>,
     ) -> Arc<Coordinator> {
+        let cluster = Arc::downgrade(&membership);
+        replica
+            .set_has_peers(Box::new(move || cluster.upgrade().is_some_and(|cluster| cluster.glance().nodes.len() > 1)));
         let first_homes = FirstHomes::new(membership.clone(), replica.clone());
         let peers = Peers { membership, request_timeout_ms: Arc::new(request_timeout_ms.into()) };
         let (catch_ups, stats) = (Arc::<CatchUps>::default(), Arc::<CoordinatorStats>::default());

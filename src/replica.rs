@@ -144,6 +144,7 @@ pub struct Replica {
     slow_merges: SlowMerges,
     /// Striped locks, held from evaluating an update of a paged collection until it is applied.
     paged_updates: [parking_lot::Mutex<()>; 32],
+    has_peers: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The Merkle trees of the copies.
     pub trees: Trees,
     /// In a snapshot, which has no Merkle trees, whether each database may have records.
@@ -181,6 +182,7 @@ impl Replica {
             index_loader: IndexLoader::default(),
             slow_merges: SlowMerges::default(),
             paged_updates: Default::default(),
+            has_peers: OnceLock::new(),
             tag,
             clock: clock.into(),
             actor_epochs_valid_from: AtomicU64::new(actor_epochs_valid_from.0),

@@ -4,6 +4,7 @@
 //! `linearizable.rs` checks the same promises with random commands.
 
 mod conditions;
+mod deadlines;
 mod failures;
 mod full_disk;
 mod long_links;

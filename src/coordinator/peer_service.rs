@@ -30,6 +30,7 @@ use crate::runtime::env::{boxed, spawn};
 use crate::util::codec::Damaged;
 use bytes::Bytes;
 use copies::{replicate, replicate_when_unlocked};
+use drafts::Trailer;
 use std::sync::{Arc, OnceLock};
 use tokio::time::timeout;
 
@@ -141,18 +142,19 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) -> Result<(), Damaged> {
     use RequestKind as Kind;
     let (kind, mut body) = (Kind::from_byte(frame[1]).ok_or(Damaged::Malformed("kind of request"))?, frame.slice(2..));
-    let (kind, id, records) = match kind {
-        Kind::TaggedForward => (Kind::Forward, Some(take_trailer(&mut body)?), Vec::new()),
-        Kind::TaggedExecute => (Kind::Execute, Some(take_trailer(&mut body)?), Vec::new()),
-        Kind::RecordedDraft => (Kind::Draft, None, take_trailer(&mut body)?),
-        kind => (kind, None, Vec::new()),
+    let (kind, id, trailer) = match kind {
+        Kind::TaggedForward => (Kind::Forward, Some(take_trailer(&mut body)?), Trailer::default()),
+        Kind::TaggedExecute => (Kind::Execute, Some(take_trailer(&mut body)?), Trailer::default()),
+        Kind::RecordedDraft => (Kind::Draft, None, Trailer { records: take_trailer(&mut body)?, cutoffs: Vec::new() }),
+        Kind::RenewingDraft => (Kind::Draft, None, take_trailer(&mut body)?),
+        kind => (kind, None, Trailer::default()),
     };
     let ticket = id.map(|id| Ticket::new(from.tag(), id));
     if let Kind::Put | Kind::Draft | Kind::PutLocked | Kind::Forward | Kind::ForwardLocked | Kind::Transaction = kind {
         node.write_gate.note_writer(from.tag());
     }
     match kind {
-        Kind::Draft => drafts::serve(node, read_requests(&body)?, records, answer),
+        Kind::Draft => drafts::serve(node, read_requests(&body)?, trailer, answer),
         Kind::Failover => serve_failover(node, from, read(&body)?, answer),
         Kind::Put | Kind::ReadOnly => {
             replicate_when_unlocked(node, read_requests(&body)?, kind == Kind::ReadOnly, answer)
@@ -238,8 +240,14 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
             Some(encode(&report))
         }),
         failover::Request::Reoffer(offer) => {
+            serve_failover(node, from, failover::Request::ReofferUntil(offer, u64::MAX), answer)
+        }
+        failover::Request::ReofferUntil(offer, cutoff_ms) => {
             node.write_gate.note_writer(from.tag());
-            send_later(answer, async move { Some(encode(&drafts::vote_again(&node, from.tag(), *offer).await)) });
+            send_later(
+                answer,
+                async move { Some(encode(&drafts::vote_again(&node, from.tag(), *offer, cutoff_ms).await)) },
+            );
         }
     }
 }

@@ -410,6 +410,13 @@ impl Request {
             || (is("zincrby") && self.arguments.get(2).is_some_and(is_integer))
     }
 
+    /// Whether the request does nothing but delete a whole document, or the members that it names.
+    #[inline]
+    pub fn is_deletion(&self) -> bool {
+        let is = |name: &str| self.arguments.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()));
+        self.frees_space && ["hdel", "srem", "zrem", "hgetdel", "json.del", "json.forget"].into_iter().any(is)
+    }
+
     /// A request for an [excerpt](Query::Excerpt). `names` are the members or bounds to which the pattern refers.
     pub fn excerpt(needs: AccessPattern, names: impl IntoIterator<Item = Bytes>) -> Request {
         let arguments = [Bytes::new(), Bytes::new()].into_iter().chain(names).collect();

@@ -46,6 +46,16 @@ impl Replica {
         self.read_indexed(key, now_ms, |indexed| indexed.highest().ms() + QUIET_MS <= now_ms) == Some(true)
     }
 
+    /// The time at which a quorum read of a large hash checks for expiry. A field whose deadline has passed during the
+    /// read still counts as live, because the other replicas may have renewed it after they responded.
+    pub fn time_of_indexed_read(&self, key: &StorageKey, started_ms: u64) -> u64 {
+        let now_ms = self.clock.now_ms();
+        let before_deadline =
+            |indexed: &Indexed| Some((indexed.nearest_deadlines(started_ms).next? - 1).max(indexed.highest().ms()));
+        let at_ms = if started_ms < now_ms { self.read_indexed(key, now_ms, before_deadline).flatten() } else { None };
+        at_ms.map_or(now_ms, |at_ms| at_ms.min(now_ms))
+    }
+
     /// Returns a listing that streams the reply to a read-only command. Returns `None` if the reply is short, or if it
     /// needs the whole collection.
     pub fn list_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<Listing> {

@@ -4,6 +4,8 @@
 pub mod apply;
 mod draft;
 pub mod offer;
+pub mod renewal;
+mod expired;
 pub mod increment;
 pub mod edit;
 pub mod indexed;

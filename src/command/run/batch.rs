@@ -35,6 +35,7 @@ mod fast_path;
 mod early_replies;
 mod pending_reply;
 mod presence;
+mod read_time;
 mod reply_memory;
 mod tracking;
 mod upgrade;
@@ -682,6 +683,14 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         self.now_ms();
         self.reply_memory.was_waited_for = true;
         reply
+    }
+
+    fn time_of_reads(&mut self, outcomes: &[Outcome]) -> u64 {
+        let (started_ms, ended_ms) = (self.now_ms, self.now_ms());
+        if started_ms == ended_ms || self.server.coordinator.is_single_node() {
+            return ended_ms;
+        }
+        read_time::of(outcomes, started_ms, ended_ms)
     }
 
     fn now_ms(&mut self) -> u64 {

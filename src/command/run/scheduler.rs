@@ -135,6 +135,11 @@ pub trait Host {
 
     /// Reads the wall clock in Unix milliseconds. Commands that start later use this reading.
     fn now_ms(&mut self) -> u64;
+
+    /// Reads the clock like [`Host::now_ms`], and returns the time at which a round that only reads has taken effect.
+    fn time_of_reads(&mut self, _outcomes: &[Outcome]) -> u64 {
+        self.now_ms()
+    }
 }
 
 /// A step that later commands may not overtake.
@@ -297,7 +302,8 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
         let asked = operations.len();
         let mut outcomes = host.run(operations).await;
         debug_assert_eq!(outcomes.len(), asked, "one outcome for each operation");
-        let now_ms = host.now_ms();
+        let now_ms =
+            if going.iter().all(|task| task.reads_only) { host.time_of_reads(&outcomes) } else { host.now_ms() };
         tasks = Vec::with_capacity(staying.len());
         for (mut task, share) in going.into_iter().zip(shares) {
             let mut outcomes: Outcomes = match share {

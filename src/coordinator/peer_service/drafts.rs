@@ -26,13 +26,16 @@ use tokio::time::timeout;
 /// The longest wait for a transaction that has voted to release its lock.
 const FENCE_WAIT_MAX: Duration = Duration::from_millis(5);
 
-/// Loads the keys of a frame, and then votes. `records` is empty, or has an entry for each draft.
-pub(super) fn serve(
-    coordinator: Arc<Coordinator>,
-    requests: Vec<Request>,
-    records: Vec<Vec<Record>>,
-    mut responder: Responder,
-) {
+/// The lists that follow the drafts of a frame. Each is empty, or has an entry for each draft.
+#[derive(Default, serde::Deserialize)]
+pub(super) struct Trailer {
+    pub records: Vec<Vec<Record>>,
+    /// The Unix millisecond from which a [renewal](crate::replica::write::renewal) is refused.
+    pub cutoffs: Vec<Option<u64>>,
+}
+
+/// Loads the keys of a frame, and then votes.
+pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, trailer: Trailer, mut responder: Responder) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(keys(&requests));
     let is_cold = |key: &StorageKey| replica.has_index(key) && replica.index_state(key) == IndexState::Cold;
@@ -42,7 +45,7 @@ pub(super) fn serve(
         && keys(&requests).count() == 1
         && coordinator.locks.is_fenced(keys(&requests).map(StorageKey::token), coordinator.now_ms());
     if !is_fenced && reading.is_none() && !keys(&requests).any(is_cold) {
-        return vote(&coordinator, requests, records, responder);
+        return vote(&coordinator, requests, trailer, responder);
     }
     let epoch = replica.in_flight.enter();
     spawn(async move {
@@ -59,7 +62,7 @@ pub(super) fn serve(
             let unlocked = coordinator.wait_to_read(keys(&requests).cloned().collect());
             drop(timeout(FENCE_WAIT_MAX, unlocked).await);
         }
-        vote(&coordinator, requests, records, responder);
+        vote(&coordinator, requests, trailer, responder);
     });
 }
 
@@ -68,7 +71,8 @@ pub(super) fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + 
     requests.iter().filter_map(|request| if let Request::Read { key, .. } = request { Some(key) } else { None })
 }
 
-fn vote(coordinator: &Coordinator, requests: Vec<Request>, records: Vec<Vec<Record>>, responder: Responder) {
+fn vote(coordinator: &Coordinator, requests: Vec<Request>, trailer: Trailer, responder: Responder) {
+    let Trailer { records, cutoffs } = trailer;
     let (view, now_ms, count) = (coordinator.view(), coordinator.now_ms(), requests.len().div_ceil(2));
     let ignores_locks = is_broken(Mutation::DraftIgnoresLock) || is_broken(Mutation::PlainWriteIgnoresLock);
     // Holding the passes prevents transactions from locking these keys until the writes are visible.
@@ -95,6 +99,10 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, records: Vec<Vec<Reco
     let mut requests = requests.into_iter().peekable();
     while let Some(Request::Read { key, known }) = requests.next() {
         let write = requests.next_if(|request| !matches!(request, Request::Read { .. }));
+        if cutoffs.get(votes.len()).is_some_and(|cutoff| cutoff.is_some_and(|at_ms| at_ms <= now_ms)) {
+            votes.push(Some(Response::Refused(Refusal::Old)));
+            continue;
+        }
         let own_records = records.get(votes.len()).map_or(&[][..], Vec::as_slice);
         votes.push(match (check(&key, known, write.as_ref(), own_records), write) {
             (Err(refusal), _) => Some(Response::Refused(refusal)),
@@ -121,7 +129,7 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, records: Vec<Vec<Reco
 
 /// Votes on a draft that is in doubt. Unlike the first vote, this one queues for the key's lock, and catches up with the
 /// draft's base.
-pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: Reoffer) -> Vote {
+pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: Reoffer, cutoff_ms: u64) -> Vote {
     let (Reoffer { write, base, mark, is_traceable, records, sync }, participant) = (offer, &coordinator.participant);
     let (_epoch, time) = (coordinator.replica.in_flight.enter(), coordinator.lock_wait_max() * 3 / 4);
     if participant.is_unsure() || coordinator.replica.is_stalled() {
@@ -156,7 +164,7 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
             return Vote::Deferred;
         }
     }
-    if participant.ledger.admit(&records, None).is_err() {
+    if cutoff_ms <= coordinator.now_ms() || participant.ledger.admit(&records, None).is_err() {
         return Vote::Refused;
     }
     let is_stored = participant.merge_writes(vec![write], sync).await == transaction::Response::Done;

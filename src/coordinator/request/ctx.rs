@@ -49,6 +49,18 @@ impl Ctx<'_> {
     /// Answers a read from this node's copy, merged with `others` if given, and decodes no more of the copy than
     /// necessary. Returns `None` if the copy is incomplete or cannot be read.
     pub fn read_local(&self, key: &StorageKey, kind: &OperationKind, others: Option<Object>) -> Option<Outcome> {
+        self.read_local_at(key, kind, others, None)
+    }
+
+    /// Like [`Ctx::read_local`]. If `at_ms` is given, a query checks the deadlines of fields against it.
+    pub fn read_local_at(
+        &self,
+        key: &StorageKey,
+        kind: &OperationKind,
+        others: Option<Object>,
+        at_ms: Option<u64>,
+    ) -> Option<Outcome> {
+        let now_ms = || at_ms.unwrap_or_else(|| self.coordinator.now_ms());
         let replica = &self.coordinator.replica;
         let is_metadata = matches!(kind, OperationKind::GetMetadata | OperationKind::Probe);
         if !is_metadata && self.is_over() {
@@ -57,9 +69,9 @@ impl Ctx<'_> {
         let by_index = match kind {
             _ if others.is_some() => None,
             OperationKind::Probe => replica.probe_indexed(key).map(|head| Outcome::GotMetadata(Box::new(head))),
-            OperationKind::Query(request) => match replica.answer_indexed(key, request, self.coordinator.now_ms()) {
+            OperationKind::Query(request) => match replica.answer_indexed(key, request, now_ms()) {
                 Some(reply) => Some(self.answered(reply)),
-                None => self.listed(key, request),
+                None => self.listed(key, request, now_ms()),
             },
             _ => None,
         };
@@ -95,9 +107,9 @@ impl Ctx<'_> {
 
     /// Starts a streamed reply from a large local collection, for a client of this node. Returns `None` if the
     /// collection has to be read whole.
-    fn listed(&self, key: &StorageKey, request: &Request) -> Option<Outcome> {
+    fn listed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<Outcome> {
         let read_budget = self.read_budget.filter(|read_budget| read_budget.is_clients())?;
-        let listing = self.coordinator.replica.list_indexed(key, request, self.coordinator.now_ms())?;
+        let listing = self.coordinator.replica.list_indexed(key, request, now_ms)?;
         let kept = if read_budget.is_over() { None } else { read_budget.keep_listing(listing) };
         Some(kept.map_or(Outcome::Deferred, |listing| Outcome::Listed(Box::new(listing))))
     }

@@ -495,6 +495,7 @@ impl<'a> Dispatch<'a> {
             machine,
             own,
             gc_watermark: self.gc_watermark,
+            started_ms: self.now_ms,
             purpose,
             policy,
             allows_fallbacks,

@@ -39,6 +39,8 @@ pub struct ReadOp<V = Bytes> {
     pub own: Digest,
     /// This node's GC watermark from before the requests were sent.
     pub gc_watermark: Hlc,
+    /// When the read started, in Unix milliseconds.
+    pub started_ms: u64,
     /// What the result is used for.
     pub purpose: Purpose,
     /// The quorums of the operation.
@@ -453,7 +455,8 @@ impl ReadOp {
             Purpose::Read(kind) => kind,
         };
         let others = reading.map(|reading| reading.object);
-        let outcome = ctx.read_local(key, &kind, others).unwrap_or(Outcome::Failed(Failure::Damaged));
+        let at_ms = ctx.coordinator.replica.time_of_indexed_read(key, self.started_ms);
+        let outcome = ctx.read_local_at(key, &kind, others, Some(at_ms)).unwrap_or(Outcome::Failed(Failure::Damaged));
         if matches!(outcome, Outcome::Deferred | Outcome::Failed(_))
             || self.machine.needed() == 1
             || !ctx.needs_confirming(key, self.policy, agreed)

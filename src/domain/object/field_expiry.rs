@@ -7,7 +7,7 @@
 //!   the replica has seen it.
 //! - An expired field is hidden, but writes to other fields keep it, because another replica may have extended it. It
 //!   is [collected](super::gc) once its deadline is causally stable, dropped when the key is deleted or recreated, or
-//!   [removed](crate::domain::collection::Change::RemoveExpired) during a long outage.
+//!   [removed](crate::domain::collection::Change::RemoveExpired) by `HDEL` or during a long outage.
 //! - A sibling whose register was never set has no trace of it in its encoding or its digest.
 
 use crate::domain::causality::Hlc;

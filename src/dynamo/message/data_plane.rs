@@ -75,9 +75,12 @@ pub enum RequestKind {
     TaggedExecute = 33,
     /// Like [`RequestKind::Draft`], with the [records](super::transaction::Record) of each draft as its trailer.
     RecordedDraft = 34,
+    /// Like [`RequestKind::RecordedDraft`]. The trailer also has the Unix millisecond, if any, from which each draft must
+    /// be refused.
+    RenewingDraft = 38,
 }
 
-const ALL: [RequestKind; 32] = [
+const ALL: [RequestKind; 33] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -110,6 +113,7 @@ const ALL: [RequestKind; 32] = [
     RequestKind::TaggedForward,
     RequestKind::TaggedExecute,
     RequestKind::RecordedDraft,
+    RequestKind::RenewingDraft,
 ];
 
 impl RequestKind {

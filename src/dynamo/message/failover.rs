@@ -51,6 +51,8 @@ pub enum Request {
     /// Asks the origin of a blocking pop whether it has taken care of the elements. The response is an `Option<bool>`,
     /// which is `None` if the origin does not know yet.
     IsPopSettled(RequestId),
+    /// Like [`Request::Reoffer`], for a renewal that must be refused from this Unix millisecond on.
+    ReofferUntil(Box<Reoffer>, u64),
 }
 
 /// A node's records of one stream.

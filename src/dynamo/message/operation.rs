@@ -185,11 +185,14 @@ impl Work {
         Work::Write { writes: vec![Write::Replace(Held::Nothing)], expiry: None, if_absent: false }
     }
 
-    /// Replaces expired values with a tombstone, which a [deletion](Work::deletion) does not do. If the key has a live
-    /// value, the outcome is [`Outcome::Raced`].
+    /// The writes that leave a tombstone even if the key has no live value.
+    pub fn tombstone() -> Vec<Write> {
+        [Held::String(Bytes::new()), Held::Nothing].map(Write::Replace).into()
+    }
+
+    /// Replaces expired values with a tombstone. If the key has a live value, the outcome is [`Outcome::Raced`].
     pub fn clearing() -> Work {
-        let writes = [Held::String(Bytes::new()), Held::Nothing].map(Write::Replace);
-        Work::Write { writes: writes.into(), expiry: None, if_absent: true }
+        Work::Write { writes: Work::tombstone(), expiry: None, if_absent: true }
     }
 
     /// Whether the work is a [clearing](Work::clearing).

@@ -286,6 +286,9 @@ impl RecordEdit<'_> {
             Work::Write { writes, .. } if adds_other_kind(writes, &self.object, self.now_ms) => {
                 return Err(Failure::WrongType.into());
             }
+            Work::Write { .. } if work.deletes() && self.replica.may_be_revived(&self.object, self.now_ms) => {
+                self.write(&Work::tombstone(), None)?.map_err(Full::failure)?
+            }
             Work::Write { writes, expiry, .. } => self.write(writes, *expiry)?.map_err(Full::failure)?,
             Work::Resolve { seen, .. } if seen.highest().ms() > self.now_ms + FUTURE_MS_MAX => {
                 return Err(Failure::ContextFromFuture.into());
@@ -302,8 +305,11 @@ impl RecordEdit<'_> {
 
     /// Evaluates a command on the current object, and applies its writes.
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
-        let Evaluation { reply, writes } =
+        let Evaluation { reply, mut writes } =
             (evaluator.evaluate)(request, &self.object.select(request, self.now_ms), self.now_ms);
+        if request.frees_space && reply.is_ok() {
+            writes.extend(self.replica.expired_removals(&self.object, request, self.now_ms));
+        }
         Ok(match self.write(&writes, None)? {
             Ok(()) => reply,
             Err(Full::Collection) => Err(TOO_LONG.to_owned()),

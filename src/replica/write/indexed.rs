@@ -322,7 +322,10 @@ impl IndexEdit<'_> {
             Err(refused) => return Ok(Err(refused.line().to_owned())),
         };
         let on_whole = || Some((evaluator.evaluate)(request, &self.indexed.held(self.now_ms)?.into(), self.now_ms));
-        let Evaluation { reply, writes } = evaluation.or_else(on_whole).ok_or(Stop::NeedsAll)?;
+        let Evaluation { reply, mut writes } = evaluation.or_else(on_whole).ok_or(Stop::NeedsAll)?;
+        if request.frees_space && reply.is_ok() {
+            writes.extend(self.replica.expired_removals_indexed(self.indexed, request, self.now_ms));
+        }
         if writes.is_empty() {
             return Ok(reply);
         }

@@ -25,10 +25,7 @@ pub fn work_for(update: Update) -> Option<Work> {
         }
         Update::Patch(_) => unreachable!("evaluate_all turns patches into a put"),
         Update::Delete => Work::deletion(),
-        Update::CreateAndDelete => {
-            let writes = [collection::Held::String(Default::default()), collection::Held::Nothing].map(Write::Replace);
-            Work::Write { writes: writes.into(), expiry: None, if_absent: false }
-        }
+        Update::CreateAndDelete => Work::Write { writes: Work::tombstone(), expiry: None, if_absent: false },
         Update::Expire(at) => Work::Expire(at.map_or(NewExpiry::Never, NewExpiry::At)),
     })
 }
@@ -50,9 +47,30 @@ impl Replica {
         requests: &[Request],
         now_ms: u64,
     ) -> Result<Evaluated, Failure> {
+        let mut evaluated = self.evaluate_as_of((key, object), requests, (now_ms, now_ms))?;
+        if evaluated.update == Update::Keep && self.may_be_revived(object, now_ms) {
+            for request in requests.iter().filter(|request| request.frees_space) {
+                // A command that would have deleted the value before it expired still does.
+                let if_live = self.evaluate_as_of((key, object), std::slice::from_ref(request), (0, now_ms))?;
+                if if_live.update == Update::Delete {
+                    evaluated.update = Update::Delete;
+                    break;
+                }
+            }
+        }
+        Ok(evaluated)
+    }
+
+    /// Evaluates commands on the value that a copy shows at `shown_ms`.
+    fn evaluate_as_of(
+        &self,
+        (key, object): (&StorageKey, &Object<Held>),
+        requests: &[Request],
+        (shown_ms, now_ms): (u64, u64),
+    ) -> Result<Evaluated, Failure> {
         let reader = requests.iter().find(|request| request.needs_value);
         let mut _claim = None;
-        let content = match (object.shown(now_ms).map(|shown| (shown.kind(), &shown.value)), reader) {
+        let content = match (object.shown(shown_ms).map(|shown| (shown.kind(), &shown.value)), reader) {
             (None, _) => Content::Absent,
             (Some((Some(_), _)), _) => Content::Collection,
             (Some((None, Some(value @ Held::BlobRef(blob)))), Some(reader)) => {
@@ -63,12 +81,12 @@ impl Replica {
                     Failure::Damaged
                 })?)
             }
-            _ => match object.held(now_ms) {
+            _ => match object.held(shown_ms) {
                 collection::Held::String(value) => Content::String(value),
                 _ => Content::Absent,
             },
         };
-        self.evaluate_on(KeyState { content, expiry: object.expiry(now_ms) }, requests, now_ms)
+        self.evaluate_on(KeyState { content, expiry: object.expiry(shown_ms) }, requests, now_ms)
     }
 
     /// Evaluates commands on a paged collection that has this expiry.

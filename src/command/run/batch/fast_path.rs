@@ -134,13 +134,16 @@ pub async fn run(
         takes_packed: true,
         holds_locks: false,
     };
+    // A replica may accept a renewal after it has responded, so its copy must not be judged by a later time.
+    let asks_replicas = path != FastPath::SetString && !server.coordinator.is_single_node();
+    let started_ms = asks_replicas.then(|| server.coordinator.now_ms_for(&session.caller));
     let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_batch(operations, caller, started).await;
     if session.read_budget.is_over() {
         let left_out = outcomes.iter().position(|outcome| matches!(outcome, Outcome::Deferred));
         outcomes.truncate(left_out.unwrap_or(outcomes.len()));
     }
     let took = ended - started;
-    let now_ms = LazyCell::new(|| server.coordinator.now_ms_for(&session.caller));
+    let now_ms = LazyCell::new(|| started_ms.unwrap_or_else(|| server.coordinator.now_ms_for(&session.caller)));
     let reply = |outcome| match path {
         FastPath::GetString => reads::get(outcome, || *now_ms),
         FastPath::GetHash => reads::hgetall(outcome, session.protocol, || *now_ms),

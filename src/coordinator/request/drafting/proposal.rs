@@ -104,6 +104,8 @@ pub struct Actions {
 pub struct Proposal {
     pub key: StorageKey,
     pub offer: Offer,
+    /// See [`Offer::cutoff_ms`].
+    pub cutoff_ms: Option<u64>,
     pub effect: Effect,
     pub votes: Votes,
     /// The forwarded writes among the operations, if the draft changes anything.
@@ -146,6 +148,11 @@ impl Proposal {
             return None;
         };
         let effect = if offer.state.is_some() { effect } else { Effect::None };
+        let kinds = operations.iter().map(|queued| &queued.operation.kind);
+        let Ok(cutoff_ms) = offer.cutoff_ms(replica, &key, kinds, now_ms) else {
+            declined.decline(operations);
+            return None;
+        };
         let record =
             |queued: &Queued| Some(record(queued.ticket.as_ref()?.id_of(&queued.operation)?, queued.outcome.as_ref()?));
         let records: Vec<Record> = operations.iter().filter(|_| effect != Effect::None).filter_map(record).collect();
@@ -156,6 +163,7 @@ impl Proposal {
         Some(Proposal {
             key,
             offer,
+            cutoff_ms,
             effect,
             votes,
             records,

@@ -21,6 +21,7 @@ use crate::dynamo::message::operation::Outcome;
 use crate::dynamo::message::transaction::NewState;
 use crate::dynamo::quorum::draft::{Effect, Vote, Votes};
 use crate::membership::view::{Node, View};
+use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -128,7 +129,14 @@ impl Round {
         let frame = |(node, Frame { requests, ops, .. }): (u16, Frame)| {
             let mut body = requests.into_body_as(RequestKind::Draft);
             let records = || ops.iter().map(|at| &proposals[*at as usize].records);
-            if records().any(|records| !records.is_empty()) {
+            let cutoffs = || ops.iter().map(|at| proposals[*at as usize].cutoff_ms);
+            if cutoffs().any(|cutoff| cutoff.is_some()) && coordinator.membership().all_support(Level::V6) {
+                put_trailer(
+                    &mut body,
+                    RequestKind::RenewingDraft,
+                    &(Vec::from_iter(records()), Vec::from_iter(cutoffs())),
+                );
+            } else if records().any(|records| !records.is_empty()) {
                 put_trailer(&mut body, RequestKind::RecordedDraft, &&records().collect::<SmallVec<[_; 8]>>()[..]);
             }
             (node, body, ops)

@@ -23,7 +23,8 @@ fn evaluate(replica: &Replica, object: &Object<Held>, request: &Request, now_ms:
     let is_suitable = matches!(request.query, Query::Command)
         && request.arguments.len() <= ARGUMENTS_MAX
         && object.siblings.iter().all(|sibling| sibling.name.is_some() || sibling.value.is_none())
-        && object.live(now_ms).next().is_some();
+        && object.live(now_ms).next().is_some()
+        && replica.expired_removals(object, request, now_ms).is_empty();
     let evaluator = replica.evaluator.get().filter(|_| is_suitable)?;
     Some((evaluator.evaluate)(request, &object.select(request, now_ms), now_ms))
 }

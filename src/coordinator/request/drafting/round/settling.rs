@@ -6,13 +6,16 @@ use crate::coordinator::request::drafting::proposal::Proposal;
 use crate::coordinator::request::evidence::Evidence;
 use crate::coordinator::request::placement::{has_lost_home, homes};
 use crate::coordinator::request::waits::Cause;
+use crate::coordinator::transaction::locks::Lock;
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::summary::Summary;
 use crate::dynamo::first_home::Contact;
+use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::{Reoffer, Request};
 use crate::dynamo::message::transaction::{Write, decode};
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote};
+use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::runtime::env::boxed;
 use bytes::Bytes;
@@ -62,6 +65,7 @@ impl Round {
             return Some(Decision::Retry);
         }
         let (key, policy) = self.if_open(at, |proposal| (proposal.key.clone(), proposal.policy))?;
+        let _fence = self.fence_renewal(at);
         let own = coordinator.participant.inspect(std::slice::from_ref(&key)).await.summaries.pop().flatten();
         let body = self.if_open(at, |proposal| self.reoffer(proposal, own))??.body();
         let link = |node: u16| view.nodes[usize::from(node)].link.as_ref();
@@ -97,6 +101,16 @@ impl Round {
         }
     }
 
+    /// Keeps reads from finding a key expired at this node while a silent voter may have accepted its renewal.
+    fn fence_renewal(&self, at: u32) -> Option<Lock> {
+        let (key, cutoff_ms) = self.if_open(at, |proposal| (proposal.key.token(), proposal.cutoff_ms))?;
+        let settled_by_ms = self.coordinator.now_ms() + 2 * self.coordinator.lock_wait_max().as_millis() as u64;
+        let cutoff_ms = cutoff_ms.filter(|at_ms| *at_ms < settled_by_ms)?;
+        let lock = self.coordinator.locks.request(Owner::Transaction, vec![key]);
+        lock.fence(cutoff_ms);
+        Some(lock)
+    }
+
     /// The second offer of a draft, given the summary of this node's stored copy.
     fn reoffer(&self, proposal: &Proposal, own: Option<Summary>) -> Option<Request> {
         let mut dots = Vec::new();
@@ -112,7 +126,7 @@ impl Round {
         let (key, state) = (proposal.key.clone(), proposal.offer.state.clone()?);
         // With more home nodes, a transaction can find a majority without this node and one of its voters.
         let locks_both_voters = self.view.policies[usize::from(key.database())].n <= 4;
-        Some(Request::Reoffer(Box::new(Reoffer {
+        let offer = Box::new(Reoffer {
             write: Write { key, state, gc_watermark: self.gc_watermark },
             is_traceable: is_dot == Some(true)
                 && locks_both_voters
@@ -122,7 +136,11 @@ impl Round {
             mark,
             records: proposal.records.clone(),
             sync: proposal.policy.dw > 1,
-        })))
+        });
+        Some(match proposal.cutoff_ms.filter(|_| self.coordinator.membership().all_support(Level::V6)) {
+            Some(cutoff_ms) => Request::ReofferUntil(offer, cutoff_ms),
+            None => Request::Reoffer(offer),
+        })
     }
 
     fn voted_again(self: &Arc<Self>, at: u32, node: u16, result: Result<Bytes, CallError>) {

@@ -1,0 +1,31 @@
+//! Chooses the time at which a round of reads checks for expiry.
+//!
+//! A replica may have responded just before a deadline, and then accepted a renewal. Judged when the round ends, its
+//! copy would make a key look expired that never was.
+
+use crate::domain::object::Object;
+use crate::domain::object::field_expiry::earlier;
+use crate::domain::object::value::Value;
+use crate::dynamo::message::operation::Outcome;
+
+/// The end of the round, or the moment before the first deadline that has passed during it. The result is never before
+/// a write that the round has seen.
+pub fn of(outcomes: &[Outcome], started_ms: u64, ended_ms: u64) -> u64 {
+    let (mut written_ms, mut deadline) = (0, None);
+    for outcome in outcomes {
+        let (written, next) = match outcome {
+            Outcome::Got(object) => times(object, started_ms),
+            Outcome::GotMetadata(metadata) => times(&**metadata, started_ms),
+            _ => continue,
+        };
+        (written_ms, deadline) = (written.max(written_ms), earlier(deadline, next));
+    }
+    deadline.map_or(ended_ms, |at_ms| (at_ms - 1).max(written_ms).min(ended_ms))
+}
+
+/// When an object was last written, and its first deadline after `after_ms`.
+fn times<V: Value>(object: &Object<V>, after_ms: u64) -> (u64, Option<u64>) {
+    let deadlines = object.deadlines();
+    let all = object.siblings.iter().filter_map(|sibling| deadlines.of(sibling));
+    (object.highest().ms(), all.filter(|at_ms| *at_ms > after_ms).min())
+}
