@@ -11,6 +11,7 @@ mod long_links;
 mod one_fault;
 mod overwrites;
 mod pipelines;
+mod pops;
 mod transactions;
 
 use crate::harness::cluster::Cluster;

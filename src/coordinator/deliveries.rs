@@ -8,8 +8,10 @@
 //! [ledger](crate::dynamo::ledger). It asks at once, because a later failure of that node would leave only a guess.
 //!
 //! # Contract
-//! - Elements are put back if the client has gone, if the commit is in doubt, or if the node restarts. In the last two
-//!   cases a client may already have received them, so they can be delivered twice.
+//! - Elements are put back if the client has gone, or if the node restarts. After a restart, a client may already have
+//!   received them, so they can be delivered twice.
+//! - A pop whose commit is in doubt waits for its group's recovery, as the key's lock does. An aborted pop has removed
+//!   nothing, and another client may have taken its elements since, so they are not put back.
 //! - They go back to their old positions, by a plain write that is repeated until it succeeds. That write replaces an
 //!   element that is still there, so it never leaves two copies in the key.
 //!
@@ -19,6 +21,7 @@
 
 use super::ledger::Ticket;
 use super::peers::Peers;
+use super::transaction::participant::Participant;
 use crate::domain::causality::NodeTag;
 use crate::domain::collection::Write;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -26,7 +29,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::failover::Request;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
-use crate::dynamo::message::transaction::{RequestId, decode, encode};
+use crate::dynamo::message::transaction::{GroupId, RequestId, decode, encode};
 use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::runtime::env::{random_u64, spawn};
@@ -50,7 +53,7 @@ const PREFIX: &[u8] = b"delivery/";
 /// The pause after a failure to put elements back.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause before the origin of a pop is asked about it.
+/// The pause between two attempts to learn what has become of a pop.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The wait for a confirmation has this many steps, so that a pause of this process cannot use all of it.
@@ -119,6 +122,20 @@ impl Delivery {
             }
         });
         Some(handover)
+    }
+
+    /// Keeps the entry until a recovery has decided the pop's group, which this node has left in doubt. The elements are
+    /// then put back, unless the group was aborted.
+    pub fn await_recovery(self, participant: Arc<Participant>, group: GroupId) {
+        spawn(async move {
+            loop {
+                match participant.was_aborted(group) {
+                    None => sleep(ASK_INTERVAL).await,
+                    Some(true) => return self.settle(),
+                    Some(false) => return,
+                }
+            }
+        });
     }
 
     /// Deletes the entry, because the client has the elements or the pop has certainly changed nothing.

@@ -48,7 +48,7 @@ use crate::dynamo::ledger::REPLY_BYTES_MAX;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::RecordedReplies;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::dynamo::message::transaction::{Record, encode};
+use crate::dynamo::message::transaction::{GroupId, Record, encode};
 use crate::dynamo::transaction::queue::Sharing;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::policy::Lane;
@@ -245,6 +245,13 @@ impl Coordinator {
     #[inline]
     pub fn now_ms_for(&self, caller: &CallerState) -> u64 {
         caller.transaction().map_or_else(|| self.now_ms(), |open| open.now_ms)
+    }
+
+    /// The group to which a connection's open transaction belongs.
+    pub async fn group_of(&self, caller: &CallerState) -> Option<GroupId> {
+        let open = caller.transaction()?;
+        let State::Member(turn, _) = &mut *open.state.lock().await else { return None };
+        Some(turn.group().id())
     }
 
     /// The policy of a stored database under a connection's R and W.

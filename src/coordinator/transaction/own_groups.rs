@@ -5,10 +5,14 @@ use crate::dynamo::message::transaction::{GroupHeader, GroupId, Response};
 use crate::dynamo::transaction::receipt::ApplyLog;
 use foldhash::HashSet;
 use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
+
+/// The number of aborted groups that are remembered.
+const ABORTED_MAX: usize = 4096;
 
 #[derive(Default)]
 pub struct OwnGroups {
@@ -16,6 +20,8 @@ pub struct OwnGroups {
     /// The groups that were acknowledged before they were applied.
     pub applies: Mutex<ApplyLog>,
     applied: Notify,
+    /// The latest groups that a recovery has aborted.
+    aborted: Mutex<VecDeque<GroupId>>,
     pub late_releases: Mutex<LateReleases>,
 }
 
@@ -29,6 +35,18 @@ pub struct LateReleases {
 impl OwnGroups {
     pub fn is_running(&self, id: GroupId) -> bool {
         self.running.lock().contains(&id)
+    }
+
+    pub fn note_aborted(&self, id: GroupId) {
+        let mut aborted = self.aborted.lock();
+        aborted.truncate(ABORTED_MAX - 1);
+        aborted.push_front(id);
+    }
+
+    /// Whether a recovery has recently aborted a group. This is meaningful only for a group that its executor has left in
+    /// doubt, because a late recovery also aborts a committed group that the acceptors have forgotten.
+    pub fn is_aborted(&self, id: GroupId) -> bool {
+        self.aborted.lock().contains(&id)
     }
 
     /// Ends a group in `applies`.

@@ -90,7 +90,9 @@ pub async fn finish(
     (position, line): (usize, Line),
     mut delivery: Option<Delivery>,
 ) -> Attempt {
+    let mut group = None;
     if let Some(popped) = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().take()) {
+        group = server.coordinator.group_of(&session.caller).await;
         delivery = Some(server.coordinator.deliveries.begin(popped, session.caller.ticket().as_deref()).await);
     }
     let found_nothing = is_null(&pending[position]);
@@ -104,7 +106,11 @@ pub async fn finish(
     let mut has_failed = false;
     if let Some(Reply::Error(line)) = &attempt.reply {
         has_failed = failure::is_temporary(line) || (found_nothing && failure::is_in_doubt(line));
-        delivery.take().filter(|_| !failure::is_in_doubt(line)).into_iter().for_each(Delivery::settle);
+        match (delivery.take(), group) {
+            (Some(delivery), _) if !failure::is_in_doubt(line) => delivery.settle(),
+            (Some(delivery), Some(group)) => delivery.await_recovery(server.coordinator.participant.clone(), group),
+            (delivery, _) => drop(delivery),
+        }
     }
     let waits = has_failed || is_null(attempt);
     let Some(waiter) = session.waiter.as_mut().filter(|waiter| waits && waiter.ended.is_none()) else {

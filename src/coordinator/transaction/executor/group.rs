@@ -139,6 +139,11 @@ impl RunningGroup {
         }))
     }
 
+    /// The group's identifier.
+    pub fn id(&self) -> GroupId {
+        self.header.id
+    }
+
     /// Whether the current transaction may use a key.
     pub fn covers(&self, key: &StorageKey) -> bool {
         self.keys.contains_key(key) || self.optimistic.contains_key(key)

@@ -47,6 +47,13 @@ impl Participant {
         self.state.lock().open(group, self.hold());
     }
 
+    /// Whether an [adopted](Participant::adopt) group is known to have been aborted, or `None` while it is undecided.
+    pub fn was_aborted(&self, id: GroupId) -> Option<bool> {
+        let is_open =
+            self.own_groups.is_running(id) || self.state.lock().groups.get(&id).is_some_and(|entry| !entry.has_ended());
+        (!is_open).then(|| self.own_groups.is_aborted(id))
+    }
+
     /// Charges memory that a group holds at this node, if it is large. The executor has already charged its own.
     pub(super) fn charge_group(&self, id: GroupId, bytes: usize) -> Option<Share> {
         (offload::is_large(0, bytes) && !self.own_groups.is_running(id))
@@ -55,6 +62,14 @@ impl Participant {
 
     pub(super) fn release(self: &Arc<Self>, group: &GroupHeader, ending: Ending) {
         let (view, mut state) = (self.peers.view(), self.state.lock());
+        // Below their GC watermark, the acceptors report every group as aborted.
+        if matches!(ending, Ending::Recovered { is_committed: false })
+            && group.id.executor == view.own().tag
+            && group.id.timestamp > self.replica.gc_watermark_max()
+            && state.groups.get(&group.id).is_some_and(|entry| !entry.has_ended())
+        {
+            self.own_groups.note_aborted(group.id);
+        }
         let (next, outcome) =
             state.release((group, &ending), view.own().tag, self.replica.gc_watermark(), &mut &*self.ledger);
         if let Some(note) = outcome {
