@@ -25,6 +25,7 @@
 
 pub mod step;
 pub mod failure;
+mod recording;
 pub mod arguments;
 pub mod rdb;
 pub mod run;

@@ -89,6 +89,45 @@ fn replicas_receive_and_log_only_the_change() {
 }
 
 #[test]
+fn a_transaction_sends_only_its_changes() {
+    let cluster = Cluster::start_linked(5, &[], 0);
+    let (near, mut random) = (cluster.homes(0, 0, "{k}"), Random::new(1));
+    // A transaction on both keys has a host that is not its executor, and acceptors that lack one of the values.
+    let far = cluster.key_where("far", |homes| !homes.contains(&near[0]) && !near.contains(&homes[0]));
+    let (mut connection, append_far) = (cluster.connect(near[0]), format!("APPEND {far} x"));
+    connection.done("DYN.QUORUM W 3");
+    for build in ["SET {k}text $1000000", "JSON.SET {k}json . [0,\"$1000000\",0]", &format!("SET {far} $1000000")] {
+        run(&mut connection, build, 0, &mut random);
+    }
+    let (append, add, expire) = ("APPEND {k}text x", "JSON.NUMINCRBY {k}json [2] 1", "EXPIRE {k}json 900#");
+    for commands in [
+        &[append][..],
+        &["EXPIRE {k}text 900#"],
+        &[add],
+        &[expire],
+        &[add, add],
+        &[add, expire, add],
+        &[append, &append_far],
+    ] {
+        let cost = |number: usize| {
+            let before = cluster.links().bytes();
+            for command in ["MULTI"].iter().chain(commands).chain(&["EXEC"]) {
+                run(&mut connection, command, number, &mut random);
+            }
+            cluster.links().bytes() - before
+        };
+        // Background work can coincide with some of them.
+        let costs = [0, 1, 2, 3, 4].map(cost);
+        assert!(costs.iter().filter(|bytes| **bytes <= 20_000).count() >= 2, "{commands:?}: {costs:?}");
+    }
+    let mut connection = cluster.connect(near[2]);
+    assert_eq!(connection.done("STRLEN {k}text").integer(), 1_000_010);
+    assert_eq!(connection.done(&format!("STRLEN {far}")).integer(), 1_000_005);
+    assert_eq!(connection.done("JSON.GET {k}json [2]"), Value::Bulk(b"25".to_vec()));
+    assert!(["TTL {k}text", "TTL {k}json"].iter().all(|ttl| connection.done(ttl).integer() > 8_000));
+}
+
+#[test]
 fn a_replica_that_missed_a_change_gets_the_whole_value() {
     let mut cluster = Cluster::start(3, &[]);
     let key = cluster.key_where("key", |homes| homes[0] == 0);

@@ -4,6 +4,7 @@
 //! directly, because a violation would need a coincidence of several more faults to become visible to a client.
 
 mod early_replies;
+mod patches;
 mod rebuilding;
 mod waiting;
 
@@ -41,6 +42,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::PlainReadIgnoresLock, reads_while_the_writes_are_on_their_way),
     (Mutation::LocksNotLogged, the_executor_dies_with_the_only_vote_and_the_acceptor_restarts),
     (Mutation::VotesNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
+    (Mutation::StagedWritesNotLogged, patches::the_base_is_replaced_and_the_voters_restart),
     (Mutation::LocksExpire, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
     (Mutation::RecoveryIgnoresWrites, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
     (Mutation::AppliesBeforeCommit, a_proposal_arrives_after_its_group_was_aborted),

@@ -119,6 +119,11 @@ impl Transaction {
         Ok(())
     }
 
+    /// Whether another node has forwarded the transaction, and may ask for its replies.
+    pub fn is_forwarded(&self) -> bool {
+        self.open.ticket.is_some()
+    }
+
     /// Sets the encoded replies that the origin of a forwarded transaction finds if this node fails during the commit.
     pub fn record_replies(&mut self, replies: impl Iterator<Item = Bytes>, popped: Option<&Popped>) {
         let Some(ticket) = &self.open.ticket else { return };

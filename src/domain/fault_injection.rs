@@ -136,6 +136,8 @@ pub enum Mutation {
     LocksNotLogged,
     /// A restarted acceptor has forgotten its votes.
     VotesNotLogged,
+    /// A restart loses the whole writes that the patches of open groups stand for.
+    StagedWritesNotLogged,
     /// A lock is released when its executor is silent.
     LocksExpire,
     /// The executor stores its writes before it proposes them.
@@ -223,7 +225,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 104] = [
+    pub const ALL: [Mutation; 105] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -287,6 +289,7 @@ impl Mutation {
         Mutation::PlainReadIgnoresLock,
         Mutation::LocksNotLogged,
         Mutation::VotesNotLogged,
+        Mutation::StagedWritesNotLogged,
         Mutation::LocksExpire,
         Mutation::AppliesBeforeCommit,
         Mutation::RecoverySkipsAccept,

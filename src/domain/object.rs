@@ -50,6 +50,7 @@ pub mod record;
 pub mod request;
 pub mod summary;
 pub mod value;
+pub mod value_patch;
 
 #[cfg(test)]
 pub(crate) mod model;

@@ -26,6 +26,22 @@ pub struct Listed {
     pub shape: Shape,
 }
 
+/// The number of members that are read at once to find the size of a reply.
+const MEASURED_AT_ONCE: usize = 16;
+
+impl Listed {
+    /// The size of the members' names and values. They are read only until that exceeds `enough`.
+    pub fn bytes(&self, enough: usize) -> usize {
+        let (mut bytes, mut from) = (0, 0);
+        while from < self.listing.len() && bytes <= enough {
+            let members = self.listing.members(from, MEASURED_AT_ONCE).unwrap_or_default();
+            bytes += members.iter().map(|member| member.name.len() + member.value.len()).sum::<usize>();
+            from += MEASURED_AT_ONCE;
+        }
+        bytes
+    }
+}
+
 impl PartialEq for Listed {
     fn eq(&self, other: &Listed) -> bool {
         let all = |listed: &Listed| listed.listing.members(0, usize::MAX);

@@ -65,6 +65,16 @@ impl Reply {
         self.bytes_without(usize::MAX)
     }
 
+    /// The size of the members that [`Reply::bytes`] leaves out. Each listing is read only until it exceeds `enough`.
+    pub fn listed_bytes(&self, enough: usize) -> usize {
+        match self {
+            Reply::Listed(listed) => listed.bytes(enough),
+            Reply::Array(items) | Reply::Several(items) => items.iter().map(|item| item.listed_bytes(enough)).sum(),
+            Reply::Attributed(_, reply) => reply.listed_bytes(enough),
+            _ => 0,
+        }
+    }
+
     /// Like [`Reply::bytes`], but does not count values of `large` bytes or more.
     pub fn bytes_without(&self, large: usize) -> usize {
         let of_pairs = |pairs: &[(Reply, Reply)]| -> usize {

@@ -17,6 +17,7 @@ use super::heap::{Growth, Heap};
 use super::inline::{self, Budget};
 use super::invocation::{FIRST_KEY, Invocation};
 use super::job::{self, Unfinished};
+use crate::command::recording::may_be_recorded;
 use crate::command::{SCRIPT_BYTES_MAX, Server, failure};
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::open::{MANY_KEYS, Open};
@@ -179,7 +180,7 @@ impl Supervisor<'_> {
     }
 
     async fn commit(&self, mut transaction: Transaction, replies: &[Reply]) -> Result<Option<usize>, Failure> {
-        if !self.session.read_budget.holder.is_used() {
+        if transaction.is_forwarded() && may_be_recorded(replies.iter()) {
             transaction.record_replies(replies.iter().map(|reply| reply.encoded(self.session.protocol)), None);
         }
         transaction.commit().await.await

@@ -84,7 +84,9 @@ impl Coordinator {
         let Some(operations) = step.operations else {
             offload::begin_if(offload::is_large(0, workspace.size().encoded)).await;
             let writes = hosted.workspace.take().and_then(|workspace| workspace.into_writes(&self.replica));
-            return writes.map_or(Response::Refused, Response::Writes);
+            let Some(mut writes) = writes else { return Response::Refused };
+            self.participant.make_patches(id, &mut writes);
+            return Response::Writes(writes);
         };
         let Ok(mut operations) = forward::read_request(&operations) else { return Response::Refused };
         let requests = operations.iter_mut().flat_map(|operation| operation.kind.requests());

@@ -17,6 +17,7 @@ mod entries;
 mod full_disk;
 mod copies;
 mod granting;
+pub(super) mod staging;
 mod accepting;
 mod applying;
 mod abstention;
@@ -35,13 +36,14 @@ use crate::coordinator::write_gate::WriteGate;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Keys;
-use crate::dynamo::message::transaction::GroupId;
+use crate::dynamo::message::transaction::{GroupId, Write};
 use crate::dynamo::transaction::voter::{Group, Voter};
 use crate::membership::view::View;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::{Memory, Share};
+use foldhash::HashMap;
 use large_commits::Applying;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -168,6 +170,8 @@ pub(super) struct Held {
     /// The keys whose locks were granted, by request.
     pub(super) keys: Vec<Arc<[StorageKey]>>,
     locks: LockSet,
+    /// The group's [patches](staging), each with the write that it stands for.
+    expansions: HashMap<Write, Write>,
     /// The memory that is charged for large lock requests and votes.
     memory: Vec<Share>,
     /// When this node first heard of the group.

@@ -199,6 +199,23 @@ impl Delta {
         Some(Delta { actor_epoch: Hlc::default(), removed, written })
     }
 
+    /// Takes over the effect of the next delta, if that only replaces the one member that this delta has written. Returns
+    /// whether it has, in which case the next delta must be dropped.
+    pub fn absorb(&mut self, next: &Delta) -> bool {
+        let ([own], [removed], [new]) = (&self.written.siblings[..], &next.removed[..], &next.written.siblings[..])
+        else {
+            return false;
+        };
+        let replaces = own.name.is_some()
+            && own.name == new.name
+            && own.dot == removed.dot
+            && self.written.lifetime == next.written.lifetime;
+        if replaces {
+            (self.actor_epoch, self.written) = (next.actor_epoch, next.written.clone());
+        }
+        replaces
+    }
+
     /// A cheap test that rules out patches for most deltas.
     pub fn may_have_patches(&self) -> bool {
         self.written.siblings.iter().any(|sibling| candidate(sibling).is_some())

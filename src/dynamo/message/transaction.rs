@@ -8,6 +8,7 @@ use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
+use crate::domain::object::value_patch::ValuePatch;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -56,10 +57,28 @@ pub struct Write {
 }
 
 impl Write {
-    /// The size of its key and state.
+    /// The size of its key and state. A patch counts as the state that every home node has to process.
     pub fn bytes(&self) -> usize {
         let (NewState::Object(bytes) | NewState::Changes(bytes)) = &self.state;
-        self.key.as_bytes().len() + bytes.len()
+        self.key.as_bytes().len() + self.patch().map_or(bytes.len(), |patch| patch.state_bytes)
+    }
+
+    /// The patch that stands for its state, if there is one.
+    pub fn patch(&self) -> Option<ValuePatch<'_>> {
+        if let NewState::Object(bytes) = &self.state { ValuePatch::read(bytes) } else { None }
+    }
+
+    /// Whether it has to be expanded before it can be merged.
+    pub fn is_patch(&self) -> bool {
+        self.patch().is_some()
+    }
+
+    /// The start of its changes, which summarizes their base. Returns `None` for a whole object.
+    pub fn start_of_changes(&self) -> Option<&[u8]> {
+        match &self.state {
+            NewState::Changes(changes) => Some(changes),
+            NewState::Object(_) => self.patch().filter(|patch| patch.is_changes).map(|patch| patch.head),
+        }
     }
 }
 
@@ -71,7 +90,7 @@ pub fn size_of_writes(writes: &[Write]) -> usize {
 /// The state of a key after a write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum NewState {
-    /// The whole object, encoded.
+    /// The whole object, encoded. Since protocol level 6, a group's write may have a [`ValuePatch`] instead.
     Object(Bytes),
     /// The [changes](crate::domain::object::changes) to a large collection.
     Changes(Bytes),
@@ -218,6 +237,11 @@ pub enum Request {
     Bar(Vec<NodeTag>),
     /// Like [`Request::ProposeRecorded`], for a group that has locked its keys only at its executor.
     LockAndPropose(Box<Conditional>),
+    /// Asks a home node to expand a group's [patches](Write::patch), and to log the results until the group ends.
+    Stage(GroupHeader, Vec<Write>),
+    /// Asks for the write that a patch stands for. A node that lacks it responds [`Response::NoVote`], or
+    /// [`Response::Abstained`] if it may have lost it.
+    Expand(Write),
 }
 
 /// A proposal that a node accepts only if it can lock the keys, and has the copies that the group has read.

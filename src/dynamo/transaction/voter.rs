@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`Voter::enqueue`] | Waits for the keys in the [lock table](crate::dynamo::lock_table) |
 //! | [`Voter::grant`] | Logs the lock, and responds |
+//! | [`Voter::stage`] | Logs the whole write that a patch stands for, and responds |
 //! | [`Voter::vote`] | Fences the written keys, logs the vote, and responds |
 //! | [`Voter::begin_applying`] | Merges the writes into its copies |
 //! | [`Voter::finish_unlocking`], [`Voter::release`] | Takes the [`Next`] step |
@@ -60,8 +61,10 @@ pub struct Group<H> {
     pub header: GroupHeader,
     /// The driver's resources.
     pub held: H,
-    /// The number of lock requests that were granted, which is also the number of the last one's note.
-    grants: u32,
+    /// The number of the group's last note.
+    notes: u32,
+    /// Whether a lock request was granted.
+    has_lock: bool,
     /// Whether the group has asked to wait for its locks, whichever group holds them.
     waits_for_any: bool,
     has_open_proposal: bool,
@@ -122,7 +125,8 @@ impl<H> Voter<H> {
         let group = self.groups.entry(header.id).or_insert_with(|| Group {
             header: header.clone(),
             held: hold(is_first),
-            grants: 0,
+            notes: 0,
+            has_lock: false,
             waits_for_any: false,
             has_open_proposal: false,
             is_unlocking: false,
@@ -157,7 +161,7 @@ impl<H> Voter<H> {
         }
         let Some(group) = self.groups.get_mut(&id) else { return (Next::Wait, outcome) };
         group.has_ended = true;
-        let may_lack_writes = ending.may_have_missed(me) && group.grants > 0 && !group.is_unlocked;
+        let may_lack_writes = ending.may_have_missed(me) && group.has_lock && !group.is_unlocked;
         let next = match may_lack_writes && !is_broken(Mutation::UnlocksWithoutCatchUp) {
             true if group.is_unlocking => Next::Wait,
             true => Next::CatchUp,
@@ -169,7 +173,7 @@ impl<H> Voter<H> {
     /// Forgets a group, except for an outcome that a recovery has decided.
     pub fn close(&mut self, id: GroupId) -> Option<Closed<H>> {
         let (group, vote) = (self.groups.remove(&id)?, self.votes.open.remove(&id));
-        Some(Closed { notes: u32::from(vote.is_none())..=group.grants, group, vote })
+        Some(Closed { notes: u32::from(vote.is_none())..=group.notes, group, vote })
     }
 
     /// Forgets the outcomes that no node can ask for any more, and returns their groups.

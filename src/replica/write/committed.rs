@@ -1,4 +1,5 @@
-//! Merges the writes of a committed cluster transaction into this node's copies.
+//! Merges the writes of a committed cluster transaction into this node's copies, and converts them to and from
+//! [patches](ValuePatch).
 //!
 //! Keys stay locked until a majority has their writes. A node must therefore accept a committed write even when it
 //! would refuse an ordinary copy; see [`Replica::force_committed`].
@@ -6,15 +7,55 @@
 use crate::domain::causality::Hlc;
 use crate::domain::object::Object;
 use crate::domain::object::changes::read_changes;
+use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
-use crate::domain::object::value::Value;
+use crate::domain::object::value::{Held, Value};
+use crate::domain::object::value_patch::{ValuePatch, value_bytes_min};
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::transaction::{NewState, Write};
 use crate::replica::Replica;
 use crate::storage::commit::batch::Batch;
+use bytes::Bytes;
+
+/// A write is compared with the key's value only if their sizes differ by less than this factor. That bounds the memory
+/// for reading the value by the memory that the write has reserved.
+const SIZE_RATIO_MAX: usize = 4;
 
 impl Replica {
+    /// A write as a patch against this node's copy, if that is much smaller.
+    pub fn patch_write(&self, write: &Write) -> Option<Write> {
+        let (NewState::Object(state) | NewState::Changes(state)) = &write.state;
+        let patch = ValuePatch::between(&self.base_of(write)?, state, write.start_of_changes().is_some())?;
+        Some(Write { state: NewState::Object(patch), ..write.clone() })
+    }
+
+    /// The write that a patch stands for. Returns `None` if this node's copy is not its base.
+    pub fn expand_write(&self, write: &Write) -> Option<Write> {
+        let patch = write.patch()?;
+        let state = patch.apply(&self.base_of(write)?)?;
+        let state = if patch.is_changes { NewState::Changes(state) } else { NewState::Object(state) };
+        Some(Write { state, ..write.clone() })
+    }
+
+    /// The newest value of a string, or the only member of a collection such as a document, if the write may be an edit
+    /// of it.
+    fn base_of(&self, write: &Write) -> Option<Bytes> {
+        let (key, bytes) = (&write.key, write.bytes());
+        let sizes = value_bytes_min().max(bytes / SIZE_RATIO_MAX)..bytes * SIZE_RATIO_MAX;
+        let record = match self.has_index(key) {
+            true => {
+                self.snapshot_indexed(key).filter(|own| own.len() == 1 && sizes.contains(&own.bytes()))?.record()?
+            }
+            false => Record::decode(&self.store.get_without_deltas(key.as_bytes()).ok()??).ok()?,
+        };
+        let newest = record.object.siblings.into_iter().rev().find_map(|sibling| sibling.value);
+        match newest.filter(|value| sizes.contains(&value.bytes()))? {
+            Held::Here(value) => Some(value),
+            Held::BlobRef(blob) => self.store.value(&blob).ok()?,
+        }
+    }
+
     /// Merges a committed write in the same way as an ordinary write from another coordinator.
     pub fn merge_committed(&self, batch: &mut Batch, write: &Write, conflict: Conflict) -> Result<(), Refusal> {
         let Write { key, state, gc_watermark } = write;

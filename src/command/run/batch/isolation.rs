@@ -11,6 +11,7 @@
 use super::pending_reply::{PendingReply, reply_order};
 use crate::command::arguments::database;
 use crate::command::failure;
+use crate::command::recording::may_be_recorded;
 use crate::command::table::{self, Entry, Found, flag};
 use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::mode::TransactionKind;
@@ -168,9 +169,12 @@ impl Isolation {
 
     /// Records the replies of a forwarded segment that is about to commit, unless they are large.
     pub fn record_replies(&mut self, session: &Session, pending: &[PendingReply]) {
-        if let Some((positions, transaction)) = self.open.as_mut().filter(|_| !session.read_budget.holder.is_used()) {
+        if let Some((positions, transaction)) = self.open.as_mut() {
             let reply = |position: Option<usize>| position.map_or(Some(&Reply::Ok), |at| pending[at].reply.as_ref());
             let replies = reply_order(pending, positions.end).into_iter().filter_map(reply);
+            if !may_be_recorded(replies.clone()) {
+                return;
+            }
             let popped = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().clone());
             transaction.record_replies(replies.map(|reply| reply.encoded(session.protocol)), popped.as_ref());
         }

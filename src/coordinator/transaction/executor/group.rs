@@ -4,6 +4,7 @@ mod hosts;
 mod locking;
 mod optimistic;
 mod durability;
+mod patches;
 mod one_round;
 mod commit;
 

@@ -50,6 +50,12 @@ impl Participant {
 
     async fn merge_all(self: &Arc<Self>, writes: &[Write], bytes_max: usize, sync: bool) -> Response {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
+        let mut expanded = None;
+        if writes.iter().any(Write::is_patch) {
+            let Some(whole) = Box::pin(self.expand_committed(&view, writes)).await else { return Response::Refused };
+            expanded = Some(whole);
+        }
+        let writes = expanded.as_deref().unwrap_or(writes);
         let exemption = self.exempt_locked(writes.iter().map(|write| &write.key));
         let mut slices =
             Slices { participant: self, view: &view, batch: Batch::new(), bytes: 0, bytes_max, has_failed: false };

@@ -30,6 +30,7 @@ impl Participant {
             Held {
                 keys: Vec::new(),
                 locks: LockSet::default(),
+                expansions: Default::default(),
                 memory: Vec::new(),
                 opened: Instant::now(),
                 drafts: None,
@@ -109,10 +110,10 @@ impl Participant {
             self.settled.notify_waiters();
         }
         self.forget_notes(notes.map(|number| note_key(id, number)));
-        let Held { keys, drafts, memory, .. } = group.held;
+        let Held { keys, drafts, expansions, memory, .. } = group.held;
         if !memory.is_empty() || offload::is_large(keys.iter().map(|keys| keys.len()).sum(), 0) {
             // Freeing a large group takes a while.
-            spawn_blocking(move || drop((keys, drafts, vote, memory)));
+            spawn_blocking(move || drop((keys, drafts, expansions, vote, memory)));
         }
     }
 

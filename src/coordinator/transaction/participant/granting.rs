@@ -6,7 +6,7 @@ use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::coordinator::transaction::footprint::LOCK_BYTES;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Conditional, Decision, GroupHeader, Response, encode};
+use crate::dynamo::message::transaction::{Conditional, Decision, GroupHeader, Response, Write, encode};
 use crate::dynamo::transaction::voter::granting::{Inspection, LockRequest, NotQueued};
 use crate::dynamo::transaction::voter::notes::Note;
 use std::sync::Arc;
@@ -91,6 +91,11 @@ impl Participant {
                     (participant.with_small_copies(copies, &keys, fetched), None)
                 }
                 Purpose::Accept(proposal) => {
+                    if proposal.writes.iter().any(Write::is_patch)
+                        && Box::pin(participant.stage(&group, &proposal.writes)).await != Response::Done
+                    {
+                        return respond(Response::Declined);
+                    }
                     let (copies, deadline_ms) = participant.inspect_with_deadline(&keys, proposal.locked_ms).await;
                     let now_ms = participant.replica.clock.now_ms();
                     (Response::Done, Some(Inspection { proposal, copies, deadline_ms, now_ms }))

@@ -2,8 +2,8 @@
 //!
 //! # Format
 //! The `Meta` keyspace holds a [`Note`] under `transaction/`, the group's timestamp and executor, and a number (all
-//! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request. A
-//! barred executor has a note under `transaction/barred/` and its tag.
+//! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request or one
+//! [staged](super::staging) write. A barred executor has a note under `transaction/barred/` and its tag.
 
 use super::{Participant, tokens};
 use crate::coordinator::transaction::calls::Respond;
@@ -77,6 +77,7 @@ impl Participant {
                     self.lock_written(held, &writes);
                     held.locks.fence();
                 }
+                Some(Restored::Staged(held, patch, whole)) => drop(held.expansions.insert(patch, whole)),
                 None => {}
             }
         }

@@ -86,6 +86,10 @@ impl Participant {
             }
             // A node that may have forgotten the group does not admit this request.
             Request::Remembers(_) => respond(Response::Done),
+            Request::Stage(group, patches) => {
+                spawn_work(async move { respond(participant.stage(&group, &patches).await) })
+            }
+            Request::Expand(patch) => spawn_work(async move { respond(participant.lend_expansion(&patch).await) }),
             Request::Fetch(keys) => spawn_work(async move { respond(participant.lend(&keys).await) }),
             Request::CatchUp(sources) => spawn_work(async move { respond(participant.catch_up_with(sources).await) }),
             Request::Apply(writes, sync) => {

@@ -103,6 +103,7 @@ impl<H> Voter<H> {
                     Admission::Serve
                 }
             }
+            Request::Stage(group, _) if is_stalled || abstains(group) => REFUSE,
             Request::IsRunning(_) if is_stalled || is_cut_off => REFUSE,
             Request::Apply(..) | Request::ApplyVote { .. } | Request::CatchUp(_) | Request::Bar(_) if is_stalled => {
                 REFUSE
@@ -111,7 +112,7 @@ impl<H> Voter<H> {
             Request::Bar(_) if is_unsure || self.abstention == Abstention::FromAll => {
                 Admission::Deny(Response::Abstained)
             }
-            Request::Remembers(id) if is_unsure && self.groups.get(id).is_none_or(|group| group.grants == 0) => {
+            Request::Remembers(id) if is_unsure && self.groups.get(id).is_none_or(|group| !group.has_lock) => {
                 Admission::Deny(Response::Abstained)
             }
             _ => Admission::Serve,

@@ -95,7 +95,15 @@ impl<H> Voter<H> {
         let Some(group) = self.groups.get_mut(&id).filter(|group| !group.has_ended && !group.is_unlocked) else {
             return Err(Response::Refused);
         };
-        group.grants += 1;
-        Ok((group.grants, &mut group.held))
+        (group.notes, group.has_lock) = (group.notes + 1, true);
+        Ok((group.notes, &mut group.held))
+    }
+
+    /// Lets a running group log the write that one of its patches stands for. Returns the number of that note and the
+    /// group's resources.
+    pub fn stage(&mut self, id: GroupId) -> Option<(u32, &mut H)> {
+        let group = self.groups.get_mut(&id).filter(|group| !group.has_ended && !group.is_unlocked)?;
+        group.notes += 1;
+        Some((group.notes, &mut group.held))
     }
 }

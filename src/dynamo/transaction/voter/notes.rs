@@ -10,7 +10,8 @@ use crate::dynamo::transaction::abstention::Abstention;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// A logged record. The notes of a group are numbered: 0 is its vote or outcome, and each later one is a lock.
+/// A logged record. The notes of a group are numbered: 0 is its vote or outcome, and each later one is a lock or a
+/// staged write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Note {
     /// The vote on an open group.
@@ -23,15 +24,19 @@ pub enum Note {
     Abstains,
     /// An executor is barred.
     Barred(NodeTag),
+    /// A patch, and the write that it stands for.
+    Staged(GroupHeader, Write, Write),
 }
 
-/// The keys that the driver has to lock and fence again for a group, whose resources come first.
+/// What the driver has to add to a group's resources. It locks and fences the keys again.
 #[derive(Debug)]
 pub enum Restored<'a, H> {
     /// The keys of a granted lock.
     Lock(&'a mut H, Arc<[StorageKey]>),
     /// The keys of accepted writes.
     Writes(&'a mut H, Arc<[Write]>),
+    /// A patch, and the write that it stands for.
+    Staged(&'a mut H, Write, Write),
 }
 
 impl<H> Voter<H> {
@@ -43,7 +48,7 @@ impl<H> Voter<H> {
             Note::Abstains if is_broken(Mutation::VotesAfterLoss) => {}
             Note::Lock(header, keys) => {
                 let group = self.open(&header, hold);
-                group.grants = number;
+                (group.notes, group.has_lock) = (number, true);
                 return Some(Restored::Lock(&mut group.held, keys));
             }
             Note::Vote(header, acceptor) => {
@@ -53,6 +58,12 @@ impl<H> Voter<H> {
                     group.has_open_proposal = !writes.is_empty();
                     return Some(Restored::Writes(&mut group.held, writes));
                 }
+            }
+            Note::Staged(..) if is_broken(Mutation::StagedWritesNotLogged) => {}
+            Note::Staged(header, patch, whole) => {
+                let group = self.open(&header, hold);
+                group.notes = number;
+                return Some(Restored::Staged(&mut group.held, patch, whole));
             }
             Note::Recovered(id, is_committed) => drop(self.votes.recovered.insert(id, is_committed)),
             Note::Abstains => self.abstention = Abstention::FromAll,

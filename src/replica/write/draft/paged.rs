@@ -45,16 +45,20 @@ impl Paged {
             deltas.drain(..deltas.len() - 1);
         }
         self.indexed = indexed;
+        let bytes = self.indexed.bytes();
+        let is_document = self.indexed.len() == 1 && bytes >= paged_bytes_min();
         if let Some((_, earlier)) = &mut self.edits {
+            if is_document {
+                // Every edit adds a whole version to the deltas, but only the last one is needed.
+                deltas = std::mem::take(earlier).into_vec().into_iter().chain(deltas).collect();
+                deltas.dedup_by(|next, previous| previous.absorb(next));
+                self.deltas_size = Size::default();
+            }
             self.deltas_size = deltas.iter().map(Size::of_delta).fold(self.deltas_size, Size::plus);
             earlier.extend(deltas);
         }
-        // Every edit of a document adds a whole version to the deltas, but only the last one is needed.
-        let bytes = self.indexed.bytes();
-        if self.indexed.len() == 1
-            && bytes >= paged_bytes_min()
-            && self.deltas_size.encoded > bytes + inline_collection_bytes_max() / 2
-        {
+        // Versions remain if a change of the expiry separates them.
+        if is_document && self.deltas_size.encoded > bytes + inline_collection_bytes_max() / 2 {
             self.edits = None;
         }
         Some(Ok(Outcome::Edited(edited)))

@@ -95,7 +95,7 @@ impl RunningGroup {
 
     /// Returns the home nodes that have not acknowledged their writes.
     async fn decide_and_apply(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Result<Vec<NodeTag>, Failure> {
-        let writes: Arc<[Write]> =
+        let mut writes: Arc<[Write]> =
             self.collect_writes().await.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?.into();
         if size_of_writes(&writes) > COMMIT_BYTES_MAX {
             self.abort();
@@ -110,6 +110,10 @@ impl RunningGroup {
         if !is_one_round && !self.prepare_proposal(&writes).await {
             self.abort();
             return Err(Failure::Aborted);
+        }
+        if writes.iter().any(Write::is_patch) {
+            let staged = Box::pin(self.stage_patches(writes, is_one_round)).await;
+            writes = staged.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?;
         }
         let (view, header) = (self.view.clone(), self.header.clone());
         if is_broken(Mutation::AppliesBeforeCommit) {

@@ -1,10 +1,11 @@
 //! Decides which groups are fsynced, so that a power failure cannot leave half of a transaction.
 //!
 //! A node loses only the end of its log. If a transaction's keys have the same home nodes, each of them applies it in
-//! one record, after the writes that it builds on, and no fsync is needed. Two kinds of commits lack that protection:
+//! one record, after the writes that it builds on, and no fsync is needed. Three kinds of commits lack that protection:
 //!
 //! - A transaction is *spread* if its keys have different home nodes, whose logs can end at different times.
 //! - A large commit is applied in several records.
+//! - A vote for several writes can survive at a node that has not [staged](super::patches) the patch among them.
 //!
 //! Their locks are fsynced, which saves the state that they build on. So are their votes, from which a recovery
 //! completes them, and their writes, before the votes are forgotten.
@@ -13,7 +14,7 @@ use super::RunningGroup;
 use crate::coordinator::transaction::calls::{Calls, homes_of};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::transaction::{NewState, Request, Response, Write, size_of_writes};
+use crate::dynamo::message::transaction::{Request, Response, Write, size_of_writes};
 use crate::dynamo::transaction::homes::{Nodes, are_spread};
 use crate::dynamo::transaction::locked_key::LockedKey;
 use crate::peer::frame::PROGRESS_MAX;
@@ -37,8 +38,9 @@ impl RunningGroup {
 
     /// Fsyncs the locks that were granted before the need for it was known. Returns whether the writes may be proposed.
     pub(super) async fn secure_locks(&mut self, writes: &[Write]) -> bool {
-        let is_one_record = matches!(writes, [Write { state: NewState::Object(_), .. }]);
-        if !is_one_record && offload::is_large(0, size_of_writes(writes)) {
+        let is_one_record = matches!(writes, [write] if write.start_of_changes().is_none());
+        let could_lose_patch = writes.len() > 1 && writes.iter().any(Write::is_patch);
+        if could_lose_patch || (!is_one_record && offload::is_large(0, size_of_writes(writes))) {
             self.require_fsync();
         }
         writes.is_empty() || !self.has_unsynced_witnesses || self.fsync_homes().await

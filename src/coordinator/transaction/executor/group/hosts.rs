@@ -15,7 +15,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::summary::Summary;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::dynamo::message::transaction::{NewState, Request, Response, Source, Step, Write};
+use crate::dynamo::message::transaction::{Request, Response, Source, Step, Write};
 use crate::dynamo::transaction::homes::majority;
 use crate::dynamo::transaction::lock_round::NotLocked;
 use crate::dynamo::transaction::locked_key::LockedKey;
@@ -243,6 +243,7 @@ impl RunningGroup {
     pub(super) async fn collect_writes(&mut self) -> Option<Vec<Write>> {
         let workspace = std::mem::replace(&mut self.workspace, Workspace::new(&self.participant.replica));
         let mut writes = workspace.into_writes(&self.participant.replica).filter(|_| !self.is_broken)?;
+        self.participant.make_patches(self.header.id, &mut writes);
         let hosts: Vec<u16> =
             self.hosts.iter().filter(|(_, (_, has_writes))| *has_writes).map(|(host, _)| *host).collect();
         if !hosts.is_empty() {
@@ -261,9 +262,9 @@ impl RunningGroup {
     /// Makes a majority able to apply each write. Deltas are useless without their base state, and the host may fail.
     pub(super) async fn spread_bases(&self, writes: &[Write]) -> Option<()> {
         let (mut sources, mut doubtful) = (BTreeMap::<u16, Vec<Source>>::new(), Vec::new());
-        for Write { key, state, .. } in writes.iter().filter(|_| !is_broken(Mutation::ChangesOnLoneCopy)) {
-            let NewState::Changes(changes) = state else { continue };
-            let (before, locked) = (Summary::read(&mut Reader::over(changes)).ok()?, self.keys.get(key)?);
+        for write in writes.iter().filter(|_| !is_broken(Mutation::ChangesOnLoneCopy)) {
+            let (key, Some(changes)) = (&write.key, write.start_of_changes()) else { continue };
+            let (before, locked) = (Summary::read(&mut Reader::new(changes)).ok()?, self.keys.get(key)?);
             let has_it = |node| node == locked.host || locked.copy_at(node).is_some_and(|copy| copy.includes(&before));
             if locked.homes.count(has_it) < majority(locked.homes.read.len()) {
                 let source = Source { key: key.clone(), node: self.tag(locked.host), summary: before.clone() };
