@@ -38,7 +38,7 @@ fn key_that_was_seen_expired_is_not_extended_by_a_late_proposal() {
     let history = || {
         let mut run = cluster(3)?;
         let nodes = run.preference_list("k");
-        count(&mut run, nodes[0], &["SET k v PX 400"])?;
+        count(&mut run, nodes[0], &["SET k v PX 1000"])?;
         let left = run.ask(nodes[0], &["PTTL", "k"])?.integer() as u64;
         run.pass(left - 100)?;
         let holds = [Fault::Hold(nodes[0], nodes[1]), Fault::Hold(nodes[0], nodes[2])];
