@@ -27,7 +27,8 @@ pub fn text_bytes_max(cbor: &[u8]) -> usize {
     cbor.len().saturating_mul(EXPANSION_MAX).min(DOCUMENT_BYTES_MAX)
 }
 
-/// Returns the JSON text of a document, with the numbers that `JSON.GET` shows in Redis.
+/// Returns the JSON text of a document. Floats keep their exact values, because by default RedisJSON packs an array
+/// only if that loses nothing.
 pub fn to_text(cbor: &[u8]) -> Result<Vec<u8>, Problem> {
     let mut converter = Converter { rest: cbor, text: Vec::new() };
     converter.value(0)?;
@@ -109,10 +110,10 @@ impl<'a> Converter<'a> {
             77 => self.numbers(i16::from_le_bytes),
             78 => self.numbers(i32::from_le_bytes),
             79 => self.numbers(i64::from_le_bytes),
-            84 => self.numbers(|bytes| shortest(f16::from_le_bytes(bytes), f16::from_f64)),
-            85 => self.numbers(f32::from_le_bytes),
+            84 => self.numbers(|bytes| f64::from(f16::from_le_bytes(bytes))),
+            85 => self.numbers(|bytes| f64::from(f32::from_le_bytes(bytes))),
             86 => self.numbers(f64::from_le_bytes),
-            BFLOAT16_TAG => self.numbers(|bytes| shortest(bf16::from_le_bytes(bytes), bf16::from_f64)),
+            BFLOAT16_TAG => self.numbers(|bytes| f64::from(bf16::from_le_bytes(bytes))),
             _ => Err(UNKNOWN_ENCODING),
         }
     }
@@ -122,19 +123,6 @@ impl<'a> Converter<'a> {
         let (numbers, []) = self.take(length)?.as_chunks::<WIDTH>() else { return Err(Problem::Damaged) };
         self.sequence(*b"[]", numbers.len(), |this, index| this.scalar(decode(numbers[index])))
     }
-}
-
-/// The number with the fewest decimal places that `narrow` turns into this 16-bit float.
-fn shortest<T: Copy + PartialEq + Into<f64>>(number: T, narrow: fn(f64) -> T) -> f64 {
-    /// This many digits identify any 16-bit float.
-    const DIGITS_MAX: usize = 5;
-    let exact: f64 = number.into();
-    if !exact.is_normal() {
-        return exact;
-    }
-    let first_place = (-exact.abs().log10().floor() as i32).max(0);
-    let scales = (first_place..).take(DIGITS_MAX).map(|places| 10f64.powi(places));
-    scales.map(|scale| (exact * scale).round() / scale).find(|short| narrow(*short) == number).unwrap_or(exact)
 }
 
 #[cfg(test)]
@@ -157,8 +145,11 @@ mod tests {
             ("82 d845 42feff d84d 42feff", "[[65534],[-2]]"),
             ("82 d846 44feffffff d84e 44feffffff", "[[4294967294],[-2]]"),
             ("82 d847 48feffffffffffffff d84f 48feffffffffffffff", "[[18446744073709551614],[-2]]"),
-            ("d854 4a 662e 48c2 ff7b 0000 007c", "[0.1,-3.14,65504.0,0.0,null]"),
-            ("83 da00010000 42cd3d d855 44cdcccc3d d856 489a9999999999b93f", "[[0.1],[0.1],[0.1]]"),
+            ("d854 4c b15c cf5f 48c2 ff7b 0000 007c", "[300.25,499.75,-3.140625,65504.0,0.0,null]"),
+            (
+                "83 da00010000 42cd3d d855 44cdcccc3d d856 489a9999999999b93f",
+                "[[0.10009765625],[0.10000000149011612],[0.1]]",
+            ),
         ] {
             assert_eq!(converted(cbor).as_deref(), Ok(text));
         }
