@@ -5,12 +5,15 @@
 //! - With `log-format json`, each line is one JSON object with `time` (UTC), `level`, `message` and `fields`. This
 //!   includes panics.
 //! - Both formats escape control characters, so callers may log any text from a client.
+//! - Each log statement has a [rate limit](rate_limit), so callers may log in a loop.
 
 mod escape;
 mod json;
+mod rate_limit;
 
 use crate::config::{LogFormat, LogLevel};
 use escape::{EscapedFields, Escaping};
+use rate_limit::RateLimits;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{Display, Write as _};
 use std::io::{IsTerminal, Write as _};
@@ -64,7 +67,11 @@ pub fn start(level: LogLevel, format: LogFormat) -> LogHandle {
     let is_json = Arc::new(AtomicBool::new(format == LogFormat::Json));
     let lines = fmt::layer()
         .fmt_fields(EscapedFields)
-        .event_format(Lines { text: fmt::format().with_target(false), is_json: is_json.clone() })
+        .event_format(Lines {
+            text: fmt::format().with_target(false),
+            is_json: is_json.clone(),
+            limits: RateLimits::default(),
+        })
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
     // A second start in one process (tests) keeps the first log.
@@ -101,6 +108,7 @@ fn filter(level: LogLevel) -> Targets {
 /// Writes events as text or as JSON.
 struct Lines {
     text: Format,
+    limits: RateLimits,
     is_json: Arc<AtomicBool>,
 }
 
@@ -109,10 +117,16 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, ctx: &FmtContext<'_, S, N>, writer: Writer<'_>, event: &Event<'_>) -> std::fmt::Result {
-        match self.is_json.load(Ordering::Relaxed) {
-            true => json::write(event, writer),
-            false => self.text.format_event(ctx, writer, event),
+    fn format_event(&self, ctx: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> std::fmt::Result {
+        match self.limits.admit(event.metadata()) {
+            None => Ok(()),
+            Some(suppressed) if self.is_json.load(Ordering::Relaxed) => json::write(event, suppressed, writer),
+            Some(0) => self.text.format_event(ctx, writer, event),
+            Some(suppressed) => {
+                let mut line = String::new();
+                self.text.format_event(ctx, Writer::new(&mut line), event)?;
+                writeln!(writer, "{} suppressed={suppressed}", line.trim_end())
+            }
         }
     }
 }

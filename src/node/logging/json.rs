@@ -7,12 +7,15 @@ use tracing::field::{Field, Visit};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-/// Writes an event and the end of its line.
-pub(super) fn write(event: &Event<'_>, mut out: Writer<'_>) -> std::fmt::Result {
+/// Writes an event and the end of its line. `suppressed` counts the lines that the rate limit dropped before it.
+pub(super) fn write(event: &Event<'_>, suppressed: u64, mut out: Writer<'_>) -> std::fmt::Result {
     let mut time = String::new();
     SystemTime.format_time(&mut Writer::new(&mut time))?;
     let mut found = JsonFields::default();
     event.record(&mut found);
+    if suppressed > 0 {
+        found.add("suppressed", suppressed);
+    }
     writeln!(
         out,
         "{{\"time\":\"{time}\",\"level\":\"{}\",\"message\":{},\"fields\":{{{}}}}}",
@@ -31,11 +34,11 @@ struct JsonFields {
 
 impl JsonFields {
     /// Adds a field whose value is JSON already.
-    fn add(&mut self, field: &Field, value: impl Display) {
+    fn add(&mut self, name: &str, value: impl Display) {
         if !self.fields.is_empty() {
             self.fields.push(',');
         }
-        quote(field.name(), &mut self.fields);
+        quote(name, &mut self.fields);
         // Writing to a String cannot fail.
         let _ = write!(self.fields, ":{value}");
     }
@@ -47,7 +50,7 @@ impl Visit for JsonFields {
         quote(value, &mut quoted);
         match field.name() {
             "message" => self.message = quoted,
-            _ => self.add(field, quoted),
+            _ => self.add(field.name(), quoted),
         }
     }
 
@@ -56,20 +59,20 @@ impl Visit for JsonFields {
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.add(field, value);
+        self.add(field.name(), value);
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.add(field, value);
+        self.add(field.name(), value);
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.add(field, value);
+        self.add(field.name(), value);
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
         match value.is_finite() {
-            true => self.add(field, value),
+            true => self.add(field.name(), value),
             false => self.record_debug(field, &value),
         }
     }
@@ -104,7 +107,7 @@ mod tests {
 
     impl<S: tracing::Subscriber> Layer<S> for Capture {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-            write(event, Writer::new(&mut *self.0.lock())).unwrap();
+            write(event, 0, Writer::new(&mut *self.0.lock())).unwrap();
         }
     }
 
