@@ -320,7 +320,7 @@ impl Replica {
             if let Err(error) = &result {
                 replica.stats.commits_failed.fetch_add(1, Ordering::Relaxed);
                 // The key counts and the Merkle trees include the writes that were lost.
-                let failures = replica.store.failures();
+                let failures = replica.store.object_failures();
                 if replica.failures_recounted.fetch_max(failures, Ordering::AcqRel) < failures {
                     replica.begin_backfill();
                 }

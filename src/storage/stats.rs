@@ -71,6 +71,7 @@ pub(super) struct Counters {
     /// Groups that failed, counted before their pending writes are removed.
     pub losses: AtomicU64,
     pub failures: AtomicU64,
+    pub object_failures: AtomicU64,
     pub sync_failures: AtomicU64,
     pub durable_number: AtomicU64,
     commits: AtomicU64,

@@ -6,6 +6,8 @@
 //!   scan the partition as SCAN would, so that a missing copy hides no key.
 //! - A node that is still recounting after an unclean shutdown says so immediately, and another node is asked. If too
 //!   few nodes have a count, this node waits for its own recount or scans.
+//! - A node has to read the slots in which keys have expired, including their tombstones. If that exceeds the request
+//!   timeout, the partitions are counted a few at a time.
 
 use super::Scan;
 use super::range_quorum::{policy, slots, survey};
@@ -19,9 +21,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::{Instant, timeout};
 
+/// The number of partitions in each request, once a request for all of them has timed out.
+const PARTITIONS_PER_PIECE: usize = 8;
+
 impl Scan {
     /// Counts the live keys in the scan's slots, across the cluster.
     pub async fn count(&self) -> Result<u64, Failure> {
+        match self.count_at_once().await {
+            Err(Failure::ReadShort { .. }) => self.count_in_pieces().await,
+            counted => counted,
+        }
+    }
+
+    async fn count_in_pieces(&self) -> Result<u64, Failure> {
+        let partitions = self.coordinator.view().ring.partitions();
+        let slots: Vec<_> = self.cover.ahead(&Position::token(0), partitions).map(|range| range.slots).collect();
+        let mut total = 0;
+        for piece in slots.chunks(PARTITIONS_PER_PIECE) {
+            let scan = self.over(SlotRanges::of(piece.iter().copied()), 0);
+            total += scan.count_at_once().await?;
+        }
+        Ok(total)
+    }
+
+    async fn count_at_once(&self) -> Result<u64, Failure> {
         let mut counted = self.count_kept().await?;
         if counted.is_none() && self.coordinator.replica.is_backfilling() {
             self.coordinator.replica.counted().await;

@@ -41,7 +41,7 @@ impl LocalKeys {
         let replica = self.replica.clone();
         let counting = spawn_blocking(move || {
             // A count that has to scan the keys sees only committed writes.
-            replica.store().commit_barrier()?;
+            replica.store().read_barrier();
             count.slots.iter().map(|run| replica.count(*run, count.database)).collect()
         });
         match counting.await {

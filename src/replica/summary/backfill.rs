@@ -85,7 +85,7 @@ impl Replica {
     }
 
     /// Waits for the backfill, which runs without pauses meanwhile. Returns false if it stops making progress, because
-    /// the disk has stalled or cannot be read.
+    /// the disk has stalled, cannot be read, or fails commits, each of which restarts the backfill.
     pub async fn counted(&self) -> bool {
         if !self.is_backfilling() {
             return true;
@@ -95,9 +95,10 @@ impl Replica {
         let pages = || self.backfill.pages.load(Ordering::Relaxed);
         loop {
             let (before, mut running) = (pages(), self.backfill.running.subscribe());
+            let failures = self.store.object_failures();
             // The sender lives in `self`, so waiting cannot fail.
             let ended = timeout(PAGE_TIME_MAX, running.wait_for(|running| !running)).await.is_ok();
-            if ended || pages() == before {
+            if ended || pages() == before || self.store.object_failures() != failures {
                 return ended;
             }
         }

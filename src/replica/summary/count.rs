@@ -184,13 +184,13 @@ impl Replica {
 
     /// Counts a database's live local keys in one slot, like [`Replica::count`].
     pub fn count_slot(&self, slot: u16, database: u8) -> Result<u64, StorageError> {
-        self.store.commit_barrier()?;
+        self.store.read_barrier();
         self.count(Slots { first: slot, last: slot }, database)
     }
 
     /// Returns up to `most` of a database's live local keys in one slot. Reads the disk.
     pub fn keys_of_slot(&self, slot: u16, database: u8, most: usize) -> Result<Vec<Bytes>, StorageError> {
-        self.store.commit_barrier()?;
+        self.store.read_barrier();
         let (from, to) = Slots { first: slot, last: slot }.range();
         let (now_ms, mut keys) = (self.clock.now_ms(), Vec::new());
         self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {

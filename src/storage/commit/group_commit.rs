@@ -158,6 +158,9 @@ impl GroupCommit {
             tracing::error!(%error, "a commit failed for the first time since this node started; its writes returned \
                 an error, as will those of any later failed commit; check this node's disk");
         }
+        if result.is_err() && self.writes.iter().any(|write| write.space == Keyspace::Objects) {
+            shared.counters.object_failures.fetch_add(1, Ordering::Release);
+        }
         self.writes.clear();
         let fsync_us = std::mem::take(&mut self.waited).as_micros() as u64;
         let committed = Committed { durable: !self.dirty, number: self.last.number, fsync_us };

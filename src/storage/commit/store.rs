@@ -264,10 +264,10 @@ impl Store {
         self.shared.counters.losses.load(Ordering::Acquire)
     }
 
-    /// Returns the number of failed groups. Unlike [`Store::losses`], this counts a group only after its writes can no
-    /// longer be read.
-    pub fn failures(&self) -> u64 {
-        self.shared.counters.failures.load(Ordering::Acquire)
+    /// Returns the number of failed groups that changed objects. Unlike [`Store::losses`], this counts a group only
+    /// after its writes can no longer be read.
+    pub fn object_failures(&self) -> u64 {
+        self.shared.counters.object_failures.load(Ordering::Acquire)
     }
 
     /// Adds a change to a hint or metadata key, which becomes visible when it is committed. Changes to one key apply in
@@ -354,6 +354,11 @@ impl Store {
     /// Blocks until everything submitted so far is committed. Never call it from a `done` callback.
     pub fn commit_barrier(&self) -> Result<(), StorageError> {
         self.wait(Batch::new(), false)
+    }
+
+    /// Like [`Store::commit_barrier`], for a reader. A failed commit leaves nothing to wait for, and reads continue.
+    pub fn read_barrier(&self) {
+        let _ = self.commit_barrier();
     }
 
     /// Blocks until everything submitted so far is fsynced. Never call it from a `done` callback.
