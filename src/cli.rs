@@ -14,6 +14,7 @@
 //! | `import` | RDB files and append-only files |
 //! | `migrate` | live migration |
 //! | [`first_start`], `convert` | replacing a Redis that has a `redis.conf` |
+//! | `call` | one command, where `redis-cli` is not installed |
 //! | [`backup`] | backups and their restore |
 //! | [`watch`] | `--watch` |
 
@@ -36,6 +37,7 @@ mod import;
 mod migrate;
 pub mod first_start;
 mod convert;
+mod call;
 pub mod backup;
 pub mod watch;
 
@@ -92,6 +94,7 @@ fn dispatch(matches: &ArgMatches) -> Result<Summary, String> {
         Some(("import", options)) => import::run(options),
         Some(("migrate", options)) => migrate::run(options),
         Some(("compare", options)) => compare::run(options),
+        Some(("call", options)) => call::run(options),
         Some(("convert-config", options)) => convert::run(options),
         _ => unreachable!("clap requires a subcommand"),
     }

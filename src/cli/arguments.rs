@@ -4,6 +4,7 @@ use super::cluster::Cluster;
 use super::connection::Endpoint;
 use super::pace::Pace;
 use super::selection::{Selection, mapping};
+use crate::config::load;
 use crate::config::modules::BLOOM_SETTINGS;
 use crate::config::value::memory;
 use crate::runtime::tls::{self, client::Verified};
@@ -29,22 +30,28 @@ fn urls(side: &'static str) -> Arg {
     option(side, "URL", help).action(ArgAction::Append).required(true)
 }
 
-/// The options for connecting to the nodes that the option `side` names.
-fn connecting(side: &'static str, timeout_s: &'static str) -> Vec<Arg> {
-    let rate = |text: &str| memory(text).filter(|rate| *rate > 0).ok_or("write a number of bytes, such as 20mb");
+/// The options for logging in to a server.
+fn logging_in() -> Vec<Arg> {
     vec![
-        urls(side),
         option("password-file", "FILE", "A file with the password [default: $DYNAMIS_PASSWORD or $REDISCLI_AUTH]"),
         option("cacert", "FILE", "The CA that signs the servers' certificates [default: those of the system]"),
         option("cert", "FILE", "The client certificate").requires("key"),
         option("key", "FILE", "The key of the client certificate").requires("cert"),
         option("sni", "HOST", "The name that the servers' certificates must have"),
         flag("insecure", "Do not verify the servers' certificates"),
+    ]
+}
+
+/// The options for connecting to the nodes that the option `side` names.
+fn connecting(side: &'static str, timeout_s: &'static str) -> Vec<Arg> {
+    let rate = |text: &str| memory(text).filter(|rate| *rate > 0).ok_or("write a number of bytes, such as 20mb");
+    let limits = vec![
         option("rate", "BYTES", "The most bytes per second").value_parser(rate),
         option("timeout", "SECONDS", "How long to wait for nodes that are down")
             .value_parser(value_parser!(u32).range(1..))
             .default_value(timeout_s),
-    ]
+    ];
+    [vec![urls(side)], logging_in(), limits].concat()
 }
 
 fn selecting() -> Vec<Arg> {
@@ -150,9 +157,17 @@ pub fn command() -> Command {
     let convert = Command::new("convert-config")
         .about("Print the TOML file that is equivalent to a redis.conf")
         .arg(Arg::new("file").value_name("FILE").value_parser(value_parser!(PathBuf)).required(true));
+    let call = Command::new("call")
+        .about("Send one command to one node, and print the reply")
+        .arg(
+            option("to", "URL", "The node, as redis://[user@]host[:port] or rediss://…")
+                .default_value("redis://127.0.0.1"),
+        )
+        .args(logging_in())
+        .arg(Arg::new("command").value_name("COMMAND").num_args(1..).trailing_var_arg(true).required(true));
     Command::new("dynamis-server")
         .arg(flag("json", "Print the summary as JSON").global(true))
-        .subcommands([backup, restore, import, migrate, compare, convert])
+        .subcommands([backup, restore, import, migrate, compare, convert, call])
 }
 
 /// The value of a string option.
@@ -205,9 +220,9 @@ fn password(file: Option<&str>, variables: &[&str]) -> Result<Option<String>, St
     let Some(path) = file else {
         return Ok(variables.iter().find_map(|name| std::env::var(name).ok().filter(|password| !password.is_empty())));
     };
-    let text =
-        std::fs::read_to_string(path).map_err(|error| format!("cannot read the password file {path}: {error}"))?;
-    Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned()))
+    let password =
+        load::password(path.as_ref()).map_err(|why| format!("cannot read the password file {path}: {why}"))?;
+    Ok(Some(password).filter(|password| !password.is_empty()))
 }
 
 /// Parses a server URL. Errors never quote it, because it may contain a password.

@@ -13,6 +13,7 @@ mod counterparts;
 pub mod file;
 pub mod log;
 pub mod refusals;
+mod requirepass;
 pub mod rules;
 pub mod unsupported;
 pub mod users;

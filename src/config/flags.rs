@@ -232,7 +232,8 @@ fn command() -> Command {
         .after_help(
             "Flags override the file, and the file overrides the defaults. -h prints a summary; --help explains each \
              setting.\n\n\
-             Each of these subcommands has its own --help: backup, restore, import, migrate, compare, convert-config.",
+             Each of these subcommands has its own --help: backup, restore, import, migrate, compare, convert-config, \
+             call.",
         )
         .next_line_help(true)
         .args([file, dev_cluster, watch])

@@ -98,7 +98,7 @@ pub fn load(
     }
     given.append(&mut redis.module_settings);
     redis.finish(&config)?;
-    secret_files::apply(&mut config, contents)?;
+    secret_files::apply(&mut config, secret_text)?;
     config.check().map_err(|error| redis.locate(error))?;
     let dev_cluster = dev_cluster.map(|counts| DevCluster::new(&counts, &overrides)).transpose()?;
     Ok(Asked::Run(Box::new(Loaded { config, dev_cluster, watch, file, given, overrides, redis })))
@@ -135,6 +135,15 @@ fn contents(path: &Path) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
+/// Reads a password file as a node reads `requirepass-file`. The result is empty if the file has no password.
+pub fn password(path: &Path) -> Result<String, String> {
+    secret_text(path).map(|text| secret_files::trimmed(&text).to_owned())
+}
+
+fn secret_text(path: &Path) -> Result<String, String> {
+    String::from_utf8(contents(path)?).map_err(|_| "it is not UTF-8".to_owned())
+}
+
 /// Decodes a TOML file, which must be UTF-8 throughout.
 fn utf8(path: &Path, bytes: Vec<u8>) -> Result<String, ConfigError> {
     String::from_utf8(bytes).map_err(|error| {
@@ -152,7 +161,7 @@ pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
     if file::is_redis_conf(path, &old) {
         return Err(ConfigError::RedisConf.in_file(path));
     }
-    secret_files::check_saved(running, contents)?;
+    secret_files::check_saved(running, secret_text)?;
     let old = utf8(path, old)?;
     let new = rewritten(&old, running).map_err(|error| error.in_file(path))?;
     if new == old {

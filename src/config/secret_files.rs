@@ -4,8 +4,8 @@ use super::table::{ChangedBy, SETTINGS, Setting};
 use super::{Config, ConfigError};
 use std::path::{Path, PathBuf};
 
-/// Returns a file's contents, or the reason why it cannot be read.
-type Read = fn(&Path) -> Result<Vec<u8>, String>;
+/// Returns a file's text, or the reason why it cannot be read.
+type Read = fn(&Path) -> Result<String, String>;
 
 /// The file that supplies a setting's value, if there is one.
 pub(super) fn path(config: &Config, setting: &Setting) -> Option<PathBuf> {
@@ -20,7 +20,7 @@ pub(super) fn apply(config: &mut Config, read: Read) -> Result<(), ConfigError> 
         if !(setting.get)(config, &setting.range).is_empty() {
             return Err(ConfigError::Contradiction(format!("{name} and {name}-file must not both be set: keep one")));
         }
-        config.set(name, &read(&path).and_then(parse).map_err(|why| ConfigError::SecretFile { name, why })?)?;
+        config.set(name, &value(name, &path, read)?)?;
     }
     Ok(())
 }
@@ -29,7 +29,7 @@ pub(super) fn apply(config: &mut Config, read: Read) -> Result<(), ConfigError> 
 pub(super) fn check_saved(running: &Config, read: Read) -> Result<(), ConfigError> {
     for setting in SETTINGS.iter().filter(|setting| setting.changed_by == ChangedBy::ConfigSet) {
         let (Some(path), name) = (path(running, setting), setting.name) else { continue };
-        let saved = read(&path).and_then(parse).map_err(|why| ConfigError::SecretFile { name, why })?;
+        let saved = value(name, &path, read)?;
         if saved != (setting.get)(running, &setting.range) {
             return Err(ConfigError::Contradiction(format!(
                 "{name} differs from the contents of {name}-file; nothing was written; make them equal first"
@@ -39,11 +39,28 @@ pub(super) fn check_saved(running: &Config, read: Read) -> Result<(), ConfigErro
     Ok(())
 }
 
-/// Removes one final line break. An empty secret is refused, because it would turn authentication off.
-fn parse(contents: Vec<u8>) -> Result<String, String> {
-    let text = String::from_utf8(contents).map_err(|_| "it is not UTF-8")?;
-    match text.strip_suffix("\r\n").or_else(|| text.strip_suffix('\n')).unwrap_or(&text) {
-        "" => Err("it is empty".to_owned()),
-        secret => Ok(secret.to_owned()),
+/// The secret in a file's text, without the byte order mark and the final line breaks that editors add.
+pub(super) fn trimmed(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])
+}
+
+/// Reads the value of a setting. An empty secret is refused, because it would turn authentication off.
+fn value(name: &'static str, path: &Path, read: Read) -> Result<String, ConfigError> {
+    let text = read(path).map_err(|why| ConfigError::SecretFile { name, why })?;
+    let secret = match trimmed(&text) {
+        "" => return Err(ConfigError::SecretFile { name, why: "it is empty".to_owned() }),
+        // Nodes of 0.5 remove only one line break. `Config::second_cluster_secret` adds the trimmed form.
+        _ if name.ends_with("cluster-secret") => text.strip_suffix("\r\n").or(text.strip_suffix('\n')).unwrap_or(&text),
+        secret => secret,
+    };
+    Ok(secret.to_owned())
+}
+
+impl Config {
+    /// The other secret that this node accepts from its peers: the previous one, or else the current one without a byte
+    /// order mark and final line breaks.
+    pub fn second_cluster_secret(&self) -> Option<&str> {
+        let candidates = [self.previous_cluster_secret.as_str(), trimmed(&self.cluster_secret)];
+        candidates.into_iter().find(|secret| !secret.is_empty() && *secret != self.cluster_secret)
     }
 }

@@ -135,10 +135,10 @@ settings! {
         requirepass("requirepass"): String = "", "", Range::Text(512), mutable,
             "The password of the default user, which clients send with AUTH. If it is empty, no password is required. \
              A change applies to new connections. Once ACL SETUSER has modified the default user, that definition \
-             takes precedence on all nodes, and CONFIG SET requirepass updates it.";
+             takes precedence on all nodes, and CONFIG SET requirepass or a restart with a new password updates it.";
         requirepass_file("requirepass-file"): String = "", "", Range::Text(4096), at_start,
-            "A file that contains requirepass; set only one of the two. One final line break is ignored. The node \
-             refuses to start if the file is missing or empty.";
+            "A file that contains requirepass; set only one of the two. A byte order mark and final line breaks are \
+             ignored. The node refuses to start if the file is missing or empty.";
         users("user"): UserLines = "", "", Range::Users, at_start,
             "Users and their permissions, in Redis's ACL syntax. For example: user = [\"alice on >secret ~app:* \
              +@read\"]. At startup the node adds the users that the cluster does not know, and applies the edits made \

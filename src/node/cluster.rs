@@ -63,7 +63,7 @@ pub(super) fn peer_settings(
     let identity = Identity {
         cluster_name: config.cluster_name.clone(),
         secret: config.cluster_secret.clone().into_bytes(),
-        previous_secret: Some(config.previous_cluster_secret.clone().into_bytes()).filter(|secret| !secret.is_empty()),
+        previous_secret: config.second_cluster_secret().map(Vec::from),
         node_id: opened.node_id,
         start_number: opened.start_number,
         lineage: extend_lineage(opened)?,

@@ -2,7 +2,7 @@
 
 use super::MARK;
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
-use crate::harness::wait;
+use crate::harness::{node, wait};
 use std::fs;
 
 #[test]
@@ -48,4 +48,61 @@ fn an_unusable_file_prevents_the_start() {
     refused(&[("sentinel-password-file", path)], b"sesame\xff", "it is not UTF-8");
     refused(&[("tls-key-file-pass-file", path)], long.as_bytes(), "at most 512 bytes");
     refused(&[("previous-cluster-secret-file", path)], b"sesame", "without cluster-secret");
+}
+
+#[test]
+fn the_server_and_the_tools_ignore_what_editors_add_to_a_password() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_str().unwrap();
+    fs::write(path, "\u{feff}open sesame \r\n\r\n").unwrap();
+    let mut cluster = Cluster::prepared(1, &[("requirepass-file", path)], None);
+    cluster.nodes[0].restart();
+    assert!(!cluster.nodes[0].connect().ask(&["AUTH", "open sesame "]).is_error());
+    let url = format!("redis://{}", cluster.nodes[0].address);
+    let call = |command: &str| {
+        let options = ["call", "--to", &url, "--password-file", path];
+        let output =
+            std::process::Command::new(node::binary()).args(options).args(command.split(' ')).output().unwrap();
+        output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+    };
+    assert_eq!(wait::found("the node serves", VIEW_SECONDS, || call("RPUSH list a b")), "2\n");
+    assert_eq!(call("LRANGE list 0 -1").as_deref(), Some("a\nb\n"));
+    assert_eq!(call("GET list"), None);
+}
+
+#[test]
+fn a_cluster_secret_with_a_blank_last_line_matches_with_and_without_its_line_break() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, "sesame\n\n").unwrap();
+    for secret in ["sesame\n", "sesame"] {
+        let mut cluster = Cluster::prepared(2, &[], None);
+        cluster.nodes[0].set("cluster-secret", "");
+        cluster.nodes[0].set("cluster-secret-file", file.path().to_str().unwrap());
+        // A node that has two secrets uses each exactly as it is given.
+        cluster.nodes[1].set("cluster-secret", "next");
+        cluster.nodes[1].set("previous-cluster-secret", secret);
+        cluster.start_and_settle();
+    }
+}
+
+#[test]
+fn only_an_edited_password_file_changes_the_shared_default_user() {
+    let mut cluster = Cluster::start(2, &[]);
+    cluster.connect(0).done("ACL SETUSER default -flushall");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (at, configured, valid) in [(0, "old", "old"), (1, "old", "old"), (0, "new", "new"), (1, "old", "new")] {
+        fs::write(&file, configured).unwrap();
+        cluster.nodes[at].kill9();
+        cluster.nodes[at].set("requirepass-file", file.path().to_str().unwrap());
+        cluster.nodes[at].restart();
+        for node in &cluster.nodes {
+            wait::until("the node serves with only the right password", VIEW_SECONDS, || {
+                let mut client = node.connect();
+                ["old", "new"].iter().all(|tried| client.ask(&["AUTH", *tried]).is_error() == (*tried != valid))
+                    && !client.run("GET key").is_error()
+                    && client.run("FLUSHALL").error().starts_with("NOPERM")
+            });
+        }
+    }
+    assert!(cluster.nodes[1].log().contains("requirepass has no effect"));
 }

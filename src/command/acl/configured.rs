@@ -4,16 +4,16 @@
 //! therefore applies only what the operator has edited: it records the users that it last read, and compares the
 //! configuration with that record. A user that was not edited keeps any rules set by `ACL SETUSER` since then.
 
-use super::file;
 use super::rules::{self, ParseOptions, Unknown};
 use super::users::{self, PREFIX};
+use super::{file, requirepass};
 use crate::command::Server;
 use crate::config::Config;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 use crate::runtime::env::spawn_blocking;
-use crate::session::user::Rules;
+use crate::session::user::{DEFAULT_USER, Rules};
 use crate::storage::data_dir::checksummed_file;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -41,6 +41,14 @@ pub fn check(line: &str) -> Result<(), String> {
 /// Applies the changes made to the configured users since this node last read them, and adds the users that the cluster
 /// has never had. A node that is new to the cluster only adds users.
 pub async fn apply(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) {
+    apply_users(server, users, is_new_to_cluster).await;
+    // As in Redis, a configured default user overrides `requirepass`.
+    if users.iter().all(|(name, _)| name != DEFAULT_USER) {
+        requirepass::apply(server, is_new_to_cluster).await;
+    }
+}
+
+async fn apply_users(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) {
     let config = server.config.load_full();
     // Starting one node without the setting must not delete the users of the whole cluster.
     if config.aclfile.is_empty() && users.is_empty() {

@@ -1,0 +1,45 @@
+//! `call`: sends one command to one node. It never retries, because the command may not be idempotent.
+
+use super::arguments::endpoints;
+use super::connection::{Connection, Shapes};
+use super::progress::Summary;
+use crate::resp::reply::Reply;
+use clap::ArgMatches;
+use serde_json::{Value, json};
+
+/// Runs the subcommand.
+pub fn run(options: &ArgMatches) -> Result<Summary, String> {
+    let node = endpoints(options, "to")?.pop().expect("it has a default");
+    let command: Vec<&String> = options.get_many("command").expect("clap requires it").collect();
+    let mut connection =
+        Connection::open(&node).map_err(|error| format!("the command was not sent to {node}: {error}"))?;
+    match connection.call(&command) {
+        Err(error) => Err(format!("no reply from {node}: {error}; check whether the command took effect")),
+        Ok(Reply::Error(line)) => Err(line),
+        Ok(reply) => {
+            let reply = to_json(&reply);
+            Ok(Summary { text: to_lines(&reply), fields: json!({"reply": reply}), status: 0 })
+        }
+    }
+}
+
+fn to_json(reply: &Reply) -> Value {
+    match reply {
+        Reply::Ok => json!("OK"),
+        Reply::Null | Reply::NullArray => Value::Null,
+        Reply::Integer(number) => json!(number),
+        Reply::Array(items) => items.iter().map(to_json).collect(),
+        Reply::Error(line) => json!({"error": line}),
+        text => text.to_text().into(),
+    }
+}
+
+/// One line for each value, as `redis-cli --raw` prints them.
+fn to_lines(reply: &Value) -> String {
+    match reply {
+        Value::Null => String::new(),
+        Value::String(text) => text.replace("\r\n", "\n"),
+        Value::Array(items) => items.iter().map(to_lines).collect::<Vec<_>>().join("\n"),
+        other => other.to_string(),
+    }
+}
