@@ -27,8 +27,9 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is refusing writes; check its disk and its log"
+      # A node finds most losses at startup, before the first scrape, so increase() alone would miss them.
       - alert: DynamisDiskLosses
-        expr: increase(dynamis_disk_losses_total[1h]) > 0 or increase(dynamis_records_damaged_total[1h]) > 0
+        expr: increase(dynamis_disk_losses_total[1h]) > 0 or increase(dynamis_records_damaged_total[1h]) > 0 or (dynamis_disk_losses_total + dynamis_records_damaged_total > 0 and dynamis_uptime_seconds < 3600)
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} has lost or corrupted data, which is being restored from other nodes; replace the disk if this happens again"
@@ -48,6 +49,35 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Transactions at {{ $labels.instance }} ran without isolation because most home nodes of their keys were unreachable; check for nodes that are down"
+      - alert: DynamisMemberForgotten
+        expr: increase(dynamis_members_forgotten_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reports that self-healing or CLUSTER FORGET has removed a node; find out why that node failed, and replace it"
+      - alert: DynamisTooFewMembers
+        expr: dynamis_members_missing > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster of {{ $labels.instance }} lacks {{ $value }} node(s) to keep N copies; add them, or lower N with DYN.DATABASE"
+      - alert: DynamisRingChangeBlocked
+        expr: dynamis_ring_change_blocked > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A ring change cannot finish; DYN.RING CHANGE at {{ $labels.instance }} shows what it is waiting for"
+      - alert: DynamisTombstonesPileUp
+        expr: dynamis_tombstones_held_ratio > 0.1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Tombstones take more than a tenth of the disk or maxdisk of {{ $labels.instance }}; bring back, free the disk of, or remove the node that INFO names in cluster_watermark_held_by"
+      - alert: DynamisDiskFilling
+        expr: dynamis_disk_full_ratio > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has used more than 80% of its disk space; grow the disk, add nodes or delete data"
       - alert: DynamisNothingForgotten
         expr: dynamis_cluster_watermark_lag_seconds > 6 * 3600
         labels: { severity: warning }
@@ -94,7 +124,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires soon; replace the file named by tls-cert-file. No restart is needed"
-      # The age is -1 until the first backup, so this rule is silent for a cluster that has never had one.
+      # The age is -1 until the first backup. Delete this rule if your data needs no backups.
+      - alert: DynamisBackupMissing
+        expr: dynamis_last_backup_age_seconds < 0 and dynamis_uptime_seconds > 26 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster of {{ $labels.instance }} has never had a complete backup; set up the dynamis-backup timer or CronJob, or check its log"
       - alert: DynamisBackupOld
         expr: dynamis_last_backup_age_seconds > 26 * 3600
         labels: { severity: warning }

@@ -83,7 +83,7 @@ use script::catalog::Catalog;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use step::Step;
 
@@ -168,6 +168,8 @@ pub struct Server {
     pub traffic: Mutex<Traffic>,
     /// The recent growth of the counters that have alerts.
     pub alerts: Mutex<Alerts>,
+    /// How often the cluster has forgotten nodes since this one started.
+    pub members_forgotten: AtomicU64,
     /// The speed of the background tasks.
     pub paces: Mutex<Paces>,
     /// The remaining time to live of expiring keys.
@@ -249,6 +251,7 @@ impl Server {
             rates: Rates::default(),
             traffic: Mutex::default(),
             alerts: Mutex::default(),
+            members_forgotten: AtomicU64::new(0),
             paces: Mutex::default(),
             lifetimes: Arc::default(),
             exports: tokio::sync::Semaphore::new(2),

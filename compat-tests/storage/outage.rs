@@ -214,3 +214,26 @@ fn sessions_of_ten_times_the_disk_size_are_written_while_a_node_is_down() {
     }
     cluster.nodes.iter_mut().for_each(|node| node.kill9());
 }
+
+#[test]
+fn a_cache_that_is_full_of_tombstones_raises_an_alert_and_rests_between_rounds() {
+    let mut cluster = Cluster::start(3, &[("maxmemory-policy", "allkeys-lru")]);
+    let (mut client, mut random) = (cluster.connect(0), Random::new(1));
+    stop_last(&mut cluster);
+    let mut write = |count: usize| {
+        let requests = (0..count).flat_map(|_| request(&[b"SET", &noise(&mut random, 24)[..], b"value"]));
+        client.write(&requests.collect::<Vec<u8>>()).expect("the requests can be sent");
+        (0..count).for_each(|_| assert_eq!(client.receive().expect("a reply").to_string(), "+OK"));
+    };
+    (0..50).for_each(|_| write(100));
+    cluster.connect(0).done("CONFIG SET maxdisk 200kb");
+    let status = || cluster.connect(0).done("DYN.STATUS").to_string();
+    wait::until("the alert fires", SOON_SECONDS, || status().contains("DynamisTombstonesPileUp"));
+    let before = info::number(&cluster, 0, "compactions");
+    for _ in 0..100 {
+        write(5);
+        std::thread::sleep(Duration::from_millis(30));
+    }
+    let compactions = info::number(&cluster, 0, "compactions") - before;
+    assert!(compactions <= 4, "{compactions} compactions while the store grew by a tenth");
+}

@@ -12,6 +12,7 @@ pub mod phases;
 pub mod process;
 pub mod memory;
 pub mod background;
+pub mod margins;
 pub mod info;
 pub mod metrics;
 pub mod alerts;

@@ -7,6 +7,7 @@
 //! # Contract
 //! - Nothing is evicted while the live data is below the target, however much garbage the disk holds.
 //! - A key has the same rank on all its home nodes, so nodes that evict at the same time choose the same keys.
+//! - If tombstones that cannot be collected fill the store, it outgrows the limit instead of being compacted continuously.
 
 pub mod accesses;
 
@@ -63,6 +64,8 @@ pub struct Rounds {
     bytes_per_key: u64,
     /// The disk usage after the last round if that round evicted nothing; otherwise 0.
     fruitless_bytes: u64,
+    /// The disk usage that the last round could not free, while garbage collection is stalled; otherwise 0.
+    pinned_bytes: u64,
 }
 
 fn percent(limit: u64, percent: u64) -> u64 {
@@ -75,7 +78,17 @@ impl Rounds {
         // If nothing can be evicted, the store must grow by a quarter before it is compacted again.
         let after_fruitless =
             if self.fruitless_bytes >= percent(limit, START_PERCENT) { self.fruitless_bytes / 4 * 5 } else { 0 };
-        disk_bytes >= percent(limit, START_PERCENT).max(after_fruitless)
+        disk_bytes >= self.threshold(limit).max(after_fruitless)
+    }
+
+    /// The disk usage at which a round has enough to free: a fifth of what it rewrites.
+    pub fn threshold(&self, limit: u64) -> u64 {
+        percent(limit, START_PERCENT).max(self.pinned_bytes / 4 * 5)
+    }
+
+    /// Sets the disk usage that no round can free until garbage collection resumes.
+    pub fn set_pinned(&mut self, bytes: u64) {
+        self.pinned_bytes = bytes;
     }
 
     /// The highest rank to evict; `None` if compaction is enough. `keys` is the number of live keys.
@@ -115,13 +128,12 @@ pub fn live_limit(limit: u64, tombstone_bytes: u64) -> u64 {
 }
 
 /// The maximum write rate for clients, in bytes per second, during a round that began at a disk usage of `start_bytes`.
-/// Returns `None` if there is no limit.
-pub fn write_rate(disk_bytes: u64, start_bytes: u64, limit: u64) -> Option<u64> {
+/// Returns `None` if there is no limit. `threshold` is that of [`Rounds::threshold`].
+pub fn write_rate(disk_bytes: u64, start_bytes: u64, threshold: u64, limit: u64) -> Option<u64> {
     let [from, to] = SLOWDOWN_PERCENTS.map(|share| percent(limit, share));
     // If the store is far over the limit, for example because the limit was lowered, writers are throttled only as it
     // grows further.
-    let usual = percent(limit, START_PERCENT);
-    let base = if start_bytes > 2 * limit { start_bytes } else { usual };
+    let base = if start_bytes > 2 * limit { start_bytes } else { threshold };
     let pressure = (disk_bytes.checked_sub(base + from)? as f64 / (to - from).max(1) as f64).min(1.0);
     Some((SLOWDOWN_RATES[0] * (SLOWDOWN_RATES[1] / SLOWDOWN_RATES[0]).powf(pressure * pressure)) as u64)
 }
@@ -168,6 +180,16 @@ mod tests {
         let kept =
             |tombstone_bytes| 1000 - evicted(AllKeysLru, 2_000_000, live_limit(1_000_000, tombstone_bytes)).len();
         assert_eq!([0, 300_000, 900_000].map(kept), [600, 300, 150]);
+    }
+
+    #[test]
+    fn a_store_full_of_tombstones_grows_between_rounds_without_slowing_writers() {
+        let mut rounds = Rounds::default();
+        rounds.set_pinned(600);
+        assert_eq!(rounds.threshold(1000), 850);
+        rounds.set_pinned(1200);
+        assert!(!rounds.is_due(1499, 1000) && rounds.is_due(1500, 1000));
+        assert_eq!(write_rate(1550, 1500, rounds.threshold(1000), 1000), None);
     }
 
     #[test]

@@ -26,7 +26,17 @@ CASES = [
     ("CertificateExpires", "tls_certificate_left_seconds", "1209600x9", "1209600-60x9", 1),
     ("RegionBehind", "regions_behind_max_seconds", "0 60 0x9", "60+60x9", 1),
     ("BackupOld", "last_backup_age_seconds", "-1 93600x9", "93600+60x9", 1),
+    ("MemberForgotten", "members_forgotten_total", "1x9", "0 1x9", 1),
+    ("TooFewMembers", "members_missing", "1x8 0x9", "0 1x20", 11),
+    ("RingChangeBlocked", "ring_change_blocked", "1x8 0x9", "0 1x20", 11),
+    ("TombstonesPileUp", "tombstones_held_ratio", "0.1x9", "0 0.11x9", 3),
+    ("DiskFilling", "disk_full_ratio", "0.8x9", "0 0.81x9", 6),
     ("AllNodesDown", "members", "3 stale 3x20", "3 stale", 2),
+]
+# Each row has an alert, metrics that never change, an uptime at which they must not fire it, and one at which they must.
+UPTIME_CASES = [
+    ("DiskLosses", {"disk_losses_total": 1, "records_damaged_total": 0}, 3600, 30),
+    ("BackupMissing", {"last_backup_age_seconds": -1}, 93600, 93601),
 ]
 
 
@@ -44,7 +54,7 @@ def test(series, firing_by_minute):
 
 def check(promtool):
     rules = [rule for group in yaml.safe_load((CONFIG / "alerts.yml").read_text())["groups"] for rule in group["rules"]]
-    untested = {rule["alert"] for rule in rules if "alert" in rule} - {f"Dynamis{case[0]}" for case in CASES}
+    untested = {rule["alert"] for rule in rules if "alert" in rule} - {f"Dynamis{case[0]}" for case in [*CASES, *UPTIME_CASES]}
     assert not untested, f"add {untested} to CASES"
     # Another cluster loses one of its two nodes in every case. That must neither fire an alert nor hide one.
     other = {'dynamis_members{job="other",instance="a"}': "2x20", 'dynamis_members{job="other",instance="b"}': "2 stale"}
@@ -53,6 +63,10 @@ def check(promtool):
         name = f'dynamis_{metric}{{job="tested"}}'
         tests.append(test(other | {name: good}, {at: [] for at in range(16)}))
         tests.append(test(other | {name: bad}, {minute - 1: [], minute: [f'{{alertname="Dynamis{alert}",job="tested"}}']}))
+    for alert, metrics, quiet, loud in UPTIME_CASES:
+        for uptime, firing in ((quiet, []), (loud, [f'{{alertname="Dynamis{alert}",job="tested"}}'])):
+            series = {f'dynamis_{name}{{job="tested"}}': f"{value}x9" for name, value in (metrics | {"uptime_seconds": uptime}).items()}
+            tests.append(test(other | series, {2: firing}))
     # Prometheus has never seen a node.
     tests.append(test({}, {1: ['{alertname="DynamisAllNodesDown"}']}))
     with tempfile.NamedTemporaryFile("w", suffix=".yml") as file:

@@ -7,7 +7,7 @@
 use super::alerts::Values;
 use super::alerts::rules::{self, Rule};
 use super::traffic::{self, HISTORY_S, INTERVAL_S};
-use super::{background, metrics, slowlog};
+use super::{background, margins, metrics, slowlog};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::dynamis::regions;
 use crate::command::dynamis::ring::known_id;
@@ -144,8 +144,12 @@ pub fn serve(server: &Arc<Server>, request: StatusRequest) -> Vec<u8> {
 
 /// Samples the counters that have alerts, for as long as the node runs.
 pub async fn watch_alerts(server: Arc<Server>) {
+    tokio::join!(biased; sample_counters(&server), margins::count_forgotten(&server));
+}
+
+async fn sample_counters(server: &Arc<Server>) {
     loop {
-        let values = metrics::values(&server);
+        let values = metrics::values(server);
         server.alerts.lock().sample(server.started.elapsed().as_secs(), &values);
         tokio::time::sleep(SAMPLE_EVERY).await;
     }
@@ -193,7 +197,9 @@ fn alerts(server: &Server, view: &View, values: &Values) -> Vec<Reply> {
 fn problems(server: &Server, view: &View, rule: &Rule) -> impl Iterator<Item = String> + use<> {
     let culprits: Vec<Option<usize>> = match rule.name {
         rules::MEMBER_DOWN => (0..view.nodes.len()).filter(|at| !view.nodes[*at].is_reachable()).map(Some).collect(),
-        rules::NOTHING_FORGOTTEN => vec![view.index_of_tag(server.coordinator.stability().status().holder)],
+        rules::NOTHING_FORGOTTEN | rules::TOMBSTONES_PILE_UP => {
+            vec![view.index_of_tag(server.coordinator.stability().status().holder)]
+        }
         rules::CLOCK_WRONG => {
             let clocks = server.coordinator.replica().clock.time.wrong_clocks();
             clocks.iter().map(|clock| view.index_of(&clock.member)).collect()

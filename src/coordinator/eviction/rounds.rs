@@ -59,14 +59,18 @@ impl Coordinator {
                     tracing::info!(policy = policy.word(), maxdisk, "keys will be evicted to limit the data on disk");
                 });
             }
+            if wanted.is_some() && !self.stability.status().is_stalled {
+                rounds.set_pinned(0);
+            }
             let start_bytes = wanted.map_or(0, |_| store.disk_bytes());
             let Some((policy, limit)) = wanted.filter(|(_, limit)| rounds.is_due(start_bytes, *limit)) else {
                 sleep(if wanted.is_some() { CHECK_INTERVAL } else { IDLE_INTERVAL }).await;
                 continue;
             };
+            let threshold = rounds.threshold(limit);
             let slow_writers = async {
                 loop {
-                    let rate = write_rate(store.disk_bytes(), start_bytes, limit);
+                    let rate = write_rate(store.disk_bytes(), start_bytes, threshold, limit);
                     self.eviction.write_rate.store(rate.unwrap_or(0), Relaxed);
                     sleep(CHECK_INTERVAL).await;
                 }
@@ -115,7 +119,12 @@ impl Round<'_> {
         let disk_bytes = replica.store().disk_bytes();
         // What was written during the round has not been considered yet.
         let fresh_bytes = replica.store().stats().background.flushed_bytes.saturating_sub(flushed_before);
-        rounds.end(evicted > 0, self.kept, disk_bytes.saturating_sub(fresh_bytes));
+        let left_bytes = disk_bytes.saturating_sub(fresh_bytes);
+        rounds.end(evicted > 0, self.kept, left_bytes);
+        if is_stalled {
+            // The fresh bytes include this round's tombstones, which stay too.
+            rounds.set_pinned((replica.gc_candidates.tombstone_bytes() + self.kept.1).clamp(left_bytes, disk_bytes));
+        }
         if evicted == 0 && disk_bytes > limit && self.kept.1 > limit {
             tracing::warn!(
                 disk_bytes,

@@ -43,6 +43,8 @@ pub struct Rule {
 pub const MEMBER_DOWN: &str = "DynamisMemberDown";
 /// The alert about garbage collection that a node holds back.
 pub const NOTHING_FORGOTTEN: &str = "DynamisNothingForgotten";
+/// The alert about the space that tombstones take meanwhile.
+pub const TOMBSTONES_PILE_UP: &str = "DynamisTombstonesPileUp";
 /// The alert about clocks that are wrong.
 pub const CLOCK_WRONG: &str = "DynamisClockWrong";
 
@@ -111,6 +113,41 @@ pub const RULES: &[Rule] = &[
         conditions: &[grew("dynamis_disk_losses_total", 60), grew("dynamis_records_damaged_total", 60)],
         problem: "In the last hour, the disk of {node} lost or corrupted data.",
         remedy: "The other nodes restore it. Replace the disk if this happens again.",
+    },
+    Rule {
+        name: "DynamisMemberForgotten",
+        severity: "warning",
+        conditions: &[grew("dynamis_members_forgotten_total", 60)],
+        problem: "In the last hour, self-healing or CLUSTER FORGET removed a node.",
+        remedy: "Find out why it failed, and replace it.",
+    },
+    Rule {
+        name: "DynamisTooFewMembers",
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_members_missing", 0.0)],
+        problem: "The cluster has too few nodes to keep N copies.",
+        remedy: "Add a node, or lower N with DYN.DATABASE.",
+    },
+    Rule {
+        name: "DynamisRingChangeBlocked",
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_ring_change_blocked", 0.0)],
+        problem: "A ring change cannot finish.",
+        remedy: "Run DYN.RING CHANGE to see what it is waiting for.",
+    },
+    Rule {
+        name: TOMBSTONES_PILE_UP,
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_tombstones_held_ratio", 0.1)],
+        problem: "{culprit} holds back tombstones that take more than a tenth of the space of {node}.",
+        remedy: "Bring it back, free its disk, or remove it with CLUSTER FORGET.",
+    },
+    Rule {
+        name: "DynamisDiskFilling",
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_disk_full_ratio", 0.8)],
+        problem: "{node} has used more than 80% of its disk space.",
+        remedy: "Grow the disk, add nodes or delete data.",
     },
     Rule {
         name: NOTHING_FORGOTTEN,
@@ -189,13 +226,15 @@ mod tests {
         let mut names = BTreeSet::new();
         for text in include_str!("../../../../config/alerts.yml").split("- alert: ").skip(1) {
             let name = text.lines().next().unwrap();
-            // No node can report that all nodes are down.
-            if name == "DynamisAllNodesDown" {
+            // No node can report that all nodes are down, and none knows whether its data needs backups.
+            if ["DynamisAllNodesDown", "DynamisBackupMissing"].contains(&name) {
                 continue;
             }
             let rule = RULES.iter().find(|rule| rule.name == name).unwrap_or_else(|| panic!("RULES lacks {name}"));
             assert!(text.contains(&format!("severity: {}", rule.severity)), "{name}");
             let expression = text.lines().find_map(|line| line.trim().strip_prefix("expr: ")).unwrap();
+            // The rest makes up for what Prometheus misses before its first scrape. A node sees its counters from zero.
+            let expression = expression.split(" or (").next().unwrap();
             assert_eq!(expression.split(" or ").count(), rule.conditions.len(), "{name}");
             for (written, condition) in expression.split(" or ").zip(rule.conditions) {
                 assert!(spellings(*condition).contains(&written.to_owned()), "{written} is not {condition:?}");

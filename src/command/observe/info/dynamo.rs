@@ -5,7 +5,7 @@ use super::section::{line, section};
 use crate::command::Server;
 use crate::command::dynamis::backup::{last_backup_age_s, origin};
 use crate::command::dynamis::regions;
-use crate::command::observe::background;
+use crate::command::observe::{background, margins};
 use crate::domain::ring_config::Phase;
 use crate::repair::stability;
 use crate::storage::damage_log;
@@ -40,6 +40,10 @@ section! {
         => gauge("dynamis_members_up", "Nodes that this node can reach, including itself."),
     "members_down": members.members_down
         => gauge("dynamis_members_down", "Nodes that this node cannot reach."),
+    "members_missing": margins::members_missing(&view)
+        => gauge("dynamis_members_missing", "Nodes that the ring lacks to keep N copies of database 0."),
+    "members_forgotten_total": server.members_forgotten.load(Relaxed)
+        => counter("dynamis_members_forgotten_total", "Times self-healing or CLUSTER FORGET removed nodes."),
     "regions_behind_ms_max": regions_behind.as_millis()
         => gauge("dynamis_regions_behind_max_seconds",
             "Age of this node's oldest write that a node of another region may lack.").per(1_000.0),
@@ -61,6 +65,8 @@ section! {
         Phase::Transfer => "transfer",
         Phase::Switched => "switched",
     },
+    "ring_change_blocked": u8::from(margins::is_change_blocked(&view, &server.coordinator.membership().change()))
+        => gauge("dynamis_ring_change_blocked", "1 while a ring change waits for a faulty node or for an operator."),
     "partitions": view.ring.partitions().count()
         => gauge("dynamis_partitions", "Number of partitions into which the keys are divided."),
     "coordinated_gets": stats.gets.sum()
@@ -159,6 +165,9 @@ section! {
         => gauge("dynamis_siblings_max", "The most siblings ever stored in one key."),
     "tombstones": if replica.is_backfilling() { -1 } else { replica.gc_candidates.tombstones() }
         => gauge("dynamis_tombstones", "Tombstones currently stored."),
+    "tombstones_held_percent": if stable.is_stalled { margins::tombstones_percent(server, store.disk_bytes) } else { 0 }
+        => gauge("dynamis_tombstones_held_ratio",
+            "Share of the disk, or of a cache's maxdisk, taken by tombstones that cannot be collected.").per(100.0),
     "tombstones_reaped": replica.stats.tombstones_reaped.load(Relaxed)
         => counter("dynamis_tombstones_reaped_total", "Records removed by garbage collection."),
     "resurrections_refused": replica.stats.resurrections_refused.load(Relaxed)
@@ -234,6 +243,9 @@ section! {
         => gauge("dynamis_disk_writable", "Whether this node accepts writes."),
     "disk_free_bytes": store.free_bytes
         => gauge("dynamis_disk_free_bytes", "Free space in the file system of dir."),
+    "disk_full_percent": margins::disk_full_percent(server, store.disk_bytes, store.free_bytes)
+        => gauge("dynamis_disk_full_ratio",
+            "Share of the available space taken by the store and its reserve; writes are refused at 1.").per(100.0),
     "disk_recoveries": store.recoveries
         => counter("dynamis_disk_recoveries_total", "Times the store was reopened after a disk error."),
     "disk_losses": replica.losses_found()
