@@ -1,6 +1,6 @@
 //! Tests `/readyz`, and how a node without `sentinel-port` behaves while it cannot reach a quorum.
 
-use crate::harness::cluster::{Cluster, VIEW_SECONDS, free_port};
+use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS, free_port};
 use crate::harness::http::get;
 use crate::harness::{info, wait};
 use std::net::SocketAddr;
@@ -106,4 +106,48 @@ fn a_node_that_awaits_an_operator_is_alive_and_is_ready_only_if_it_is_alone() {
             info::total(&cluster, "rebuilding") == 0 && get(admin, "/readyz", "").0 == 200
         });
     }
+}
+
+#[test]
+fn a_full_node_is_not_ready_unless_that_would_take_out_most_nodes() {
+    let mut cluster = Cluster::prepared(5, &[], None);
+    let admins = [0, 1, 2, 3, 4].map(|at| admin_of(&mut cluster, at));
+    cluster.start_and_settle();
+    for (at, statuses) in [[503, 200, 200, 200, 200], [503, 503, 200, 200, 200], [200; 5]].into_iter().enumerate() {
+        cluster.connect(at).done("CONFIG SET free-space-min-bytes 1048576gb");
+        wait::until("the probes change", VIEW_SECONDS, || admins.map(|admin| get(admin, "/readyz", "").0) == statuses);
+        assert_eq!(info::number(&cluster, at, "disk_full_percent"), 100);
+    }
+}
+
+#[test]
+fn a_replacement_is_ready_and_the_alerts_end_once_it_has_its_data() {
+    let mut cluster = Cluster::start(3, &[("partitions", "32")]);
+    let mut client = cluster.connect(0);
+    (0..50).for_each(|key| drop(client.done(&format!("SET {key} value"))));
+    let wait_for_figures = |cluster: &Cluster, wanted: [i64; 3]| {
+        let fields = ["ring_change_blocked", "members_forgotten_total", "members_missing"];
+        let figures = || fields.map(|field| info::number(cluster, 0, field));
+        wait::until(&format!("{fields:?} are {wanted:?}"), CHANGE_SECONDS, || figures() == wanted);
+    };
+    let lost = cluster.connect(2).done("CLUSTER MYID").text();
+    cluster.nodes[2].kill9();
+    cluster.wait_until_reachable(0, &[0, 1]);
+    wait_for_figures(&cluster, [0, 0, 0]);
+
+    // The replacement cannot finish copying while it has no space.
+    let seed = cluster.nodes[0].bus.to_string();
+    cluster.add(&seed, &[("partitions", "32"), ("free-space-min-bytes", "1048576gb")]);
+    let admin = admin_of(&mut cluster, 3);
+    cluster.nodes[3].start();
+    wait_for_figures(&cluster, [1, 0, 0]);
+    wait::until("the node is forgotten", CHANGE_SECONDS, || !client.run(&format!("CLUSTER FORGET {lost}")).is_error());
+    wait_for_reason(admin, "the node is joining");
+    wait_for_figures(&cluster, [1, 1, 1]);
+
+    cluster.connect(3).done("CONFIG SET free-space-min-bytes 1mb");
+    wait::until("the node is ready", CHANGE_SECONDS, || get(admin, "/readyz", "").0 == 200);
+    wait_for_figures(&cluster, [0, 1, 0]);
+    cluster.nodes[1].sigterm();
+    (0..50).for_each(|key| drop(client.done(&format!("SET {key} next"))));
 }

@@ -10,12 +10,12 @@
 use super::console::Console;
 use super::http::{self, Origin, Response, plain};
 use super::is_refused;
+use super::readiness::unready;
 use crate::command::acl::users::Users;
 use crate::command::observe::metrics;
 use crate::command::observe::metrics::Format;
 use crate::command::{Server, table};
 use crate::config::Config;
-use crate::coordinator::Coordinator;
 use crate::runtime::env::boxed;
 use crate::runtime::env::net::{TcpListener, TcpStream};
 use crate::runtime::tls::stream::Stream;
@@ -134,7 +134,7 @@ async fn respond(request: Request<Incoming>, origin: Origin, server: &Arc<Server
         "/healthz" => plain(StatusCode::OK, "ok"),
         "/readyz" => match unready(server, &config) {
             None => plain(StatusCode::OK, "ready"),
-            Some(why) => plain(StatusCode::SERVICE_UNAVAILABLE, why),
+            Some(why) => plain(StatusCode::SERVICE_UNAVAILABLE, &why),
         },
         _ => console.respond(request, origin).await,
     }
@@ -169,33 +169,6 @@ fn basic_login(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
     let credentials = STANDARD.decode(credentials.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
     let colon = credentials.iter().position(|byte| *byte == b':')?;
     Some((credentials[..colon].to_vec(), credentials[colon + 1..].to_vec()))
-}
-
-/// The reason why a new client would not be served now, or why the cluster could not spare another node.
-fn unready(server: &Server, config: &Config) -> Option<&'static str> {
-    let is_full = server.clients.count() + server.sentinel_clients.count() >= config.maxclients as usize;
-    http::not_serving(server)
-        .or(server.coordinator.view().is_cut_off().then_some("the node cannot reach a quorum"))
-        .or(server.coordinator.replica().is_stalled().then_some("the disk has stalled"))
-        .or_else(|| recovering(&server.coordinator))
-        .or(is_full.then_some("the number of clients has reached maxclients"))
-}
-
-/// The reason why this node does not count towards quorums yet. It still serves clients, so `config/haproxy.cfg` looks
-/// for the words "lost data". A single node is never unready for this reason, because no other node depends on it.
-fn recovering(coordinator: &Coordinator) -> Option<&'static str> {
-    let replica = coordinator.replica();
-    match () {
-        () if coordinator.is_single_node() => None,
-        () if replica.is_rebuilding() && replica.fenced_slots() > 0 => {
-            Some("the node has lost data, and the cluster is waiting for DYN.ACCEPTLOSS")
-        }
-        () if replica.is_rebuilding() => Some("the node is rebuilding lost data"),
-        () if coordinator.participant.is_abstaining() => {
-            Some("the node has rebuilt lost data, and is waiting for earlier transactions to end")
-        }
-        () => None,
-    }
 }
 
 #[cfg(test)]
