@@ -20,6 +20,7 @@ spec:
     spec:
       # A retry reuses an interrupted backup's files and replaces damaged ones. It waits until the previous pod has exited.
       backoffLimit: 3
+      activeDeadlineSeconds: 82800
       podReplacementPolicy: Failed
       template:
         metadata:
@@ -28,7 +29,13 @@ spec:
         spec:
           restartPolicy: Never
           automountServiceAccountToken: false
-          securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999, seccompProfile: { type: RuntimeDefault } }
+          securityContext:
+            fsGroup: 999
+            fsGroupChangePolicy: OnRootMismatch
+            runAsNonRoot: true
+            runAsUser: 999
+            seccompProfile:
+              type: RuntimeDefault
           volumes:
             - { name: secrets, secret: { secretName: dynamis, items: [{ key: password, path: password }] } }
           containers:
@@ -53,6 +60,7 @@ spec:
                 limits:
                   memory: 2Gi
                 requests:
+                  cpu: 100m
                   memory: 512Mi
               volumeMounts:
                 - { name: secrets, mountPath: /secrets, readOnly: true }

@@ -14,6 +14,7 @@ metadata:
 spec:
   paramKind: { apiVersion: v1, kind: Pod }
   matchConstraints:
+    namespaceSelector: {}
     resourceRules:
       - apiGroups: [apps]
         apiVersions: [v1]
@@ -37,12 +38,81 @@ spec:
         params.metadata.name + ' has not left the cluster, so the StatefulSet was not changed. Keep replicas at ' +
         string(variables.before) + ', or send DYN.LEAVE to that pod and retry once its log says that it has left'
 ---
+# A stopped cluster has no pods to check, so this policy uses the size that Helm recorded when it scaled to 0.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: dynamis-restart
+spec:
+  matchConstraints:
+    namespaceSelector: {}
+    resourceRules:
+      - { apiGroups: [apps], apiVersions: [v1], operations: [UPDATE], resources: [statefulsets], resourceNames: [dynamis] }
+  variables:
+    - { name: members, expression: "oldObject.metadata.?annotations[?'dynamis/members'].orValue('0')" }
+  validations:
+    - expression: oldObject.spec.replicas > 0 || object.spec.replicas == 0 || object.spec.replicas >= int(variables.members)
+      messageExpression: >-
+        'the cluster was stopped with ' + variables.members + ' nodes, so the StatefulSet was not changed. Start as many, ' +
+        'or remove its annotation dynamis/members if the others have left'
+---
+# A rollout ignores the disruption budget, and under "Parallel" it waits only for the pods that it has already updated.
+# The controller retries a deletion that this policy refuses. Kubernetes's other components are never refused.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: dynamis-rollout
+  # If this policy were deleted and created again, Kubernetes 1.34 would no longer show it changes of StatefulSets.
+  annotations: { helm.sh/resource-policy: keep }
+spec:
+  paramKind: { apiVersion: apps/v1, kind: StatefulSet }
+  matchConstraints:
+    namespaceSelector: {}
+    objectSelector:
+      matchLabels: { app: dynamis }
+    resourceRules:
+      - { apiGroups: [""], apiVersions: [v1], operations: [DELETE], resources: [pods] }
+  variables:
+    - name: isExempt
+      expression: >-
+        has(oldObject.metadata.deletionTimestamp) || oldObject.metadata.?annotations[?'dynamis/may-stop'].orValue('') == 'true' ||
+        (request.userInfo.username.matches('^system:(node:|kube-scheduler$|serviceaccount:kube-system:)') &&
+        !request.userInfo.username.endsWith(':statefulset-controller'))
+    - name: isReadyNode
+      expression: >-
+        oldObject.metadata.?ownerReferences.orValue([]).exists(owner, owner.uid == params.metadata.uid) &&
+        oldObject.status.?conditions.orValue([]).exists(one, one.type == 'Ready' && one.status == 'True')
+  validations:
+    - expression: variables.isExempt || !variables.isReadyNode || params.status.?availableReplicas.orValue(0) >= params.spec.replicas
+      message: another pod is not ready yet, so this one was not stopped. Wait for that pod, or annotate this one with dynamis/may-stop=true
+---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 metadata:
   name: dynamis-scale-down
 spec:
   policyName: dynamis-scale-down
+  validationActions: [Deny]
+  paramRef:
+    selector:
+      matchLabels: { app: dynamis }
+    parameterNotFoundAction: Allow
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: dynamis-restart
+spec:
+  policyName: dynamis-restart
+  validationActions: [Deny]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: dynamis-rollout
+  annotations: { helm.sh/resource-policy: keep }
+spec:
+  policyName: dynamis-rollout
   validationActions: [Deny]
   paramRef:
     selector:
@@ -91,12 +161,16 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: dynamis
+  # The rollout guard applies only while this label exists.
+  labels: { app: dynamis }
 spec:
   serviceName: dynamis-nodes
   # Change the number of nodes here, because the next apply would try to undo a "kubectl scale".
   replicas: 3
   # Start all pods at once. A node is not ready until it reaches a quorum, so the first pod would otherwise wait forever.
   podManagementPolicy: Parallel
+  # Gives clients time to find a restarted pod before the next one stops.
+  minReadySeconds: 10
   selector:
     matchLabels: { app: dynamis }
   template:
@@ -104,12 +178,20 @@ spec:
       labels: { app: dynamis }
       # These annotations cannot carry a password, so the pods run with --metrics-auth=no. The metrics contain no keys or values.
       # To require the password, remove that flag and add basic_auth to the Prometheus job.
-      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9121" }
+      annotations:
+        prometheus.io/port: "9121"
+        prometheus.io/scrape: "true"
     spec:
       # A node fsyncs all its data before it exits.
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: 65
       automountServiceAccountToken: false
-      securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999, seccompProfile: { type: RuntimeDefault } }
+      securityContext:
+        fsGroup: 999
+        fsGroupChangePolicy: OnRootMismatch
+        runAsNonRoot: true
+        runAsUser: 999
+        seccompProfile:
+          type: RuntimeDefault
       volumes:
         - { name: secrets, secret: { secretName: dynamis } }
       affinity:
@@ -131,6 +213,7 @@ spec:
             limits:
               memory: 2Gi
             requests:
+              cpu: 250m
               memory: 2Gi
           command:
             - sh
@@ -188,6 +271,7 @@ spec:
             limits:
               memory: 2Gi
             requests:
+              cpu: 250m
               memory: 2Gi
           ports:
             - { name: cluster-view, containerPort: 7379 }
@@ -195,6 +279,10 @@ spec:
             - { name: nodes, containerPort: 16379 }
             - { name: redis, containerPort: 6379 }
             - { name: sentinel, containerPort: 26379 }
+          # The service still sends new clients to a pod for a moment after its deletion.
+          lifecycle:
+            preStop:
+              exec: { command: [sleep, "5"] }
           # A node answers probes only after it has opened its store and replayed its log.
           startupProbe:
             httpGet: { path: /healthz, port: metrics }

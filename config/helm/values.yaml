@@ -8,8 +8,13 @@ imagePullSecrets: []
 # The number of nodes: at least 3, or 0 to stop the cluster and keep its volumes.
 replicas: 3
 
+# Forgets a node that has been down for 30 minutes, even one of only three, and lets an empty one take its place.
+# For another delay, also set auto-forget-after-ms under settings.
+selfHealing: false
+
 scaleDownGuard:
-  # Refuses to scale away a node that has not left the cluster. You need the right to create admission policies.
+  # Refuses to scale away a node that has not left the cluster, and to stop a ready pod while another is not ready.
+  # You need the right to create admission policies.
   enabled: true
   # Guards a StatefulSet of this name in any namespace, for manifests that are rendered before their namespace is known.
   anyNamespace: false
@@ -23,10 +28,18 @@ settings: {}
 
 # A node sizes its caches and buffers to fit the memory limit; 256Mi is the minimum.
 resources:
-  requests: { memory: 2Gi }
+  requests: { cpu: 250m, memory: 2Gi }
   limits: { memory: 2Gi }
+
+# These apply to the pods of the nodes and of the backup.
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+# An existing service account. Its Kubernetes token is not mounted.
+serviceAccountName: ""
+podAnnotations: {}
+# Replaces { runAsUser: 999, fsGroup: 999 }. On OpenShift, which assigns both, use { runAsNonRoot: true }.
+podSecurityContext: {}
 
 # How long a node may take to open its store and replay its log.
 startupSeconds: 3600
@@ -76,10 +89,12 @@ backup:
   secretName: ""
   # In UTC. DynamisBackupOld in config/alerts.yml expects a backup at least every 26 hours.
   schedule: "0 3 * * *"
+  # A job is stopped after this time, because a stuck one would suppress all later ones.
+  deadlineSeconds: 82800
   keep: 30
   # While the bucket is full, the job deletes the older half of the backups, but keeps this many.
   keepIfFull: 2
   # A backup needs about 512 MiB plus a few times the largest key.
   resources:
-    requests: { memory: 512Mi }
+    requests: { cpu: 100m, memory: 512Mi }
     limits: { memory: 2Gi }

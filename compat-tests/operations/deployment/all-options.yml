@@ -11,3 +11,9 @@ tls: { secretName: certificate }
 sentinel: { masterName: orders }
 monitoring: { annotations: false, labels: { release: prometheus } }
 backup: { repository: s3://bucket }
+enabled: true
+selfHealing: true
+priorityClassName: system-cluster-critical
+serviceAccountName: default
+podAnnotations: { team: shop }
+podSecurityContext: { runAsUser: 1234, fsGroup: 1234 }

@@ -55,6 +55,10 @@ def check_all_options(binary, objects):
     nodes = objects["StatefulSet"]["spec"]["template"]["spec"]
     job = objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     [container], [backup] = nodes["containers"], job["containers"]
+    for spec in (nodes, job):
+        assert spec["securityContext"].items() >= {"runAsUser": 1234, "runAsNonRoot": True}.items()
+        assert (spec["serviceAccountName"], spec["priorityClassName"]) == ("default", "system-cluster-critical")
+    assert objects["StatefulSet"]["spec"]["template"]["metadata"]["annotations"] == {"team": "shop"}
     secrets = {"password": "pass word", "secret": "sesame"}
     with closing(Lab(3)) as lab:
         tls = Authority(lab.folder / "tls")
@@ -92,6 +96,7 @@ def check_all_options(binary, objects):
             assert ask(at, "CONFIG", "GET", "zone").split() == ["zone", f"zone-{at}"]
         assert ask(0, "SET", "key", "value") == "OK\n"
         assert ask(1, "CONFIG", "GET", "hint-ttl-ms").split() == ["hint-ttl-ms", "86400000"]
+        assert {"1800000", "yes"} <= set(ask(1, "CONFIG", "GET", "auto-forget-*").split())
         question = ("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "orders")
         wait_until("Sentinel returns a name and a TLS port", lambda: ".shop-nodes.store.svc\n6380" in ask(2, *question, port=26379))
         listening = {int(line.split()[3].rsplit(":", 1)[1]) for line in run(*lab.command(0, ["ss", "-Hltn"])).splitlines()}

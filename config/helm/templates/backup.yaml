@@ -16,11 +16,16 @@ spec:
     spec:
       # A retry reuses an interrupted backup's files and replaces damaged ones. It waits until the previous pod has exited.
       backoffLimit: 3
+      {{- /* "helm upgrade --reuse-values" does not add new values. */}}
+      activeDeadlineSeconds: {{ .Values.backup.deadlineSeconds | default 82800 | int }}
       podReplacementPolicy: Failed
       template:
         metadata:
           # With "app: {{ .Release.Name }}", the services and the disruption budget would treat this pod as a node.
           labels: { app: {{ .Release.Name }}-backup }
+          {{- with .Values.podAnnotations }}
+          annotations: {{ toJson . }}
+          {{- end }}
         spec:
           restartPolicy: Never
           {{- include "dynamis.pod" . | nindent 10 }}

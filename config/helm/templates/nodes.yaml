@@ -12,25 +12,41 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ .Release.Name }}
+  {{- if .Values.scaleDownGuard.enabled }}
+  # The rollout guard applies only while this label exists.
+  labels: { app: {{ .Release.Name }} }
+  {{- end }}
+  {{- if not .Values.replicas }}
+  {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+  # The restart guard reads how many nodes the cluster had when it was stopped.
+  annotations:
+    dynamis/members: {{ dig "spec" "replicas" 0 $live | default (dig "metadata" "annotations" "dynamis/members" 0 $live) | quote }}
+  {{- end }}
 spec:
   serviceName: {{ .Release.Name }}-nodes
   # Change the number of nodes here, because the next apply would try to undo a "kubectl scale".
   replicas: {{ .Values.replicas }}
   # Start all pods at once. A node is not ready until it reaches a quorum, so the first pod would otherwise wait forever.
   podManagementPolicy: Parallel
+  # Gives clients time to find a restarted pod before the next one stops.
+  minReadySeconds: 10
   selector:
     matchLabels: { app: {{ .Release.Name }} }
   template:
     metadata:
       labels: { app: {{ .Release.Name }} }
+      {{- $annotations := merge (dict) (.Values.podAnnotations | default (dict)) }}
       {{- if .Values.monitoring.annotations }}
       # These annotations cannot carry a password, so the pods run with --metrics-auth=no. The metrics contain no keys or values.
       # To require the password, remove that flag and add basic_auth to the Prometheus job.
-      annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9121" }
+      {{- $annotations = merge $annotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9121") }}
+      {{- end }}
+      {{- with $annotations }}
+      annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       # A node fsyncs all its data before it exits.
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: 65
       {{- include "dynamis.pod" . | nindent 6 }}
       volumes:
         - { name: secrets, secret: { secretName: {{ include "dynamis.secret" . }} } }
@@ -129,6 +145,10 @@ spec:
             - --cluster-port=16379
             {{- end }}
             {{- end }}
+            {{- if .Values.selfHealing }}
+            - --auto-forget-after-ms=1800000
+            - --auto-forget-below-n=yes
+            {{- end }}
             {{- range $name, $value := .Values.settings }}
             {{- if kindIs "bool" $value }}{{ $value = ternary "yes" "no" $value }}{{ end }}
             {{- /* Without toJson, Helm prints large numbers with an exponent. */}}
@@ -151,6 +171,10 @@ spec:
             {{- range $name, $port := include "dynamis.ports" . | fromYaml }}
             - { name: {{ $name }}, containerPort: {{ $port }} }
             {{- end }}
+          # The service still sends new clients to a pod for a moment after its deletion.
+          lifecycle:
+            preStop:
+              exec: { command: [sleep, "5"] }
           # A node answers probes only after it has opened its store and replayed its log.
           startupProbe:
             httpGet: { path: /healthz, port: metrics }
