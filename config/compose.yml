@@ -17,6 +17,12 @@ x-node: &node
   # The node sizes its caches and buffers to fit this limit; 256m is the minimum.
   mem_limit: 2g
   ulimits: { nofile: 65536 }
+  # Restart the next node only while all are healthy. The image has no HTTP client, so Bash asks for /readyz.
+  healthcheck:
+    test: [CMD, bash, -c, 'exec 3<>/dev/tcp/127.0.0.1/9121 && printf "GET /readyz HTTP/1.0\r\n\r\n" >&3 && grep -x ready <&3']
+    interval: 5s
+    timeout: 3s
+    start_period: 1h
   command:
     - --seeds
     - node-1:16379,node-2:16379,node-3:16379

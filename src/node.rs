@@ -16,6 +16,7 @@
 
 mod error;
 mod cluster;
+pub mod default_dir;
 pub mod dev_cluster;
 mod disk_watch;
 mod dismissal;

@@ -6,7 +6,7 @@ use crate::config::ConfigError;
 use crate::config::load::{self, Asked, Loaded};
 use crate::node::logging::LogHandle;
 use crate::node::threads::Threads;
-use crate::node::{Exit, Node, StartError, dev_cluster, hidden_flags, logging, notify};
+use crate::node::{Exit, Node, StartError, default_dir, dev_cluster, hidden_flags, logging, notify};
 use crate::runtime::env::spawn;
 use crate::runtime::heap;
 use crate::runtime::memory_budget::sizes::Sizes;
@@ -79,7 +79,7 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
             "this quick build is not meant for benchmarks or production; use 'cargo run --release' for those"
         );
     }
-    if let Err(error) = replace_redis(&mut loaded) {
+    if let Err(error) = default_dir::apply(&mut loaded).and_then(|()| replace_redis(&mut loaded)) {
         error.lines().for_each(|line| log.refuse(&line));
         return ExitCode::FAILURE;
     }

@@ -61,6 +61,7 @@ def systemd_job(lab: Lab) -> Job:
     (credentials / credential.split(":")[0]).write_text(lab.nodes[0].password + "\n")
     assert values("StateDirectory"), "the unit has no directory that it can write to"
     variables = {"STATE_DIRECTORY": repository, "CREDENTIALS_DIRECTORY": credentials}
+    variables |= dict(shlex.split(line)[0].split("=", 1) for line in values("Environment"))
     commands = [string.Template(command).substitute(variables).replace("/usr/local/bin", str(lab.folder)) for command in values("ExecStart")]
     return Job("dynamis-backup.service", commands, {}, {0, *map(int, " ".join(values("SuccessExitStatus")).split())}, repository)
 

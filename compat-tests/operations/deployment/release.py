@@ -67,8 +67,8 @@ def check_package(package):
     assert settings.stat().st_mode & 0o777 == 0o600
     settings.write_text(settings.read_text() + "port = 6400\n")
     fields = dict(re.findall(r"^(\w+)=(.*)", unit.read_text(), re.MULTILINE))
-    directories = {"CREDENTIALS_DIRECTORY": "/etc", "STATE_DIRECTORY": f"/var/lib/{fields['StateDirectory']}"}
-    service = string.Template(fields["ExecStart"]).substitute(directories).split()
+    run("getent", "passwd", fields["User"])
+    service = ["env", fields["Environment"], *string.Template(fields["ExecStart"]).substitute(CREDENTIALS_DIRECTORY="/etc").split()]
 
     run("dpkg-deb", "--raw-extract", str(package), "next")
     run("sed", "-i", "s/^Version: .*/&+next/", "next/DEBIAN/control")
@@ -88,6 +88,20 @@ def check_package(package):
         run(*install, "next.deb")
         with serving(service, [port]):
             assert ask(port, "GET", "key") == "kept", f"dpkg {removal} lost the data"
+    check_other_directory(service, settings, Path("/var/lib", fields["StateDirectory"]))
+
+
+def check_other_directory(service: list[str], settings: Path, default: Path) -> None:
+    """The setting dir takes effect only once the data has moved there."""
+    settings.write_text('dir = "/srv/dynamis"\n')
+    with serving(service, [6379]):
+        assert ask(6379, "GET", "key") == "kept", "the node has started empty beside its data"
+    shutil.copytree(default, "/srv/dynamis")
+    refused = subprocess.run(service, capture_output=True, text=True, timeout=60, check=False)
+    assert refused.returncode and "hold a node's data" in refused.stderr, refused
+    shutil.rmtree(default)
+    with serving(service, [6379]):
+        assert ask(6379, "GET", "key") == "kept", "the node ignores dir"
 
 
 def enter_overlay(folder):
