@@ -14,6 +14,20 @@ pub struct CoordinatorStats {
     pub drafted: StripedCounter,
     /// Votes against the drafts of this node.
     pub drafts_refused: AtomicU64,
+    /// Plain writes that got no draft and were run as transactions.
+    pub transaction_writes: StripedCounter,
+    /// Writes that read a quorum and then stored their result without a vote.
+    pub direct_writes: StripedCounter,
+    /// Batches that were moved to a transaction on another thread.
+    pub heavy_batches: StripedCounter,
+    /// Batches that stored a very large collection in chunks.
+    pub chunked_batches: StripedCounter,
+    /// Batches whose many reads ran one slice at a time.
+    pub sliced_batches: StripedCounter,
+    /// Batches that read several keys atomically.
+    pub validated_batches: StripedCounter,
+    /// Batches that read from a snapshot.
+    pub backup_batches: StripedCounter,
     /// Operations and transactions forwarded to another coordinator.
     pub forwarded: AtomicU64,
     /// Operations and transactions coordinated here for another node.

@@ -261,6 +261,7 @@ impl<'a> Dispatch<'a> {
         if matches!(operation.kind, OperationKind::Sequence(_)) {
             return Op::over(operation.key, Outcome::Raced);
         }
+        self.ctx.coordinator.stats.transaction_writes.add(1);
         self.isolated.insert(operation.key.token());
         Op::needing(operation, Need::Transaction)
     }
@@ -343,6 +344,7 @@ impl<'a> Dispatch<'a> {
 
     /// Starts the quorum read on which a write depends.
     fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, candidates: Candidates) -> Op {
+        self.ctx.coordinator.stats.direct_writes.add(1);
         let kind = &operation.kind;
         let compares_metadata = kind.overwrites() || kind.updates().is_some();
         let needs_values = !compares_metadata || self.reads_whole || self.uses_index(&operation, policy.n);

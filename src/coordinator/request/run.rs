@@ -120,10 +120,22 @@ impl Coordinator {
             false => Answered::default(),
         };
         let (outcomes, times) = match self.route(&operations, caller, Forwarding::Once) {
-            Route::BackupRead => Box::pin(self.run_with_backup_reads(operations, caller)).await,
-            Route::ValidatedRead => Box::pin(validated_read::run(self, operations, caller)).await,
-            Route::Sliced => Box::pin(self.run_in_slices(operations, caller)).await,
-            Route::Chunked => Box::pin(chunked_write::run(self, operations, caller)).await,
+            Route::BackupRead => {
+                self.stats.backup_batches.add(1);
+                Box::pin(self.run_with_backup_reads(operations, caller)).await
+            }
+            Route::ValidatedRead => {
+                self.stats.validated_batches.add(1);
+                Box::pin(validated_read::run(self, operations, caller)).await
+            }
+            Route::Sliced => {
+                self.stats.sliced_batches.add(1);
+                Box::pin(self.run_in_slices(operations, caller)).await
+            }
+            Route::Chunked => {
+                self.stats.chunked_batches.add(1);
+                Box::pin(chunked_write::run(self, operations, caller)).await
+            }
             route => self.run_whole(route, operations, caller, now).await,
         };
         (oversized.insert_into(outcomes), times)
@@ -278,6 +290,7 @@ impl Coordinator {
             });
             if self.is_heavy(&operations) {
                 let remaining = deadline.saturating_duration_since(Instant::now());
+                self.stats.heavy_batches.add(1);
                 match Box::pin(heavy::run(self, operations, caller)).await {
                     Ok((outcomes, waits)) => return (sequences.insert_into(outcomes), waits),
                     Err(all) => (operations, deadline) = (all, Instant::now() + remaining),

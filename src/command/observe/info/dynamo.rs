@@ -113,6 +113,20 @@ section! {
         => counter("dynamis_drafted_operations_total", "Operations that this first home ran in one round trip."),
     "drafts_refused": stats.drafts_refused.load(Relaxed)
         => counter("dynamis_drafts_refused_total", "One-round writes that a replica refused because its copy differed or was locked."),
+    "route_transaction_writes": stats.transaction_writes.sum()
+        => counter("dynamis_route_transaction_writes_total", "Plain writes that got no draft and were run as transactions."),
+    "route_direct_writes": stats.direct_writes.sum()
+        => counter("dynamis_route_direct_writes_total", "Writes that read a quorum and then stored their result without a vote."),
+    "route_heavy_batches": stats.heavy_batches.sum()
+        => counter("dynamis_route_heavy_batches_total", "Batches that were moved to a transaction on another thread."),
+    "route_chunked_batches": stats.chunked_batches.sum()
+        => counter("dynamis_route_chunked_batches_total", "Batches that stored a very large collection in chunks."),
+    "route_sliced_batches": stats.sliced_batches.sum()
+        => counter("dynamis_route_sliced_batches_total", "Batches whose many reads ran one slice at a time."),
+    "route_validated_batches": stats.validated_batches.sum()
+        => counter("dynamis_route_validated_batches_total", "Batches that read several keys atomically."),
+    "route_backup_batches": stats.backup_batches.sum()
+        => counter("dynamis_route_backup_batches_total", "Batches that read from a snapshot."),
     "hedged_reads": stats.hedged_reads.load(Relaxed)
         => counter("dynamis_hedged_reads_total", "Reads sent to an additional home node because another was slow."),
     "read_repairs": stats.read_repairs.load(Relaxed)
