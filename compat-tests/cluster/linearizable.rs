@@ -2,8 +2,8 @@
 //!
 //! Clients send random commands, transactions and scripts to the same pair of keys through all nodes ([`commands`],
 //! [`workload`], [`clients`]). The test then searches for an order of each pair's [`history`] ([`checker`]) in which a
-//! sequential [`model`] returns the same replies. The nodes have unequal links and wrong clocks. [`one_fault`] does
-//! the same while one node or link fails.
+//! sequential [`model`] returns the same replies. The nodes have unequal links and wrong clocks. [`swarm`] does
+//! the same with random settings, sizes and faults.
 //!
 //! `LINEARIZABLE_SEED` selects other commands, but the interleaving still depends on the machine. `LINEARIZABLE_ROUNDS`
 //! multiplies the number of rounds.
@@ -16,7 +16,8 @@
 //! - After `WATCH`, `EXEC` may abort without a reason, but must not commit if the key has changed.
 //! - A command that gets `NOREPLICAS`, `BUSY`, `LOADING` or `MISCONF` has no effect. After `NOQUORUM` or a closed
 //!   connection, it may take effect at any later time, or never. At most 2% of the operations may end in these ways,
-//!   and in [`one_fault`] only those at the faulty node.
+//!   and in [`swarm`] only those that have an [excuse](history::Excuse).
+//! - A key or field expires at one moment, which is its deadline.
 //!
 //! # Reading a failure
 //! A failure prints the end of the longest valid order, and marks with `!` the operations that cannot come next. If
@@ -30,9 +31,10 @@ mod commands;
 mod faults;
 mod history;
 mod model;
-mod one_fault;
 mod redis_8;
 mod report;
+mod sizes;
+mod swarm;
 mod workload;
 
 use crate::harness::cluster::Cluster;
@@ -66,9 +68,9 @@ fn skew_clocks(cluster: &mut Cluster) {
     }
 }
 
-fn delay_links(cluster: &Cluster) {
-    for (one, one_ms) in DISTANCES_MS.iter().enumerate() {
-        for (other, other_ms) in DISTANCES_MS.iter().enumerate() {
+fn delay_links(cluster: &Cluster, distances_ms: &[u64]) {
+    for (one, one_ms) in distances_ms.iter().enumerate() {
+        for (other, other_ms) in distances_ms.iter().enumerate() {
             cluster.links().set_round_trip(&[one], &[other], one_ms + other_ms);
         }
     }
@@ -93,7 +95,7 @@ impl Test {
         let clients =
             Clients::new(kinds(), addresses, CLIENTS, |prefix| cluster.key_where(prefix, |homes| homes[0] == VICTIM));
         assert!(info::total(&cluster, "indexes_bytes") > 0, "no collection is large enough to be paged");
-        delay_links(&cluster);
+        delay_links(&cluster, &DISTANCES_MS);
         Test { cluster, clients }
     }
 
@@ -121,7 +123,8 @@ impl Test {
     fn join(&mut self) {
         let (new, seeds) = (self.cluster.nodes.len(), self.cluster.nodes[0].bus.to_string());
         // The weight makes the new node the first home node of many keys.
-        self.clients.add_node(self.cluster.add(&seeds, &[("weight", "8")]).address);
+        self.cluster.add(&seeds, &[("weight", "8")]);
+        self.clients.use_nodes(&self.cluster.nodes);
         self.clients.run_during(|| self.cluster.start_and_settle());
         self.clients.check("while a node joined");
         let has_moved = |key: &String| self.cluster.homes(0, 0, key)[0] == new;

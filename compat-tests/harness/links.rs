@@ -23,12 +23,13 @@ pub struct Links {
 struct Table {
     /// The bus address that each node announces, encoded as in its handshake.
     addresses: Vec<Vec<u8>>,
-    directions: HashMap<(usize, usize), Arc<Direction>>,
+    /// The directions of requests and of responses, by the node that dials and the node that accepts.
+    directions: HashMap<(usize, usize), [Arc<Direction>; 2]>,
 }
 
 impl Table {
-    fn between(&mut self, one: usize, other: usize) -> [Arc<Direction>; 2] {
-        [(one, other), (other, one)].map(|ends| self.directions.entry(ends).or_default().clone())
+    fn dialled(&mut self, dialler: usize, target: usize) -> [Arc<Direction>; 2] {
+        self.directions.entry((dialler, target)).or_default().clone()
     }
 }
 
@@ -41,7 +42,7 @@ impl Links {
         table.lock().addresses.push(encoded.expect("an address can be encoded"));
         self.proxies.push(Listener::start(address, move |caller| {
             if let Some(sender) = identify(&caller, &table) {
-                let [there, back] = table.lock().between(sender, node);
+                let [there, back] = table.lock().dialled(sender, node);
                 proxy::connect(&caller, bus, &there, &back);
             }
         }));
@@ -67,7 +68,21 @@ impl Links {
     pub fn cut_one_way(&self, senders: &[usize], receivers: &[usize]) {
         let mut table = self.table.lock();
         for sender in senders {
-            receivers.iter().for_each(|receiver| table.between(*sender, *receiver)[0].set_cut(true));
+            for receiver in receivers {
+                table.dialled(*sender, *receiver)[0].set_cut(true);
+                table.dialled(*receiver, *sender)[1].set_cut(true);
+            }
+        }
+    }
+
+    /// Holds back both directions of the connections that `diallers` open to `targets`, like a wrong egress rule. The
+    /// connections that the targets open keep working.
+    pub fn cut_dialled(&self, diallers: &[usize], targets: &[usize]) {
+        let mut table = self.table.lock();
+        for dialler in diallers {
+            for target in targets {
+                table.dialled(*dialler, *target).iter().for_each(|direction| direction.set_cut(true));
+            }
         }
     }
 
@@ -78,14 +93,15 @@ impl Links {
 
     /// The number of bytes that the nodes have sent to each other.
     pub fn bytes(&self) -> u64 {
-        self.table.lock().directions.values().map(|direction| direction.bytes()).sum()
+        self.table.lock().directions.values().flatten().map(|direction| direction.bytes()).sum()
     }
 
     fn update(&self, these: &[usize], those: &[usize], change: impl Fn(&Direction)) {
         let mut table = self.table.lock();
         for one in these {
             for other in those.iter().filter(|other| *other != one) {
-                table.between(*one, *other).iter().for_each(|direction| change(direction));
+                let directions = [table.dialled(*one, *other), table.dialled(*other, *one)];
+                directions.iter().flatten().for_each(|direction| change(direction));
             }
         }
     }
@@ -94,7 +110,7 @@ impl Links {
 impl Drop for Links {
     fn drop(&mut self) {
         // A proxy thread exits only after it has forwarded the end of its connection.
-        self.table.lock().directions.values().for_each(|direction| direction.set_cut(false));
+        self.table.lock().directions.values().flatten().for_each(|direction| direction.set_cut(false));
     }
 }
 

@@ -22,6 +22,23 @@ impl Random {
         (self.next() % bound as u64) as usize
     }
 
+    /// Returns true once in this many calls, on average.
+    pub fn one_in(&mut self, calls: usize) -> bool {
+        self.below(calls) == 0
+    }
+
+    /// A duration within a range of milliseconds.
+    pub fn milliseconds(&mut self, range: std::ops::Range<usize>) -> std::time::Duration {
+        std::time::Duration::from_millis((range.start + self.below(range.len())) as u64)
+    }
+
+    /// Returns up to `count` of the items, in random order.
+    pub fn subset<T>(&mut self, mut items: Vec<T>, count: usize) -> Vec<T> {
+        items.sort_by_cached_key(|_| self.next());
+        items.truncate(count);
+        items
+    }
+
     /// Picks a random element.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> &'a T {
         &choices[self.below(choices.len())]

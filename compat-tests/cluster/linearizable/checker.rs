@@ -12,6 +12,10 @@ use std::time::Duration;
 
 /// The search fails after this many positions. Only a history with many unknown outcomes has that many.
 const POSITIONS_MAX: usize = 20_000;
+/// The model copies a value for each position, so the search of large values ends sooner.
+const COPIED_BYTES_MAX: usize = 500 << 20;
+/// The start of the error of a search that has reached its limit.
+pub const GAVE_UP: &str = "The search gave up, so a valid order may exist.\n";
 /// How many operations the search backtracks before it assumes that another operation in doubt has taken effect.
 const DOUBT_COST: usize = 12;
 
@@ -31,14 +35,16 @@ struct Position {
 /// The history of one pair of keys.
 pub struct Checker {
     keys: [String; 2],
+    positions_max: usize,
     operations: Vec<Operation>,
     /// The model's results, so that checking the history again costs little.
     steps: HashMap<(Id, State), Result<State, String>>,
 }
 
 impl Checker {
-    pub fn new(keys: [String; 2]) -> Checker {
-        Checker { keys, operations: Vec::new(), steps: HashMap::new() }
+    pub fn new(keys: [String; 2], value_bytes: usize) -> Checker {
+        let positions_max = POSITIONS_MAX.min(COPIED_BYTES_MAX / value_bytes.max(1));
+        Checker { keys, positions_max, operations: Vec::new(), steps: HashMap::new() }
     }
 
     pub fn record(&mut self, operations: Vec<Operation>) {
@@ -59,7 +65,7 @@ impl Checker {
         let (mut position, mut order) = (Position { pending: self.checkable(), ..Position::default() }, Vec::new());
         let (mut visited, mut seen) = (Vec::<(Position, Vec<Id>)>::new(), HashSet::new());
         let mut untried = BinaryHeap::new();
-        'search: while visited.len() < POSITIONS_MAX {
+        'search: while visited.len() < self.positions_max {
             self.apply_reads(model, &mut position, &mut order);
             let left = self.answered(&position.pending).count();
             if left == 0 {
@@ -86,13 +92,13 @@ impl Checker {
         }
         let furthest = visited.iter().min_by_key(|(position, _)| self.answered(&position.pending).count());
         let (position, order) = furthest.expect("the first position was visited");
-        let note =
-            if visited.len() == POSITIONS_MAX { "The search gave up, so a valid order may exist.\n" } else { "" };
+        let note = if visited.len() == self.positions_max { GAVE_UP } else { "" };
         Err(format!("{note}{}", self.describe(model, position, order)))
     }
 
     /// The operations to check, in the order in which they were sent. The model cannot know which members an `SPOP`
-    /// without a reply has removed, so they end at the last idle moment before such an `SPOP`.
+    /// without a reply has removed, or when a blocking pop without one puts its element back. They therefore end at the
+    /// last idle moment before such a command.
     fn checkable(&self) -> Vec<Id> {
         let mut ids: Vec<Id> = (0..self.operations.len()).collect();
         ids.sort_by_key(|id| self.operations[*id].sent);
@@ -101,7 +107,7 @@ impl Checker {
             if operation.sent > busy_until {
                 last_idle = at;
             }
-            if operation.replies.is_none() && operation.action.is_random() {
+            if operation.replies.is_none() && (operation.action.is_random() || operation.action.may_be_put_back()) {
                 return ids[..last_idle].to_vec();
             }
             busy_until = busy_until.max(operation.returned);
@@ -191,13 +197,13 @@ impl Checker {
                 _ => {}
             }
         }
-        lines.join("\n").replace(&self.keys[0], "A").replace(&self.keys[1], "B")
+        lines.join("\n").replace(&self.keys[1], "B").replace(&self.keys[0], "A")
     }
 }
 
 mod tests {
     use super::super::history::Action;
-    use super::Form::{Multi, Read, Watch, Write};
+    use super::Form::{Expiry, Multi, Read, Watch, Write};
     use super::*;
     use crate::harness::reference::Reference;
     use crate::harness::resp::Value;
@@ -217,9 +223,9 @@ mod tests {
             node: 0,
             sent: Duration::from_millis(period.start),
             returned: Duration::from_millis(period.end),
-            replies: (reply != UNKNOWN).then(|| vec![Value::Integer(reply)]),
+            replies: (reply != UNKNOWN).then(|| Vec::from_iter((form != Expiry).then_some(Value::Integer(reply)))),
         });
-        let mut checker = Checker::new(["a", "b"].map(str::to_owned));
+        let mut checker = Checker::new(["a", "b"].map(str::to_owned), 0);
         checker.record(round.collect());
         checker.check(&mut Model::start(Reference::Redis7).expect("Redis 7 is installed")).is_ok()
     }
@@ -251,6 +257,20 @@ mod tests {
     fn a_pipeline_keeps_its_order_on_one_key() {
         for (client, expected) in [(1, true), (0, false)] {
             assert_eq!(is_valid(&[(0, 0..1, Write, "INCR a", 2), (client, 0..1, Write, "INCR a", 1)]), expected);
+        }
+    }
+
+    #[test]
+    fn a_late_renewal_must_not_bring_back_an_expired_key() {
+        for (renewed, seen, expected) in [(1, 1, true), (0, 0, true), (1, 0, false), (0, 1, false)] {
+            let rows = [
+                (0, 0..1, Write, "INCR a", 1),
+                (0, 0..1, Write, "PEXPIREAT a 4", 1),
+                (1, 2..9, Write, "PERSIST a", renewed),
+                (2, 4..5, Expiry, "a b", 0),
+                (3, 6..7, Read, "EXISTS a", seen),
+            ];
+            assert_eq!(is_valid(&rows), expected);
         }
     }
 

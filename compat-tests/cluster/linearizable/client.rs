@@ -1,6 +1,6 @@
 //! A client that sends sequences of actions and records their outcomes.
 
-use super::history::{Action, Failure, Form, Operation, Request};
+use super::history::{Action, Excuse, Failure, Form, Operation, Request};
 use super::workload::Sequence;
 use crate::harness::node::is_serving;
 use crate::harness::resp::{Connection, Value, request};
@@ -34,9 +34,11 @@ pub struct Errand {
     pub sequence: Sequence,
     pub keys: [String; 2],
     pub nodes: Vec<SocketAddr>,
-    /// If this node is down, the client uses the next one that is up.
+    /// If this node is down, the client uses the next healthy one.
     pub preferred: usize,
     pub faulty: Option<usize>,
+    /// Why the sequence may fail even at a healthy node.
+    pub excuse: Option<Excuse>,
 }
 
 /// What a reply says about the effect of an action.
@@ -66,7 +68,7 @@ impl Outcome {
 /// One client, with a connection to each node that it has used.
 pub struct Client {
     pub failures: Vec<Failure>,
-    start: Instant,
+    pub start: Instant,
     connections: HashMap<usize, Connection>,
 }
 
@@ -77,11 +79,19 @@ impl Client {
 
     /// Sends a sequence. Refused actions and aborted transactions are left out of the result, so the check fails if one
     /// of them has had an effect.
-    pub fn send(&mut self, Errand { number, sequence, keys, nodes, preferred, faulty }: Errand) -> Vec<Operation> {
-        let mut candidates = (preferred..nodes.len()).chain(0..preferred);
+    pub fn send(&mut self, errand: Errand) -> Vec<Operation> {
+        let Errand { number, sequence, keys, nodes, preferred, faulty, excuse } = errand;
+        let mut candidates =
+            (preferred..nodes.len()).chain(0..preferred).filter(|node| *node == preferred || faulty != Some(*node));
         let connect = |node: usize| Some((node, self.take_connection(node, nodes[node])?));
         let (node, mut connection) = candidates.find_map(connect).expect("some node is up");
         let (mut operations, earlier_failures) = (Vec::<Operation>::new(), self.failures.len());
+        let excuse = if faulty == Some(node) { Some(Excuse::FaultyNode) } else { excuse };
+        let failure = |operation, error: String| Failure {
+            operation,
+            excuse: excuse.filter(|excuse| excuse.covers(&error)),
+            error,
+        };
         let is_watching = sequence.actions[0].form == Form::Watch;
         for batch in sequence.actions.chunks(if sequence.is_pipelined { usize::MAX } else { 1 }) {
             let bytes = batch.iter().map(|action| encode(action, &keys)).collect::<Vec<_>>().concat();
@@ -103,10 +113,10 @@ impl Client {
                 let operation = Operation { action, sequence: number, index, node, sent, returned, replies: None };
                 match outcome {
                     Outcome::Replies(replies) => operations.push(Operation { replies: Some(replies), ..operation }),
-                    Outcome::Refused(error) => self.failures.push(Failure { operation, error }),
+                    Outcome::Refused(error) => self.failures.push(failure(operation, error)),
                     Outcome::Unknown(error) => {
                         operations.push(operation.clone());
-                        self.failures.push(Failure { operation, error });
+                        self.failures.push(failure(operation, error));
                     }
                 }
             }
@@ -139,6 +149,7 @@ fn encode(action: &Action, keys: &[String]) -> Vec<u8> {
     let commands = || action.commands.iter().map(|command| request(command)).collect::<Vec<_>>().concat();
     match action.form {
         Form::Read | Form::Write | Form::Watch => commands(),
+        Form::Expiry => unreachable!("no client sends an expiry"),
         Form::Multi => [request(&["MULTI"]), commands(), request(&["EXEC"])].concat(),
         Form::Script { declares_keys, busy_ms } => {
             let declared: Vec<&String> = keys.iter().filter(|key| declares_keys && action.uses(key)).collect();

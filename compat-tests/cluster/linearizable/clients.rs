@@ -6,20 +6,21 @@
 //!
 //! A team does not wait for its client at a faulty node, so the others keep changing the keys while that client hangs.
 
-use super::checker::Checker;
+use super::checker::{Checker, GAVE_UP};
 use super::client::{Client, Errand};
 use super::commands::Kind;
-use super::history::Operation;
+use super::history::{Action, Excuse, Form, Operation};
 use super::model::Model;
 use super::report::{Report, Violation};
-use super::workload::{Sequence, Workload};
+use super::workload::{Mix, Race, Sequence, Workload};
+use crate::harness::node::Node;
 use crate::harness::random::Random;
 use crate::harness::reference::Reference;
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Barrier};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// The number of teams. They work on different pairs at the same time, because most of a round is spent waiting.
 pub const TEAMS: usize = 6;
@@ -27,6 +28,19 @@ pub const TEAMS: usize = 6;
 const PAUSE: Duration = Duration::from_millis(150);
 /// Once a pair has this many writes in doubt, a faulty node gets only reads. The search grows exponentially with it.
 const IN_DOUBT_MAX: usize = 3;
+/// How far from its deadline a key may expire, because clocks are rounded and cached.
+const DEADLINE_TOLERANCE: Duration = Duration::from_millis(10);
+
+/// What a pair of keys is promised, given the faults of its home nodes.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Promise {
+    /// The history has a valid order, and healthy nodes return no error.
+    Availability,
+    /// The history has a valid order. The home nodes suffer two faults, but each key keeps a majority.
+    Order,
+    /// Every request gets a reply. A key has lost its majority, so its writes may be concurrent.
+    Replies,
+}
 
 /// A number from the environment. The default is 1.
 pub fn variable(name: &str) -> u64 {
@@ -45,10 +59,10 @@ pub struct Clients {
 
 impl Clients {
     /// Creates clients that have no keys yet, and starts the models of these kinds.
-    pub fn without_keys(kinds: &[Kind], nodes: Vec<SocketAddr>, team_size: usize) -> Clients {
+    pub fn without_keys(kinds: &[Kind], nodes: Vec<SocketAddr>, team_size: usize, seed: u64) -> Clients {
         let needed: HashSet<Reference> = kinds.iter().map(|kind| kind.model).collect();
         let models = needed.into_iter().filter_map(|reference| Some((reference, Model::start(reference)?))).collect();
-        let (start, seeds) = (Instant::now(), Random::new(variable("LINEARIZABLE_SEED")));
+        let (start, seeds) = (Instant::now(), Random::new(seed));
         let clients = || (0..team_size).map(|_| Client::new(start)).collect();
         let teams = (0..TEAMS).map(|_| Team { nodes: nodes.clone(), idle: clients(), ..Team::default() }).collect();
         Clients { teams, models, seeds, start, reported: Duration::ZERO }
@@ -59,30 +73,50 @@ impl Clients {
         kinds: Vec<Kind>,
         nodes: Vec<SocketAddr>,
         team_size: usize,
-        first_key: impl FnMut(&str) -> String,
+        mut first_key: impl FnMut(&str) -> String,
     ) -> Clients {
-        let mut clients = Clients::without_keys(&kinds, nodes, team_size);
-        clients.use_new_keys(kinds, first_key);
+        let mut clients = Clients::without_keys(&kinds, nodes, team_size, variable("LINEARIZABLE_SEED"));
+        clients.use_new_keys(kinds, &Mix::default(), |name| {
+            ([first_key(&format!("{name}:a")), format!("{name}:b")], Promise::Availability)
+        });
         clients
     }
 
-    /// Creates a pair of keys of each kind whose model is installed. Later rounds use only these pairs.
-    pub fn use_new_keys(&mut self, mut kinds: Vec<Kind>, mut first_key: impl FnMut(&str) -> String) {
+    /// Creates a pair of keys of each kind whose model is installed. Later rounds use only these pairs. `place`
+    /// chooses the keys, given the name of the kind.
+    pub fn use_new_keys(
+        &mut self,
+        mut kinds: Vec<Kind>,
+        mix: &Mix,
+        mut place: impl FnMut(&str) -> ([String; 2], Promise),
+    ) {
         kinds.retain(|kind| self.models.contains_key(&kind.model));
         self.teams.iter_mut().for_each(|team| team.retired = team.pairs.len());
         for (at, kind) in kinds.into_iter().enumerate() {
             let model = self.models.get_mut(&kind.model).expect("the model is running");
-            let keys = [first_key(&format!("{}:a", kind.name)), format!("{}:b", kind.name)];
+            let (keys, promise) = place(&kind.name);
             let (team, dump) = (&mut self.teams[at % TEAMS], model.dump_after(&kind.fill));
-            let workload = Workload::new(keys.clone(), kind, dump, Random::new(self.seeds.next()));
-            team.pairs.push(Pair { workload, checker: Checker::new(keys), sequences: 0, is_violated: false });
+            let excuse = match promise {
+                Promise::Availability => kind.is_huge().then_some(Excuse::HugeCollection),
+                Promise::Order | Promise::Replies => Some(Excuse::TwoFaults),
+            };
+            // A blocking command hides its errors by waiting until its timeout.
+            let mix = Mix { blocking: mix.blocking && excuse.is_none(), ..mix.clone() };
+            let checker = Checker::new(keys.clone(), kind.bytes);
+            let workload = Workload::new(keys, kind, mix, dump, Random::new(self.seeds.next()));
+            team.pairs.push(Pair { workload, checker, sequences: 0, excuse, is_checked: promise != Promise::Replies });
             team.send(team.pairs.len() - 1, |workload, _| vec![workload.create()]);
         }
     }
 
-    /// The current time, as the history counts it.
-    pub fn now(&self) -> Duration {
-        self.start.elapsed()
+    /// The moment from which the history counts its times.
+    pub fn start(&self) -> Instant {
+        self.start
+    }
+
+    /// Announces that a node is down in addition to the faulty one.
+    pub fn expect_outage(&mut self) {
+        self.teams.iter_mut().for_each(|team| team.has_outage = true);
     }
 
     /// Names the node whose clients may hang or get errors.
@@ -94,9 +128,9 @@ impl Clients {
         self.teams.iter().flat_map(|team| &team.pairs).flat_map(|pair| &pair.workload.keys)
     }
 
-    /// Lets the clients use another node as soon as it serves commands.
-    pub fn add_node(&mut self, address: SocketAddr) {
-        self.teams.iter_mut().for_each(|team| team.nodes.push(address));
+    /// Lets the clients use these nodes, each as soon as it serves commands.
+    pub fn use_nodes(&mut self, nodes: &[Node]) {
+        self.teams.iter_mut().for_each(|team| team.nodes = nodes.iter().map(|node| node.address).collect());
     }
 
     /// Runs this many rounds on each pair.
@@ -113,8 +147,9 @@ impl Clients {
         self.teams[0].send_and_inspect(0, Workload::round_with_slow_script);
     }
 
-    /// Reads every pair that was ever used, with all clients of its team.
+    /// Reads every pair that was ever used, with all clients of its team. All faults must have ended.
     pub fn inspect_all(&mut self) {
+        self.teams.iter_mut().flat_map(|team| &mut team.pairs).for_each(|pair| pair.excuse = None);
         let draw = |workload: &mut Workload, clients: usize| (0..clients).map(|_| workload.inspect()).collect();
         thread::scope(|scope| {
             for team in &mut self.teams {
@@ -158,21 +193,28 @@ impl Clients {
         let mut report = Report { faulty: self.teams[0].faulty, ..Report::default() };
         for team in &mut self.teams {
             report.failures.extend(team.idle.iter_mut().flat_map(|client| client.failures.drain(..)));
-            for pair in team.pairs.iter_mut().filter(|pair| !pair.is_violated) {
+            for pair in team.pairs.iter_mut().filter(|pair| pair.is_checked) {
                 let known = report.operations.len();
                 report.operations.extend(pair.checker.operations().filter(|new| new.sent >= self.reported).cloned());
                 let model = self.models.get_mut(&pair.workload.kind.model).expect("the model is running");
                 if report.operations.len() > known
                     && let Err(window) = pair.checker.check(model)
                 {
-                    pair.is_violated = true;
+                    pair.is_checked = false;
                     let (keys, in_doubt) = (pair.workload.keys.clone(), pair.checker.in_doubt().count());
-                    report.violations.push(Violation { keys, in_doubt, window });
+                    // The limit of the search suffices only for small values with few writes in doubt.
+                    let is_hard = in_doubt >= 2 * IN_DOUBT_MAX || pair.workload.kind.is_large();
+                    let list = if is_hard && window.starts_with(GAVE_UP) {
+                        &mut report.undecided
+                    } else {
+                        &mut report.violations
+                    };
+                    list.push(Violation { keys, in_doubt, window });
                 }
             }
         }
         report.violations.sort_by_key(|violation| (violation.in_doubt, violation.window.len()));
-        self.reported = self.now();
+        self.reported = self.start.elapsed();
         report
     }
 
@@ -180,7 +222,10 @@ impl Clients {
     pub fn check(&mut self, when: &str) {
         let (report, seed) = (self.report(), variable("LINEARIZABLE_SEED"));
         println!("{when}: {report}\n{}", report.details(str::to_owned));
-        assert!(report.violations.is_empty(), "{when}, some keys had no valid order (LINEARIZABLE_SEED={seed})");
+        assert!(
+            report.violations.is_empty() && report.undecided.is_empty(),
+            "{when}, some keys had no valid order (LINEARIZABLE_SEED={seed})"
+        );
         let all = self.teams.iter().flat_map(|team| &team.pairs).flat_map(|pair| pair.checker.operations()).count();
         assert!(report.failures.len() * 50 <= all, "{when}, too many operations failed for the check to mean much");
     }
@@ -190,8 +235,10 @@ struct Pair {
     workload: Workload,
     checker: Checker,
     sequences: usize,
-    /// Whether a report has already shown that the history is invalid.
-    is_violated: bool,
+    /// Why any command on these keys may fail.
+    excuse: Option<Excuse>,
+    /// Whether the history must be valid, and no report has shown yet that it is not.
+    is_checked: bool,
 }
 
 /// A client that is sending a sequence.
@@ -204,6 +251,7 @@ struct Busy {
 struct Team {
     nodes: Vec<SocketAddr>,
     faulty: Option<usize>,
+    has_outage: bool,
     idle: Vec<Client>,
     at_faulty_node: Option<Busy>,
     pairs: Vec<Pair>,
@@ -217,14 +265,63 @@ impl Team {
     fn run(&mut self, rounds: usize) {
         let pairs = self.pairs.len() - self.retired;
         (0..rounds * variable("LINEARIZABLE_ROUNDS") as usize * pairs).for_each(|_| self.next_round());
+        self.wait_for_faulty_node();
+    }
+
+    fn wait_for_faulty_node(&mut self) {
         if let Some(busy) = self.at_faulty_node.take() {
             self.finish(busy);
         }
     }
 
     fn next_round(&mut self) {
-        self.send_and_inspect(self.retired + self.rounds % (self.pairs.len() - self.retired), Workload::round);
+        let pair = self.retired + self.rounds % (self.pairs.len() - self.retired);
         self.rounds += 1;
+        let Pair { workload, checker, is_checked, .. } = &mut self.pairs[pair];
+        // Large values get fewer rounds, so that they do not overload the machine.
+        thread::sleep(Duration::from_micros(workload.kind.bytes as u64 / 4));
+        if *is_checked && checker.in_doubt().count() >= 2 * IN_DOUBT_MAX {
+            self.send(pair, |workload, _| vec![workload.inspect()]);
+        } else if workload.mix.deadlines && !workload.random.one_in(3) {
+            self.race_with_deadline(pair);
+        } else {
+            self.send_and_inspect(pair, Workload::round);
+        }
+    }
+
+    /// Sets a near deadline, and sends one sequence shortly before it and another shortly after it.
+    fn race_with_deadline(&mut self, pair: usize) {
+        let (start, workload) = (self.idle[0].start, &mut self.pairs[pair].workload);
+        let [left, lead, lag] = [300..600, 0..250, 0..80].map(|range| workload.random.milliseconds(range));
+        // The thread may be descheduled between its readings of the two clocks.
+        let (earliest, wall_time, mut latest) = (start.elapsed() + left, UNIX_EPOCH.elapsed(), start.elapsed() + left);
+        let Race { set_deadline, before, after } = workload.race(wall_time.expect("it is after 1970") + left);
+        let sleep_until = |time: Duration| thread::sleep(time.saturating_sub(start.elapsed()));
+
+        let busy = self.begin(pair, set_deadline, 0, None).expect("the client is at a healthy node");
+        self.finish(busy);
+        let Pair { workload, checker, sequences, .. } = &mut self.pairs[pair];
+        // A deadline that is set late, or perhaps never, also takes effect late or never.
+        latest = latest.max(start.elapsed()) + DEADLINE_TOLERANCE;
+        let is_certain = checker.in_doubt().all(|operation| operation.sequence != *sequences);
+        *sequences += 1;
+        checker.record(vec![Operation {
+            action: Action { form: Form::Expiry, commands: vec![workload.keys.clone().map(String::into_bytes).into()] },
+            sequence: *sequences,
+            index: 0,
+            node: 0,
+            sent: earliest - DEADLINE_TOLERANCE,
+            returned: latest,
+            replies: is_certain.then(Vec::new),
+        }]);
+
+        sleep_until(earliest - lead);
+        let before = self.begin(pair, before, 66, None);
+        sleep_until(latest + lag);
+        let after = self.begin(pair, after, 0, None);
+        before.into_iter().chain(after).for_each(|busy| self.finish(busy));
+        self.wait_for_faulty_node();
+        self.send(pair, |workload, _| vec![workload.inspect()]);
     }
 
     fn send_and_inspect(&mut self, pair: usize, draw: fn(&mut Workload, usize) -> Vec<Sequence>) {
@@ -238,27 +335,40 @@ impl Team {
             self.finish(busy);
         }
         let sequences = draw(&mut self.pairs[pair].workload, self.idle.len());
-        let (barrier, mut awaited) = (Arc::new(Barrier::new(sequences.len())), Vec::new());
-        for sequence in sequences {
-            let errand = self.errand(pair, sequence);
-            let is_awaited = self.faulty != Some(errand.preferred);
-            let (mut client, barrier) = (self.idle.pop().expect("a client is idle"), barrier.clone());
-            let thread = thread::spawn(move || {
-                barrier.wait();
-                let operations = client.send(errand);
-                (client, operations)
-            });
-            match is_awaited {
-                true => awaited.push(Busy { pair, thread }),
-                false => self.at_faulty_node = Some(Busy { pair, thread }),
-            }
-        }
+        let barrier = Arc::new(Barrier::new(sequences.len()));
+        let begin = |sequence| self.begin(pair, sequence, 33, Some(barrier.clone()));
+        let awaited: Vec<Busy> = sequences.into_iter().filter_map(begin).collect();
         awaited.into_iter().for_each(|busy| self.finish(busy));
     }
 
+    /// Lets an idle client send a sequence. Returns the client, unless it has gone to the faulty node.
+    fn begin(
+        &mut self,
+        pair: usize,
+        sequence: Sequence,
+        faulty_percent: usize,
+        barrier: Option<Arc<Barrier>>,
+    ) -> Option<Busy> {
+        let errand = self.errand(pair, sequence, faulty_percent);
+        let is_awaited = self.faulty != Some(errand.preferred);
+        let mut client = self.idle.pop().expect("a client is idle");
+        let thread = thread::spawn(move || {
+            if let Some(barrier) = barrier {
+                barrier.wait();
+            }
+            let operations = client.send(errand);
+            (client, operations)
+        });
+        if is_awaited {
+            return Some(Busy { pair, thread });
+        }
+        self.at_faulty_node = Some(Busy { pair, thread });
+        None
+    }
+
     /// Chooses a node. A faulty node gets only sequences that the checker could handle if their replies were lost.
-    fn errand(&mut self, pair: usize, sequence: Sequence) -> Errand {
-        let Pair { workload, checker, sequences, .. } = &mut self.pairs[pair];
+    fn errand(&mut self, pair: usize, sequence: Sequence, faulty_percent: usize) -> Errand {
+        let Pair { workload, checker, sequences, excuse, .. } = &mut self.pairs[pair];
         let may_write = checker.in_doubt().count() < IN_DOUBT_MAX && variable("LINEARIZABLE_FAULTY_WRITES") > 0;
         let may_fail = sequence
             .actions
@@ -266,12 +376,18 @@ impl Team {
             .all(|action| action.is_read() || may_write && !action.is_random() && !action.may_be_put_back());
         let healthy: Vec<usize> = (0..self.nodes.len()).filter(|node| self.faulty != Some(*node)).collect();
         let preferred = match self.faulty {
-            Some(node) if may_fail && self.at_faulty_node.is_none() && workload.random.below(3) == 0 => node,
+            Some(node) if may_fail && self.at_faulty_node.is_none() && workload.random.below(100) < faulty_percent => {
+                node
+            }
             _ => *workload.random.pick(&healthy),
         };
         *sequences += 1;
+        let is_undeclared = |action: &Action| matches!(action.form, Form::Script { declares_keys: false, .. });
+        let excuse = excuse
+            .or(workload.kind.has_large_reply(&sequence).then_some(Excuse::LargeReply))
+            .or((self.has_outage && sequence.actions.iter().any(is_undeclared)).then_some(Excuse::UndeclaredKeys));
         let (keys, nodes) = (workload.keys.clone(), self.nodes.clone());
-        Errand { number: *sequences, sequence, keys, nodes, preferred, faulty: self.faulty }
+        Errand { number: *sequences, sequence, keys, nodes, preferred, faulty: self.faulty, excuse }
     }
 
     fn finish(&mut self, Busy { pair, thread }: Busy) {

@@ -12,6 +12,10 @@
 //! | `$s`, `$ms`, `$at-s`, `$at-ms` | a time to live, or an expiry time, that is a multiple of `EXPIRY_STEP_S` away |
 //! | `$new-id`, `$id` | the ID for a new stream entry, and an ID that a recent entry may have |
 //! | `$dump` | the serialized value of a freshly filled key |
+//! | `$text` | a string of the kind's size |
+//! | `$item` | one of 3,000 numbers |
+//! | `$absent` | a key that never exists, in the slot of the pair's first key |
+//! | `$item*40` | 40 such arguments; this works for every placeholder |
 
 use crate::harness::reference::Reference;
 
@@ -90,7 +94,7 @@ const COUNTER: &[&str] = &[
 
 const HYPERLOGLOG: &[&str] = &["PFADD $key $member", "PFADD $key $value", "PFMERGE $key $other"];
 
-const HASH: &[&str] = &[
+pub const HASH: &[&str] = &[
     "HSET $key $member $value",
     "HSET $key $member $value $member $value",
     "HMSET $key $member $value",
@@ -201,7 +205,7 @@ const QUEUE: &[&str] = &[
     "BRPOPLPUSH $key $other 0.05",
 ];
 
-const STREAM: &[&str] = &[
+pub const STREAM: &[&str] = &[
     "XADD $key $new-id field $value",
     "XADD $key MAXLEN 4 $new-id field $value",
     "XADD $key NOMKSTREAM $new-id field $value",
@@ -226,7 +230,7 @@ const BITS_READS: &[&str] = &["GET $key", "MGET $key $other", "BITCOUNT $key", "
 const COUNTER_READS: &[&str] = &["GET $key", "MGET $key $other"];
 /// The bytes of a HyperLogLog include a cached estimate, which may differ from Redis's, so `GET` is not used.
 const HYPERLOGLOG_READS: &[&str] = &["PFCOUNT $key", "PFCOUNT $key $other"];
-const HASH_READS: &[&str] = &["HGETALL $key", "HGET $key $member", "HMGET $key a b c d", "HLEN $key"];
+pub const HASH_READS: &[&str] = &["HGETALL $key", "HGET $key $member", "HMGET $key a b c d", "HLEN $key"];
 const SET_READS: &[&str] = &[
     "SMEMBERS $key",
     "SCARD $key",
@@ -244,7 +248,7 @@ const SORTED_SET_READS: &[&str] = &[
     "ZINTERCARD 2 $key $other",
 ];
 const LIST_READS: &[&str] = &["LRANGE $key 0 -1", "LLEN $key", "LINDEX $key 0", "LPOS $key $member"];
-const STREAM_READS: &[&str] = &[
+pub const STREAM_READS: &[&str] = &[
     "XRANGE $key - +",
     "XLEN $key",
     "XPENDING $key group",
@@ -274,11 +278,21 @@ pub struct Kind {
     pub inspections: usize,
     /// The server that defines the correct replies.
     pub model: Reference,
+    /// The size of a value, or of a string whose commands cost as much. Only the kinds in [`super::sizes`] have one.
+    pub bytes: usize,
 }
 
 impl Kind {
     pub fn new(name: &str, fill: &str, writes: &'static [&'static str], reads: &'static [&'static str]) -> Kind {
-        Kind { name: name.to_owned(), fill: fill.to_owned(), writes, reads, inspections: 1, model: Reference::Redis7 }
+        Kind {
+            name: name.to_owned(),
+            fill: fill.to_owned(),
+            writes,
+            reads,
+            inspections: 1,
+            model: Reference::Redis7,
+            bytes: 0,
+        }
     }
 }
 
@@ -295,6 +309,13 @@ pub fn kinds() -> Vec<Kind> {
         kind("geo", "GEOADD filled 1 1 a", GEO, SORTED_SET_READS),
         kind("hyperloglog", "PFADD filled a", HYPERLOGLOG, HYPERLOGLOG_READS),
     ];
+    kinds.extend(collections(&[("small", 3, 0), ("large", 48, 300)]));
+    kinds
+}
+
+/// Each type of collection in each size. A size has a name, a number of members and their length.
+pub fn collections(sizes: &[(&str, usize, usize)]) -> Vec<Kind> {
+    let mut kinds = Vec::new();
     for (name, command, before_member, writes, reads) in [
         ("hash", "HSET", "field# ", HASH, HASH_READS),
         ("set", "SADD", "", SET, SET_READS),
@@ -302,10 +323,10 @@ pub fn kinds() -> Vec<Kind> {
         ("equal-scores", "ZADD", "0 ", EQUAL_SCORES, SORTED_SET_READS),
         ("list", "RPUSH", "", LIST, LIST_READS),
     ] {
-        for (size, count, width) in [("small", 3, 0), ("large", 48, 300)] {
+        for &(size, count, width) in sizes {
             let member = |at: usize| format!(" {}m{at:_<width$}", before_member.replace('#', &at.to_string()));
             let members: String = (0..count).map(member).collect();
-            kinds.push(kind(&format!("{size}-{name}"), &format!("{command} filled{members}"), writes, reads));
+            kinds.push(Kind::new(&format!("{size}-{name}"), &format!("{command} filled{members}"), writes, reads));
         }
     }
     kinds

@@ -4,9 +4,8 @@ use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::random::Random;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::wait;
-use std::time::Duration;
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Fault {
     /// Nothing fails. This is the control.
     Nothing,
@@ -20,8 +19,16 @@ pub enum Fault {
     LongPause,
     /// The node can neither send to other nodes nor receive from them.
     Isolation,
+    /// The node is isolated for less than `request-timeout-ms`, so its requests in flight can still succeed.
+    ShortCut,
     NoSending,
     NoReceiving,
+    /// The connections that the node opens are dropped for longer than a lock wait. Those to the node still work.
+    NoDialling,
+    /// The connections that other nodes open to the node are dropped for longer than a lock wait.
+    NoAccepting,
+    /// The node's connections have little bandwidth.
+    NarrowLinks,
     /// Two nodes do not reach each other. Both count as healthy.
     BrokenLink,
     /// The node runs only in short bursts, as under a CPU quota.
@@ -32,8 +39,8 @@ pub enum Fault {
     FullDisk,
 }
 
-/// Each fault, with its name in `LINEARIZABLE_FAULTS`.
-pub const FAULTS: [(&str, Fault); 12] = [
+/// Each fault, with its name in `SWARM_FAULTS`.
+pub const FAULTS: [(&str, Fault); 16] = [
     ("none", Fault::Nothing),
     ("kill", Fault::Kill),
     ("late-links", Fault::LateLinks),
@@ -42,6 +49,10 @@ pub const FAULTS: [(&str, Fault); 12] = [
     ("isolation", Fault::Isolation),
     ("no-sending", Fault::NoSending),
     ("no-receiving", Fault::NoReceiving),
+    ("short-cut", Fault::ShortCut),
+    ("no-dialling", Fault::NoDialling),
+    ("no-accepting", Fault::NoAccepting),
+    ("narrow-links", Fault::NarrowLinks),
     ("broken-link", Fault::BrokenLink),
     ("overload", Fault::Overload),
     ("hung-disk", Fault::HungDisk),
@@ -54,22 +65,25 @@ impl Fault {
         !matches!(self, Fault::Nothing | Fault::BrokenLink)
     }
 
-    /// Applies the fault to the first of a key's home nodes, and ends it. Returns a description of the victim.
+    /// How often the fault strikes in one step. A short fault matters only to the few requests that it catches.
+    pub fn strikes(self) -> usize {
+        match self {
+            Fault::ShortCut => 4,
+            Fault::ShortPause => 2,
+            _ => 1,
+        }
+    }
+
+    /// Applies the fault to the victim, and ends it. `peer` is the other end of the link that breaks or returns first.
     pub fn inflict(
         self,
         cluster: &mut Cluster,
-        homes: &[usize],
+        [victim, peer]: [usize; 2],
         disk: Option<&StillDisk>,
         random: &mut Random,
-    ) -> String {
-        let victim = homes[0];
+    ) {
         let others: Vec<usize> = (0..cluster.nodes.len()).filter(|node| *node != victim).collect();
-        let mut description = format!("node {victim}");
-        let mut sleep_ms = |least: usize, most: usize| {
-            std::thread::sleep(Duration::from_millis((least + random.below(most - least)) as u64));
-        };
-        // The clients have just begun a round, so the fault hits requests in flight.
-        sleep_ms(3, 30);
+        let mut sleep_ms = |least: usize, most: usize| std::thread::sleep(random.milliseconds(least..most));
         match self {
             Fault::Nothing => sleep_ms(1000, 2000),
             Fault::Kill => {
@@ -78,13 +92,10 @@ impl Fault {
                 cluster.nodes[victim].restart();
             }
             Fault::LateLinks => {
-                // A fallback node is the worst one to reach first, because it may know nothing about the key.
-                let first = *others.iter().find(|node| !homes.contains(node)).unwrap_or(&homes[2]);
-                description += &format!(", which reaches node {first} first");
                 cluster.nodes[victim].kill9();
                 sleep_ms(400, 800);
                 cluster.links().cut(&[victim], &others);
-                cluster.links().heal(&[victim], &[first]);
+                cluster.links().heal(&[victim], &[peer]);
                 cluster.nodes[victim].start();
                 wait::until("the node listens", VIEW_SECONDS, || cluster.nodes[victim].try_connect().is_ok());
                 sleep_ms(1200, 1800);
@@ -110,10 +121,26 @@ impl Fault {
                 cluster.links().cut_one_way(&others, &[victim]);
                 sleep_ms(1200, 2400);
             }
+            Fault::ShortCut => {
+                cluster.links().cut(&[victim], &others);
+                sleep_ms(300, 900);
+            }
+            Fault::NoDialling => {
+                cluster.links().cut_dialled(&[victim], &others);
+                sleep_ms(7000, 9000);
+            }
+            Fault::NoAccepting => {
+                cluster.links().cut_dialled(&others, &[victim]);
+                sleep_ms(7000, 9000);
+            }
+            Fault::NarrowLinks => {
+                cluster.links().set_bandwidth(&[victim], &others, 100_000);
+                sleep_ms(2000, 4000);
+                cluster.links().set_bandwidth(&[victim], &others, 0);
+            }
             Fault::BrokenLink => {
-                description += &format!(" to node {}", homes[1]);
-                cluster.links().cut(&[victim], &[homes[1]]);
-                sleep_ms(1500, 3200);
+                cluster.links().cut(&[victim], &[peer]);
+                sleep_ms(1500, 5000);
             }
             Fault::Overload => {
                 for _ in 0..7 {
@@ -129,11 +156,11 @@ impl Fault {
             }
             Fault::FullDisk => {
                 cluster.connect(victim).done("CONFIG SET free-space-min-bytes 1048576gb");
-                sleep_ms(2500, 4000);
+                wait::until("the disk is full", VIEW_SECONDS, || cluster.info(victim, "disk_writable") == 0);
+                sleep_ms(1500, 2500);
                 cluster.connect(victim).done("CONFIG SET free-space-min-bytes 1mb");
             }
         }
         cluster.links().heal(&[victim], &others);
-        description
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 pub type Request = Vec<Vec<u8>>;
 
 /// How a client sends the commands of an action.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Form {
     /// One plain command that changes nothing.
     Read,
@@ -22,6 +22,8 @@ pub enum Form {
         declares_keys: bool,
         busy_ms: u64,
     },
+    /// A near deadline passes. No client sends this; its only command lists the keys.
+    Expiry,
 }
 
 /// Commands that must take effect at a single moment.
@@ -61,10 +63,38 @@ pub fn is_blocking(line: &str) -> bool {
     ["BL", "BR", "BZ", "XREAD BLOCK"].iter().any(|prefix| line.starts_with(prefix))
 }
 
+/// Why an error breaks no promise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Excuse {
+    /// The client's own node is faulty.
+    FaultyNode,
+    /// The home nodes of the pair suffer two faults at once.
+    TwoFaults,
+    /// A healthy node did not respond in time either, as happens on a busy machine.
+    Stall,
+    /// Commands on a huge collection hold its lock for so long that others may time out.
+    HugeCollection,
+    /// The reply may be too large to be recorded for a takeover.
+    LargeReply,
+    /// The takeover of a script without declared keys needs every other node, and one of them is down.
+    UndeclaredKeys,
+}
+
+impl Excuse {
+    pub fn covers(self, error: &str) -> bool {
+        match self {
+            Excuse::FaultyNode | Excuse::TwoFaults | Excuse::Stall => true,
+            Excuse::HugeCollection => error.contains("BUSY ") || error.contains("NOQUORUM "),
+            Excuse::LargeReply | Excuse::UndeclaredKeys => error.contains("NOQUORUM "),
+        }
+    }
+}
+
 /// An action that was refused, or has an unknown outcome.
 pub struct Failure {
     pub operation: Operation,
     pub error: String,
+    pub excuse: Option<Excuse>,
 }
 
 /// An action that has, or may have, taken effect. Times count from the start of the test.
@@ -107,13 +137,19 @@ impl Operation {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let argument = |bytes: &Vec<u8>| match bytes.iter().all(u8::is_ascii_graphic) {
+            true if bytes.len() > 100 => format!("<{} bytes>", bytes.len()),
             true => String::from_utf8_lossy(bytes).into_owned(),
             false => "<dump>".to_owned(),
         };
-        let command = |request: &Request| request.iter().map(argument).collect::<Vec<_>>().join(" ");
+        let command = |request: &Request| {
+            let rest = (request.len() > 20).then(|| format!("<{} more>", request.len() - 4));
+            let shown = if rest.is_some() { &request[..4] } else { &request[..] };
+            shown.iter().map(argument).chain(rest).collect::<Vec<_>>().join(" ")
+        };
         let commands = self.commands.iter().map(command).collect::<Vec<_>>().join("; ");
         match self.form {
             Form::Read | Form::Write | Form::Watch => write!(f, "{commands}"),
+            Form::Expiry => write!(f, "the deadline passes"),
             Form::Multi => write!(f, "MULTI {{ {commands} }}"),
             Form::Script { busy_ms: 1.., .. } => write!(f, "slow script {{ {commands} }}"),
             Form::Script { declares_keys: true, .. } => write!(f, "script {{ {commands} }}"),

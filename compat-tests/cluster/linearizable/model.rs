@@ -5,15 +5,22 @@
 //!
 //! Database 2 keeps a copy of every value that the search has reached, under a name that is derived from its contents.
 //! The search can therefore return to any state, and it recognizes two orders of commands that lead to the same state.
+//!
+//! The search runs long after the clients, so the model postpones each near deadline by [`POSTPONED_S`]. A
+//! [`Form::Expiry`] in the history then deletes whatever still has such a deadline.
 
 use super::history::{Form, Operation, Request};
-use super::workload::EXPIRY_STEP_S;
+use super::workload::{EXPIRY_STEP_S, now_s};
 use crate::harness::reference::{Reference, ReferenceServer};
 use crate::harness::resp::{Connection, Value, request};
-use std::time::UNIX_EPOCH;
+
+/// This outlasts any search, but rounds to zero steps, as a near deadline does.
+const POSTPONED_S: i64 = EXPIRY_STEP_S * 2 / 5;
 
 /// The functions that save and load a state.
 const LIBRARY: &str = r"#!lua name=model
+local function in_steps(ttl, step) return ttl < 0 and ttl or math.floor(ttl / step + 0.5) end
+
 local function contents(key, kind, step)
     if kind == 'string' then
         -- The header of a HyperLogLog contains a cache that reads update.
@@ -24,11 +31,11 @@ local function contents(key, kind, step)
         table.sort(fields)
         -- Redis 7.0 returns an error here, which has no items.
         local expiries = redis.pcall('HTTL', key, 'FIELDS', #fields, unpack(fields))
-        for at, ttl in ipairs(expiries) do expiries[at] = math.floor(ttl / step + 0.5) end
+        for at, ttl in ipairs(expiries) do expiries[at] = in_steps(ttl, step) end
         return {fields, redis.call('HMGET', key, unpack(fields)), unpack(expiries)}
     elseif kind == 'set' then return redis.call('SORT', key, 'ALPHA')
     elseif kind == 'zset' then return redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
-    elseif kind == 'list' then return redis.call('LRANGE', key, 0, -1)
+    elseif kind == 'list' and redis.call('LLEN', key) < 1000 then return redis.call('LRANGE', key, 0, -1)
     elseif kind == 'stream' then return redis.call('XRANGE', key, '-', '+') end
     return redis.call('DUMP', key)
 end
@@ -51,7 +58,7 @@ redis.register_function('save', function(keys, arguments)
         for _, key in ipairs(keys) do
             local kind, name = redis.call('TYPE', key).ok, ''
             if kind ~= 'none' then
-                local expiry = math.floor(redis.call('TTL', key) / arguments[1] + 0.5)
+                local expiry = in_steps(redis.call('TTL', key), arguments[1])
                 name = redis.sha1hex(cmsgpack.pack(kind, expiry, contents(key, kind, arguments[1])))
                 if kind == 'stream' then name = name .. '/' .. redis.sha1hex(cmsgpack.pack(stream_metadata(key))) end
                 redis.call('COPY', key, name, 'DB', 2)
@@ -60,6 +67,17 @@ redis.register_function('save', function(keys, arguments)
         end
     end
     return names
+end)
+
+redis.register_function('expire', function(keys, arguments)
+    for database = 0, 1 do
+        redis.call('SELECT', database)
+        for _, key in ipairs(keys) do
+            if in_steps(redis.call('TTL', key), arguments[1]) == 0 then redis.call('DEL', key) end
+            local ttl = redis.pcall('HTTL', key, 'FIELDS', 1, 'a')[1]
+            if ttl and in_steps(ttl, arguments[1]) == 0 then redis.call('HDEL', key, 'a') end
+        end
+    end
 end)
 
 redis.register_function('load', function(keys, names)
@@ -118,6 +136,15 @@ impl Model {
         self.loaded = wanted.filter(|_| operation.action.form == Form::Read);
         let commands = &operation.action.commands;
         let replies = match (operation.action.form, &commands[0][0][..], operation.replies.as_deref()) {
+            (Form::Expiry, ..) => {
+                self.call("expire", keys, &[EXPIRY_STEP_S.to_string()]);
+                Vec::new()
+            }
+            (Form::Write, ..) if sets_near_deadline(&commands[0]) => {
+                let mut command = commands[0].clone();
+                command[2] = ((now_s() + POSTPONED_S) * 1000).to_string().into_bytes();
+                self.execute(&[command])
+            }
             (Form::Write, b"SPOP", Some([reply])) if !reply.is_error() => vec![self.pop(&commands[0], reply)],
             // A pop that has blocked takes the key that is filled first, even if the same transaction fills both.
             (
@@ -184,6 +211,11 @@ impl Model {
     }
 }
 
+fn sets_near_deadline(command: &Request) -> bool {
+    let is_near = |at_ms: i64| at_ms / 1000 < now_s() + POSTPONED_S;
+    command[0].ends_with(b"PEXPIREAT") && String::from_utf8_lossy(&command[2]).parse().is_ok_and(is_near)
+}
+
 /// Removes what may differ between two correct replies: the order of unordered members, and the passing of time.
 fn comparable(command: &Request, reply: &Value) -> Value {
     let sorted = |items: &[Value], width: usize| {
@@ -191,7 +223,6 @@ fn comparable(command: &Request, reply: &Value) -> Value {
         entries.sort_by_cached_key(|entry| entry[0].text());
         Value::Array(entries.concat())
     };
-    let now_s = UNIX_EPOCH.elapsed().expect("it is after 1970").as_secs() as i64;
     let in_steps = |times: &[Value], per_second: i64, from_s: i64| {
         let rounded = |time: &Value| match time.integer() {
             time @ 1.. => Value::Integer((time / per_second - from_s + EXPIRY_STEP_S / 2) / EXPIRY_STEP_S),
@@ -205,8 +236,12 @@ fn comparable(command: &Request, reply: &Value) -> Value {
         (b"TTL", Value::Integer(_)) => in_steps(std::slice::from_ref(reply), 1, 0),
         (b"HTTL", Value::Array(times)) => in_steps(times, 1, 0),
         (b"HPTTL", Value::Array(times)) => in_steps(times, 1000, 0),
-        (b"HEXPIRETIME", Value::Array(times)) => in_steps(times, 1, now_s),
-        (b"HPEXPIRETIME", Value::Array(times)) => in_steps(times, 1000, now_s),
+        (b"HEXPIRETIME", Value::Array(times)) => in_steps(times, 1, now_s()),
+        (b"HPEXPIRETIME", Value::Array(times)) => in_steps(times, 1000, now_s()),
+        // A command that runs after its deadline deletes the field at once.
+        (b"HPEXPIREAT", Value::Array(codes)) if sets_near_deadline(command) && codes[..] == [Value::Integer(2)] => {
+            Value::Array(vec![Value::Integer(1)])
+        }
         // With CLAIM, each entry also has an idle time, which determines its position.
         (b"XREADGROUP", Value::Array(streams)) if command[4] == b"CLAIM" => {
             let entries = streams.iter().flat_map(|stream| stream.items()[1].items());

@@ -91,7 +91,7 @@ const IDEMPOTENT: &[&str] = &[
 const IDEMPOTENT_FILL: &str = "XADD filled 9999999999999-0 field a; XCFGSET filled IDMP-DURATION 86400";
 const IDEMPOTENT_READS: &[&str] = &["XRANGE $key - +", "XLEN $key"];
 
-const JSON: &[&str] = &[
+pub const JSON: &[&str] = &[
     r#"JSON.SET $key $ {"n":1,"s":"","t":true,"list":[],"o":{}}"#,
     r#"JSON.SET $key $ {"n":2,"s":"","t":true,"list":[],"o":{}} NX"#,
     "JSON.SET $key $.n $value",
@@ -113,7 +113,7 @@ const JSON: &[&str] = &[
     "JSON.ARRPOP $key $.list",
     "JSON.ARRTRIM $key $.list 1 -1",
 ];
-const JSON_FILL: &str = r#"JSON.SET filled $ {"n":0,"s":"","t":false,"list":[1,2],"o":{}}"#;
+pub const JSON_FILL: &str = r#"JSON.SET filled $ {"n":0,"s":"","t":false,"list":[1,2],"o":{}}"#;
 const JSON_READS: &[&str] = &[
     "JSON.GET $key",
     "JSON.MGET $key $other $.n",

@@ -1,6 +1,6 @@
 //! A broken link loses no edit, and a node that returns neither runs old requests nor trusts its old copies.
 //!
-//! `linearizable/one_fault.rs` covers more faults. It lets a write in doubt take effect at any time, however, and its
+//! `linearizable/swarm.rs` covers more faults. It lets a write in doubt take effect at any time, however, and its
 //! random commands hit these races only by chance.
 
 use super::failures::heal;

@@ -1,0 +1,255 @@
+//! Runs one scenario on a cluster, and judges each of its steps.
+
+use super::routes::{Counters, Routes, UNISOLATED};
+use super::scenario::{Event, Scenario, Step};
+use super::stalls::Stalls;
+use crate::cluster::linearizable::clients::{Clients, Promise};
+use crate::cluster::linearizable::faults::Fault;
+use crate::cluster::linearizable::{CLIENTS, delay_links, skew_clocks};
+use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
+use crate::harness::disk::BadDisk;
+use crate::harness::random::Random;
+use crate::harness::still_disk::StillDisk;
+use crate::harness::{node, wait};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::process::{Child, Stdio};
+use std::thread;
+use std::time::UNIX_EPOCH;
+
+/// The node whose disk can hang.
+const NODE_WITH_DISK: usize = 1;
+
+/// Runs a scenario, and prints a line for each step. After a failure, it saves the histories and the nodes' logs.
+pub fn passes(scenario: &Scenario, routes: &mut Routes) -> bool {
+    println!("\n{scenario}");
+    let Ok(mut run) = catch_unwind(|| Run::start(scenario)) else { return false };
+    let finished = catch_unwind(AssertUnwindSafe(|| {
+        scenario.steps.iter().enumerate().for_each(|(number, step)| run.suffer(number, *step, routes));
+        run.converge();
+    }));
+    let (mut details, has_failed) = (std::mem::take(&mut run.details), run.has_failed);
+    for (at, node) in run.cluster.nodes.iter().enumerate().filter(|(_, node)| node.log.exists()) {
+        details.push(format!("== the log of node {at}\n{}", node.log()));
+    }
+    // Dropping a node checks its log for panics.
+    let has_passed = catch_unwind(AssertUnwindSafe(|| drop(run))).is_ok() && finished.is_ok() && !has_failed;
+    if !has_passed {
+        let logs = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tests/logs");
+        let file = logs.join(format!("swarm-{}.log", scenario.seed));
+        std::fs::create_dir_all(logs)
+            .and_then(|()| std::fs::write(&file, details.join("\n")))
+            .expect("a log can be written");
+        println!("Seed {} FAILED. Its histories and logs are in {}", scenario.seed, file.display());
+    }
+    has_passed
+}
+
+/// What a pair with these home nodes is promised. `affected` holds the faulty node, or both ends of the broken link.
+fn promise(homes: &[Vec<usize>; 2], affected: &[usize], down: Option<usize>) -> Promise {
+    let weakened: Vec<_> = homes.iter().filter(|homes| down.is_some_and(|node| homes.contains(&node))).collect();
+    if weakened.is_empty() || affected.is_empty() {
+        Promise::Availability
+    } else if weakened.iter().any(|homes| affected.iter().all(|node| homes.contains(node))) {
+        Promise::Replies
+    } else {
+        Promise::Order
+    }
+}
+
+struct Run<'a> {
+    /// The disk that can hang. It is dropped first, because a node cannot exit while its disk hangs.
+    disk: Option<StillDisk>,
+    cluster: Cluster,
+    _slow_disk: Option<BadDisk>,
+    scenario: &'a Scenario,
+    clients: Clients,
+    random: Random,
+    /// The home nodes that each key had when it was created.
+    homes: HashMap<String, Vec<usize>>,
+    details: Vec<String>,
+    has_failed: bool,
+}
+
+impl<'a> Run<'a> {
+    fn start(scenario: &'a Scenario) -> Run<'a> {
+        let (setup, threads) = (&scenario.setup, scenario.setup.io_threads.to_string());
+        let mut cluster =
+            Cluster::prepared_linked(setup.nodes, &[("io-threads", &threads), ("appendfsync", setup.appendfsync)]);
+        let needs_disk = scenario.steps.iter().any(|step| step.fault == Fault::HungDisk);
+        let disk = needs_disk.then(|| StillDisk::mount(&cluster.nodes[NODE_WITH_DISK].dir, 2048)).flatten();
+        let slow_disk = setup.fsync_ms.and_then(|_| BadDisk::new());
+        if let Some(disk) = &slow_disk {
+            cluster.nodes.iter_mut().for_each(|node| node.environment = disk.environment());
+        }
+        if setup.wrong_clocks {
+            skew_clocks(&mut cluster);
+        }
+        cluster.start_and_settle();
+        if let Some((disk, milliseconds)) = slow_disk.as_ref().zip(setup.fsync_ms) {
+            disk.slow(milliseconds);
+        }
+        delay_links(&cluster, &setup.distances_ms);
+        let kinds: Vec<_> = scenario.kinds().cloned().collect();
+        let mut clients = Clients::without_keys(&kinds, Vec::new(), CLIENTS, scenario.seed);
+        if let Some(down) = setup.down {
+            cluster.nodes[down].kill9();
+            clients.expect_outage();
+            wait_until_healed(&mut cluster, setup.down);
+        }
+        let began = UNIX_EPOCH.elapsed().expect("it is after 1970") - clients.start().elapsed();
+        let details = vec![format!("{scenario}\n0 ms is second {:.3} in the logs", began.as_secs_f64() % 60.0)];
+        let (random, homes) = (Random::new(!scenario.seed), HashMap::new());
+        Run { disk, cluster, _slow_disk: slow_disk, scenario, clients, random, homes, details, has_failed: false }
+    }
+
+    fn suffer(&mut self, number: usize, step: Step, routes: &mut Routes) {
+        let (Step { fault, event }, down, start) = (step, self.scenario.setup.down, self.clients.start());
+        let serving = self.cluster.nodes.len() - usize::from(down.is_some() || event == Some(Event::Leave));
+        let victim = match fault {
+            Fault::HungDisk if self.disk.is_none() => return,
+            Fault::HungDisk => NODE_WITH_DISK,
+            _ => self.random.below(serving),
+        };
+        let peer = (victim + 1 + self.random.below(serving - 1)) % serving;
+        let affected = match fault {
+            Fault::Nothing => vec![],
+            Fault::BrokenLink => vec![victim, peer],
+            _ => vec![victim],
+        };
+        let faulty = fault.excuses_victim().then_some(victim);
+        self.clients.use_nodes(&self.cluster.nodes[..serving]);
+        if event == Some(Event::Join) {
+            let seeds = self.cluster.nodes[peer].bus.to_string();
+            self.cluster.add(&seeds, &[]);
+        }
+        let (mut periods_ms, mut unisolated) = (Vec::new(), 0);
+        let stalls = Stalls::during(&self.addresses_except(faulty), start, || {
+            self.create_keys(number, victim, &affected);
+            self.clients.set_faulty(faulty);
+            let Run { cluster, clients, random, disk, .. } = &mut *self;
+            clients.run_steadily_during(|| {
+                let backup = begin(event, cluster, peer);
+                for strike in 0..fault.strikes() {
+                    // Between two strikes, the victim has time to become the first home node again.
+                    thread::sleep(random.milliseconds(if strike == 0 { 3..300 } else { 500..1200 }));
+                    let (before, began_ms) = (Counters::read(cluster), start.elapsed().as_millis());
+                    fault.inflict(cluster, [victim, peer], disk.as_ref(), random);
+                    periods_ms.push(began_ms..start.elapsed().as_millis());
+                    let counted = Counters::read(cluster).since(&before);
+                    let healthy = (0..serving).filter(|node| faulty != Some(*node));
+                    unisolated += healthy.map(|node| counted.of(&cluster.nodes[node], UNISOLATED)).sum::<u64>();
+                    routes.add(&counted);
+                }
+                if let Some(mut backup) = backup {
+                    // The fault may degrade or fail the backup. Only its effect on the clients is judged.
+                    wait::found("the backup ends", CHANGE_SECONDS, || {
+                        backup.try_wait().expect("a child can be polled")
+                    });
+                }
+                if event == Some(Event::Leave) {
+                    cluster.nodes[serving].wait_until_ended();
+                    cluster.nodes.pop();
+                }
+                wait_until_healed(cluster, down);
+            });
+        });
+        let may_be_unisolated = event == Some(Event::LostMajority) || stalls.has_outage();
+        let title = format!("{step} at {affected:?} during {periods_ms:?} ms");
+        self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated });
+        self.clients.set_faulty(None);
+    }
+
+    fn addresses_except(&self, faulty: Option<usize>) -> Vec<SocketAddr> {
+        let nodes = self.cluster.nodes.iter().enumerate();
+        nodes.filter(|(at, _)| faulty != Some(*at)).map(|(_, node)| node.address).collect()
+    }
+
+    /// Gives each team a pair whose first key is stored on the victim, usually as its first home node.
+    fn create_keys(&mut self, step: usize, victim: usize, affected: &[usize]) {
+        let may_lose_majority = self.scenario.steps[step].event == Some(Event::LostMajority);
+        self.clients.use_new_keys(self.scenario.kinds_of_step(step), &self.scenario.mix, |name| {
+            let (places, shares_slot) = (*self.random.pick(&[1, 1, 3]), self.random.one_in(3));
+            let place = |attempt: usize| {
+                let first =
+                    self.cluster.key_where(&format!("{name}:a{attempt}"), |homes| homes[..places].contains(&victim));
+                let second = if shares_slot { format!("{{{first}}}b") } else { format!("{name}:b{attempt}") };
+                let keys = [first, second];
+                let homes = keys.each_ref().map(|key| self.cluster.homes(0, 0, key));
+                let promise = promise(&homes, affected, self.scenario.setup.down);
+                self.homes.extend(keys.clone().into_iter().zip(homes));
+                (promise != Promise::Replies || may_lose_majority).then_some((keys, promise))
+            };
+            (0..200).find_map(place).expect("some pair keeps its majorities")
+        });
+    }
+
+    /// Repair can spread a write that only the victim had stored, and so hide an acknowledged one long after the fault.
+    fn converge(&mut self) {
+        wait_until_healed(&mut self.cluster, None);
+        wait::until("the replicas converge", CHANGE_SECONDS, || {
+            !self.cluster.connect(0).run("DYN.STABLE 15000").is_error()
+        });
+        self.clients.use_nodes(&self.cluster.nodes);
+        let stalls = Stalls::during(&self.addresses_except(None), self.clients.start(), || self.clients.inspect_all());
+        self.judge(&format!("after repair at {} ms", self.clients.start().elapsed().as_millis()), &stalls, 0);
+    }
+
+    /// Checks the latest step. `unisolated` counts the transactions that gave up their isolation without a reason.
+    fn judge(&mut self, title: &str, stalls: &Stalls, unisolated: u64) {
+        let mut report = self.clients.report();
+        stalls.excuse(&mut report);
+        // Only fallback nodes let a key accept writes without its majority.
+        if stalls.has_outage() && self.cluster.nodes.len() > 3 {
+            report.undecided.append(&mut report.violations);
+        }
+        let describe = |key: &str| format!("{key} (home nodes {:?})", self.homes[key]);
+        let mut findings = report.summary(describe);
+        findings.extend(
+            (unisolated > 0)
+                .then(|| format!("{unisolated} transactions ran unisolated, although every key had a majority")),
+        );
+        let line = format!("{} {title}: {report}", if findings.is_empty() { "passed" } else { "FAILED" });
+        println!("{line}");
+        findings.iter().for_each(|finding| println!("    {finding}"));
+        self.has_failed |= !findings.is_empty();
+        self.details.extend([format!("== {line}\n{stalls:?}"), report.details(describe)]);
+        let is_used = |key: &&String| report.operations.iter().any(|operation| operation.action.uses(key));
+        self.details.extend(self.clients.keys().filter(is_used).map(|key| describe(key)));
+        self.details.push(report.history());
+    }
+}
+
+/// Starts an event, and returns the process of a backup. The backup reads from the node `source`.
+fn begin(event: Option<Event>, cluster: &mut Cluster, source: usize) -> Option<Child> {
+    let last = cluster.nodes.len() - 1;
+    match event? {
+        Event::Join => cluster.nodes[last].start(),
+        Event::Leave => drop(cluster.connect(last).done("DYN.LEAVE")),
+        Event::LostMajority => {}
+        Event::Backup => {
+            let (mut command, node) = (node::command(None), &cluster.nodes[source]);
+            command.args(["backup", "create"]).arg(node.dir.with_extension("backups"));
+            command.args(["--from", &format!("redis://{}", node.address), "--timeout", "1"]);
+            return Some(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the backup starts"));
+        }
+    }
+    None
+}
+
+fn wait_until_healed(cluster: &mut Cluster, down: Option<usize>) {
+    if down.is_none() {
+        cluster.start_and_settle();
+    }
+    let up: Vec<usize> = (0..cluster.nodes.len()).filter(|node| down != Some(*node)).collect();
+    for &node in &up {
+        cluster.nodes[node].wait_until_serving();
+        cluster.wait_until_reachable(node, &up);
+        for (field, healthy) in [("disk_writable", 1), ("first_home_stepped_back", 0), ("transactions_abstaining", 0)] {
+            let what = format!("node {node} reports {field}:{healthy}");
+            wait::until(&what, CHANGE_SECONDS, || cluster.info(node, field) == healthy);
+        }
+    }
+}

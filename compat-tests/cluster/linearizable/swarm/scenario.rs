@@ -1,0 +1,203 @@
+//! Draws the settings of a seed. A new dimension needs a field here, and its effect in [`super::run`].
+
+use crate::cluster::linearizable::clients::TEAMS;
+use crate::cluster::linearizable::commands::Kind;
+use crate::cluster::linearizable::faults::{FAULTS, Fault};
+use crate::cluster::linearizable::workload::Mix;
+use crate::cluster::linearizable::{DISTANCES_MS, kinds, sizes};
+use crate::harness::random::Random;
+use std::fmt;
+
+/// The first steps of consecutive seeds take the faults in turn, so that a few seeds cover them all.
+const ROTATING_STEPS: usize = 3;
+
+/// Returns the numbers that an environment variable lists, if it is set.
+pub fn numbers(variable: &str) -> Option<Vec<u64>> {
+    let parse =
+        |number: &str| number.parse().unwrap_or_else(|_| panic!("{variable} contains {number}, which is no number"));
+    Some(std::env::var(variable).ok()?.split(',').map(parse).collect())
+}
+
+/// Returns the items that an environment variable lists, if it is set.
+fn chosen<T: Clone>(variable: &str, all: &[T], name_of: impl Fn(&T) -> &str) -> Option<Vec<T>> {
+    let names: Vec<&str> = all.iter().map(name_of).collect();
+    let find = |name: &str| match names.iter().position(|known| *known == name) {
+        Some(at) => all[at].clone(),
+        None => panic!("{variable} contains {name}, which is not one of {names:?}"),
+    };
+    Some(std::env::var(variable).ok()?.split(',').map(find).collect())
+}
+
+fn step_count(default: usize) -> usize {
+    numbers("SWARM_STEPS").map_or(default, |steps| steps[0] as usize)
+}
+
+/// What else happens during a fault.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Event {
+    Join,
+    /// The last node leaves.
+    Leave,
+    Backup,
+    /// Some keys may have both the victim and the node that is down as home nodes.
+    LostMajority,
+}
+
+#[derive(Clone, Copy)]
+pub struct Step {
+    pub fault: Fault,
+    pub event: Option<Event>,
+}
+
+/// The cluster of a scenario.
+#[derive(Debug)]
+pub struct Setup {
+    pub nodes: usize,
+    /// The node that is down during all steps. It is always the last one.
+    pub down: Option<usize>,
+    pub io_threads: usize,
+    /// The round-trip time between two nodes is the sum of their entries.
+    pub distances_ms: [u64; 6],
+    pub wrong_clocks: bool,
+    pub appendfsync: &'static str,
+    /// How long an fsync takes on the nodes with correct clocks. The others already have a preloaded library.
+    pub fsync_ms: Option<u64>,
+}
+
+pub struct Scenario {
+    pub seed: u64,
+    pub setup: Setup,
+    pub mix: Mix,
+    pub steps: Vec<Step>,
+    kinds: Vec<Kind>,
+    /// A kind of which each step has only one pair.
+    costly: Option<Kind>,
+}
+
+impl Scenario {
+    pub fn draw(seed: u64) -> Scenario {
+        let random = &mut Random::new(seed);
+        let forms = 1 + random.below(3);
+        let mix = Mix {
+            pipelines: random.one_in(2),
+            watches: random.one_in(2),
+            blocking: !random.one_in(3),
+            any_type_writes: random.one_in(2),
+            deadlines: random.one_in(3),
+            transactions: random.subset(Mix::default().transactions, forms),
+            transaction_percent: *random.pick(&[0, 0, 15, 15, 50, 100]),
+            templates: random.one_in(2).then_some(3),
+        };
+        let (nodes, down) = *random.pick(&[(3, None), (5, None), (5, Some(4))]);
+        let (appendfsync, fsync_ms) = match random.below(6) {
+            0 => ("always", Some(10)),
+            1 => ("everysec", Some(100)),
+            _ => ("everysec", None),
+        };
+        let farthest_ms = *random.pick(&[0, 5, 15, 25]);
+        let setup = Setup {
+            nodes,
+            down,
+            io_threads: *random.pick(&[1, 1, 2, 4]),
+            distances_ms: std::array::from_fn(|_| random.below(farthest_ms + 1) as u64),
+            // Nodes whose clocks differ see a key expire at different moments.
+            wrong_clocks: !mix.deadlines && random.one_in(2),
+            appendfsync,
+            fsync_ms,
+        };
+        let (kinds, costly) = draw_kinds(random);
+        Scenario { seed, steps: draw_steps(seed, &setup, random), setup, mix, kinds, costly }
+    }
+
+    /// One of three disks fills up again and again. A read of a paged collection is the most likely to need that disk.
+    pub fn full_disk() -> Scenario {
+        let setup = Setup {
+            nodes: 3,
+            down: None,
+            io_threads: 1,
+            distances_ms: DISTANCES_MS,
+            wrong_clocks: true,
+            appendfsync: "everysec",
+            fsync_ms: None,
+        };
+        let (paged, others): (Vec<Kind>, Vec<Kind>) =
+            kinds().into_iter().partition(|kind| kind.name.starts_with("large"));
+        let kinds = paged.into_iter().cycle().zip(others).flat_map(<[Kind; 2]>::from).collect();
+        let steps = vec![Step { fault: Fault::FullDisk, event: None }; step_count(2)];
+        Scenario { seed: 0, setup, mix: Mix::default(), steps, kinds, costly: None }
+    }
+
+    pub fn kinds(&self) -> impl Iterator<Item = &Kind> {
+        self.costly.iter().chain(&self.kinds)
+    }
+
+    /// One kind for each team, with names that no other step uses.
+    pub fn kinds_of_step(&self, step: usize) -> Vec<Kind> {
+        let kinds = self.costly.iter().chain(self.kinds.iter().cycle().skip(step * TEAMS)).take(TEAMS);
+        kinds
+            .enumerate()
+            .map(|(team, kind)| Kind { name: format!("{step}.{team}:{}", kind.name), ..kind.clone() })
+            .collect()
+    }
+
+    pub fn has_kind(&self, name: &str) -> bool {
+        self.kinds().any(|kind| kind.name == name)
+    }
+
+    pub fn has_event(&self, event: Event) -> bool {
+        self.steps.iter().any(|step| step.event == Some(event))
+    }
+}
+
+fn draw_kinds(random: &mut Random) -> (Vec<Kind>, Option<Kind>) {
+    let all = [kinds(), sizes::kinds()].concat();
+    let chosen = chosen("SWARM_KINDS", &all, |kind| &kind.name);
+    let (costly, cheap): (Vec<Kind>, Vec<Kind>) = all.into_iter().partition(Kind::is_costly);
+    let (large, small): (Vec<Kind>, Vec<Kind>) = cheap.into_iter().partition(Kind::is_large);
+    let (large_count, small_count) = *random.pick(&[(0, 3), (0, 24), (1, 1), (3, 3), (6, 18)]);
+    let drawn = [random.subset(large, large_count), random.subset(small, small_count)].concat();
+    let drawn = (random.subset(drawn, usize::MAX), random.one_in(3).then(|| random.pick(&costly).clone()));
+    chosen.map_or(drawn, |kinds| (kinds, None))
+}
+
+fn draw_steps(seed: u64, setup: &Setup, random: &mut Random) -> Vec<Step> {
+    let (chosen, all) = (chosen("SWARM_FAULTS", &FAULTS, |(name, _)| name), &FAULTS[1..]);
+    let mut has_ring_changed = false;
+    let draw = |step: usize| {
+        let breaks_link = setup.down.is_some() && !random.one_in(3);
+        let fault = match &chosen {
+            Some(faults) => faults[step % faults.len()].1,
+            None if step < ROTATING_STEPS => {
+                all[(seed as usize + step * all.len().div_ceil(ROTATING_STEPS)) % all.len()].1
+            }
+            // In these faults, two nodes are most likely to write a key at once.
+            None if breaks_link => Fault::BrokenLink,
+            None => Fault::ShortCut,
+        };
+        // A node that is down blocks a ring change.
+        let event = match random.below(8) {
+            0 => Some(Event::Backup),
+            1 | 2 if setup.down.is_some() => Some(Event::LostMajority),
+            1 if !has_ring_changed => Some(Event::Join),
+            2 if !has_ring_changed && setup.nodes > 3 => Some(Event::Leave),
+            _ => None,
+        };
+        has_ring_changed |= matches!(event, Some(Event::Join | Event::Leave));
+        Step { fault, event }
+    };
+    (0..step_count(ROTATING_STEPS + 1)).map(draw).collect()
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (name, _) = FAULTS.iter().find(|(_, fault)| *fault == self.fault).expect("every fault has a name");
+        write!(f, "{name}{}", self.event.map_or(String::new(), |event| format!(" with {event:?}")))
+    }
+}
+
+impl fmt::Display for Scenario {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kinds: Vec<&str> = self.kinds().map(|kind| kind.name.as_str()).collect();
+        write!(f, "seed {}\n  {:?}\n  {:?}\n  kinds: {}", self.seed, self.setup, self.mix, kinds.join(","))
+    }
+}
