@@ -7,6 +7,7 @@ pub mod paxos;
 pub mod gossip;
 pub mod quorum;
 pub mod disk_watch;
+pub mod standing;
 pub mod first_home;
 pub mod ledger;
 pub mod lock_table;

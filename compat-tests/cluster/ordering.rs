@@ -7,11 +7,13 @@ mod conditions;
 mod deadlines;
 mod failures;
 mod full_disk;
+mod large_values;
 mod long_links;
 mod one_fault;
 mod overwrites;
 mod pipelines;
 mod pops;
+mod second_faults;
 mod transactions;
 
 use crate::harness::cluster::Cluster;

@@ -5,7 +5,7 @@ use crate::histories::{History, three, with_defaults};
 use crate::resp::Value;
 use crate::run::Run;
 use Step::{Ask, Cut, Heal, Pass, Shows, Start, Stop};
-use dynamis::domain::fault_injection::{Mutation, treat_writes_as_large};
+use dynamis::domain::fault_injection::{Mutation, store_writes_directly};
 
 const A: usize = 0;
 const B: usize = 1;
@@ -84,7 +84,7 @@ fn fields(run: &mut Run, node: usize, key: &str) -> Result<Vec<String>, String> 
 
 /// R = W = 2. The second home node adds a field while it cannot reach the first.
 fn a_removal_at_a_home_that_has_missed_the_member() -> Result<(), String> {
-    treat_writes_as_large();
+    store_writes_directly();
     let mut run = with_defaults(3)?;
     let homes = run.preference_list("k");
     run.begin(&Fault::Cut(homes[0], homes[1]));

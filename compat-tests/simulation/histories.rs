@@ -6,7 +6,7 @@ use crate::copied_disks;
 use crate::faults::{End, Fault, Plan};
 use crate::resp::Value;
 use crate::run::Run;
-use dynamis::domain::fault_injection::{Mutation, mutate, treat_writes_as_large};
+use dynamis::domain::fault_injection::{Mutation, mutate, store_writes_directly};
 use dynamis::domain::key::StorageKey;
 use dynamis::runtime::env::simulation;
 use std::sync::atomic::Ordering;
@@ -199,7 +199,7 @@ pub fn with_anti_entropy(nodes: usize, exchange_ms: u64) -> Result<Run, String> 
 
 /// If the second `SET` left the first value as a sibling, that value would return when the second one expires.
 pub fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
-    treat_writes_as_large();
+    store_writes_directly();
     let mut run = with_defaults(3)?;
     let homes = run.preference_list("k");
     run.begin(&Fault::Cut(homes[0], homes[1]));
@@ -216,7 +216,7 @@ pub fn a_set_runs_at_a_first_home_that_missed_a_write() -> Result<(), String> {
 /// `SET` reads before it writes. The only home node that the first home node can reach responds too late for the read,
 /// but in time for the write.
 fn the_read_of_a_set_times_out() -> Result<(), String> {
-    treat_writes_as_large();
+    store_writes_directly();
     let mut run = with_defaults(3)?;
     let (homes, key) = (run.preference_list("k"), StorageKey::new(0, b"k").expect("a short name"));
     let first_home = run.machines[homes[0]].node.borrow().clone().expect("the node is running");

@@ -11,7 +11,7 @@ use crate::resp::Value;
 use crate::run::Run;
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::causality::NodeId;
-use dynamis::domain::fault_injection::{Mutation, treat_writes_as_large};
+use dynamis::domain::fault_injection::{Mutation, store_writes_directly};
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::ring_config::Phase;
 use dynamis::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
@@ -292,7 +292,7 @@ fn a_change_is_cancelled_after_the_switch() -> Result<(), String> {
 /// Two of three old home nodes still read from the old ring, and are cut off. They would miss a write that went only to
 /// the new home nodes, so the other nodes must keep writing to both rings.
 fn two_old_homes_have_not_heard_of_the_switch() -> Result<(), String> {
-    treat_writes_as_large();
+    store_writes_directly();
     let (mut run, key, [heavy, unaware]) = cut_at_the_switch()?;
     if set(&mut run, heavy, &key, "new")? {
         shows(&mut run, unaware, &key, Some("new"))?;

@@ -16,7 +16,7 @@ use crate::resp::Value;
 use crate::run::{Awaited, Run};
 use crate::serializability::{self, Transaction};
 use dynamis::coordinator::Coordinator;
-use dynamis::domain::fault_injection::{Mutation, treat_writes_as_large};
+use dynamis::domain::fault_injection::{Mutation, store_writes_directly};
 use dynamis::domain::key::StorageKey;
 use dynamis::storage::engine::{Engine, Keyspace};
 use std::collections::BTreeSet;
@@ -279,7 +279,7 @@ fn the_executor_dies_with_the_only_vote_and_the_acceptor_restarts() -> Result<()
 
 /// Each node is the distant one in turn, so one round has a distant first home.
 fn plain_writes_at_a_distant_home() -> Result<(), String> {
-    treat_writes_as_large();
+    store_writes_directly();
     let mut script = Script::new(3, &[])?;
     for distant in [A, B, C] {
         let [near, other] = [(distant + 1) % 3, (distant + 2) % 3];
@@ -409,7 +409,7 @@ fn a_reader_loses_its_locks_while_it_catches_up() -> Result<(), String> {
 
 /// B and C must be able to finish the group without the node that has stored the plain write.
 fn the_executor_dies_with_the_only_copy_of_a_plain_write() -> Result<(), String> {
-    treat_writes_as_large();
+    store_writes_directly();
     let mut script = Script::new(3, &[])?;
     // Disable drafts, because the other nodes would store a draft first.
     (0..3).filter_map(|node| script.node(node)).for_each(|own| own.locks.drafts.shut());

@@ -1,11 +1,12 @@
 //! Backpressure for writes: a write waits while this node's store has a backlog, or a link that the write would use.
 //!
-//! It never waits for a link to another region. A full one misses the write, and anti-entropy delivers it later.
+//! It never waits for a link to another region, or for a peer that does not keep up while the other nodes are a quorum.
+//! The node behind such a link misses the write once the link is full, and anti-entropy delivers the write later.
 
 use super::Coordinator;
 use super::request::placement::other_homes;
 use crate::domain::key::StorageKey;
-use crate::membership::view::View;
+use crate::membership::view::{Node, View};
 use crate::peer::outbox::Size;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -23,17 +24,22 @@ pub fn is_written_to(view: &View, key: &StorageKey, node: u16) -> bool {
 
 impl Coordinator {
     /// Waits while this node's store has a backlog, or the link to a reachable node that the caller `uses`. That function
-    /// is called only for links with a backlog. A stalled peer delays the caller only until it is marked as unreachable.
+    /// is called only while a link has a backlog.
     pub async fn writable(&self, what: Size, uses: impl Fn(&View, u16) -> bool) {
         self.replica.writable().await;
         if self.glance().nodes.iter().all(|node| node.link.as_ref().is_none_or(|link| link.is_writable(what))) {
             return;
         }
         let view = self.view();
+        let has_quorum = || {
+            let nodes = (0..).zip(&view.nodes).filter(|(at, node)| node.standing().keeps_up() && uses(&view, *at));
+            nodes.count() >= usize::from(view.main_policy().w)
+        };
+        let is_awaited = |node: &Node| node.is_reachable() && (node.standing().keeps_up() || !has_quorum());
         for (at, node) in view.nodes.iter().enumerate() {
             let Some(link) = &node.link else { continue };
             if !node.is_distant && !link.is_writable(what) && uses(&view, at as u16) {
-                while node.is_reachable() && timeout(HANGING_CHECK, link.writable(what)).await.is_err() {}
+                while is_awaited(node) && timeout(HANGING_CHECK, link.writable(what)).await.is_err() {}
             }
         }
     }

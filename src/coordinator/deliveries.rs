@@ -235,7 +235,7 @@ impl Deliveries {
         sleep(ASK_INTERVAL).await;
         let Some((origin, id)) = self.request_of(name) else { return Some(false) };
         let view = self.peers.view();
-        let node = view.index_of_tag(origin).map(|at| &view.nodes[at]).filter(|node| !node.is_lost());
+        let node = view.index_of_tag(origin).map(|at| &view.nodes[at]).filter(|node| !node.standing().is_lost());
         let Some(link) = node.and_then(|node| node.link.as_ref()) else { return Some(false) };
         decode(&link.ask(Request::IsPopSettled(id).body(), self.peers.request_timeout()).await.ok()?)?
     }

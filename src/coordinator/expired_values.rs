@@ -65,7 +65,7 @@ impl Coordinator {
         loop {
             sleep(PAUSE).await;
             let view = self.view();
-            let absent = view.nodes.iter().filter(|node| !node.is_dead && !node.is_heard()).count();
+            let absent = view.nodes.iter().filter(|node| !node.is_dead && !node.standing().is_heard()).count();
             for (policy, until) in view.policies.iter().zip(&mut patient_until) {
                 if absent >= usize::from(policy.w) {
                     *until = Instant::now() + SPLIT_PATIENCE;
@@ -216,7 +216,10 @@ fn policy_of(view: &View, key: &StorageKey) -> Policy {
 }
 
 fn reachable_homes(view: &View, key: &StorageKey) -> Vec<usize> {
-    homes(view, key, policy_of(view, key).n).map(usize::from).filter(|home| view.nodes[*home].is_heard()).collect()
+    homes(view, key, policy_of(view, key).n)
+        .map(usize::from)
+        .filter(|home| view.nodes[*home].standing().is_heard())
+        .collect()
 }
 
 /// This node's position among the key's reachable home nodes.

@@ -9,14 +9,16 @@
 
 mod executor;
 
-use super::request::placement::{has_learners, homes, other_homes, policy};
+use super::request::placement::{has_learners, homes, other_homes, policy, unrelated_outages};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
 use crate::dynamo::first_home::{Choice, Contact, Generation, Home, Leases, TICK};
+use crate::dynamo::ledger::Absent;
 use crate::dynamo::message::operation::Operation;
 use crate::dynamo::message::probe::{Probe, ProbeReply};
-use crate::dynamo::transaction::homes::Homes;
+use crate::dynamo::standing::Standing;
+use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::membership::Membership;
 use crate::membership::view::{Node, View};
 use crate::replica::Replica;
@@ -26,7 +28,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -53,6 +55,8 @@ pub struct FirstHomes {
     pub takeovers: AtomicU64,
     /// How often a peer has fallen silent.
     pub(super) silences: AtomicU64,
+    /// A copy of [`Leases::cannot_call`] that can be read without the lock.
+    cannot_call: AtomicBool,
 }
 
 struct State {
@@ -122,6 +126,7 @@ impl FirstHomes {
             origin: Instant::now(),
             takeovers: AtomicU64::new(0),
             silences: AtomicU64::new(0),
+            cannot_call: AtomicBool::new(false),
         })
     }
 
@@ -181,6 +186,10 @@ impl FirstHomes {
                 homes.retain(|home| !home.is_distant);
                 others.retain(|home| !home.is_distant);
             }
+            if !policy.uses_majorities() {
+                // Only the leases order such writes.
+                homes.iter_mut().for_each(|home| home.is_lagging = false);
+            }
             match state.leases.choose(&homes, &others, now, cannot_wait) {
                 Choice::At(node) => {
                     assignment.keys.entry((key.token(), key.database())).or_insert(node);
@@ -228,37 +237,54 @@ impl FirstHomes {
         })
     }
 
-    /// Whether a node is unreachable or silent. Each call may start a probe, whose result only a later call sees.
-    pub(super) fn is_skipped(self: &Arc<Self>, view: &View, node: u16) -> bool {
-        self.with_leases(|leases, now| leases.is_skipped(&home(view, node, &[]), now))
-    }
-
-    /// Like [`FirstHomes::is_skipped`], but also tells whether the node is overdue.
+    /// How recently a node has answered a probe. Each call may start one, whose result only a later call sees.
     pub(super) fn contact(self: &Arc<Self>, view: &View, node: u16) -> Contact {
         self.with_leases(|leases, now| leases.contact(&home(view, node, &[]), now))
     }
 
-    /// See [`Leases::is_silent`].
-    pub(super) fn is_silent(&self, node: NodeTag) -> bool {
-        self.state.lock().leases.is_silent(node)
+    /// Whether this node cannot call several peers that can call it. It then leaves its groups to their recoveries.
+    pub(super) fn cannot_call(&self) -> bool {
+        self.cannot_call.load(Relaxed)
     }
 
-    /// Whether a node is silent or has a stalled disk, and all other nodes are up.
-    pub(super) fn is_replaceable(&self, target: NodeTag) -> bool {
+    /// Whether a majority of each key's home nodes can call this node, but not the other way round. This node could not
+    /// recover a group that holds those keys, and that majority does not need it.
+    pub(super) fn cannot_call_homes(&self, keys: &[StorageKey]) -> bool {
+        self.cannot_call() && {
+            let (view, state) = (self.membership.glance(), self.state.lock());
+            let is_one_way = |node: &u16| state.leases.is_one_way(view.nodes[usize::from(*node)].tag);
+            keys.iter().all(|key| {
+                let n = view.policies[usize::from(key.database())].n;
+                homes(&view, key, n).filter(is_one_way).count() >= majority(n.into())
+            })
+        }
+    }
+
+    /// Whether a node has stopped working while all others work, apart from those whose absence does not matter.
+    pub(super) fn is_replaceable(&self, target: NodeTag, absent: &Absent) -> bool {
         let view = self.membership.glance();
-        let is_stuck = |node: &Node| self.is_silent(node.tag) || node.health.is_stalled();
-        let is_up = |node: &Node| node.is_reachable() && !is_stuck(node);
-        view.index_of_tag(target).is_some_and(|at| is_stuck(&view.nodes[at]))
-            && view.nodes.iter().all(|node| node.tag == target || node.is_dead || is_up(node))
+        let matters = |node: &&Node| node.tag != target && !node.is_dead && !absent.contains(&node.tag);
+        view.index_of_tag(target).is_some_and(|at| !view.nodes[at].standing().is_working())
+            && view.nodes.iter().filter(matters).all(|node| node.standing().is_working())
+    }
+
+    /// The lost nodes that store none of these keys.
+    pub(super) fn absent_for<'a>(&self, keys: impl IntoIterator<Item = &'a StorageKey>) -> Absent {
+        unrelated_outages(&self.membership.glance(), keys.into_iter().map(|key| (key.token(), key.database())))
     }
 
     /// Runs work that depends on particular nodes, and cancels it if one of them becomes replaceable. Work that holds a
     /// lock would otherwise delay the other nodes until its calls time out.
-    pub(super) async fn unless_replaced<T>(&self, nodes: &[NodeTag], work: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn unless_replaced<T>(
+        &self,
+        nodes: &[NodeTag],
+        absent: Absent,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
         let mut work = Box::pin(work);
         loop {
             match timeout(REPLACEMENT_CHECK, &mut work).await {
-                Err(_) if !nodes.iter().any(|node| self.is_replaceable(*node)) => {}
+                Err(_) if !nodes.iter().any(|node| self.is_replaceable(*node, &absent)) => {}
                 result => return result.ok(),
             }
         }
@@ -326,8 +352,16 @@ impl FirstHomes {
         self.observe(&mut state);
         let now = self.origin.elapsed();
         let result = step(&mut state.leases, now);
-        let probes = state.leases.take_probes(now);
+        let (probes, cannot_call) = (state.leases.take_probes(now), state.leases.cannot_call());
+        let has_begun = cannot_call && !self.cannot_call();
+        self.cannot_call.store(cannot_call, Relaxed);
         drop(state);
+        if has_begun {
+            tracing::warn!(
+                "other nodes can reach this one, but its own requests to them get no response, so they now coordinate \
+                 the writes to its keys; check the firewall rules for its outgoing connections"
+            );
+        }
         self.send(probes);
         result
     }
@@ -356,9 +390,20 @@ impl FirstHomes {
             let first_homes = self.clone();
             spawn(async move {
                 let reply = first_homes.ask(to, probe).await;
-                first_homes.with_leases(|leases, now| leases.answered(to, reply, now));
+                first_homes.with_leases(|leases, now| {
+                    leases.answered(to, reply, now);
+                    first_homes.publish_silence(leases, to);
+                });
                 first_homes.changed.notify_waiters();
             });
+        }
+    }
+
+    /// Updates a peer's standing. The caller holds the lock, which keeps the updates in order.
+    fn publish_silence(&self, leases: &Leases, peer: NodeTag) {
+        let view = self.membership.glance();
+        if let Some(at) = view.index_of_tag(peer) {
+            view.nodes[at].health.set_misses_probe(leases.is_silent(peer));
         }
     }
 
@@ -383,7 +428,13 @@ impl FirstHomes {
             }
             // A tick that takes much longer than planned means that this node was not running, which says nothing about
             // the peer.
-            if self.state.lock().leases.waited(to, since.elapsed().min(2 * TICK)) {
+            let has_fallen_silent = {
+                let leases = &mut self.state.lock().leases;
+                let has_fallen_silent = leases.waited(to, since.elapsed().min(2 * TICK));
+                self.publish_silence(leases, to);
+                has_fallen_silent
+            };
+            if has_fallen_silent {
                 self.silences.fetch_add(1, Relaxed);
                 self.changed.notify_waiters();
             }
@@ -399,9 +450,11 @@ fn may_be_regional(view: &View, copies: usize) -> bool {
 
 fn home(view: &View, at: u16, avoid: &[NodeTag]) -> Home {
     let node = &view.nodes[usize::from(at)];
+    let standing = node.standing();
     Home {
         tag: node.tag,
-        is_reachable: node.is_reachable() && !avoid.contains(&node.tag),
+        is_lagging: standing == Standing::Lagging,
+        is_reachable: standing < Standing::Unreachable && !avoid.contains(&node.tag),
         is_connecting: node.health.link_since_ms() == 0,
         is_leaving: node.is_leaving(),
         is_distant: node.is_distant,

@@ -10,10 +10,12 @@ use super::first_homes::FirstHomes;
 use super::ledger::SharedLedger;
 use super::peers::Peers;
 use crate::domain::causality::NodeTag;
-use crate::dynamo::ledger::conclude;
+use crate::dynamo::ledger::{Absent, conclude};
 use crate::dynamo::message::data_plane::RequestKind;
-use crate::dynamo::message::failover::{Fate, Report, Request, put_trailer};
+use crate::dynamo::message::failover::{Fate, IN_DOUBT, Report, Request, put_trailer};
 use crate::dynamo::message::transaction::{RequestId, decode};
+use crate::membership::view::Node;
+use crate::peer::handshake::Level;
 use crate::peer::link::{CallError, Link};
 use crate::runtime::env::{catch_panic, random_u64, spawn};
 use crate::util::codec::body::Body;
@@ -77,8 +79,11 @@ struct Waiting {
     count: u64,
     effects: Effects,
     sent: Instant,
-    /// When the call failed.
+    absent: Absent,
+    /// When the call failed, or returned a response that was in doubt.
     failed: Option<Instant>,
+    /// That response. It counts unless the other nodes know better.
+    doubtful_response: Option<Bytes>,
     /// Weak, because the callback refers to the coordinator. The call owns it, and then a task if the call has failed.
     done: Weak<Done>,
     /// Ends that task when it is dropped.
@@ -113,7 +118,12 @@ impl Waiting {
                 if matches!(fate, Some(Fate::Ran(_))) && !holders.contains(node) {
                     holders.push(*node);
                 }
-                if *node == target { of_target = fate } else { of_others.push(fate) }
+                if *node == target {
+                    let has_given_up = self.doubtful_response.is_some() && !fate.is_some_and(Fate::is_certain);
+                    of_target = if has_given_up { Some(&Fate::Unknown) } else { fate };
+                } else if !self.absent.contains(node) {
+                    of_others.push(fate);
+                }
             }
             fates.push(conclude(of_target, &of_others));
         }
@@ -131,9 +141,13 @@ impl Forwards {
         self: &Arc<Self>,
         link: &Link,
         (mut body, count, effects): (Body, usize, Effects),
+        mut absent: Absent,
         time: Duration,
         done: Box<dyn FnOnce(Forwarded) + Send>,
     ) -> RequestId {
+        if !absent.is_empty() && !self.peers.membership.all_support(Level::V6) {
+            absent.clear();
+        }
         let (target, sent, count) = (link.peer().tag(), Instant::now(), count as u64);
         let done = Arc::new(Mutex::new(Some(done)));
         let id = {
@@ -144,12 +158,23 @@ impl Forwards {
             let floor = stream.waiting.first_key_value().map_or(number, |(first, _)| *first);
             stream.waiting.insert(
                 number,
-                Waiting { count, effects, sent, failed: None, done: Arc::downgrade(&done), _keeper: None },
+                Waiting {
+                    count,
+                    effects,
+                    sent,
+                    absent: absent.clone(),
+                    failed: None,
+                    doubtful_response: None,
+                    done: Arc::downgrade(&done),
+                    _keeper: None,
+                },
             );
             RequestId { stream: stream.id, number, floor }
         };
-        if let Effects::Recorded(kind) = effects {
-            put_trailer(&mut body, kind, &id);
+        match effects {
+            Effects::Recorded(kind) if absent.is_empty() => put_trailer(&mut body, kind, &id),
+            Effects::Recorded(kind) => put_trailer(&mut body, kind, &(id, absent)),
+            Effects::None | Effects::Unrecorded => {}
         }
         let forwards = Arc::downgrade(self);
         let responded = move |result| {
@@ -171,16 +196,22 @@ impl Forwards {
             node.health.late();
             node.health.heard(waiting.sent.elapsed());
         }
-        if let (Err(CallError::Late | CallError::Lost), Effects::Recorded(_)) = (&result, waiting.effects) {
+        let doubtful_response =
+            result.as_ref().ok().filter(|body| body.first() == Some(&IN_DOUBT)).map(|body| body.slice(1..));
+        let is_open = doubtful_response.is_some() || matches!(result, Err(CallError::Late | CallError::Lost));
+        if is_open && matches!(waiting.effects, Effects::Recorded(_)) {
             let (keeper, ended) = oneshot::channel();
             spawn(async move { drop((ended.await, done)) });
-            stream.waiting.insert(number, Waiting { failed: Some(Instant::now()), _keeper: Some(keeper), ..waiting });
+            stream.waiting.insert(
+                number,
+                Waiting { failed: Some(Instant::now()), doubtful_response, _keeper: Some(keeper), ..waiting },
+            );
             return self.start_resolving(target, stream);
         }
         drop(streams);
         match result {
             // A node that is still starting sends an empty response.
-            Ok(body) if !body.is_empty() => waiting.finish(Forwarded::Answered(body)),
+            Ok(body) if !body.is_empty() => waiting.finish(Forwarded::Answered(doubtful_response.unwrap_or(body))),
             Err(CallError::Late | CallError::Lost) if waiting.effects != Effects::None => waiting.end(Fate::Unknown),
             _ => waiting.end(Fate::NotRun),
         }
@@ -218,7 +249,12 @@ impl Forwards {
         loop {
             let changed = self.first_homes.changed.notified();
             for (target, stream) in &mut *self.streams.lock() {
-                if !stream.waiting.is_empty() && self.first_homes.is_replaceable(*target) {
+                if stream
+                    .waiting
+                    .values()
+                    .next_back()
+                    .is_some_and(|last| self.first_homes.is_replaceable(*target, &last.absent))
+                {
                     self.start_resolving(*target, stream);
                 }
             }
@@ -253,16 +289,17 @@ impl Forwards {
                     Effects::Recorded(_) => waiting.fates(number, target, &reports),
                     Effects::Unrecorded => continue,
                 };
+                let is_certain = fates.iter().all(Fate::is_certain);
                 let is_final = match waiting.failed {
                     Some(failed) => !fates.contains(&Fate::Pending) || failed.elapsed() >= self.peers.lock_wait_max(),
-                    None => fates.iter().all(|fate| matches!(fate, Fate::NotRun | Fate::Ran(_))),
+                    None => is_certain,
                 };
                 if is_final {
                     // Once the entry is gone, a late response would drop the callback.
                     let done = waiting.done.upgrade();
-                    ended.extend(
-                        stream.waiting.remove(&number).map(|waiting| (waiting, Forwarded::Lost(fates, holders), done)),
-                    );
+                    let response = waiting.doubtful_response.clone().filter(|_| !is_certain);
+                    let result = response.map_or(Forwarded::Lost(fates, holders), Forwarded::Answered);
+                    ended.extend(stream.waiting.remove(&number).map(|waiting| (waiting, result, done)));
                 }
             }
         }
@@ -272,9 +309,12 @@ impl Forwards {
 
     /// The last request to resolve, and when the oldest recorded write up to it was sent.
     fn choose_fence(&self, target: NodeTag) -> Option<(RequestId, Option<Instant>)> {
-        let (is_replaceable, mut streams) = (self.first_homes.is_replaceable(target), self.streams.lock());
+        let mut streams = self.streams.lock();
         let stream = streams.get_mut(&target)?;
-        let is_due = |one: &Waiting| one.failed.is_some() || (is_replaceable && one.effects != Effects::Unrecorded);
+        let is_due = |one: &Waiting| {
+            one.failed.is_some()
+                || (one.effects != Effects::Unrecorded && self.first_homes.is_replaceable(target, &one.absent))
+        };
         let end = stream.waiting.iter().rfind(|(_, waiting)| is_due(waiting)).map(|(first, last)| first + last.count);
         stream.is_being_resolved = end.is_some();
         let (end, floor) = (end?, *stream.waiting.keys().next()?);
@@ -283,8 +323,8 @@ impl Forwards {
         Some((RequestId { stream: stream.id, number: end - 1, floor }, writes.map(|(_, waiting)| waiting.sent).min()))
     }
 
-    /// Fences a stream at all nodes. Returns once the target has reported on the time since `oldest`, or all other nodes
-    /// have responded.
+    /// Fences a stream at all nodes. Returns once the target knows all fates since `oldest`, or all other nodes that are
+    /// not lost have responded.
     async fn fence(&self, target: NodeTag, last: RequestId, oldest: Instant) -> Reports {
         let (view, time) = (self.peers.view(), self.peers.request_timeout());
         let (mut reports, mut calls) = (Reports::new(), FuturesUnordered::new());
@@ -293,15 +333,19 @@ impl Forwards {
             reports.push((node.tag, None));
             calls.push(async move {
                 let report = match &node.link {
-                    Some(_) if !node.is_heard() => None,
+                    Some(_) if !node.standing().is_heard() => None,
                     Some(link) => link.ask(Request::Fence(last).body(), time).await.ok().and_then(|body| decode(&body)),
                     None => timeout(time, self.ledger.fence(last)).await.ok().flatten(),
                 };
                 (at, report)
             });
         }
-        let mut missing = reports.iter().filter(|(node, _)| *node != target).count();
-        while missing > 0
+        // A target that still responds may know what a lost node would have reported.
+        let needs_target = view.index_of_tag(target).is_some_and(|at| view.nodes[at].standing().is_working());
+        let is_awaited =
+            |node: &&Node| node.tag != target && !node.is_dead && (needs_target || !node.standing().is_lost());
+        let mut missing: Vec<NodeTag> = view.nodes.iter().filter(is_awaited).map(|node| node.tag).collect();
+        while !missing.is_empty()
             && let Some((at, report)) = calls.next().await
         {
             let Some((report, since)) = report
@@ -309,10 +353,10 @@ impl Forwards {
             else {
                 continue;
             };
+            let is_certain = since <= oldest && report.fates.iter().all(|(_, fate)| fate.is_certain());
             reports[at].1 = Some((since, report));
-            if reports[at].0 != target {
-                missing -= 1;
-            } else if since <= oldest {
+            missing.retain(|node| *node != reports[at].0);
+            if reports[at].0 == target && is_certain {
                 break;
             }
         }

@@ -8,19 +8,22 @@
 
 use super::peers::Peers;
 use crate::domain::causality::NodeTag;
-use crate::dynamo::ledger::{Attempt, Ledger, REPLY_BYTES_MAX};
-use crate::dynamo::message::failover::{Report, Request};
+use crate::dynamo::ledger::{Absent, Attempt, Ledger, REPLY_BYTES_MAX};
+use crate::dynamo::message::failover::{IN_DOUBT, Report, Request, take_trailer};
 use crate::dynamo::message::forward::answer_body;
 use crate::dynamo::message::operation::{Operation, Outcome};
 use crate::dynamo::message::transaction::{Record, RequestId, decode, encode};
+use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
+use crate::util::codec::Damaged;
 use bytes::Bytes;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -36,11 +39,33 @@ pub struct Ticket {
     pub id: RequestId,
     /// Set if a transaction could not start here, so that its origin should run it.
     pub is_declined: AtomicBool,
+    /// The nodes that the origin will not ask about the request.
+    absent: Absent,
+    is_in_doubt: AtomicBool,
 }
 
 impl Ticket {
-    pub(super) fn new(origin: NodeTag, id: RequestId) -> Arc<Ticket> {
-        Arc::new(Ticket { origin, id, is_declined: AtomicBool::new(false) })
+    /// Removes the ticket from the end of a request.
+    pub(super) fn take(origin: NodeTag, body: &mut Bytes) -> Result<Arc<Ticket>, Damaged> {
+        let (id, absent) = take_trailer(body).map(|id| (id, Absent::new())).or_else(|_| take_trailer(body))?;
+        Ok(Arc::new(Ticket { origin, id, absent, is_declined: false.into(), is_in_doubt: false.into() }))
+    }
+
+    /// Whether the origin would find the request's record at any of these acceptors.
+    pub(super) fn may_be_recorded_at(&self, mut acceptors: impl Iterator<Item = NodeTag>) -> bool {
+        self.absent.is_empty() || !acceptors.any(|node| self.absent.contains(&node))
+    }
+
+    /// Records that this node could not find out whether a write of the request has taken effect.
+    pub(super) fn set_in_doubt(&self) {
+        self.is_in_doubt.store(true, Relaxed);
+    }
+
+    /// Marks a response if the origin should ask the other nodes about the request.
+    pub(super) fn mark(&self, response: &mut Vec<u8>, peers: &Peers) {
+        if self.is_in_doubt.load(Relaxed) && !response.is_empty() && peers.membership.all_support(Level::V6) {
+            response.insert(0, IN_DOUBT);
+        }
     }
 
     /// The ID of an operation, unless it is a read.

@@ -142,14 +142,13 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) -> Result<(), Damaged> {
     use RequestKind as Kind;
     let (kind, mut body) = (Kind::from_byte(frame[1]).ok_or(Damaged::Malformed("kind of request"))?, frame.slice(2..));
-    let (kind, id, trailer) = match kind {
-        Kind::TaggedForward => (Kind::Forward, Some(take_trailer(&mut body)?), Trailer::default()),
-        Kind::TaggedExecute => (Kind::Execute, Some(take_trailer(&mut body)?), Trailer::default()),
+    let (kind, ticket, trailer) = match kind {
+        Kind::TaggedForward => (Kind::Forward, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
+        Kind::TaggedExecute => (Kind::Execute, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
         Kind::RecordedDraft => (Kind::Draft, None, Trailer { records: take_trailer(&mut body)?, cutoffs: Vec::new() }),
         Kind::RenewingDraft => (Kind::Draft, None, take_trailer(&mut body)?),
         kind => (kind, None, Trailer::default()),
     };
-    let ticket = id.map(|id| Ticket::new(from.tag(), id));
     if let Kind::Put | Kind::Draft | Kind::PutLocked | Kind::Forward | Kind::ForwardLocked | Kind::Transaction = kind {
         node.write_gate.note_writer(from.tag());
     }
@@ -265,8 +264,10 @@ fn run_forwarded(
     spawn(async move {
         let _epoch = epoch;
         let outcomes =
-            answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks, ticket))).await;
-        answer.send(forward::answer_body(&outcomes));
+            answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks, ticket.clone()))).await;
+        let mut response = forward::answer_body(&outcomes);
+        ticket.inspect(|ticket| ticket.mark(&mut response, &coordinator.peers));
+        answer.send(response);
     });
 }
 

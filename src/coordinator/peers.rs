@@ -1,8 +1,8 @@
 //! The coordinator's view of the other nodes, and the time limits that depend on its distance from them.
 
-use super::request::read_budget::time_to_move;
 use crate::membership::Membership;
 use crate::membership::view::View;
+use crate::peer::link::time_to_move;
 use arc_swap::Guard;
 use bytes::Bytes;
 use std::sync::Arc;

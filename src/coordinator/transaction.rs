@@ -173,8 +173,10 @@ impl Transaction {
             publish(&coordinator, &caller);
         }
         let mut writes = TransactionWrites::take(&coordinator.interests, &self.open, &caller).filter(|_| !is_visible);
+        let ticket = self.open.ticket.clone();
         let commit: Commit = Box::pin(async move {
-            let replicas = commit.await.inspect_err(|_| {
+            let replicas = commit.await.inspect_err(|failure| {
+                ticket.filter(|_| *failure == Failure::InDoubt).inspect(|ticket| ticket.set_in_doubt());
                 coordinator.stats.transactions_aborted.fetch_add(is_counted.into(), Relaxed);
                 writes.iter_mut().for_each(TransactionWrites::unsettle);
             })?;

@@ -336,24 +336,24 @@ impl Mutation {
 
 thread_local! {
     static MUTATION: Cell<Option<Mutation>> = const { Cell::new(None) };
-    static ARE_WRITES_LARGE: Cell<bool> = const { Cell::new(false) };
+    static ARE_WRITES_DIRECT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Sets the active mutation of this thread.
 pub fn mutate(mutation: Option<Mutation>) {
     MUTATION.set(mutation);
-    ARE_WRITES_LARGE.set(false);
+    ARE_WRITES_DIRECT.set(false);
 }
 
-/// Makes every write without a draft take the route of large writes, until the next call of [`mutate`].
-pub fn treat_writes_as_large() {
-    ARE_WRITES_LARGE.set(true);
+/// Makes every write without a draft skip its transaction, as in a network partition, until the next call of [`mutate`].
+pub fn store_writes_directly() {
+    ARE_WRITES_DIRECT.set(true);
 }
 
-/// Whether a simulation has called [`treat_writes_as_large`].
+/// Whether a simulation has called [`store_writes_directly`].
 #[inline]
-pub fn are_writes_large() -> bool {
-    is_simulated() && ARE_WRITES_LARGE.get()
+pub fn are_writes_direct() -> bool {
+    is_simulated() && ARE_WRITES_DIRECT.get()
 }
 
 /// Whether this mutation is active.

@@ -14,11 +14,14 @@
 //! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`). Only the
 //!   nodes of one region are compared, because distance is no fault.
 //! - If a majority of the home nodes is in its own region, a first home waits for the others only when it takes up the
-//!   role, or resumes it after a pause. A slow link between the regions then delays no write.
+//!   role, or resumes it after a pause. A slow link between the regions then delays no write. The same applies to a
+//!   peer behind a narrow link.
+//! - A node that cannot call its peers reports itself as unavailable (`one_way`).
 //! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe
 //!   carries the duration of its lease, so a node never skips a peer that still relies on one.
 
 mod executor;
+mod one_way;
 mod renewal;
 mod slow_peers;
 mod step_back;
@@ -26,6 +29,7 @@ mod step_back;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::probe::{Feedback, Probe, ProbeReply, Role, Status};
+use one_way::OneWayPeers;
 use renewal::Renewal;
 use slow_peers::SlowPeers;
 use std::collections::BTreeMap;
@@ -60,6 +64,14 @@ pub struct Home {
     pub is_leaving: bool,
     /// Whether it is in another region.
     pub is_distant: bool,
+    /// Whether its probes wait behind a backlog on its link.
+    pub is_lagging: bool,
+}
+
+impl Home {
+    fn is_near(&self) -> bool {
+        !self.is_distant && !self.is_lagging
+    }
 }
 
 /// Where a write runs.
@@ -89,7 +101,7 @@ pub enum Contact {
 pub type Generation = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum LeaseState {
     Skipped,
     Unknown,
     /// The peer is available and its lease still holds, but it may have stopped, so nothing is forwarded to it.
@@ -106,7 +118,7 @@ struct Lease {
     /// When the lease expires. This is at most one timeout after the probe was sent, because the peer may skip this
     /// node from then on.
     until: Duration,
-    /// When the peer becomes [overdue](Standing::Overdue).
+    /// When the peer becomes [overdue](LeaseState::Overdue).
     overdue_at: Duration,
     is_granted: bool,
 }
@@ -141,8 +153,8 @@ struct Peer {
     /// A peer that is [connecting](Home::is_connecting) is not skipped before this time.
     connects_by: Duration,
     is_distant: bool,
-    /// Until this time, a local majority needs no lease from this distant peer. Every renewal extends it, so it runs out
-    /// only if this node is paused or idle.
+    /// Until this time, a local majority needs no lease from this peer if it is distant or lagging. Every renewal
+    /// extends it, so it runs out only if this node is paused or idle.
     waived_until: Duration,
 }
 
@@ -163,6 +175,7 @@ pub struct Leases {
     renew_until: Duration,
     slow_peers: SlowPeers,
     step_back: StepBack,
+    one_way: OneWayPeers,
 }
 
 impl Leases {
@@ -181,6 +194,7 @@ impl Leases {
             renew_until: Duration::ZERO,
             slow_peers: SlowPeers::default(),
             step_back: StepBack::default(),
+            one_way: OneWayPeers::default(),
         }
     }
 
@@ -202,7 +216,7 @@ impl Leases {
 
     /// Updates this node's status. Call it before [`Leases::choose`] and [`Leases::probed`].
     pub fn observe(&mut self, ring: u64, is_able: bool) {
-        let is_available = is_able && !self.has_stepped_back();
+        let is_available = is_able && !self.has_stepped_back() && !self.cannot_call();
         if (self.status.ring, self.status.is_available) == (ring, is_available) {
             return;
         }
@@ -217,40 +231,40 @@ impl Leases {
     /// the other ring during a ring change. A caller that `cannot_wait` any longer never gets [`Choice::Wait`].
     pub fn choose(&mut self, homes: &[Home], other_homes: &[Home], now: Duration, cannot_wait: bool) -> Choice {
         let (mut first, mut standby, mut lacks_lease) = (None, None, false);
-        let has_local_majority = || 2 * homes.iter().filter(|home| !home.is_distant).count() > homes.len();
+        let has_local_majority = || 2 * homes.iter().filter(|home| home.is_near()).count() > homes.len();
         for home in homes {
-            match self.standing(home, now) {
-                Standing::Skipped => {}
-                standing
-                    if home.is_distant
+            match self.lease_state(home, now) {
+                LeaseState::Skipped => {}
+                state
+                    if !home.is_near()
                         && first == Some(Choice::At(self.me))
                         && now < self.peer(home.tag, now).waived_until
                         && has_local_majority() =>
                 {
-                    self.peer(home.tag, now).was_skipped |= standing.lacks_lease();
+                    self.peer(home.tag, now).was_skipped |= state.lacks_lease();
                 }
-                Standing::Known { is_available, is_granted } => {
+                LeaseState::Known { is_available, is_granted } => {
                     let place = if is_available { &mut first } else { &mut standby };
                     place.get_or_insert(Choice::At(home.tag));
                     lacks_lease |= !is_granted;
                 }
-                standing @ (Standing::Unknown | Standing::Overdue) => {
+                state @ (LeaseState::Unknown | LeaseState::Overdue) => {
                     first.get_or_insert(Choice::Wait);
-                    lacks_lease |= standing.lacks_lease();
+                    lacks_lease |= state.lacks_lease();
                 }
             }
         }
         let mut choice = first.or(standby).unwrap_or(Choice::Anywhere);
         if choice == Choice::At(self.me) {
             for home in other_homes {
-                lacks_lease |= self.standing(home, now).lacks_lease();
+                lacks_lease |= self.lease_state(home, now).lacks_lease();
             }
             choice = if lacks_lease { Choice::Wait } else { choice };
         }
-        let (me, timeout) = (self.me, self.timeout);
+        let (me, waived_until) = (self.me, now + self.timeout);
         for home in homes.iter().chain(other_homes).filter(|home| home.tag != me) {
             match choice {
-                Choice::Wait if cannot_wait && self.standing(home, now).may_block() => {
+                Choice::Wait if cannot_wait && self.lease_state(home, now).may_block() => {
                     let peer = self.peer(home.tag, now);
                     (peer.is_overruled, peer.connects_by) = (true, now);
                 }
@@ -260,15 +274,15 @@ impl Leases {
                 Choice::At(node) if node == me => {
                     let peer = self.peer(home.tag, now);
                     peer.was_skipped |= peer.is_silent || peer.is_overruled || !home.is_reachable;
-                    if home.is_distant {
-                        peer.waived_until = now + timeout;
-                    }
+                    peer.waived_until = waived_until;
                 }
                 _ => {}
             }
         }
         for home in homes.iter().take_while(|home| choice == Choice::At(me) && home.tag != me) {
-            if self.is_skipped(home, now) && !std::mem::replace(&mut self.peer(home.tag, now).is_taken_over, true) {
+            if self.contact(home, now) == Contact::Skipped
+                && !std::mem::replace(&mut self.peer(home.tag, now).is_taken_over, true)
+            {
                 self.taken_over.push(home.tag);
             }
         }
@@ -280,17 +294,22 @@ impl Leases {
         self.peers.get(&tag).is_some_and(|peer| peer.is_silent && peer.probe.is_some())
     }
 
-    /// Whether a node is unreachable or silent.
-    pub fn is_skipped(&mut self, home: &Home, now: Duration) -> bool {
-        self.standing(home, now) == Standing::Skipped
+    /// Whether this node cannot call several peers that can call it.
+    pub fn cannot_call(&self) -> bool {
+        self.one_way.are_several()
+    }
+
+    /// Whether a peer can call this node, but not the other way round.
+    pub fn is_one_way(&self, tag: NodeTag) -> bool {
+        self.one_way.contains(tag)
     }
 
     /// How recently a peer has responded.
     pub fn contact(&mut self, home: &Home, now: Duration) -> Contact {
-        match self.standing(home, now) {
-            Standing::Skipped => Contact::Skipped,
-            Standing::Unknown | Standing::Overdue => Contact::Overdue,
-            Standing::Known { .. } => Contact::Current,
+        match self.lease_state(home, now) {
+            LeaseState::Skipped => Contact::Skipped,
+            LeaseState::Unknown | LeaseState::Overdue => Contact::Overdue,
+            LeaseState::Known { .. } => Contact::Current,
         }
     }
 
@@ -299,13 +318,13 @@ impl Leases {
         let mut standby = None;
         for home in homes {
             let role = if home.tag == self.me { self.step_back.role() } else { self.peer(home.tag, now).feedback.role };
-            match self.standing(home, now) {
-                Standing::Known { .. } if role.is_changing && home.tag == tag => return true,
-                Standing::Known { .. } if role.is_changing => {}
-                Standing::Known { is_available: true, .. } => return home.tag == tag,
-                Standing::Known { .. } => standby = standby.or(Some(home.tag)),
-                Standing::Unknown | Standing::Overdue if home.tag == tag => return true,
-                Standing::Unknown | Standing::Overdue | Standing::Skipped => {}
+            match self.lease_state(home, now) {
+                LeaseState::Known { .. } if role.is_changing && home.tag == tag => return true,
+                LeaseState::Known { .. } if role.is_changing => {}
+                LeaseState::Known { is_available: true, .. } => return home.tag == tag,
+                LeaseState::Known { .. } => standby = standby.or(Some(home.tag)),
+                LeaseState::Unknown | LeaseState::Overdue if home.tag == tag => return true,
+                LeaseState::Unknown | LeaseState::Overdue | LeaseState::Skipped => {}
             }
         }
         standby == Some(tag)
@@ -418,6 +437,11 @@ impl Leases {
         let me = self.me;
         probe.suspects.iter().filter(|tag| **tag != me).for_each(|tag| self.probe_after(*tag, SUSPECT_AFTER, now));
         let is_silent = self.peer(from, now).is_silent;
+        if is_silent || !is_reachable {
+            self.one_way.probed(from, Duration::from_millis(probe.lease_ms), now);
+        } else {
+            self.one_way.reached(from, now);
+        }
         if is_silent || (probe.is_in_use && is_reachable && now >= self.renew_until) {
             self.probe_after(from, TICK, now);
         }
@@ -475,6 +499,7 @@ impl Leases {
             peer.is_silent = false;
             peer.is_overruled &= !is_granted;
             peer.is_taken_over &= !is_granted;
+            self.one_way.reached(from, now);
         }
         self.generation += u64::from(was_interrupted);
         self.slow_peers.record(from, now.saturating_sub(sent_at));
@@ -491,35 +516,39 @@ impl Leases {
         peer
     }
 
-    fn standing(&mut self, home: &Home, now: Duration) -> Standing {
+    fn lease_state(&mut self, home: &Home, now: Duration) -> LeaseState {
         if home.tag == self.me {
-            let known = Standing::Known { is_available: self.status.is_available, is_granted: true };
-            return if home.is_reachable { known } else { Standing::Skipped };
+            let known = LeaseState::Known { is_available: self.status.is_available, is_granted: true };
+            return if home.is_reachable { known } else { LeaseState::Skipped };
         }
         // A request renews a lease only if the background renewal is late.
         let renew_after = self.timeout / 3;
         self.in_use_until = now + IN_USE_FOR;
         let peer = self.keep_renewing(home.tag, now);
         if !home.is_reachable {
-            return if home.is_connecting && now < peer.connects_by { Standing::Unknown } else { Standing::Skipped };
+            return if home.is_connecting && now < peer.connects_by {
+                LeaseState::Unknown
+            } else {
+                LeaseState::Skipped
+            };
         }
         // If a node has announced that it is stopping, a status that still shows it as available is out of date.
         let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));
-        let standing = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
-            _ if peer.is_silent || peer.is_overruled => Standing::Skipped,
+        let state = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
+            _ if peer.is_silent || peer.is_overruled => LeaseState::Skipped,
             Some((status, lease)) if status.is_available && lease.is_granted && now >= lease.overdue_at => {
-                Standing::Overdue
+                LeaseState::Overdue
             }
             Some((Status { is_available, .. }, Lease { is_granted, .. })) => {
-                Standing::Known { is_available, is_granted }
+                LeaseState::Known { is_available, is_granted }
             }
-            None => Standing::Unknown,
+            None => LeaseState::Unknown,
         };
-        let pause = if standing.lacks_lease() { TICK } else { renew_after };
+        let pause = if state.lacks_lease() { TICK } else { renew_after };
         if peer.is_due(pause, now) {
             self.probe_after(home.tag, pause, now);
         }
-        standing
+        state
     }
 
     /// Records a peer's status. Returns false if a later one is already known.
@@ -582,13 +611,13 @@ impl Peer {
     }
 }
 
-impl Standing {
+impl LeaseState {
     fn may_block(self) -> bool {
-        self.lacks_lease() || self == Standing::Overdue
+        self.lacks_lease() || self == LeaseState::Overdue
     }
 
     fn lacks_lease(self) -> bool {
-        matches!(self, Standing::Unknown | Standing::Known { is_granted: false, .. })
+        matches!(self, LeaseState::Unknown | LeaseState::Known { is_granted: false, .. })
     }
 }
 

@@ -8,8 +8,12 @@
 //! # Contract
 //! - A target stores no draft and casts no vote before another node has accepted the same records. The other nodes'
 //!   reports therefore suffice, and so does the target's alone.
+//! - A request may name nodes as *absent*. The target then records it only among acceptors that include none of them, so
+//!   the origin needs no report from those nodes.
+//! - If the target does not know the outcome itself, the origin asks the other nodes too.
 //! - A write that takes any other route is first *claimed* at its origin, which then never repeats it.
 
+use crate::domain::causality::NodeTag;
 use crate::dynamo::message::failover::Fate;
 use crate::dynamo::message::transaction::{GroupId, Record, RequestId};
 use bytes::Bytes;
@@ -26,6 +30,9 @@ const RECORD_BYTES: usize = 160;
 
 /// The group in which a request runs, or `None` for a draft. A request can make several attempts, one at a time.
 pub type Attempt = Option<GroupId>;
+
+/// The nodes that were lost when a request was sent, and store none of its keys.
+pub type Absent = Vec<NodeTag>;
 
 /// One node's records and fences.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -150,11 +157,8 @@ impl Ledger {
 /// Combines what the target and each other node have reported about a fenced request. `None` stands for a node that has
 /// not responded, or may have lost its record.
 pub fn conclude(target: Option<&Fate>, others: &[Option<&Fate>]) -> Fate {
-    if let Some(fate) = target {
-        return fate.clone();
-    }
-    if others.contains(&None) {
-        return Fate::Unknown;
+    if target.is_some_and(Fate::is_certain) || others.contains(&None) {
+        return target.cloned().unwrap_or(Fate::Unknown);
     }
     let weight = |fate: &&Fate| match fate {
         Fate::NotRun => 0,
@@ -162,7 +166,12 @@ pub fn conclude(target: Option<&Fate>, others: &[Option<&Fate>]) -> Fate {
         Fate::Pending => 2,
         Fate::Ran(_) => 3,
     };
-    others.iter().flatten().copied().max_by_key(weight).cloned().unwrap_or(Fate::Unknown)
+    let fates = || others.iter().flatten().copied();
+    // A target that has abandoned a draft has withdrawn its vote, so one acceptance is no longer a majority.
+    if target == Some(&Fate::Unknown) && fates().filter(|fate| matches!(fate, Fate::Ran(_))).count() == 1 {
+        return if fates().any(|fate| *fate == Fate::Pending) { Fate::Pending } else { Fate::Unknown };
+    }
+    fates().max_by_key(weight).cloned().unwrap_or(Fate::Unknown)
 }
 
 #[cfg(test)]
@@ -191,6 +200,17 @@ mod tests {
         ledger.end_group(first, false);
         assert_eq!(ledger.fates(records[0].id), [(1, Fate::Ran("reply".into()))]);
         assert_eq!([first, second].map(|group| ledger.is_committed(group)), [false, true]);
+    }
+
+    #[test]
+    fn the_other_nodes_decide_what_the_target_does_not_know() {
+        let (not_run, ran) = (Fate::NotRun, Fate::Ran("reply".into()));
+        for target in [Fate::Unknown, Fate::Pending] {
+            assert_eq!(conclude(Some(&target), &[Some(&not_run); 2]), not_run);
+            assert_eq!(conclude(Some(&target), &[Some(&ran); 2]), ran);
+            assert_eq!(conclude(Some(&target), &[Some(&not_run), None]), target);
+        }
+        assert_eq!(conclude(Some(&Fate::Unknown), &[Some(&not_run), Some(&ran)]), Fate::Unknown);
     }
 
     #[test]

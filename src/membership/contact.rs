@@ -2,7 +2,7 @@
 //!
 //! The failure detector probes one node at a time, so it takes many seconds to notice that all of them are gone. This
 //! module therefore sends heartbeats of its own. Each response also lists the nodes that the peer cannot hear, which
-//! distinguishes a [network partition](Node::is_lost) from a fault of this node.
+//! distinguishes a [network partition](crate::dynamo::standing::Standing::is_lost) from a fault of this node.
 //!
 //! # Contract
 //! - A node is *cut off* if the nodes that respond to it make up neither a read quorum nor a write quorum of database 0.
@@ -38,6 +38,9 @@ const SILENCE_MIN: Duration = Duration::from_millis(500);
 /// The timeout of a heartbeat call. It is long, because an overdue call makes the link reconnect.
 const HEARTBEAT_TIME_MAX: Duration = Duration::from_secs(30);
 
+/// For how many ticks a peer counts as lagging after its link was last congested.
+const LAGGING_TICKS: u32 = 10;
+
 /// The most partitions that are examined for a strict quorum.
 const SAMPLED_PARTITIONS: u32 = 256;
 
@@ -48,6 +51,8 @@ struct Symptoms {
     unanswered: u32,
     unreachable: u32,
     suspected: u32,
+    /// Unlike the others, this count runs down.
+    lagging: u32,
 }
 
 impl Symptoms {
@@ -121,6 +126,8 @@ impl Membership {
                 symptoms.observe(node, link.unheard_since());
                 let is_silent = symptoms.unanswered.max(symptoms.unreachable) >= limit;
                 node.health.set_contact(is_silent, symptoms.suspected >= limit);
+                symptoms.lagging = if link.is_congested() { LAGGING_TICKS } else { symptoms.lagging.saturating_sub(1) };
+                node.health.set_lagging(symptoms.lagging > 0);
                 peers.insert(node.id, symptoms);
             }
             // One overdue peer may be the first sign of a partition, so all peers are asked at once.
@@ -160,7 +167,7 @@ impl Membership {
         let view = self.view();
         // The channel holds at most one response from each node.
         let (sender, mut responses) = mpsc::unbounded_channel();
-        for (at, node) in view.nodes.iter().enumerate().filter(|(_, node)| node.responds() && node.is_reachable()) {
+        for (at, node) in view.nodes.iter().enumerate().filter(|(_, node)| node.standing().is_heard()) {
             let (Some(link), sender) = (&node.link, sender.clone()) else { continue };
             let done = move |response: Result<_, _>| _ = sender.send((at, response.is_ok()));
             link.call(Control::Ping.encode_probe(), self.silence_max(), Box::new(done));

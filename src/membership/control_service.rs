@@ -26,7 +26,13 @@ impl Membership {
             Control::Disk(state) => return answer(self.heard_disk(from, state).encode()),
             Control::AskOutage => return answer(Control::Outage(*self.outage.lock()).encode()),
             Control::Heartbeat => {
-                let unheard = self.glance().nodes.iter().filter(|node| !node.is_heard()).map(|node| node.tag).collect();
+                let unheard = self
+                    .glance()
+                    .nodes
+                    .iter()
+                    .filter(|node| !node.standing().is_heard())
+                    .map(|node| node.tag)
+                    .collect();
                 return answer(Control::Unheard(unheard).encode());
             }
             // Bypass the queue, because a delay would distort the clock reading.

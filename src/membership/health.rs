@@ -1,4 +1,4 @@
-//! The health of one peer: whether it is reachable now, and how fast it responds (Dynamo paper §4.8.3).
+//! Collects the observations from which a peer's [`Standing`] is derived (Dynamo paper §4.8.3).
 //!
 //! Direct evidence overrides gossip, because a node with a bad network reports healthy nodes as down. This node
 //! therefore treats a peer as reachable, whatever other nodes report, until the peer has missed its own heartbeats or
@@ -12,10 +12,11 @@
 //! down.
 //!
 //! # Contract
-//! Each check on the request path is a single atomic access. Code that sends a request to a peer reports
+//! Each check on the request path takes only atomic loads. Code that sends a request to a peer reports
 //! [`Health::answered`] or [`Health::late`], and reports the response time once per frame.
 
 use crate::dynamo::quorum::latency::Latency;
+use crate::dynamo::standing::{Observations, Standing};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -40,6 +41,8 @@ pub struct Health {
     vouched: AtomicBool,
     suspected: AtomicBool,
     silent: AtomicBool,
+    misses_probe: AtomicBool,
+    lagging: AtomicBool,
     unheard_by_peer: AtomicBool,
     slow: AtomicBool,
     stalled_seconds_left: AtomicU32,
@@ -72,6 +75,8 @@ impl Default for Health {
             vouched: AtomicBool::new(false),
             suspected: AtomicBool::new(false),
             silent: AtomicBool::new(false),
+            misses_probe: AtomicBool::new(false),
+            lagging: AtomicBool::new(false),
             unheard_by_peer: AtomicBool::new(false),
             slow: AtomicBool::new(false),
             stalled_seconds_left: AtomicU32::new(0),
@@ -92,6 +97,30 @@ impl Default for Health {
 }
 
 impl Health {
+    /// Judges the peer.
+    #[inline]
+    pub(super) fn standing(&self) -> Standing {
+        Standing::of(Observations {
+            is_slow: self.slow.load(Ordering::Relaxed),
+            is_lagging: self.lagging.load(Ordering::Relaxed),
+            is_stalled: self.is_stalled(),
+            misses_probe: self.misses_probe.load(Ordering::Relaxed),
+            misses_heartbeats: self.silent.load(Ordering::Relaxed),
+            is_unreachable: !self.is_reachable(),
+            is_unheard_by_peer: self.unheard_by_peer.load(Ordering::Relaxed),
+        })
+    }
+
+    /// Records whether the peer's latest lease probe is overdue.
+    pub fn set_misses_probe(&self, misses_probe: bool) {
+        self.misses_probe.store(misses_probe, Ordering::Relaxed);
+    }
+
+    /// Records whether the peer's link has recently been [congested](crate::peer::link::Link::is_congested).
+    pub(super) fn set_lagging(&self, is_lagging: bool) {
+        self.lagging.store(is_lagging, Ordering::Relaxed);
+    }
+
     /// Whether the failure detector suspects the node or has marked it as down.
     pub fn is_suspected(&self) -> bool {
         self.suspected.load(Ordering::Relaxed) || !self.swim_up.load(Ordering::Relaxed)
@@ -108,11 +137,7 @@ impl Health {
         self.stays_suspected.store(stays_suspected, Ordering::Relaxed);
     }
 
-    /// Whether the latest heartbeat response of another peer has said that it has no contact with this one.
-    pub fn is_unheard_by_peer(&self) -> bool {
-        self.unheard_by_peer.load(Ordering::Relaxed)
-    }
-
+    /// Records whether another peer's latest heartbeat response has said that it has no contact with this one.
     pub(super) fn set_unheard_by_peer(&self, is_unheard: bool) {
         self.unheard_by_peer.store(is_unheard, Ordering::Relaxed);
     }
@@ -221,13 +246,7 @@ impl Health {
         self.typical_us.load(Ordering::Relaxed)
     }
 
-    /// Whether the node has been much slower than the other peers for seconds, if only in some of its responses.
-    /// A node whose disk has stalled counts as slow too, because its copies are falling behind.
-    pub fn is_slow(&self) -> bool {
-        self.slow.load(Ordering::Relaxed) || self.is_stalled()
-    }
-
-    /// Sets the result of [`Health::is_slow`].
+    /// Records whether the node has been much slower than the other peers for seconds, if only in some of its responses.
     pub fn set_slow(&self, is_slow: bool) {
         self.slow.store(is_slow, Ordering::Relaxed);
     }

@@ -15,6 +15,7 @@ use crate::domain::ring_config::{Configuration, MemberList, Phase, Quorums, Ring
 use crate::dynamo::gossip::state::{ClusterState, Member, address};
 use crate::dynamo::gossip::swaps::Places;
 use crate::dynamo::message::control::{Announced, JoinRequest};
+use crate::dynamo::standing::Standing;
 use crate::membership::health::Health;
 use crate::peer::link::Link;
 use std::sync::Arc;
@@ -100,7 +101,17 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether requests can be sent to this node. The local node is always reachable.
+    /// The node's health. The local node is always serving, and one that was declared dead is lost.
+    #[inline]
+    pub fn standing(&self) -> Standing {
+        match self.link {
+            _ if self.is_dead => Standing::Lost,
+            Some(_) => self.health.standing(),
+            None => Standing::Serving,
+        }
+    }
+
+    /// Whether requests can be sent to this node. It is a cheaper test for a standing below [`Standing::Unreachable`].
     pub fn is_reachable(&self) -> bool {
         self.link.is_none() || self.health.is_reachable()
     }
@@ -110,25 +121,14 @@ impl Node {
         self.link.is_none() || self.health.responds()
     }
 
-    /// Whether the node is reachable and responds to heartbeats.
-    pub fn is_heard(&self) -> bool {
-        self.is_reachable() && self.responds()
-    }
-
-    /// Whether neither this node nor the peer that it asked last has contact with the node. The fault is then not just
-    /// this node's own. A node that was declared dead is lost too.
-    pub fn is_lost(&self) -> bool {
-        self.is_dead || (self.health.is_unheard_by_peer() && !self.is_heard())
-    }
-
     /// Whether the node has said that it is about to stop.
     pub fn is_leaving(&self) -> bool {
         self.health.has_left(self.incarnation)
     }
 
-    /// Whether cluster clients are to be sent to the node.
+    /// Whether the node keeps up, and neither gossip nor the node itself says that this is about to change.
     pub fn is_in_service(&self) -> bool {
-        self.is_reachable() && !self.health.is_suspected() && !self.is_leaving() && !self.health.is_stalled()
+        self.standing().keeps_up() && !self.health.is_suspected() && !self.is_leaving()
     }
 
     /// The port where cluster clients find the node.

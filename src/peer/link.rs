@@ -18,7 +18,7 @@
 //! A link never sends a call twice, and is not a failure detector: *up* means only that the TCP connection appears to
 //! be open.
 
-use super::frame::{HEAD_BYTES, Kind};
+use super::frame::{HEAD_BYTES, Kind, PROGRESS_INTERVAL};
 use super::handshake::{Hello, Level};
 use super::inbound_connections::InboundStats;
 use super::outbox::{NotQueued, Outbox, OutgoingFrame, Size};
@@ -45,6 +45,17 @@ mod round_trip;
 
 /// The upper limit on a call's timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// The throughput that even a slow network and disk achieve (16 MB/s).
+const BYTES_PER_MS_MIN: u64 = 16 << 10;
+
+/// A link with fewer unanswered bytes is not congested, however late its responses are.
+const CONGESTED_BYTES_MIN: usize = 256 << 10;
+
+/// The additional time that a request gets for reading or writing this many bytes.
+pub fn time_to_move(bytes: u64) -> Duration {
+    Duration::from_millis(bytes / BYTES_PER_MS_MIN)
+}
 
 /// Receives the outcome of one call.
 pub type Done = Box<dyn FnOnce(Result<Bytes, CallError>) + Send>;
@@ -273,9 +284,12 @@ impl Link {
         self.state.lock().round_trip.is_local()
     }
 
-    /// Records the duration of a call that the peer answers without doing any work.
+    /// Records the duration of a call that the peer answers without doing any work. A backlog is not distance, and must
+    /// not stretch the timers of requests to other nodes.
     pub fn record_round_trip(&self, sample: Duration) {
-        self.state.lock().round_trip.record(sample);
+        if !self.is_congested() {
+            self.state.lock().round_trip.record(sample);
+        }
     }
 
     /// Bytes not yet given to the kernel.
@@ -292,6 +306,21 @@ impl Link {
     pub fn is_full(&self) -> bool {
         let pending_bytes = self.state.lock().pending_bytes;
         pending_bytes.max(self.queued_bytes()) > self.settings.limits.queue_bytes
+    }
+
+    /// Whether the link has a backlog that drains more slowly than [`time_to_move`] assumes.
+    pub fn is_congested(&self) -> bool {
+        let state = self.state.lock();
+        let queued_bytes = state.outbox.as_ref().map_or(0, |outbox| outbox.load());
+        let bytes = state.pending_bytes.max(queued_bytes);
+        if bytes < CONGESTED_BYTES_MIN {
+            return false;
+        }
+        let allowed = 2 * (PROGRESS_INTERVAL + state.round_trip.estimate()) + time_to_move(bytes as u64);
+        let now = Instant::now();
+        // Bytes that belong to no pending call are those of calls that have timed out before they were even sent.
+        queued_bytes > state.pending_bytes + CONGESTED_BYTES_MIN
+            || state.pending.values().any(|call| call.deadline + allowed < now + call.timeout)
     }
 
     /// Whether [`Link::writable`] would not wait.

@@ -396,7 +396,7 @@ impl Driver {
         let is_stalled = self.progressed.elapsed() >= STALL_CYCLES * self.cycle;
         let mut unable = self.stability.unable.lock();
         unable.retain(|_, said| said.elapsed() < UNABLE_CYCLES * self.cycle);
-        let down = view.nodes.iter().filter(|node| !node.is_heard()).map(|node| node.tag);
+        let down = view.nodes.iter().filter(|node| !node.standing().is_heard()).map(|node| node.tag);
         let own = self.is_unable().then(|| view.own().tag);
         let holder = machine.awaited(down.chain(unable.keys().copied()).chain(own));
         *self.stability.status.lock() =

@@ -10,7 +10,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::patch::{expanded_bytes, is_patch};
-use crate::domain::object::record::{inline_collection_bytes_max, is_slow_collection};
+use crate::domain::object::record::inline_collection_bytes_max;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{
     ONE_OF_SEVERAL, Refusal, Request, Response, SEND_ONCE_BYTES_MIN, looking, looks_for,
@@ -135,9 +135,8 @@ impl Replica {
     pub fn is_slow(&self, request: &Request) -> bool {
         match request {
             Request::Write { key, object, .. } => {
-                is_slow_collection(object)
+                self.is_slow_to_merge(key, object)
                     || expanded_bytes(object).is_some_and(|bytes| crate::runtime::offload::is_large(0, bytes))
-                    || self.paged_bytes(key) > inline_collection_bytes_max()
             }
             Request::Read { key, known } => {
                 self.paged_bytes(key) > inline_collection_bytes_max() && !self.refuses_paged_copy(key, *known)

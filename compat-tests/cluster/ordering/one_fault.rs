@@ -90,3 +90,35 @@ fn a_restarted_node_that_reaches_only_a_fallback_node_does_not_use_its_old_copie
     let document = insist(cluster, homes[1], "JSON.GET {k}document").text();
     assert!(replies[..2] == [r#""new""#, "nil"] && document.starts_with("[1,2"), "{replies:?}, and then {document}");
 }
+
+#[test]
+fn a_node_that_cannot_call_its_peers_gives_up_its_keys_and_locks() {
+    let cluster = Cluster::start_linked(3, &[], 10);
+    let homes = cluster.homes(0, 0, "k");
+    race(&cluster, &homes[1..].repeat(2), 30, |connection, client, step| {
+        if (client, step) == (0, 5) {
+            cluster.links().cut_dialled(&homes[..1], &homes[1..]);
+        }
+        connection.done(if client < 2 { "XADD {k}stream * f v" } else { "INCR {k}count" });
+    });
+    check(&mut cluster.connect(homes[1]), &[("XLEN {k}stream", ":60"), ("INCR {k}count", ":61")]);
+}
+
+#[test]
+fn a_narrow_link_does_not_pace_a_quorum_of_the_other_nodes() {
+    let cluster = Cluster::start_linked(3, &[], 0);
+    let (homes, value) = (cluster.homes(0, 0, "k"), "x".repeat(100_000));
+    let mut connection = cluster.connect(homes[0]);
+    cluster.links().set_bandwidth(&homes[..2], &homes[2..], 1_000_000);
+    for number in 0..400 {
+        assert_eq!(connection.ask(&["SET", &format!("{{k}}{number}"), &value]).to_string(), "+OK");
+    }
+    // The first peer takes 40 MB. If the writes had waited for the second one, it would have all but the last 8 MB.
+    assert!(cluster.links().bytes() < 60_000_000, "the links have carried {} bytes", cluster.links().bytes());
+    cluster.links().set_bandwidth(&homes[..2], &homes[2..], 0);
+    let mut lagging = cluster.connect(homes[2]);
+    lagging.done("DYN.QUORUM R 1");
+    wait::until("the node catches up", 90, || {
+        (0..400).all(|number| lagging.done(&format!("EXISTS {{k}}{number}")).integer() == 1)
+    });
+}

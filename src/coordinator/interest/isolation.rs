@@ -18,9 +18,11 @@ pub(super) async fn isolated(peers: &Peers, candidates: Vec<NodeId>) -> BTreeSet
     let view = peers.view();
     let members = || view.nodes.iter().filter(|node| !node.is_dead);
     // A node that can still call a peer, although no peer can call it, refutes the failure detector's suspicion.
-    let is_silent = |node: &&Node| candidates.contains(&node.id) && !node.is_heard() && node.health.is_suspected();
+    let is_silent =
+        |node: &&Node| candidates.contains(&node.id) && !node.standing().is_heard() && node.health.is_suspected();
     let mut silent: Vec<&Node> = members().filter(is_silent).collect();
-    let witnesses: Vec<_> = members().filter(|node| node.is_heard()).filter_map(|node| node.link.as_ref()).collect();
+    let witnesses: Vec<_> =
+        members().filter(|node| node.standing().is_heard()).filter_map(|node| node.link.as_ref()).collect();
     let can_confirm = witnesses.len() + 1 >= majority(members().count());
     if silent.is_empty() || !can_confirm {
         return BTreeSet::new();

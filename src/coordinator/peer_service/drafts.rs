@@ -18,6 +18,9 @@ use crate::membership::view::View;
 use crate::peer::listener::Responder;
 use crate::replica::serve::Terms;
 use crate::runtime::env::spawn;
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::offload::{self, SLOW_COPY_BYTES};
 use crate::storage::commit::paged::deltas::IndexState;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +47,10 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, trail
     let is_fenced = coordinator.locks.are_in_use()
         && keys(&requests).count() == 1
         && coordinator.locks.is_fenced(keys(&requests).map(StorageKey::token), coordinator.now_ms());
-    if !is_fenced && reading.is_none() && !keys(&requests).any(is_cold) {
+    let is_large = requests.iter().any(|request| {
+        matches!(request, Request::Write { object, .. } if request.expanded_bytes().unwrap_or(object.len()) >= SLOW_COPY_BYTES)
+    });
+    if !is_fenced && !is_large && reading.is_none() && !keys(&requests).any(is_cold) {
         return vote(&coordinator, requests, trailer, responder);
     }
     let epoch = replica.in_flight.enter();
@@ -62,7 +68,7 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, trail
             let unlocked = coordinator.wait_to_read(keys(&requests).cloned().collect());
             drop(timeout(FENCE_WAIT_MAX, unlocked).await);
         }
-        vote(&coordinator, requests, trailer, responder);
+        offload::run_if(is_large, || vote(&coordinator, requests, trailer, responder));
     });
 }
 
@@ -86,7 +92,7 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, trailer: Trailer, res
         if coordinator.participant.is_unsure() {
             return Err(Refusal::Rebuilding);
         }
-        if write.is_some_and(|write| coordinator.replica.is_slow(write)) {
+        if matches!(write, Some(Request::Write { object, .. }) if coordinator.replica.is_slow_to_merge(key, object)) {
             return Err(Refusal::Large);
         }
         voting.push(coordinator.locks.drafts.try_vote(key.token(), gc_watermark).ok_or(Refusal::Locked)?);
@@ -113,7 +119,11 @@ fn vote(coordinator: &Coordinator, requests: Vec<Request>, trailer: Trailer, res
             }
         });
     }
-    coordinator.replica.serve(writes, true, Terms::of(&view.policies), move |stored, _| {
+    let expanded = writes.iter().filter_map(Request::expanded_bytes).max().filter(|bytes| *bytes >= BUDGETED_BYTES_MIN);
+    let memory = expanded.map(|bytes| coordinator.memory.holder(Lane::Replica).try_overdraw(bytes as u64));
+    let terms = Terms { takes_patches: !matches!(memory, Some(None)), ..Terms::of(&view.policies) };
+    coordinator.replica.serve(writes, true, terms, move |stored, _| {
+        drop(memory);
         let mut stored = stored.into_iter();
         let mut next_write = |at: usize| {
             let response = stored.next()?;
@@ -159,7 +169,9 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
     }
     if matches!(write.state, NewState::Changes(_)) && !own.includes(&base) {
         let source = Source { key: write.key.clone(), node: from, summary: base };
-        let caught_up = coordinator.first_homes.unless_replaced(&[from], participant.catch_up_with(vec![source])).await;
+        let absent = coordinator.first_homes.absent_for([&write.key]);
+        let caught_up =
+            coordinator.first_homes.unless_replaced(&[from], absent, participant.catch_up_with(vec![source])).await;
         if caught_up != Some(transaction::Response::Done) {
             return Vote::Deferred;
         }

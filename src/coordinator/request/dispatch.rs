@@ -12,11 +12,12 @@ use super::placement::{
 use super::plan::{KeyFacts, Plan, Readers, is_unconditional_write, plan};
 use super::read_op::{Purpose, ReadOp, ReadValue};
 use super::route::may_be_isolated;
+use crate::replica::write::offer::Offered;
 use smallvec::SmallVec;
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::AccessPattern;
-use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::fault_injection::{Mutation, are_writes_direct, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::inline_collection_bytes_max;
@@ -26,7 +27,6 @@ use crate::domain::policy::Policy;
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::data::ONE_OF_SEVERAL;
 use crate::dynamo::message::operation::{Basis, Failure, Operation, OperationKind, Outcome};
-use crate::dynamo::message::transaction::NewState;
 use crate::dynamo::quorum::draft::{Vote, Votes};
 use crate::dynamo::quorum::{Candidates, TooFew, get, put};
 use crate::replica::write::apply::OtherCopies;
@@ -109,7 +109,7 @@ pub struct Unreplicated {
     /// The key.
     pub key: StorageKey,
     /// The key's new state.
-    pub state: NewState,
+    pub state: Offered,
     /// The record that the draft has replaced, if the other nodes probably have it and can take a patch.
     pub base: Option<Bytes>,
     /// The quorums of the write.
@@ -184,15 +184,18 @@ impl<'a> Dispatch<'a> {
             || operation.kind.is_read() && replica.has_index(key) && coordinator.locks.drafts.is_open(key.token());
         let uses_draft = self.routes.may_draft && !has_failed && (first_home.is_some() || joins_draft());
         let needs_record = self.routes.needs_records && !operation.kind.is_read();
-        // The answer costs a lookup, which the common routes do not need.
+        // The common routes do not need the facts about the majority, which take locks.
         let may_isolate =
             if first_home.is_none_or(|first| usize::from(first) == view.me) { !uses_draft } else { needs_record };
         let facts = KeyFacts {
             uses_draft,
             needs_record,
-            needs_transaction: may_isolate
+            majority: (may_isolate
                 && self.routes.may_lock
-                && ordered_write::is_needed(coordinator, view, &operation),
+                && !operation.kind.is_read()
+                && replica.takes(&operation.kind)
+                && !are_writes_direct())
+            .then(|| ordered_write::majority_facts(coordinator, view, &operation, policy)),
             first_home,
             is_current: self.is_current,
             followed: if is_clients { self.followed(&operation, avoid) } else { None },
@@ -648,8 +651,9 @@ impl<'a> Dispatch<'a> {
         }
         sends.retain(|send| send.to != me && votes.of(send.to) == Vote::Refused);
         let stored = match state {
-            NewState::Object(object) => Stored { object: Some(object), base, gc_watermark, ..Stored::default() },
-            NewState::Changes(changes) => Stored { changes: Some(changes), gc_watermark, ..Stored::default() },
+            Offered::Metadata(head) => Stored { head: Some(head), gc_watermark, ..Stored::default() },
+            Offered::Object(object) => Stored { object: Some(object), base, gc_watermark, ..Stored::default() },
+            Offered::Changes(changes) => Stored { changes: Some(changes), gc_watermark, ..Stored::default() },
         };
         // Later drafts may build on this one, so it keeps its timestamps.
         let mut op = Op::restamped_copy(key, OpState::Put { machine, stored: Some(stored), own_error: None }, 0);

@@ -5,7 +5,7 @@
 //!
 //! # Contract
 //! - The operations that reach this node together share one [round](round), whichever connections they come from. Each
-//!   key is decided separately.
+//!   key is decided separately. A large value gets its own round, so that it delays no other key.
 //! - A key has one open draft at a time. The operations that arrive meanwhile share the next one, in arrival order. The
 //!   queue holds only the operations of batches whose callers are waiting.
 //! - An operation that is *declined* has had no effect, or may be repeated. Its batch then runs it as a transaction,
@@ -23,6 +23,7 @@ use crate::domain::key::Token;
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::message::operation::Operation;
 use crate::runtime::env::{spawn, yield_to_ready};
+use crate::runtime::offload::{self, SLOW_COPY_BYTES};
 use foldhash::{HashMap, HashMapExt};
 use parking_lot::Mutex;
 use proposal::{KeyQueue, Queued, Replies};
@@ -39,6 +40,8 @@ struct State {
     waiting: Vec<Queued>,
     /// Whether a task is about to start a round.
     is_scheduled: bool,
+    /// Held while a very large value is evaluated. The copies that this takes are not counted against the budget.
+    evaluating: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Coordinator {
@@ -101,8 +104,21 @@ impl Coordinator {
             let is_large =
                 |queue: &mut KeyQueue| coordinator.replica.paged_bytes(queue.key()) > inline_collection_bytes_max();
             let large: Vec<_> = keys.extract_if(.., is_large).collect();
-            Round::start(&coordinator, keys);
-            Round::start(&coordinator, large);
+            Round::start(&coordinator, keys, None);
+            Round::start(&coordinator, large, None);
+        });
+    }
+
+    /// Starts the round of a key whose value has about this many bytes.
+    fn start_large_round(self: &Arc<Self>, queue: KeyQueue, bytes: usize) {
+        let bytes = queue.operations.iter().map(|queued| queued.operation.kind.written_bytes()).fold(bytes, usize::max);
+        let (coordinator, evaluating) = (self.clone(), self.draft_queue.0.lock().evaluating.clone());
+        spawn(async move {
+            let guard = if bytes >= SLOW_COPY_BYTES { Some(evaluating.lock().await) } else { None };
+            for batch in queue.operations.iter().filter_map(|queued| queued.batch.upgrade()) {
+                batch.expect_large_draft(bytes);
+            }
+            offload::run_if(guard.is_some(), || Round::start(&coordinator, vec![queue], Some(bytes)));
         });
     }
 

@@ -6,6 +6,7 @@
 
 use super::waits::Waits;
 use crate::coordinator::caller::CallerState;
+use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::runtime::env::spawn;
@@ -30,7 +31,7 @@ pub async fn run(coordinator: &Arc<Coordinator>, operations: Vec<Operation>, cal
             ticket: ticket.as_ref(),
             ..Caller::default()
         };
-        let ran = coordinator.run_isolated(operations, caller).await;
+        let ran = coordinator.run_isolated_as(TransactionKind::MultiKey, &operations, caller).await.ok_or(operations);
         (ran, state)
     };
     let Ok((ran, state)) = spawn(async move { offload::scope(pin!(work)).await }).await else {

@@ -1,40 +1,35 @@
 //! Runs the plain writes that get no [draft](super::drafting) as transactions, so that a majority decides their order.
 //!
 //! A write that is stored directly reaches its coordinator's disk first. If that node then fails, no other node can know
-//! whether the write will turn up later. That route is therefore left to large writes, for which a transaction costs too
-//! much, to regional databases, and to network partitions.
+//! whether the write will turn up later. That route is therefore left to weak quorums, regional databases and network
+//! partitions.
 
 use super::placement::{has_learners, homes, policy};
-use super::plan::is_unconditional_write;
+use super::plan::MajorityFacts;
 use crate::coordinator::transaction::calls::homes_of;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::{Caller, Coordinator};
+use crate::domain::policy::Policy;
+use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::membership::view::View;
+use crate::runtime::offload;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 
-/// Whether a write without a draft runs as a transaction.
-pub fn is_needed(coordinator: &Coordinator, view: &View, operation: &Operation) -> bool {
-    let (Operation { key, kind, local, .. }, replica) = (operation, &coordinator.replica);
-    if !is_unconditional_write(kind) || local.is_direct {
-        return false;
+/// Gathers the facts from which the [plan](super::plan) decides whether a write runs as a transaction.
+pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operation, policy: Policy) -> MajorityFacts {
+    let (key, is_regional) = (&operation.key, has_learners(view, &operation.key, policy));
+    let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.contact(view, node) == Contact::Skipped;
+    MajorityFacts {
+        is_required: coordinator.needs_majority(operation, policy),
+        is_lost: !homes_of(view, key).has_majority(|node| !view.nodes[usize::from(node)].standing().is_lost())
+            || (coordinator.locks.is_locked(key.token()) && coordinator.participant.is_stuck(view, key.token())),
+        is_regional,
+        lacks_local_lease: is_regional && homes(view, key, policy.n).any(lacks_lease),
     }
-    let policy = policy(view, operation);
-    // A node that grants this one no lease, but is not down, may be writing the key too.
-    let is_rival = |node| coordinator.first_homes.is_skipped(view, node) && !view.nodes[usize::from(node)].is_lost();
-    // The key may be locked by a transaction that only the other side of a partition can decide.
-    let may_be_split = view.nodes.iter().filter(|node| node.is_lost()).count() > 1;
-    // In a regional database, a transaction waits for the other regions, so leases alone decide while they all hold.
-    let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.is_skipped(view, node);
-    if has_learners(view, key, policy) && (may_be_split || !homes(view, key, policy.n).any(lacks_lease)) {
-        return false;
-    }
-    policy.uses_majorities()
-        && (!may_be_split || coordinator.needs_majority(operation, policy))
-        && replica.takes(kind)
-        && (!replica.is_large_write(key, kind) || (kind.needs_majority() && homes(view, key, policy.n).any(is_rival)))
 }
 
 /// Runs operations, and stores each outcome at the given position. Returns those that have to be stored directly.
@@ -53,23 +48,40 @@ pub async fn run(
     }
     let mut running = Vec::new();
     for (_, operations) in parts.values() {
-        running.push(coordinator.run_isolated_as(TransactionKind::PlainWrites, operations, caller));
+        running.push(run_together(coordinator, operations, caller));
     }
-    let (results, mut direct) = (join_all(running).await, Vec::new());
+    let (results, mut direct) = (offload::scope(pin!(join_all(running))).await, Vec::new());
     for ((positions, operations), result) in parts.into_values().zip(results) {
-        let mut ran = result.into_iter().flat_map(|(outcomes, _)| outcomes);
+        let mut ran = result.into_iter();
         for (at, mut operation) in positions.into_iter().zip(operations) {
             match ran.next() {
                 None if coordinator.needs_majority(&operation, policy(&view, &operation)) => {
                     outcomes[at] = Outcome::Failed(Failure::ValueUnknown);
                 }
-                None | Some(Outcome::Failed(Failure::TransactionTooLarge)) => {
+                None => {
                     operation.local.is_direct = true;
                     direct.push((at, operation));
+                }
+                Some(Outcome::Failed(Failure::TransactionTooLarge)) => {
+                    outcomes[at] = Outcome::Failed(Failure::NoMemory)
                 }
                 Some(outcome) => outcomes[at] = outcome,
             }
         }
     }
     direct
+}
+
+/// Runs operations in one transaction, or one by one if they do not fit. The outcomes end where the majority was lost.
+async fn run_together(coordinator: &Arc<Coordinator>, operations: &[Operation], caller: Caller<'_>) -> Vec<Outcome> {
+    let (mut outcomes, mut count) = (Vec::new(), operations.len());
+    while let Some(next) = operations[outcomes.len()..].get(..count)
+        && let Some((ran, _)) = coordinator.run_isolated_as(TransactionKind::PlainWrites, next, caller).await
+    {
+        match ran[..] {
+            [Outcome::Failed(Failure::TransactionTooLarge), _, ..] => count = 1,
+            _ => outcomes.extend(ran),
+        }
+    }
+    outcomes
 }

@@ -14,14 +14,16 @@
 
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::{Partition, StorageKey};
+use crate::domain::key::{Partition, StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::domain::ring::Ring;
 use crate::domain::ring_config::Phase;
+use crate::dynamo::ledger::Absent;
 use crate::dynamo::message::operation::{MAJORITY_OF_HOMES, Operation};
 use crate::dynamo::quorum::latency::rank;
 use crate::dynamo::quorum::{Candidate, Candidates, put};
-use crate::dynamo::transaction::homes::Nodes;
+use crate::dynamo::standing::Standing;
+use crate::dynamo::transaction::homes::{Nodes, majority};
 use crate::membership::view::View;
 use smallvec::SmallVec;
 
@@ -150,10 +152,26 @@ pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> 
     (0..all.len().min(n.into())).map(move |at| voters.as_deref().unwrap_or(all)[at])
 }
 
-/// Whether a peer confirms that one of the key's home nodes is down or cut off. Until then, a node that reaches no
-/// majority has to assume that the fault is its own, and must not let fallback nodes stand in.
-pub fn has_lost_home(view: &View, key: &StorageKey, n: u8) -> bool {
-    homes(view, key, n).any(|node| view.nodes[usize::from(node)].is_lost())
+/// Whether a peer confirms that too many of the key's home nodes are down or cut off to leave a majority. Until then, a
+/// node that reaches no majority has to assume that the fault is its own, and must not let fallback nodes stand in.
+pub fn has_lost_majority(view: &View, key: &StorageKey, n: u8) -> bool {
+    homes(view, key, n).filter(|node| !view.nodes[usize::from(*node)].standing().is_lost()).count() < majority(n.into())
+}
+
+/// The lost nodes that store none of these keys. Each key is given as its token and its database.
+pub fn unrelated_outages(view: &View, keys: impl IntoIterator<Item = (Token, u8)>) -> Absent {
+    let lost = view.nodes.iter().filter(|node| !node.is_dead && node.standing().is_lost());
+    let (mut absent, mut keys) = (Absent::from_iter(lost.map(|node| node.tag)), keys.into_iter());
+    while !absent.is_empty()
+        && let Some((token, database)) = keys.next()
+    {
+        let partition = view.ring.partitions().of(token);
+        let homes = view.ring.homes(partition, view.policies[usize::from(database)].n.into());
+        for home in homes.iter().chain(other_homes(view, partition, database).unwrap_or_default()) {
+            absent.retain(|tag| *tag != view.nodes[usize::from(*home)].tag);
+        }
+    }
+    absent
 }
 
 /// Whether R of the key's home nodes are reachable. `avoid`: as in [`candidates`].
@@ -170,15 +188,16 @@ pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeT
 
 /// The [`first_reachable_home`], unless that node is slow and another one is not.
 pub fn first_responsive_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
-    let slow = homes(view, key, n).map(|at| &view.nodes[usize::from(at)]).filter(|node| node.health.is_slow());
+    let slow =
+        homes(view, key, n).map(|at| &view.nodes[usize::from(at)]).filter(|node| node.standing() != Standing::Serving);
     let avoided: SmallVec<[NodeTag; 8]> = slow.map(|node| node.tag).chain(avoid.iter().copied()).collect();
     first_reachable_home(view, key, n, &avoided).or_else(|| first_reachable_home(view, key, n, avoid))
 }
 
 /// A node's usual response time in microseconds. A slow node ranks last, even if only some of its responses are slow.
 pub fn typical_us(view: &View, node: u16) -> u32 {
-    let health = &view.nodes[usize::from(node)].health;
-    if health.is_slow() { u32::MAX } else { health.typical_us() }
+    let node = &view.nodes[usize::from(node)];
+    if node.standing() == Standing::Serving { node.health.typical_us() } else { u32::MAX }
 }
 
 /// The fastest of the key's other reachable home nodes. A node that is about to stop comes last, because it may exit
@@ -231,7 +250,7 @@ fn localize(view: &View, (partition, database): (Partition, u8), n: u8, candidat
     let voters_in = |ring: &Ring, policy: Policy, count: u8| {
         let homes = ring.homes(partition, policy.n.into());
         let voters = voters(view, homes, count);
-        let left = voters.iter().filter(|node| !view.nodes[usize::from(**node)].is_lost()).count();
+        let left = voters.iter().filter(|node| !view.nodes[usize::from(**node)].standing().is_lost()).count();
         // As in a partition, other nodes then stand in. Learners have the data, which fallback nodes lack.
         if left < usize::from(policy.r.max(policy.w)) { Nodes::from_slice(homes) } else { voters }
     };
@@ -249,9 +268,11 @@ fn localize(view: &View, (partition, database): (Partition, u8), n: u8, candidat
     candidates.sort_by_key(|candidate| (!candidate.home, candidate.distant));
 }
 
-/// Whether the link to a node has so much unacknowledged data that it should get no more than necessary.
+/// Whether a node is distant or does not keep up, and its link has so much unacknowledged data that it should get no
+/// more than necessary.
 pub fn has_full_link(view: &View, node: u16) -> bool {
-    view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| link.is_full())
+    let node = &view.nodes[usize::from(node)];
+    (node.is_distant || !node.standing().keeps_up()) && node.link.as_ref().is_some_and(|link| link.is_full())
 }
 
 /// Removes the nodes that must not be read: learners, and the home nodes of the next ring while they are still copying.

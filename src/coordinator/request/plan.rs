@@ -7,17 +7,29 @@
 //! | a command on part of a paged collection | the first reachable home node, which is never behind; a read tries here first if the collection is quiet |
 //! | any other write | here, or at the fastest home node if this node is not a home node or cannot write |
 //! | a read | here, unless too few home nodes are reachable |
+//!
+//! A write that runs here takes the first route that applies. Its size matters only to the first row.
+//!
+//! | Route | The write |
+//! |---|---|
+//! | [`Plan::Draft`] | [fits a draft](fits_draft), and none has been refused |
+//! | [`Plan::Transaction`] | is a Redis write with majority quorums, apart from the [exceptions](needs_transaction) |
+//! | [`Plan::Claim`] | was forwarded, and its origin expects a record |
+//! | [`Plan::Write`] | stores a string without having to read |
+//! | [`Plan::WriteAlone`] | changes the only copy |
+//! | [`Plan::ReadThenWrite`] | is any other |
 
 use super::placement::{
     Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, keeps_its_homes, policy,
     reaches,
 };
+use crate::domain::policy::Policy;
 
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::dynamo::quorum::{Candidates, get};
 use crate::membership::view::View;
-use crate::replica::write::offer::DRAFT_BYTES_MAX;
+use crate::replica::write::offer::CHANGES_BYTES_MAX;
 
 /// What this node knows about the key of an operation.
 #[derive(Clone, Copy, Debug, Default)]
@@ -26,8 +38,8 @@ pub struct KeyFacts {
     pub first_home: Option<u16>,
     /// Whether the operation is to run on a draft, unless it has to go to another node.
     pub uses_draft: bool,
-    /// Whether a majority has to decide the write, if it gets no draft.
-    pub needs_transaction: bool,
+    /// Present if the write gets no draft, and its caller is able to run a transaction.
+    pub majority: Option<MajorityFacts>,
     /// Whether the operation is a forwarded write that its origin may repeat unless it finds a record.
     pub needs_record: bool,
     /// Whether an earlier `SET` of the batch has just read the key from a quorum.
@@ -42,6 +54,19 @@ pub struct KeyFacts {
     pub is_unable: bool,
     /// Whether [`Plan::ReadLocal`] has failed.
     pub local_read_failed: bool,
+}
+
+/// What this node knows about the majority that would decide a write.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MajorityFacts {
+    /// Whether the write has to be refused without a majority, because it computes from the old value.
+    pub is_required: bool,
+    /// Whether the key's majority is lost, or the key is locked by a transaction whose majority is.
+    pub is_lost: bool,
+    /// Whether the key's database is regional, so that a transaction would wait for other regions.
+    pub is_regional: bool,
+    /// Whether the database is regional, and a home node in this region grants this node no lease.
+    pub lacks_local_lease: bool,
 }
 
 /// How an operation runs.
@@ -89,7 +114,9 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
         None if facts.uses_draft => return Plan::Draft,
         Some(node) if !facts.needs_record => return Plan::Forward(node),
         // A transaction is safe on any node, so a request with a record needs no second forward.
-        _ if facts.needs_transaction => return Plan::Transaction,
+        _ if facts.majority.is_some_and(|majority| needs_transaction(operation, policy, majority)) => {
+            return Plan::Transaction;
+        }
         _ if facts.needs_record => return Plan::Claim,
         _ => {}
     }
@@ -139,12 +166,25 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     }
 }
 
+/// Whether a write without a draft runs as a transaction. The exceptions are writes that merge in a network partition,
+/// and regional writes that the leases already order or whose transaction could not reach the other regions.
+fn needs_transaction(operation: &Operation, policy: Policy, majority: MajorityFacts) -> bool {
+    match majority {
+        _ if !is_unconditional_write(&operation.kind) || operation.local.is_direct || !policy.uses_majorities() => {
+            false
+        }
+        MajorityFacts { is_regional: true, lacks_local_lease, is_lost, .. } => lacks_local_lease && !is_lost,
+        MajorityFacts { is_required, is_lost, .. } => is_required || !is_lost,
+    }
+}
+
 /// Whether an operation is a Redis write without a condition, which neither a draft nor a transaction would check.
 pub(super) fn is_unconditional_write(kind: &OperationKind) -> bool {
     kind.needs_first_home() && !matches!(kind, OperationKind::Edit(edit) if edit.seen.is_some())
 }
 
-/// Whether an operation's kind, size and quorums allow it to run on a draft.
+/// Whether an operation's kind, size and quorums allow it to run on a draft. A string may have any size, but processing
+/// many members takes so long that it needs a transaction's locks and threads.
 pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
     let (policy, kind) = (policy(view, operation), &operation.kind);
     policy.r == 2
@@ -152,7 +192,9 @@ pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
         && policy.quorums_overlap()
         && keeps_its_homes(view, &operation.key)
         && (kind.is_read() || is_unconditional_write(kind))
-        && kind.written_bytes() < DRAFT_BYTES_MAX
+        && (matches!(kind, OperationKind::Put(_))
+            || kind.updates().is_some()
+            || kind.written_bytes() < CHANGES_BYTES_MAX)
 }
 
 /// Whether the operation is a read that needs only this node's copy.
@@ -188,6 +230,12 @@ mod tests {
             "set" | "set R 1" => {
                 OperationKind::Put(Put { value: Some("v".into()), expiry: None, basis: Basis::Local, id: None })
             }
+            "large set" => OperationKind::Put(Put {
+                value: Some(vec![0; 1 << 20].into()),
+                expiry: None,
+                basis: Basis::Local,
+                id: None,
+            }),
             "incr" => OperationKind::Increment([1].into_iter().collect()),
             _ => OperationKind::GetString,
         };
@@ -209,14 +257,39 @@ mod tests {
     }
 
     #[test]
+    fn a_majority_decides_a_write_of_any_size_unless_it_is_lost_or_in_other_regions() {
+        let healthy = MajorityFacts::default();
+        let (lost, regional) =
+            (MajorityFacts { is_lost: true, ..healthy }, MajorityFacts { is_regional: true, ..healthy });
+        let contested = MajorityFacts { lacks_local_lease: true, ..regional };
+        for (command, majority, expected) in [
+            ("set", healthy, "transaction"),
+            ("large set", healthy, "transaction"),
+            ("set R 1", healthy, "write"),
+            ("get", healthy, "read"),
+            ("set", lost, "read, write"),
+            ("incr", MajorityFacts { is_required: true, ..lost }, "transaction"),
+            ("set", regional, "read, write"),
+            ("set", contested, "transaction"),
+            ("set", MajorityFacts { is_lost: true, ..contested }, "read, write"),
+        ] {
+            let facts = |_: &[u16]| KeyFacts { first_home: Some(0), majority: Some(majority), ..KeyFacts::default() };
+            assert_eq!(planned(0, command, facts, Forwarding::Once), expected, "{command} with {majority:?}");
+        }
+    }
+
+    #[test]
     fn operations_are_planned_by_kind_node_and_key_state() {
         use Forwarding::{Never, Once};
         type Facts = fn(&[u16]) -> KeyFacts;
         let plain: Facts = |_| KeyFacts::default();
         let runs: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), ..KeyFacts::default() };
         let current: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), is_current: true, ..KeyFacts::default() };
-        let small: Facts =
-            |nodes| KeyFacts { first_home: Some(nodes[0]), needs_transaction: true, ..KeyFacts::default() };
+        let refused: Facts = |nodes| KeyFacts {
+            first_home: Some(nodes[0]),
+            majority: Some(MajorityFacts::default()),
+            ..KeyFacts::default()
+        };
         let recorded: Facts =
             |nodes| KeyFacts { first_home: Some(nodes[0]), needs_record: true, ..KeyFacts::default() };
         let follows: Facts = |nodes| KeyFacts { followed: Some(nodes[2]), ..KeyFacts::default() };
@@ -234,8 +307,8 @@ mod tests {
             (0, "set", current, Once, "write"),
             (0, "set R 1", runs, Once, "write"),
             (0, "incr", runs, Once, "read, write"),
-            (0, "incr", small, Once, "transaction"),
-            (1, "incr", small, Once, "to 0"),
+            (0, "incr", refused, Once, "transaction"),
+            (1, "incr", refused, Once, "to 0"),
             (1, "incr", recorded, Never, "claim"),
             (1, "incr", runs, Once, "to 0"),
             (1, "incr", runs, Never, "to 0"),

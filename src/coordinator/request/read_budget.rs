@@ -22,7 +22,6 @@ use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, Memory, Share};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 
 /// The initial size of a read budget.
 const FIRST_BYTES: u64 = 8 << 20;
@@ -38,14 +37,6 @@ pub(super) const COLLECTION_READ_WEIGHT: usize = 16;
 
 /// The factor by which the budget grows if it was too small for a single request.
 const GROWTH: u64 = 8;
-
-/// The throughput that even a slow network and disk achieve (16 MB/s).
-const BYTES_PER_MS_MIN: u64 = 16 << 10;
-
-/// The additional time that a request gets for reading or writing this many bytes.
-pub(in crate::coordinator) fn time_to_move(bytes: u64) -> Duration {
-    Duration::from_millis(bytes / BYTES_PER_MS_MIN)
-}
 
 /// The bytes that a holder may read before it has to ask for more. If the limit is small, this leaves the client some
 /// memory for the results that its commands build. A forwarded request cannot ask again, so it may read up to the

@@ -11,7 +11,7 @@
 use super::catch_up::CaughtUp;
 use super::ctx::Ctx;
 use super::outbound::{Next, Outbound};
-use super::placement::has_lost_home;
+use super::placement::has_lost_majority;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -271,7 +271,7 @@ impl<V: ReadValue> ReadOp<V> {
             && self.policy.uses_majorities()
             && is_redis()
             && !self.machine.needs_home()
-            && !has_lost_home(ctx.view, key, self.policy.n)
+            && !has_lost_majority(ctx.view, key, self.policy.n)
             && !ctx.coordinator.is_best_effort(key.database(), self.policy)
     }
 

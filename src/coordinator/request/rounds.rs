@@ -165,7 +165,8 @@ impl<'a> Rounds<'a> {
                     let is_refused_write = !operation.kind.is_read() && !self.not_writing.contains(&node);
                     self.not_writing.extend(is_refused_write.then_some(node));
                     // Finding out that a write has not run, or that a disk has stalled, may have used up the time.
-                    if is_refused_write || self.coordinator.first_homes.is_replaceable(node) {
+                    let first_homes = &self.coordinator.first_homes;
+                    if is_refused_write || first_homes.is_replaceable(node, &first_homes.absent_for([&operation.key])) {
                         self.deadline = self.deadline.max(Instant::now() + self.coordinator.request_timeout());
                     }
                     not_started.push((at, *operation));

@@ -4,6 +4,7 @@ use super::participant::Participant;
 use crate::coordinator::request::placement::{has_full_link, homes, other_homes};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Request, Response, decode};
+use crate::dynamo::standing::Standing;
 use crate::dynamo::transaction::homes::Homes;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
@@ -147,9 +148,11 @@ impl<'a> Calls<'a> {
     }
 
     /// Shortens a round that has enough responses. It no longer waits for nodes that are suspected to be down, or
-    /// that are behind a full link to another region.
+    /// that are behind a congested link.
     pub fn wait_only_for_stragglers(&mut self, extra: Duration) {
-        let is_backlogged = |node: u16| self.view.is_distant(node) && has_full_link(self.view, node);
+        let is_backlogged = |node: u16| {
+            self.view.nodes[usize::from(node)].standing() == Standing::Lagging || has_full_link(self.view, node)
+        };
         self.pending.retain(|node| !self.view.nodes[usize::from(*node)].health.is_suspected() && !is_backlogged(*node));
         self.deadline = self.deadline.min(Instant::now() + self.participant.peers.straggler_wait() + extra);
     }

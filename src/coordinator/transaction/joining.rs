@@ -38,7 +38,8 @@ pub(super) async fn join(
             (chosen, Some(turn)) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
             (Mode::Waiting(failure) | Mode::Refused(failure @ Failure::Aborted), _) => {
                 let deadline = *deadline.get_or_insert_with(|| Instant::now() + coordinator.peers.partition_wait_max());
-                let is_alone = !coordinator.glance().nodes.iter().any(|node| node.link.is_some() && node.is_heard());
+                let is_alone =
+                    !coordinator.glance().nodes.iter().any(|node| node.link.is_some() && node.standing().is_heard());
                 // The origin of a forwarded request may be better connected.
                 if ticket.is_some() || is_alone || Instant::now() >= deadline {
                     return decline(failure);
@@ -75,7 +76,7 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
     }
     let view = coordinator.view();
     let policy = |database: u8| coordinator.session_policy(database, quorums);
-    let is_lost = |node: u16| view.nodes[usize::from(node)].is_lost();
+    let is_lost = |node: u16| view.nodes[usize::from(node)].standing().is_lost();
     let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
     let (mut no_majority, mut databases, mut can_lock) = (None, SmallVec::<[u8; 2]>::new(), true);
     for key in keys {
@@ -95,6 +96,9 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
             let has_script = kind == TransactionKind::CommandsWithScript;
             sharing = sharing.min(if has_script { Sharing::Never } else { Sharing::SameKeys });
         }
+        if homes.count(is_lost) > 0 {
+            sharing = sharing.min(Sharing::Degraded);
+        }
         if !databases.contains(&key.database()) {
             databases.push(key.database());
         }
@@ -111,7 +115,7 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
             may_be_cut_off: no_majority.is_some()
                 && !has_lost_data
                 && policies().any(|policy| policy.uses_majorities() || view.is_regional(policy))
-                && !keys.iter().any(|key| homes_of(&view, key).all().any(is_lost)),
+                && keys.iter().all(|key| homes_of(&view, key).has_majority(|node| !is_lost(node))),
             no_majority,
             can_lock,
         };

@@ -69,7 +69,7 @@ pub struct Facts {
     pub has_plain_quorums: bool,
     /// Whether every key is in a best-effort database.
     pub is_best_effort: bool,
-    /// Whether only this node may have lost the majority, because no peer confirms that a home node is missing.
+    /// Whether only this node may have lost the majority, because no peer confirms that enough home nodes are missing.
     pub may_be_cut_off: bool,
 }
 
@@ -117,19 +117,35 @@ mod tests {
     use super::TransactionKind::*;
     use super::*;
 
-    const KINDS: [TransactionKind; 6] =
-        [MultiKey, MergingCommands, Commands, StrictCommands, CommandsWithScript, Script];
+    const KINDS: [TransactionKind; 8] = [
+        PlainWrites,
+        MultiKey,
+        MergingCommands,
+        Commands,
+        StrictCommands,
+        CommandsWithScript,
+        Script,
+        OptimisticScripts,
+    ];
 
-    /// The first letter of the mode for each kind of transaction.
+    /// The mode of each kind of transaction. A run of equal modes is named once, with the kind at which it begins.
     fn modes(facts: Facts) -> String {
-        KINDS.iter().map(|kind| format!("{:?}", mode(*kind, facts.clone())).remove(0)).collect()
+        let name = |kind| format!("{:?}", mode(kind, facts.clone())).split('(').next().unwrap().to_owned();
+        let runs = KINDS.chunk_by(|one, next| name(*one) == name(*next));
+        runs.map(|run| format!("{:?}: {}", run[0], name(run[0]))).collect::<Vec<_>>().join(", ")
     }
 
     #[test]
     fn transactions_are_isolated_whatever_the_quorums() {
-        assert_eq!(modes(Facts { quorums_overlap: true, ..Facts::default() }), "IIIIII");
-        assert_eq!(modes(Facts { is_best_effort: true, ..Facts::default() }), "PIIIII");
-        assert_eq!(modes(Facts { is_regional: true, ..Facts::default() }), "PPIIII");
+        assert_eq!(modes(Facts { quorums_overlap: true, ..Facts::default() }), "PlainWrites: Isolated");
+        assert_eq!(
+            modes(Facts { is_best_effort: true, ..Facts::default() }),
+            "PlainWrites: Isolated, MultiKey: Plain, MergingCommands: Isolated"
+        );
+        assert_eq!(
+            modes(Facts { is_regional: true, ..Facts::default() }),
+            "PlainWrites: Isolated, MultiKey: Plain, Commands: Isolated"
+        );
     }
 
     #[test]
@@ -137,8 +153,7 @@ mod tests {
         let no_majority = Some(Failure::NoReplicas { reachable: 2, needed: 3 });
         let facts =
             Facts { quorums_overlap: true, no_majority, can_lock: true, has_plain_quorums: true, ..Facts::default() };
-        assert_eq!(mode(MultiKey, facts.clone()), Mode::InPlace);
-        assert_eq!(modes(facts), "IIRRRR");
+        assert_eq!(modes(facts), "PlainWrites: InPlace, Commands: Refused");
     }
 
     #[test]
@@ -146,9 +161,12 @@ mod tests {
         let no_majority = Some(Failure::NoReplicas { reachable: 1, needed: 2 });
         let strict = Facts { quorums_overlap: true, no_majority, may_be_cut_off: true, ..Facts::default() };
         let sloppy = Facts { has_plain_quorums: true, ..strict.clone() };
-        assert_eq!(modes(strict), "RRRRRR");
-        assert_eq!(modes(sloppy.clone()), "WWRRRR");
-        assert_eq!(modes(Facts { is_best_effort: true, ..sloppy }), "DDDRRR");
+        assert_eq!(modes(strict), "PlainWrites: Refused");
+        assert_eq!(modes(sloppy.clone()), "PlainWrites: Waiting, Commands: Refused");
+        assert_eq!(
+            modes(Facts { is_best_effort: true, ..sloppy }),
+            "PlainWrites: Plain, MultiKey: Downgraded, StrictCommands: Refused"
+        );
     }
 
     #[test]
@@ -156,8 +174,11 @@ mod tests {
         let no_majority = Some(Failure::NoReplicas { reachable: 1, needed: 2 });
         let strict = Facts { quorums_overlap: true, no_majority, ..Facts::default() };
         let sloppy = Facts { has_plain_quorums: true, ..strict.clone() };
-        assert_eq!(modes(strict), "DRRRRR");
-        assert_eq!(modes(sloppy.clone()), "DDRRRR");
-        assert_eq!(modes(Facts { is_best_effort: true, ..sloppy }), "DDDRRR");
+        assert_eq!(modes(strict), "PlainWrites: Plain, MultiKey: Downgraded, MergingCommands: Refused");
+        assert_eq!(modes(sloppy.clone()), "PlainWrites: Plain, MultiKey: Downgraded, Commands: Refused");
+        assert_eq!(
+            modes(Facts { is_best_effort: true, ..sloppy }),
+            "PlainWrites: Plain, MultiKey: Downgraded, StrictCommands: Refused"
+        );
     }
 }

@@ -114,7 +114,7 @@ impl Participant {
     }
 
     /// Whether the group that holds a key here cannot be recovered, because a majority that it needs is unreachable.
-    pub(super) fn is_stuck(&self, view: &View, key: Token) -> bool {
+    pub(in crate::coordinator) fn is_stuck(&self, view: &View, key: Token) -> bool {
         self.state.lock().groups.values().any(|entry| entry.held.is_stuck(view) && entry.held.holds(key))
     }
 

@@ -10,6 +10,7 @@ use super::executor::Executor;
 use super::participant::Participant;
 use crate::coordinator::forwards::{Effects, Forwarded, Forwards};
 use crate::coordinator::ledger::Ticket;
+use crate::coordinator::request::placement::unrelated_outages;
 use crate::coordinator::stats::CoordinatorStats;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::Token;
@@ -157,12 +158,19 @@ impl Routing {
     }
 
     /// Sends a transaction to its executor, and waits for as long as that node reports progress.
-    pub async fn forward(&self, executor: &Link, body: Vec<u8>, effects: Effects) -> (RequestId, Forwarded) {
+    pub async fn forward(
+        &self,
+        executor: &Link,
+        body: Vec<u8>,
+        effects: Effects,
+        (keys, database): (&[Token], u8),
+    ) -> (RequestId, Forwarded) {
         self.stats.forwarded.fetch_add(1, Relaxed);
         let ((report, ended), time) =
             (oneshot::channel(), self.participant.peers.request_timeout() + PROGRESS_INTERVAL);
         let done = Box::new(move |result| drop(report.send(result)));
-        let id = self.forwards.send(executor, (Body::from(body).unordered(), 1, effects), time, done);
+        let absent = unrelated_outages(&self.participant.peers.glance(), keys.iter().map(|key| (*key, database)));
+        let id = self.forwards.send(executor, (Body::from(body).unordered(), 1, effects), absent, time, done);
         (id, ended.await.unwrap_or_else(|_| Forwarded::Lost(Vec::new(), Vec::new())))
     }
 
@@ -172,12 +180,14 @@ impl Routing {
             return responder.send(Vec::new());
         };
         self.stats.forwarded_in.fetch_add(1, Relaxed);
-        let (epoch, running) = (self.participant.replica.in_flight.enter(), execute(body, ticket));
+        let (epoch, running) = (self.participant.replica.in_flight.enter(), execute(body, ticket.clone()));
+        let participant = self.participant.clone();
         // A large transaction can block its own task for seconds, so another task reports the progress.
         spawn(async move {
             let _epoch = epoch;
             // After a panic, the call times out.
-            let Ok(response) = responder.with_progress(running).await else { return };
+            let Ok(mut response) = responder.with_progress(running).await else { return };
+            ticket.inspect(|ticket| ticket.mark(&mut response, &participant.peers));
             if offload::is_large(0, response.len()) {
                 responder.send_copies(response).await
             } else {

@@ -60,6 +60,7 @@ impl World {
             is_reachable: true,
             is_connecting: false,
             is_distant: false,
+            is_lagging: false,
             is_leaving: false,
         };
         let homes = [0, 1, 2].map(home);
@@ -229,6 +230,7 @@ fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
         is_reachable: true,
         is_connecting: false,
         is_distant: false,
+        is_lagging: false,
         is_leaving: false,
     });
     let refusal = ProbeReply {
@@ -253,6 +255,7 @@ fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
         is_reachable: node == 1,
         is_connecting: node == 0,
         is_distant: false,
+        is_lagging: false,
         is_leaving: false,
     });
     let killed = homes.map(|home| Home { is_connecting: false, ..home });
@@ -268,6 +271,7 @@ fn reachable_homes() -> [Home; 3] {
         is_reachable: true,
         is_connecting: false,
         is_distant: false,
+        is_lagging: false,
         is_leaving: false,
     })
 }

@@ -1,7 +1,8 @@
 //! The messages that find out what a silent node has done with a [forwarded request](crate::dynamo::ledger) or a
 //! [draft](crate::dynamo::quorum::draft). They are encoded with postcard.
 //!
-//! Request IDs and records travel as the *trailer* of another message, followed by their length as a `u32`.
+//! Request IDs and records travel as the *trailer* of another message, followed by their length as a `u32`. A
+//! request ID is followed by the nodes that it names as absent, if there are any.
 
 use super::data_plane::{DATA, RequestKind};
 use super::publish::Published;
@@ -15,6 +16,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// A request of this size is sent in chunks, so that it delays no other frame.
+const CHUNKED_BYTES_MIN: usize = 512 << 10;
+
+/// Precedes the response of a target that does not know whether a write has taken effect. No response begins with it.
+pub const IN_DOUBT: u8 = u8::MAX;
+
 /// What a node knows about a forwarded request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Fate {
@@ -26,6 +33,13 @@ pub enum Fate {
     Unknown,
     /// The request has taken effect, with this encoded reply.
     Ran(Bytes),
+}
+
+impl Fate {
+    /// Whether the origin can either return the reply or run the request again.
+    pub fn is_certain(&self) -> bool {
+        matches!(self, Fate::NotRun | Fate::Ran(_))
+    }
 }
 
 /// The reply in the record of a forwarded transaction.
@@ -84,7 +98,13 @@ pub struct Reoffer {
 impl Request {
     /// Encodes the request as the body of a frame.
     pub fn body(&self) -> Body {
-        Body::from(postcard::to_extend(self, vec![DATA, RequestKind::Failover as u8]).unwrap_or_default()).unordered()
+        let encoded = postcard::to_extend(self, vec![DATA, RequestKind::Failover as u8]).unwrap_or_default();
+        if encoded.len() < CHUNKED_BYTES_MIN {
+            return Body::from(encoded).unordered();
+        }
+        let mut body = Body::default();
+        body.put(&encoded.into());
+        body.overtakable()
     }
 }
 

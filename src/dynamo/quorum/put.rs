@@ -404,9 +404,9 @@ impl Wanted {
             .filter_map(|(ring, needs)| Some((ring, needs?)))
     }
 
-    /// Marks the distant nodes whose link `is_full` as unreachable, if the other home nodes are enough for this write.
+    /// Marks the nodes whose link `is_full` as unreachable, if the other home nodes are enough for this write.
     pub fn avoid_full_links(&self, candidates: &mut Candidates, is_full: impl Fn(u16) -> bool) {
-        let full = candidates.iter().filter(|candidate| candidate.distant && is_full(candidate.node));
+        let full = candidates.iter().filter(|candidate| candidate.reachable && is_full(candidate.node));
         let full: SmallVec<[u16; 4]> = full.map(|candidate| candidate.node).collect();
         let has_quorum = |(ring, needs): (Ring, Thresholds)| {
             countable(candidates, needs.n, |one| one.is_home_in(ring) && !full.contains(&one.node)) >= needs.w
@@ -494,7 +494,7 @@ mod tests {
     fn a_full_link_is_used_only_if_the_quorum_needs_it() {
         for (before, after) in [("HHDL", "HHdl"), ("HhDL", "HhDL")] {
             let mut nodes = candidates(before);
-            wanted(2, 0, true).avoid_full_links(&mut nodes, |_| true);
+            wanted(2, 0, true).avoid_full_links(&mut nodes, |node| node >= 2);
             assert_eq!(nodes, candidates(after));
         }
     }

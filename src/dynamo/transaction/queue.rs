@@ -25,7 +25,10 @@ pub enum Sharing {
     Never,
     /// Only transactions that have a key in common with it may join.
     SameKeys,
-    /// Any transaction may join.
+    /// One of its home nodes is lost, so it shares only with others of this kind or with the same keys. Otherwise, one
+    /// more failure could leave a group undecided whose other members have lost just one home node.
+    Degraded,
+    /// Any transaction of this kind or with the same keys may join.
     Freely,
 }
 
@@ -62,7 +65,7 @@ impl<T> Queue<T> {
         let mut groups: Vec<Vec<Waiting<T>>> = Vec::new();
         // Maps each key to the new group that claims it, or to `None` if a transaction that is still waiting claims it.
         let mut owners: HashMap<Token, Option<usize>> = HashMap::default();
-        let mut common = None;
+        let (mut healthy, mut degraded) = (None, None);
         for waiting in std::mem::take(&mut self.waiting) {
             let owner = |key: &Token| if self.busy.contains(key) { Some(None) } else { owners.get(key).copied() };
             let mut met = waiting.keys.iter().filter_map(owner);
@@ -71,9 +74,10 @@ impl<T> Queue<T> {
             let group = match (met.next(), waiting.sharing) {
                 (Some(_), Sharing::Never) => None,
                 (Some(first), _) => first.filter(|at| accepts(at) && met.all(|other| other == first)),
-                (None, Sharing::Freely) => {
-                    common = common.filter(accepts).or(new);
-                    common
+                (None, Sharing::Degraded | Sharing::Freely) => {
+                    let common = if waiting.sharing == Sharing::Freely { &mut healthy } else { &mut degraded };
+                    *common = common.filter(accepts).or(new);
+                    *common
                 }
                 (None, _) => new,
             };
@@ -157,6 +161,16 @@ mod tests {
         }
         let joined = queue.fill(MEMBERS_MAX, |member| *member != 1);
         assert_eq!(joined.iter().map(|waiting| waiting.member).collect::<Vec<_>>(), [0, 3]);
+    }
+
+    #[test]
+    fn transactions_with_a_lost_home_node_form_their_own_group() {
+        let mut queue = Queue::default();
+        for (member, sharing) in [Sharing::Degraded, Sharing::Freely].repeat(2).into_iter().enumerate() {
+            queue.waiting.push_back(Waiting { keys: vec![Token(member as u64)], sharing, member });
+        }
+        let groups: Vec<_> = queue.start().iter().map(|group| keys(group)).collect();
+        assert_eq!(groups, [[Token(0), Token(2)], [Token(1), Token(3)]]);
     }
 
     proptest! {

@@ -1,19 +1,19 @@
 //! An offer is the result of running plain commands on a [draft](super::draft). The first home node builds it before it
 //! knows whether its own copy is current, and stores it once another home node has confirmed that.
 //!
-//! An offer reserves no memory and is built on a serving thread. Anything large, slow or damaged therefore gets no
-//! offer, and takes the general path.
+//! A string or document of any size gets an offer, but a large one only if the caller asks for that. A write that
+//! changes many members, or finds damage, gets none and runs as a transaction.
 
 use super::draft::Draft;
 use super::fast_path::PackedChange;
 use super::{NotStored, Stored, keyed};
 use crate::domain::causality::Hlc;
-use crate::domain::collection::AccessPattern;
-use crate::domain::fault_injection::are_writes_large;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::record::{Record, inline_collection_bytes_max, is_large_collection, is_whole, object_bytes};
+use crate::domain::object::record::{
+    Record, inline_collection_bytes_max, is_large_collection, is_slow_collection, is_whole, object_bytes, whole_bytes,
+};
 use crate::domain::object::value::Held;
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::Refusal;
@@ -26,25 +26,68 @@ use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
-/// A record or command of this size or larger gets no draft, because its memory must be reserved from the budget.
-pub const DRAFT_BYTES_MAX: usize = BUDGETED_BYTES_MIN;
+/// A string or command of this size is large. Its memory counts against the budget, and it is sent in chunks.
+pub const LARGE_BYTES_MIN: usize = BUDGETED_BYTES_MIN;
 
-/// The maximum size of a paged collection's changes, and of the members that a read may decode.
-const PAGED_BYTES_MAX: usize = 4 * DRAFT_BYTES_MAX;
+/// The maximum size of a collection's changes, and of the members that a read may decode.
+pub const CHANGES_BYTES_MAX: usize = 4 * LARGE_BYTES_MIN;
 
 /// The maximum total number of arguments in the commands of one edit to a paged draft. The draft copies every page that
 /// it changes, which for a larger edit takes too long.
 const PAGED_ARGUMENTS_MAX: usize = 1024;
 
-/// An edit of a Bloom filter with this many arguments is large, because each item changes a whole block.
-const LOOKUP_ARGUMENTS_MIN: usize = 32;
+/// The encoded form in which the other home nodes receive a draft.
+pub enum Offered {
+    /// The whole object.
+    Object(Bytes),
+    /// The deltas of a paged collection.
+    Changes(Bytes),
+    /// The object without its large values, which have not changed.
+    Metadata(Bytes),
+}
+
+impl Offered {
+    /// The size of the encoding.
+    pub fn bytes(&self) -> usize {
+        let (Offered::Object(bytes) | Offered::Changes(bytes) | Offered::Metadata(bytes)) = self;
+        bytes.len()
+    }
+}
+
+/// The memory that offers may take.
+pub struct Budget {
+    /// The bytes that are left.
+    pub bytes: u64,
+    /// Whether a value may be large.
+    pub allows_large: bool,
+}
+
+/// Why operations got no offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoOffer {
+    /// The value has about this many bytes, and the budget allows no large values.
+    Large(usize),
+    /// The operations need a transaction.
+    Unfit,
+}
+
+impl Budget {
+    fn admit(&self, bytes: usize, large_from: usize) -> Result<(), NoOffer> {
+        if bytes < large_from || self.allows_large { Ok(()) } else { Err(NoOffer::Large(bytes)) }
+    }
+
+    fn spend(&mut self, bytes: u64) -> Result<(), NoOffer> {
+        self.bytes = self.bytes.checked_sub(bytes).ok_or(NoOffer::Unfit)?;
+        Ok(())
+    }
+}
 
 /// A finished draft, and the form in which it is sent to the other home nodes.
 pub struct Offer {
     /// The digest of the copy that the draft started from.
     pub base: Digest,
     /// The new state; `None` if nothing has changed.
-    pub state: Option<NewState>,
+    pub state: Option<Offered>,
     /// The stored record that the draft started from. It is `None` if the key is absent or paged.
     pub record: Option<Bytes>,
     /// The version of the flush vectors from before that record was read.
@@ -63,39 +106,52 @@ enum Finished {
 
 impl Offer {
     /// Runs operations on a draft of this node's copy, sets their outcomes, and subtracts the size of those from
-    /// `budget`. Returns `None` if the operations need the general path.
+    /// `budget`.
     pub fn build<'a>(
         replica: &Replica,
         (key, conflict): (&StorageKey, Conflict),
         operations: impl Iterator<Item = (&'a Operation, &'a mut Option<Outcome>)>,
-        budget: &mut u64,
+        budget: &mut Budget,
         now_ms: u64,
-    ) -> Option<Offer> {
+    ) -> Result<Offer, NoOffer> {
         let flushed = replica.flushes.version();
         let mut offer = Offer { base: Digest::default(), state: None, record: None, flushed, conflict, result: None };
-        let (mut draft, is_paged) = if replica.is_incomplete(key) {
-            return None;
-        } else if replica.has_index(key) {
-            let draft;
-            (draft, offer.base) = Draft::of_index(replica, key, conflict)?;
-            (draft, true)
-        } else {
-            let record = replica.store.get_without_deltas(key.as_bytes()).ok();
-            offer.record = record.filter(|record| record.as_ref().is_none_or(is_small))?;
-            (Draft::of_record(offer.record.clone(), conflict), false)
-        };
+        let (mut draft, is_paged) = offer.load(replica, key).ok_or(NoOffer::Unfit)?;
+        budget.admit(offer.record.as_ref().map_or(0, whole_bytes), LARGE_BYTES_MIN)?;
         for (operation, outcome) in operations {
-            *budget =
-                budget.checked_sub(outcome.insert(run(replica, &mut draft, is_paged, operation, now_ms)?).bytes())?;
+            budget.admit(operation.kind.written_bytes(), LARGE_BYTES_MIN)?;
+            if is_paged {
+                budget.admit(replica.rebuilt_bytes(key, &operation.kind), CHANGES_BYTES_MAX)?;
+            }
+            let ran = run(replica, &mut draft, is_paged, operation, now_ms).ok_or(NoOffer::Unfit)?;
+            budget.spend(outcome.insert(ran).bytes())?;
+            budget.admit(draft.size().encoded, if is_paged { CHANGES_BYTES_MAX } else { LARGE_BYTES_MIN })?;
         }
-        if is_paged {
+        let finished = if is_paged {
             // Patches are small, but the draft holds their members whole.
-            *budget = budget.checked_sub(draft.size().encoded as u64)?;
-            offer.finish_paged(replica, key, draft)?
+            budget.spend(draft.size().encoded as u64)?;
+            offer.finish_paged(replica, key, draft)
         } else {
-            offer.finish_record(replica, key, draft)?
+            offer.finish_record(replica, key, draft)
+        };
+        finished.map(|()| offer).ok_or(NoOffer::Unfit)
+    }
+
+    /// Starts a draft from this node's copy, and returns whether that is paged.
+    fn load(&mut self, replica: &Replica, key: &StorageKey) -> Option<(Draft, bool)> {
+        if replica.is_incomplete(key) {
+            return None;
         }
-        Some(offer)
+        if replica.has_index(key) {
+            let draft;
+            (draft, self.base) = Draft::of_index(replica, key, self.conflict)?;
+            return Some((draft, true));
+        }
+        self.record = replica.store.get_without_deltas(key.as_bytes()).ok()?;
+        let is_unfit =
+            |record: &Bytes| is_large_collection(record) || (!is_whole(record) && replica.damaged_values.has(key));
+        (!self.record.as_ref().is_some_and(is_unfit))
+            .then(|| (Draft::of_record(self.record.clone(), self.conflict), false))
     }
 
     fn finish_paged(&mut self, replica: &Replica, key: &StorageKey, draft: Draft) -> Option<()> {
@@ -103,16 +159,17 @@ impl Offer {
             return Some(());
         }
         // Replicas handle anything larger on a blocking thread.
-        let is_small = match self.state.insert(draft.patched_state(replica, key)?) {
-            NewState::Changes(_) => draft.size().encoded < PAGED_BYTES_MAX,
-            NewState::Object(object) => object.len().max(replica.paged_bytes(key)) <= inline_collection_bytes_max(),
-        };
+        self.state = Some(match draft.patched_state(replica, key)? {
+            NewState::Changes(changes) if changes.len() < CHANGES_BYTES_MAX => Offered::Changes(changes),
+            NewState::Object(object) if !replica.is_slow_to_merge(key, &object) => Offered::Object(object),
+            _ => return None,
+        });
         self.result = Some(Finished::Paged(Box::new(draft)));
-        is_small.then_some(())
+        Some(())
     }
 
     fn finish_record(&mut self, replica: &Replica, key: &StorageKey, draft: Draft) -> Option<()> {
-        let whole = |record: &KeyValue| record.shared_value().map(|record| NewState::Object(object_bytes(&record)));
+        let whole = |record: &KeyValue| record.shared_value().map(|record| Offered::Object(object_bytes(&record)));
         if let Some((new, change)) = draft.packed() {
             (self.base, self.state) = (change.digest_before, whole(new));
             self.result = Some(Finished::Packed(new.clone(), change));
@@ -121,7 +178,17 @@ impl Offer {
             let with_flushed = replica.flushes.drop_flushed_keeping(key.database(), &mut before);
             let after = draft.into_record(replica, key).ok()?;
             let new = keyed(key, &after);
-            (self.base, self.state) = (before.digest(key), whole(&new));
+            self.base = before.digest(key);
+            self.state = if after.object.apart().next().is_some() {
+                let mut metadata = Vec::new();
+                after.object.clone().into_metadata().encode(&mut metadata);
+                Some(Offered::Metadata(metadata.into()))
+            } else {
+                whole(&new)
+            };
+            if matches!(&self.state, Some(Offered::Object(object)) if is_slow_collection(object)) {
+                return None;
+            }
             self.result = Some(Finished::Decoded(new, Box::new([with_flushed.unwrap_or(before), after.object])));
         } else {
             self.base = draft.into_record(replica, key).ok()?.object.digest(key);
@@ -131,8 +198,20 @@ impl Offer {
 
     /// A [patch](crate::domain::object::patch) that turns the base into the new state, if that is much smaller.
     pub fn patch(&self, replica: &Replica, key: &StorageKey) -> Option<Bytes> {
-        let NewState::Object(object) = self.state.as_ref()? else { return None };
+        let Offered::Object(object) = self.state.as_ref()? else { return None };
         replica.patch(key, self.record.as_ref()?, object)
+    }
+
+    /// The new state with all its values, for a node that may lack the base. Returns `None` if they cannot be read.
+    pub fn complete_state(&self, replica: &Replica, key: &StorageKey) -> Option<NewState> {
+        match (self.state.as_ref()?, &self.result) {
+            (Offered::Object(object), _) => Some(NewState::Object(object.clone())),
+            (Offered::Changes(changes), _) => Some(NewState::Changes(changes.clone())),
+            (Offered::Metadata(_), Some(Finished::Decoded(new, _))) => {
+                Draft::of_record(new.shared_value(), self.conflict).into_state(replica, key, None)
+            }
+            (Offered::Metadata(_), _) => None,
+        }
     }
 
     /// Drops the draft, so that it no longer shares pages with the store's index.
@@ -179,30 +258,28 @@ impl Offer {
     }
 }
 
-/// Runs a read or a write. Returns `None` if it needs the general path.
+/// Runs a read or a write. Returns `None` if it needs a transaction.
 fn run(replica: &Replica, draft: &mut Draft, is_paged: bool, operation: &Operation, now_ms: u64) -> Option<Outcome> {
     let Operation { key, kind, .. } = operation;
     let outcome = match kind {
         OperationKind::Sequence(steps) => Outcome::Sequence(
-            steps.iter().map(|step| run(replica, draft, is_paged, step, now_ms)).collect::<Option<_>>()?,
+            steps
+                .iter()
+                .map(|step| run(replica, draft, is_paged, step, now_ms).filter(|ran| !matches!(ran, Outcome::Deferred)))
+                .collect::<Option<_>>()?,
         ),
         OperationKind::Query(request) if replica.is_listed(key, request, now_ms) => return None,
         OperationKind::Edit(edit) if edit.seen.is_some() || (is_paged && is_bulk(&edit.work)) => return None,
-        _ if is_paged && replica.rebuilt_bytes(key, kind) >= PAGED_BYTES_MAX => return None,
-        _ if kind.is_read() => draft.read(replica, (key, kind), PAGED_BYTES_MAX as u64, now_ms).ok()?,
+        _ if kind.is_read() => draft.read(replica, (key, kind), CHANGES_BYTES_MAX as u64, now_ms).ok()?,
         _ => draft.write(replica, key, kind, now_ms),
     };
     match &outcome {
         // An error may mean that the read has to wait for memory.
         Outcome::Edited(edited) if kind.is_read() && edited.result.replies().iter().any(Result::is_err) => None,
         Outcome::Failed(Failure::WrongType | Failure::NotInteger | Failure::Overflow) => Some(outcome),
-        Outcome::Failed(_) | Outcome::Raced | Outcome::Deferred => None,
-        _ => (is_paged || draft.size().encoded < DRAFT_BYTES_MAX).then_some(outcome),
+        Outcome::Failed(_) | Outcome::Raced => None,
+        _ => Some(outcome),
     }
-}
-
-fn is_small(record: &Bytes) -> bool {
-    record.len() < DRAFT_BYTES_MAX && is_whole(record) && !is_large_collection(record)
 }
 
 fn is_bulk(work: &Work) -> bool {
@@ -211,21 +288,9 @@ fn is_bulk(work: &Work) -> bool {
 }
 
 impl Replica {
-    /// Whether a write or its key is so large that a transaction, which logs and sends whole values, would multiply its
-    /// cost.
-    pub fn is_large_write(&self, key: &StorageKey, kind: &OperationKind) -> bool {
-        if kind.written_bytes() >= DRAFT_BYTES_MAX || are_writes_large() {
-            return true;
-        }
-        if !self.has_index(key) {
-            return !self.store.get_without_deltas(key.as_bytes()).is_ok_and(|record| record.iter().all(is_small));
-        }
-        let OperationKind::Edit(edit) = kind else { return false };
-        let Work::Run(requests) = &edit.work else { return false };
-        let lookups = requests.iter().filter(|request| matches!(request.needs, AccessPattern::Lookups(_)));
-        is_bulk(&edit.work)
-            || self.rebuilt_bytes(key, kind) >= PAGED_BYTES_MAX
-            || lookups.map(|request| request.arguments.len()).sum::<usize>() >= LOOKUP_ARGUMENTS_MIN
+    /// Whether merging an encoded object may need all members of a large collection.
+    pub fn is_slow_to_merge(&self, key: &StorageKey, object: &[u8]) -> bool {
+        is_slow_collection(object) || self.paged_bytes(key) > inline_collection_bytes_max()
     }
 
     /// The digest of a key, unless this node's copy is incomplete or damaged.
@@ -279,10 +344,20 @@ mod tests {
         OperationKind::Increment([1].into_iter().collect())
     }
 
-    fn build(replica: &Replica, kinds: &[OperationKind]) -> Option<Offer> {
+    fn build(replica: &Replica, kinds: &[OperationKind]) -> Result<Offer, NoOffer> {
+        build_if_large(replica, kinds, false)
+    }
+
+    fn build_if_large(replica: &Replica, kinds: &[OperationKind], allows_large: bool) -> Result<Offer, NoOffer> {
         let mut steps: Vec<_> = kinds.iter().map(|kind| (Operation::new(key(), kind.clone()), None)).collect();
         let steps = steps.iter_mut().map(|(operation, outcome)| (&*operation, outcome));
-        Offer::build(replica, (&key(), Conflict::Siblings), steps, &mut (1 << 20), wall_ms())
+        Offer::build(
+            replica,
+            (&key(), Conflict::Siblings),
+            steps,
+            &mut Budget { bytes: 1 << 20, allows_large },
+            wall_ms(),
+        )
     }
 
     fn values(replica: &Replica) -> Vec<Bytes> {
@@ -308,7 +383,7 @@ mod tests {
             assert_eq!(values(&replica), ["1"], "nothing changes before the offer is stored");
             assert_eq!(offer.base, replica.read(&key()).unwrap().digest(&key()));
             assert!(offer.store(&replica, &mut Batch::new(), &key(), wall_ms()));
-            let Some(NewState::Object(sent)) = &offer.state else { panic!("a string is sent whole") };
+            let Some(Offered::Object(sent)) = &offer.state else { panic!("a string is sent whole") };
             assert_eq!(Object::<Bytes>::decode(sent).unwrap(), replica.read(&key()).unwrap());
             assert_eq!(values(&replica), [expected]);
         }
@@ -329,9 +404,11 @@ mod tests {
     }
 
     #[test]
-    fn a_read_offers_no_state_and_a_large_result_gets_no_offer() {
+    fn a_read_offers_no_state_and_a_large_value_needs_its_own_budget() {
         assert!(build(&replica(), &[OperationKind::Get]).unwrap().state.is_none());
-        let large = Put { value: Some(vec![0; DRAFT_BYTES_MAX].into()), ..value("", Basis::Local) };
-        assert!(build(&replica(), &[OperationKind::Put(large)]).is_none());
+        let large = Put { value: Some(vec![0; LARGE_BYTES_MIN].into()), ..value("", Basis::Local) };
+        let large = [OperationKind::Put(large)];
+        assert_eq!(build(&replica(), &large).err(), Some(NoOffer::Large(LARGE_BYTES_MIN)));
+        assert!(build_if_large(&replica(), &large, true).unwrap().state.unwrap().bytes() > LARGE_BYTES_MIN);
     }
 }

@@ -8,7 +8,7 @@
 //! - An earlier renewal has a *cutoff*, after which no voter accepts it. If its draft is still in doubt by then, reads
 //!   wait for it at the first home node.
 
-use super::offer::Offer;
+use super::offer::{Offer, Offered};
 use crate::domain::collection::{AccessPattern, Kind};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
@@ -16,7 +16,6 @@ use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::record::{Record, is_whole, packed_unchecked};
 use crate::domain::object::value::Held;
 use crate::dynamo::message::operation::{OperationKind, Work};
-use crate::dynamo::message::transaction::NewState;
 use crate::replica::Replica;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -110,7 +109,7 @@ impl Offer {
     }
 
     fn may_outlive(&self, at_ms: u64) -> bool {
-        let Some(NewState::Object(encoded)) = &self.state else { return true };
+        let Some(Offered::Object(encoded)) = &self.state else { return true };
         Object::<Bytes>::decode(encoded).ok().is_none_or(|object| object.shown(at_ms).is_some())
     }
 }

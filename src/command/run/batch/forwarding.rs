@@ -120,7 +120,10 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             true => Effects::Recorded(RequestKind::TaggedExecute),
             false => Effects::None,
         };
-        let (id, forwarded) = coordinator.routing.forward(executor, self.encode(segment), effects).await;
+        let (id, forwarded) = coordinator
+            .routing
+            .forward(executor, self.encode(segment), effects, (&segment.keys, self.session.stored()))
+            .await;
         let verdict = match forwarded {
             Forwarded::Answered(body) => message::decode_response(&body),
             Forwarded::Lost(..) if is_broken(Mutation::RepeatsLostForward) => Some(Verdict::Declined),

@@ -2,7 +2,7 @@
 
 use super::task::{Access, Place, Share, Task};
 use crate::dynamo::message::operation::{Operation, OperationKind};
-use crate::replica::write::offer::DRAFT_BYTES_MAX;
+use crate::replica::write::offer::LARGE_BYTES_MIN;
 use foldhash::HashMap;
 
 /// The maximum number of commands in a sequence. Each may copy its key, and the first home runs them without a pause.
@@ -47,7 +47,7 @@ impl<'a> Sequences<'a> {
                 |first: &Operation| (&first.key, first.r, first.w) == (&operation.key, operation.r, operation.w);
             if candidate.first.is_some_and(is_alike)
                 && candidate.commands <= COMMANDS_MAX
-                && candidate.bytes < DRAFT_BYTES_MAX
+                && candidate.bytes < LARGE_BYTES_MIN
             {
                 candidate.is_needed |= is_waiting;
                 return false;

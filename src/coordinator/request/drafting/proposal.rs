@@ -15,7 +15,7 @@ use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::Record;
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use crate::membership::view::View;
-use crate::replica::write::offer::Offer;
+use crate::replica::write::offer::{Budget, NoOffer, Offer, Offered};
 use crate::storage::commit::batch::Batch;
 use smallvec::SmallVec;
 use std::sync::atomic::Ordering::Relaxed;
@@ -126,12 +126,12 @@ pub struct Proposal {
 
 impl Proposal {
     /// Runs the operations on a draft, and subtracts the size of their replies from `budget`. Declines them if they
-    /// need the general path.
+    /// need a transaction. If their value is too large for the budget, it adds them to `large` with that size.
     pub fn evaluate(
         (coordinator, view): (&Coordinator, &View),
         KeyQueue { open, mut operations }: KeyQueue,
         votes: Votes,
-        (budget, declined): (&mut u64, &mut Replies),
+        (budget, declined, large): (&mut Budget, &mut Replies, &mut Vec<(KeyQueue, usize)>),
         now_ms: u64,
     ) -> Option<Proposal> {
         let (replica, key) = (&*coordinator.replica, operations[0].operation.key.clone());
@@ -142,11 +142,25 @@ impl Proposal {
             effect = effect.max(effect_of(operation));
         }
         let steps = operations.iter_mut().map(|queued| (&queued.operation, &mut queued.outcome));
-        let Some(offer) = Offer::build(replica, (&key, strictest.conflict), steps, budget, now_ms) else {
-            coordinator.suspend_drafts(key.token());
-            declined.decline(operations);
-            return None;
+        let mut offer = match Offer::build(replica, (&key, strictest.conflict), steps, budget, now_ms) {
+            Ok(offer) => offer,
+            Err(NoOffer::Large(bytes)) => {
+                operations.iter_mut().for_each(|queued| queued.outcome = None);
+                large.push((KeyQueue { open, operations }, bytes));
+                return None;
+            }
+            Err(NoOffer::Unfit) => {
+                coordinator.suspend_drafts(key.token());
+                declined.decline(operations);
+                return None;
+            }
         };
+        if budget.allows_large
+            && let Some(Offered::Object(object)) = &mut offer.state
+            && let Some(batch) = operations.iter().rev().find_map(|queued| queued.batch.upgrade())
+        {
+            *object = batch.charge(std::mem::take(object));
+        }
         let effect = if offer.state.is_some() { effect } else { Effect::None };
         let kinds = operations.iter().map(|queued| &queued.operation.kind);
         let Ok(cutoff_ms) = offer.cutoff_ms(replica, &key, kinds, now_ms) else {
@@ -182,6 +196,8 @@ impl Proposal {
             let Some(decision) = self.votes.decision(self.effect).or(self.last_resort) else { return };
             self.close((coordinator, view), decision, at, actions, now_ms);
             self.offer.discard();
+            // The round lasts until the slowest peer has responded, and only other regions need the base after this.
+            self.offer.record.take_if(|_| !view.has_regions());
         }
         let acknowledged = self.votes.count(Vote::Accepted) + u8::from(self.is_stored == Some(true));
         // With DW 1, only this node fsyncs the draft.
@@ -232,6 +248,7 @@ impl Proposal {
             Decision::Retry => return actions.replies.decline(self.operations.drain(..)),
             Decision::Abandon => {
                 coordinator.locks.drafts.abandon(self.key.token(), replica.clock.last());
+                self.operations.iter().flat_map(|queued| &queued.ticket).for_each(|ticket| ticket.set_in_doubt());
                 if !is_broken(Mutation::AbandonedDraftKeepsActor) {
                     replica.retire_actor(&mut actions.batch, &self.key, now_ms);
                 }

@@ -9,7 +9,7 @@ use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::outbound::{Frame, Outbound};
-use crate::coordinator::request::placement::{homes, policy};
+use crate::coordinator::request::placement::{has_full_link, homes, policy};
 use crate::coordinator::request::plan::fits_draft;
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
@@ -18,13 +18,14 @@ use crate::dynamo::message::data::{Refusal, Response, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::put_trailer;
 use crate::dynamo::message::operation::Outcome;
-use crate::dynamo::message::transaction::NewState;
 use crate::dynamo::quorum::draft::{Effect, Vote, Votes};
+use crate::dynamo::standing::Standing;
 use crate::membership::view::{Node, View};
 use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
+use crate::replica::write::offer::{Budget, Offered};
 use crate::runtime::env::boxed;
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
@@ -35,7 +36,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-/// The maximum size of a round's drafts and replies. Further keys take the general path, which budgets their memory.
+/// The maximum size of a round's drafts and replies. Further keys run as transactions, which budget their memory.
 const ROUND_BYTES_MAX: u64 = 4 << 20;
 
 /// Drafts in flight. The round lives until every peer and the store have responded.
@@ -59,8 +60,8 @@ struct State {
 }
 
 impl Round {
-    /// Evaluates the keys' operations, and offers the drafts.
-    pub fn start(coordinator: &Arc<Coordinator>, keys: Vec<KeyQueue>) {
+    /// Evaluates the keys' operations, and offers the drafts. `large_bytes` is given for the round of one large value.
+    pub fn start(coordinator: &Arc<Coordinator>, keys: Vec<KeyQueue>, large_bytes: Option<usize>) {
         if keys.is_empty() {
             return;
         }
@@ -76,7 +77,10 @@ impl Round {
                 && coordinator.replica.takes(&operation.kind)
         };
         let mut voters: SmallVec<[Option<Contact>; 16]> = smallvec![None; view.nodes.len()];
-        let (count, mut budget, mut leaves_out) = (keys.len(), ROUND_BYTES_MAX, false);
+        // A command such as `GETSET` returns one large value and stores another.
+        let bytes_max = ROUND_BYTES_MAX + 2 * large_bytes.unwrap_or(0) as u64;
+        let mut budget = Budget { bytes: bytes_max, allows_large: large_bytes.is_some() };
+        let (count, mut leaves_out, mut large) = (keys.len(), false, Vec::new());
         let (mut proposals, mut outbound, mut declined) =
             (Vec::with_capacity(count), Outbound::default(), Replies::default());
         for queue in keys {
@@ -106,12 +110,22 @@ impl Round {
                             && view.nodes.len() > policy.n.into()
                             && reachable.count() >= policy.w.into()))
             };
-            if !is_home || budget == 0 || !queue.operations.iter().all(|queued| may_run(queued) && has_quorum(queued)) {
+            let can_record = |Queued { ticket, .. }: &Queued| {
+                ticket.iter().all(|ticket| {
+                    ticket.may_be_recorded_at(
+                        std::iter::once_with(nodes).flatten().map(|node| view.nodes[usize::from(node)].tag),
+                    )
+                })
+            };
+            if !is_home
+                || budget.bytes == 0
+                || !queue.operations.iter().all(|queued| may_run(queued) && has_quorum(queued) && can_record(queued))
+            {
                 declined.decline(queue.operations);
             } else if let Some(proposal) =
-                Proposal::evaluate((coordinator, &view), queue, votes, (&mut budget, &mut declined), now_ms)
+                Proposal::evaluate((coordinator, &view), queue, votes, (&mut budget, &mut declined, &mut large), now_ms)
             {
-                budget = budget.saturating_sub(add_offer(
+                budget.bytes = budget.bytes.saturating_sub(add_offer(
                     &mut outbound,
                     &coordinator.replica,
                     &proposal,
@@ -122,10 +136,11 @@ impl Round {
             }
         }
         declined.deliver(&[]);
-        if proposals.len() < count {
+        if proposals.len() + large.len() < count {
             coordinator.schedule_drafts();
         }
-        let timeout = coordinator.peers.time_for((ROUND_BYTES_MAX - budget) as usize);
+        large.into_iter().for_each(|(queue, bytes)| coordinator.start_large_round(queue, bytes));
+        let timeout = coordinator.peers.time_for((bytes_max - budget.bytes) as usize);
         let frame = |(node, Frame { requests, ops, .. }): (u16, Frame)| {
             let mut body = requests.into_body_as(RequestKind::Draft);
             let records = || ops.iter().map(|at| &proposals[*at as usize].records);
@@ -280,8 +295,14 @@ fn missing_vote(result: &Result<Bytes, CallError>) -> Vote {
 /// the other node refuses it.
 fn contact(coordinator: &Coordinator, view: &View, node: u16) -> Contact {
     let peer = &view.nodes[usize::from(node)];
-    let is_up = peer.link.is_some() && peer.is_reachable() && !peer.health.is_stalled();
-    if is_up { coordinator.first_homes.contact(view, node) } else { Contact::Skipped }
+    match peer.standing() {
+        _ if peer.link.is_none() => Contact::Skipped,
+        Standing::Stalled | Standing::Unreachable | Standing::Lost => Contact::Skipped,
+        Standing::Lagging if has_full_link(view, node) => {
+            coordinator.first_homes.contact(view, node).min(Contact::Overdue)
+        }
+        _ => coordinator.first_homes.contact(view, node),
+    }
 }
 
 /// Adds a proposal to the frames of its voters, and returns its size.
@@ -298,14 +319,15 @@ fn add_offer(
         frame.ops.push(at);
         frame.requests.read(key, offer.base);
         match &offer.state {
-            Some(NewState::Object(object)) => {
+            Some(Offered::Object(object)) => {
                 frame.requests.write(key, patch.as_ref().unwrap_or(object), policy.dw > 1, None, gc_watermark)
             }
-            Some(NewState::Changes(changes)) => {
+            Some(Offered::Changes(changes)) => {
                 frame.requests.write_changes(key, changes, policy.dw > 1, None, gc_watermark)
             }
+            Some(Offered::Metadata(head)) => frame.requests.write_head(key, head, policy.dw > 1, None, gc_watermark),
             None => {}
         }
     }
-    offer.state.as_ref().map_or(0, |(NewState::Object(bytes) | NewState::Changes(bytes))| bytes.len() as u64)
+    offer.state.as_ref().map_or(0, Offered::bytes) as u64
 }

@@ -11,6 +11,7 @@ use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Operation, Outcome};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -19,6 +20,17 @@ impl InFlightBatch {
     /// The generation of the leases under which this node is the first home of some of its keys.
     pub fn generation(&self) -> Option<Generation> {
         self.generation
+    }
+
+    /// Prepares for a draft of a large value, which takes longer and may repeat an earlier attempt's claims for memory.
+    pub(in crate::coordinator::request) fn expect_large_draft(&self, bytes: usize) {
+        self.extend_deadline(Instant::now(), bytes);
+        self.read_budget.iter().for_each(|read_budget| read_budget.claim_again());
+    }
+
+    /// Charges a draft's object to the batch's client until every replica has it.
+    pub(in crate::coordinator::request) fn charge(&self, object: Bytes) -> Bytes {
+        self.ctx().sent(object)
     }
 
     /// Takes the outcomes of operations that were queued for a draft. An `Err` holds an operation that was declined.
@@ -51,12 +63,13 @@ impl InFlightBatch {
     ) -> Arc<InFlightBatch> {
         let epoch = Arc::new(epoch);
         let longest = writes.iter().map(|write| coordinator.replica.paged_bytes(&write.key)).max().unwrap_or(0);
+        let bytes = MEMBERS_COST as usize * longest + writes.iter().map(|write| write.state.bytes()).sum::<usize>();
         let mut dispatch = Dispatch::new(Ctx { coordinator, view, read_budget: None, takes_packed: false });
         let ops = (0..).zip(writes).map(|(at, write)| dispatch.replicate(at, write, gc_watermark)).collect();
         let batch = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
             view: view.clone(),
-            deadline: Mutex::new(Instant::now() + coordinator.peers.time_for(MEMBERS_COST as usize * longest)),
+            deadline: Mutex::new(Instant::now() + coordinator.peers.time_for(bytes)),
             unanswered: Default::default(),
             generation: None,
             may_leave: false,

@@ -4,7 +4,7 @@
 use super::InFlightBatch;
 use crate::coordinator::forwards::{Effects, Forwarded};
 use crate::coordinator::request::op::{Op, OpState};
-use crate::coordinator::request::placement::policy;
+use crate::coordinator::request::placement::{policy, unrelated_outages};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::data_plane::RequestKind;
@@ -24,7 +24,7 @@ impl InFlightBatch {
     /// Forwards the operations at some positions.
     pub(super) fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
         self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
-        let (mut body, effects) = {
+        let (mut body, effects, absent) = {
             let state = self.state.lock();
             let operations = || ops.iter().filter_map(|at| forwarded(&state.ops[*at as usize]));
             let is_recorded = |operation: &Operation| {
@@ -41,7 +41,8 @@ impl InFlightBatch {
             } else {
                 Effects::Unrecorded
             };
-            (forward::shared_request_body(operations()), effects)
+            let keys = operations().map(|Operation { key, .. }| (key.token(), key.database()));
+            (forward::shared_request_body(operations()), effects, unrelated_outages(&self.view, keys))
         };
         if self.holds_locks {
             body.end()[1] = RequestKind::ForwardLocked as u8;
@@ -59,7 +60,9 @@ impl InFlightBatch {
         };
         let time = self.deadline().saturating_duration_since(Instant::now());
         match &self.view.nodes[usize::from(node)].link {
-            Some(link) => _ = self.coordinator.forwards.send(link, (body, count, effects), time, Box::new(done)),
+            Some(link) => {
+                _ = self.coordinator.forwards.send(link, (body, count, effects), absent, time, Box::new(done))
+            }
             None => done(Forwarded::Lost(vec![Fate::NotRun; count], Vec::new())),
         }
     }

@@ -8,6 +8,7 @@ mod patches;
 mod one_round;
 mod commit;
 
+use crate::coordinator::ledger::Ticket;
 use crate::coordinator::transaction::participant::Participant;
 use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::{Hlc, NodeTag};
@@ -150,9 +151,9 @@ impl RunningGroup {
         self.keys.contains_key(key) || self.optimistic.contains_key(key)
     }
 
-    /// Whether a single node decides the group's outcome, so that no other node may have its records.
-    pub fn has_one_acceptor(&self) -> bool {
-        self.header.acceptors.len() == 1
+    /// Whether the origin of a request would find its record at another node, if this one failed.
+    pub fn can_record(&self, ticket: &Ticket) -> bool {
+        self.header.acceptors.len() != 1 && ticket.may_be_recorded_at(self.header.acceptors.iter().copied())
     }
 
     /// The locked and the optimistic keys.

@@ -60,7 +60,7 @@ impl Open {
         if written.is_empty() || turn.group().has_outcome() {
             return;
         }
-        if turn.group().has_one_acceptor() {
+        if !turn.group().can_record(ticket) {
             // A refusal makes the transaction fail.
             return drop(Box::pin(self.claim(coordinator)).await);
         }

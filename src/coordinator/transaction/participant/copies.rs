@@ -189,7 +189,8 @@ impl Participant {
             }
         }
         let nodes = Vec::from_iter(sources.iter().map(|source| source.node).collect::<BTreeSet<_>>());
-        self.first_homes.unless_replaced(&nodes, self.catch_up_with(sources)).await == Some(Response::Done)
+        let absent = self.first_homes.absent_for(sources.iter().map(|source| &source.key));
+        self.first_homes.unless_replaced(&nodes, absent, self.catch_up_with(sources)).await == Some(Response::Done)
     }
 
     /// Responds [`Response::Done`] once the batch is logged.

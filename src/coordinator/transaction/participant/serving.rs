@@ -9,18 +9,24 @@ use crate::dynamo::transaction::voter::admission::{Admission, Condition};
 use std::sync::Arc;
 
 impl Participant {
-    fn condition(&self) -> Condition {
+    fn condition(&self, request: &Request) -> Condition {
         Condition {
             disk: self.disk(),
             is_rebuilding: self.replica.is_rebuilding(),
             is_unsure: self.is_unsure(),
-            is_cut_off: false,
+            is_cut_off: match request {
+                Request::Lock(_, keys, _) | Request::LockAndFetch(_, keys, ..) => {
+                    self.first_homes.cannot_call_homes(keys)
+                }
+                Request::IsRunning(_) => self.first_homes.cannot_call(),
+                _ => false,
+            },
         }
     }
 
     /// Serves a request of an executor or of a recovering node.
     pub fn serve(self: &Arc<Self>, request: Request, respond: Respond) {
-        let (participant, condition) = (self.clone(), self.condition());
+        let (participant, condition) = (self.clone(), self.condition(&request));
         let admission = self.state.lock().admit(&request, condition, |keys| self.is_needed_for(keys));
         let compares = match admission {
             Admission::Serve => false,

@@ -4,7 +4,7 @@ use super::{Round, contact, missing_vote};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::drafting::proposal::Proposal;
 use crate::coordinator::request::evidence::Evidence;
-use crate::coordinator::request::placement::{has_lost_home, homes};
+use crate::coordinator::request::placement::{has_lost_majority, homes};
 use crate::coordinator::request::waits::Cause;
 use crate::coordinator::transaction::locks::Lock;
 use crate::domain::causality::Dot;
@@ -67,7 +67,8 @@ impl Round {
         let (key, policy) = self.if_open(at, |proposal| (proposal.key.clone(), proposal.policy))?;
         let _fence = self.fence_renewal(at);
         let own = coordinator.participant.inspect(std::slice::from_ref(&key)).await.summaries.pop().flatten();
-        let body = self.if_open(at, |proposal| self.reoffer(proposal, own))??.body();
+        // A large draft usually needs no second offer, but only more time.
+        let mut body = None;
         let link = |node: u16| view.nodes[usize::from(node)].link.as_ref();
         let has_fallback = policy.sloppy && view.nodes.len() > usize::from(policy.n);
         loop {
@@ -83,12 +84,17 @@ impl Round {
                 (votes.reoffer(responds), votes.count(Vote::Pending) > 0, votes.allows_unchecked(*effect))
             })?;
             for node in nodes {
+                if body.is_none() {
+                    body = self.if_open(at, |proposal| self.reoffer(proposal, own.clone()))?.map(|offer| offer.body());
+                }
+                let Some(body) = &body else { return Some(Decision::Abandon) };
                 let round = self.clone();
                 let done = move |result| round.voted_again(at, node, result);
-                link(node)?.call(body.clone(), coordinator.request_timeout(), Box::new(done));
+                link(node)?.call(body.clone(), coordinator.peers.time_for(body.len()), Box::new(done));
             }
             let may_commit = merges && has_fallback;
-            let is_split = has_lost_home(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy);
+            let is_split =
+                has_lost_majority(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy);
             if !is_pending && may_commit && is_split {
                 return Some(if self.claim(at).await? { Decision::CommitUnchecked } else { Decision::Abandon });
             }
@@ -123,7 +129,8 @@ impl Round {
         // Repair may have changed the copy. It is then a valid base only if it has brought the draft itself.
         let base =
             own.filter(|own| own.digest == proposal.offer.base || mark.is_some_and(|mark| own.seen.covers(&mark)));
-        let (key, state) = (proposal.key.clone(), proposal.offer.state.clone()?);
+        let (key, state) =
+            (proposal.key.clone(), proposal.offer.complete_state(&self.coordinator.replica, &proposal.key)?);
         // With more home nodes, a transaction can find a majority without this node and one of its voters.
         let locks_both_voters = self.view.policies[usize::from(key.database())].n <= 4;
         let offer = Box::new(Reoffer {

@@ -70,7 +70,8 @@ impl RunningGroup {
         }
         let ahead = sources.values().flatten().map(|source| source.node);
         let nodes = Vec::from_iter(ahead.chain(sources.keys().map(|node| self.tag(*node))).collect::<BTreeSet<_>>());
-        match self.participant.first_homes.unless_replaced(&nodes, self.catch_up(sources, |_| false)).await {
+        let absent = self.participant.first_homes.absent_for(sources.values().flatten().map(|source| &source.key));
+        match self.participant.first_homes.unless_replaced(&nodes, absent, self.catch_up(sources, |_| false)).await {
             // Another attempt finds a majority without the node that has failed.
             None => Err(NotLocked::Contended),
             Some(failed) if failed.iter().any(|node| lagging_hosts.contains(node)) => Err(ABORTED),

@@ -4,7 +4,9 @@ use super::{RunningGroup, TIME_PER_KEY};
 use crate::coordinator::transaction::calls::{Calls, homes_of};
 use crate::coordinator::transaction::participant::Participant;
 use crate::domain::key::StorageKey;
+use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::transaction::Response;
+use crate::dynamo::standing::Standing;
 use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::dynamo::transaction::lock_round::{Conditions, LockRound, Locking, NotLocked};
 use crate::runtime::offload;
@@ -37,7 +39,7 @@ impl RunningGroup {
         if first_homes.silences.load(Relaxed) != silences
             && !matches!(locking, Locking::Within(_))
             && !round.awaits_stragglers
-            && round.nodes().any(|node| first_homes.is_silent(self.tag(node)))
+            && round.nodes().any(|node| self.view.nodes[usize::from(node)].standing() >= Standing::Silent)
         {
             return Err(NotLocked::Contended);
         }
@@ -92,10 +94,7 @@ impl RunningGroup {
     async fn collect_grants(&mut self, round: &mut LockRound, patience: Duration) -> Result<(), NotLocked> {
         let (Participant { peers, first_homes, .. }, view) = (&*self.participant, &*self.view);
         let (started, time_for_keys) = (Instant::now(), TIME_PER_KEY * round.wanted.len() as u32);
-        let serves = |node: u16| {
-            let node = &view.nodes[usize::from(node)];
-            node.is_in_service() && !first_homes.is_silent(node.tag)
-        };
+        let serves = |node: u16| view.nodes[usize::from(node)].is_in_service();
         // Other regions are asked too, but a local majority does not wait for them.
         let is_local = view.has_regions()
             && !round.awaits_stragglers
@@ -120,7 +119,7 @@ impl RunningGroup {
                 break;
             }
             let Some((from, response)) = calls.next_before(started + now + POLL_INTERVAL).await else {
-                round.waited(|node| first_homes.is_skipped(view, node));
+                round.waited(|node| first_homes.contact(view, node) == Contact::Skipped);
                 continue;
             };
             if let Response::Copies(copies) | Response::CopiesAndObjects(copies, _) = &response {
