@@ -142,6 +142,8 @@ struct Peer {
     probed_at: Option<Duration>,
     /// How long the outstanding probe has waited since this node last granted the peer a lease.
     waited: Duration,
+    /// How long that probe has waited in total.
+    unanswered_for: Duration,
     is_silent: bool,
     /// Set when a write ran out of time while it waited for this peer's lease. Later writes skip the peer instead of
     /// waiting too, until it grants or requests a lease.
@@ -437,8 +439,9 @@ impl Leases {
         let me = self.me;
         probe.suspects.iter().filter(|tag| **tag != me).for_each(|tag| self.probe_after(*tag, SUSPECT_AFTER, now));
         let is_silent = self.peer(from, now).is_silent;
-        if is_silent || !is_reachable {
-            self.one_way.probed(from, Duration::from_millis(probe.lease_ms), now);
+        let lease = Duration::from_millis(probe.lease_ms);
+        if is_silent || !is_reachable || self.peer(from, now).unanswered_for >= lease {
+            self.one_way.probed(from, lease, now);
         } else {
             self.one_way.reached(from, now);
         }
@@ -472,6 +475,7 @@ impl Leases {
     pub fn waited(&mut self, tag: NodeTag, elapsed: Duration) -> bool {
         let Some(peer) = self.peers.get_mut(&tag) else { return false };
         peer.waited += elapsed;
+        peer.unanswered_for += elapsed;
         peer.waited >= peer.timeout(self.timeout).max(peer.promised) && !std::mem::replace(&mut peer.is_silent, true)
     }
 
@@ -482,6 +486,7 @@ impl Leases {
         let peer = self.peer(from, now);
         let Some((sent_at, serial, timeout)) = peer.probe.take() else { return };
         (peer.probed_at, peer.waited, peer.connects_by) = (Some(now), Duration::ZERO, now);
+        peer.unanswered_for = Duration::ZERO;
         let Some(ProbeReply { status, is_granted, feedback }) = reply else {
             (peer.is_silent, peer.lease) = (true, None);
             return;
