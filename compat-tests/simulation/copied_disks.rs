@@ -1,6 +1,7 @@
 //! Nodes start from earlier copies of their disks, and clones start beside their originals. No deleted key may return,
 //! and no acknowledged write may be lost.
 
+use crate::connection::split;
 use crate::counter_load::{Load, Rules, verify};
 use crate::faults::{End, Fault, Plan};
 use crate::histories::run_history;
@@ -21,11 +22,16 @@ fn filled(nodes: usize) -> Result<Run, String> {
     let (appendfsync, faults) = ("everysec", Vec::new());
     let mut run =
         Run::new(Plan { nodes, newcomers: 1, appendfsync, sloppy: true, doubled: 0, faults, ..Plan::draw(0) })?;
-    for key in 0..KEYS {
-        run.ask(0, &["MSET", &format!("deleted{key}"), "old", &format!("kept{key}"), "old"])?;
-    }
+    for_each_key(&mut run, ["SET deleted# old", "SET kept# old"])?;
     run.pass(2_000)?;
     Ok(run)
+}
+
+/// Runs commands with each number in place of `#`. They share one client, because each client slows the simulation down.
+fn for_each_key(run: &mut Run, lines: [&str; 2]) -> Result<(), String> {
+    let commands = (0..KEYS).flat_map(|key| lines.map(|line| split(&line.replace('#', &key.to_string()))));
+    let sent = run.send_all(0, commands.collect());
+    run.reply(&sent).map(drop)
 }
 
 fn reach(run: &mut Run, what: &str, holds: impl Fn(&Run) -> bool) -> Result<(), String> {
@@ -34,10 +40,7 @@ fn reach(run: &mut Run, what: &str, holds: impl Fn(&Run) -> bool) -> Result<(), 
 
 /// Deletes and overwrites the keys, and waits until the tombstones are collected.
 fn move_on(run: &mut Run) -> Result<(), String> {
-    for key in 0..KEYS {
-        run.ask(0, &["DEL", &format!("deleted{key}")])?;
-        run.ask(0, &["SET", &format!("kept{key}"), "new"])?;
-    }
+    for_each_key(run, ["DEL deleted#", "SET kept# new"])?;
     reach(run, "the tombstones are collected", |run| {
         let nodes = run.machines.iter().filter_map(|machine| machine.node.borrow().clone());
         nodes.map(|node| node.replica().stats.tombstones_reaped.load(Relaxed)).sum::<u64>() >= 3 * KEYS as u64
