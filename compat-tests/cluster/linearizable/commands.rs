@@ -14,7 +14,7 @@
 //! | `$dump` | the serialized value of a freshly filled key |
 //! | `$text` | a string of the kind's size |
 //! | `$item` | one of 3,000 numbers |
-//! | `$absent` | a key that never exists, in the slot of the pair's first key |
+//! | `$absent` | a key that never exists, with the hash tag of the pair's first key |
 //! | `$item*40` | 40 such arguments; this works for every placeholder |
 
 use crate::harness::reference::Reference;

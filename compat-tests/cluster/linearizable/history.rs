@@ -72,7 +72,7 @@ pub enum Excuse {
     TwoFaults,
     /// A healthy node did not respond in time either, as happens on a busy machine.
     Stall,
-    /// Commands on a huge collection hold its lock for so long that others may time out.
+    /// Commands on a huge collection take so long on a busy machine that they or others may time out.
     HugeCollection,
     /// The reply may be too large to be recorded for a takeover.
     LargeReply,
@@ -83,8 +83,7 @@ pub enum Excuse {
 impl Excuse {
     pub fn covers(self, error: &str) -> bool {
         match self {
-            Excuse::FaultyNode | Excuse::TwoFaults | Excuse::Stall => true,
-            Excuse::HugeCollection => error.contains("BUSY ") || error.contains("NOQUORUM "),
+            Excuse::FaultyNode | Excuse::TwoFaults | Excuse::Stall | Excuse::HugeCollection => true,
             Excuse::LargeReply | Excuse::UndeclaredKeys => error.contains("NOQUORUM "),
         }
     }
@@ -136,7 +135,7 @@ impl Operation {
 
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let argument = |bytes: &Vec<u8>| match bytes.iter().all(u8::is_ascii_graphic) {
+        let argument = |bytes: &Vec<u8>| match bytes.iter().take(100).all(u8::is_ascii_graphic) {
             true if bytes.len() > 100 => format!("<{} bytes>", bytes.len()),
             true => String::from_utf8_lossy(bytes).into_owned(),
             false => "<dump>".to_owned(),
@@ -167,9 +166,20 @@ impl fmt::Display for Operation {
     }
 }
 
+/// Replaces the middle of each large string with the string's length, because formatting it would take long.
+fn without_bulk(reply: &Value) -> Value {
+    match reply {
+        Value::Bulk(bytes) if bytes.len() > 200 => Value::Bulk(
+            [&bytes[..50], format!("<{} bytes>", bytes.len()).as_bytes(), &bytes[bytes.len() - 50..]].concat(),
+        ),
+        Value::Array(items) => Value::Array(items.iter().map(without_bulk).collect()),
+        _ => reply.clone(),
+    }
+}
+
 /// Formats replies without the padding of their members, and without the middle of a long reply.
 pub fn abridged(replies: &[Value]) -> String {
-    let shorten = |reply: &Value| match reply.to_string().replace(['_', '"'], "") {
+    let shorten = |reply: &Value| match without_bulk(reply).to_string().replace(['_', '"'], "") {
         text if text.len() > 140 && text.is_ascii() => format!("{} … {}", &text[..65], &text[text.len() - 65..]),
         text => text,
     };

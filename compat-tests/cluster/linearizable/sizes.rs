@@ -87,9 +87,10 @@ impl Kind {
 }
 
 pub fn kinds() -> Vec<Kind> {
-    // Random letters keep their size when they are compressed.
+    // Random letters keep their size when they are compressed, if they repeat only after more than 64 KiB.
     let mut random = Random::new(1);
-    let mut text = |bytes: usize| (0..bytes).map(|_| char::from(b'a' + random.below(26) as u8)).collect::<String>();
+    let letters = (0..70_000).map(|_| char::from(b'a' + random.below(26) as u8)).collect::<String>();
+    let text = |bytes: usize| letters.repeat(bytes.div_ceil(letters.len()))[..bytes].to_owned();
     let numbers = |count: usize| (0..count).map(|number| format!(" {number}")).collect::<String>();
     let kind = |name: &str, bytes, fill: &str, writes, reads| Kind { bytes, ..Kind::new(name, fill, writes, reads) };
 
@@ -110,7 +111,7 @@ pub fn kinds() -> Vec<Kind> {
         let (name, fill) = (format!("huge-list-{}k", members / 1000), format!("RPUSH filled{}", numbers(members)));
         kinds.push(Kind { inspections: 3, ..kind(&name, members * 32, &fill, HUGE_LIST, HUGE_LIST_READS) });
     }
-    let fields: String = (0..60).map(|at| format!(" field{at} {}", text(5000))).collect();
+    let fields: String = (0..60).map(|at| format!(" field{at} {}", &letters[at % 14 * 5000..][..5000])).collect();
     let entries: String = (1..=3).map(|at| format!("XADD filled 0-{at} field {}; ", text(3000))).collect();
     kinds.extend([
         kind("bitmap", 125_000, "SETBIT filled 1000000 0", BITMAP, BITMAP_READS),

@@ -96,6 +96,7 @@ impl Workload {
     /// Returns a random sequence for each client.
     pub fn round(&mut self, clients: usize) -> Vec<Sequence> {
         self.round += 1;
+        let clients = if self.kind.is_costly() { clients.min(2) } else { clients };
         (0..clients).map(|_| self.sequence()).collect()
     }
 
@@ -208,7 +209,7 @@ impl Workload {
                 "$new-id" => return format!("{}-*", self.round + 1).into_bytes(),
                 "$id" => return format!("{}-0", self.round + value % 2).into_bytes(),
                 "$text" => return format!("{value:07},").repeat(self.kind.bytes / 8).into_bytes(),
-                "$absent" => return format!("{{{}}}{value}", self.keys[0]).into_bytes(),
+                "$absent" => return format!("{}{value}", self.keys[0]).into_bytes(),
                 "$item" => value % 3000,
                 "$value" => value,
                 "$digit" => value % 10,

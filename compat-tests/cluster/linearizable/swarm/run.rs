@@ -69,6 +69,8 @@ struct Run<'a> {
     random: Random,
     /// The home nodes that each key had when it was created.
     homes: HashMap<String, Vec<usize>>,
+    /// The home nodes of some hash tags in the current ring. Asking for them takes a round trip.
+    tags: HashMap<usize, Vec<usize>>,
     details: Vec<String>,
     has_failed: bool,
 }
@@ -102,7 +104,18 @@ impl<'a> Run<'a> {
         let began = UNIX_EPOCH.elapsed().expect("it is after 1970") - clients.start().elapsed();
         let details = vec![format!("{scenario}\n0 ms is second {:.3} in the logs", began.as_secs_f64() % 60.0)];
         let (random, homes) = (Random::new(!scenario.seed), HashMap::new());
-        Run { disk, cluster, _slow_disk: slow_disk, scenario, clients, random, homes, details, has_failed: false }
+        Run {
+            disk,
+            cluster,
+            _slow_disk: slow_disk,
+            scenario,
+            clients,
+            random,
+            homes,
+            tags: HashMap::new(),
+            details,
+            has_failed: false,
+        }
     }
 
     fn suffer(&mut self, number: usize, step: Step, routes: &mut Routes) {
@@ -156,8 +169,11 @@ impl<'a> Run<'a> {
                 wait_until_healed(cluster, down);
             });
         });
+        if matches!(event, Some(Event::Join | Event::Leave)) {
+            self.tags.clear();
+        }
         let may_be_unisolated = event == Some(Event::LostMajority) || stalls.has_outage();
-        let title = format!("{step} at {affected:?} during {periods_ms:?} ms");
+        let title = format!("{step} at {affected:?} during {periods_ms:?} of {} ms", start.elapsed().as_millis());
         self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated });
         self.clients.set_faulty(None);
     }
@@ -173,16 +189,18 @@ impl<'a> Run<'a> {
         self.clients.use_new_keys(self.scenario.kinds_of_step(step), &self.scenario.mix, |name| {
             let (places, shares_slot) = (*self.random.pick(&[1, 1, 3]), self.random.one_in(3));
             let place = |attempt: usize| {
-                let first =
-                    self.cluster.key_where(&format!("{name}:a{attempt}"), |homes| homes[..places].contains(&victim));
-                let second = if shares_slot { format!("{{{first}}}b") } else { format!("{name}:b{attempt}") };
-                let keys = [first, second];
-                let homes = keys.each_ref().map(|key| self.cluster.homes(0, 0, key));
+                let [first, second] = [(); 2].map(|()| self.random.below(16 + attempt / 8));
+                let tags = [first, if shares_slot { first } else { second }];
+                let homes = tags.map(|tag| {
+                    self.tags.entry(tag).or_insert_with(|| self.cluster.homes(0, 0, &tag.to_string())).clone()
+                });
+                let keys = [format!("{name}:a{{{}}}", tags[0]), format!("{name}:b{{{}}}", tags[1])];
+                let has_victim = homes[0][..places].contains(&victim);
                 let promise = promise(&homes, affected, self.scenario.setup.down);
                 self.homes.extend(keys.clone().into_iter().zip(homes));
-                (promise != Promise::Replies || may_lose_majority).then_some((keys, promise))
+                (has_victim && (promise != Promise::Replies || may_lose_majority)).then_some((keys, promise))
             };
-            (0..200).find_map(place).expect("some pair keeps its majorities")
+            (0..5000).find_map(place).expect("some pair keeps its majorities")
         });
     }
 
