@@ -99,6 +99,32 @@ fn a_renewal_that_arrives_after_the_deadline_revives_nothing() {
 }
 
 #[test]
+fn a_script_does_not_renew_an_undeclared_key_that_expired_before_it_was_locked() {
+    const SCRIPT: &str = "redis.call(unpack(ARGV)) return 1";
+    let cluster = Cluster::start_linked(5, &[], 2);
+    let homes = cluster.homes(0, 0, "k");
+    let mut reader = cluster.connect(homes[1]);
+    // A node without a copy learns the deadlines of keys, but not those of fields.
+    for (number, (node, session)) in
+        [(homes[0], STRING), (homes[0], FIELD), (others(&cluster, &homes)[0], STRING)].into_iter().enumerate()
+    {
+        let deadline_ms = now_ms() + 1500;
+        let line =
+            |command: &str| command.replace('#', &format!("{{k}}{number}")).replace('@', &deadline_ms.to_string());
+        reader.done(&line(session.create));
+        reader.done(&line(session.expire));
+        sleep_until(deadline_ms - 100);
+        cluster.links().cut(&[node], &others(&cluster, &[node]));
+        let mut renewal = start(&cluster, node, &[format!("EVAL \"{SCRIPT} -- {number}\" 0 {}", line(session.renew))]);
+        sleep_until(deadline_ms + 20);
+        assert_eq!(reader.done(&line(session.read)).to_string(), "nil", "case {number}, during the cut");
+        heal(&cluster);
+        renewal[0].receive().expect("the node replies");
+        assert_eq!(reader.done(&line(session.read)).to_string(), "nil", "case {number}, after the cut");
+    }
+}
+
+#[test]
 fn a_read_that_spans_the_deadline_does_not_miss_a_renewed_session() {
     let cluster = Cluster::start_linked(3, &[], 0);
     let homes = cluster.homes(0, 0, "k");

@@ -29,8 +29,8 @@ use crate::runtime::offload;
 use foldhash::HashSet;
 use smallvec::SmallVec;
 use std::pin::{Pin, pin};
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, oneshot};
@@ -78,6 +78,8 @@ pub struct Open {
     is_speculating: AtomicBool,
     /// Whether a speculating script has read stale data, and has to be rolled back.
     has_stale_reads: AtomicBool,
+    /// The earliest deadline of an undeclared key after `now_ms`, or `u64::MAX`.
+    undeclared_deadline_ms: AtomicU64,
     /// The undeclared keys that the transaction has asked for.
     discovered: parking_lot::Mutex<Vec<StorageKey>>,
 }
@@ -135,6 +137,7 @@ impl Open {
             is_in_place: AtomicBool::new(false),
             is_speculating: AtomicBool::new(false),
             has_stale_reads: AtomicBool::new(false),
+            undeclared_deadline_ms: AtomicU64::new(u64::MAX),
             discovered: Default::default(),
         }
     }
@@ -157,6 +160,15 @@ impl Open {
     /// Whether the transaction may use undeclared keys before it has locked them.
     pub fn is_optimistic(&self) -> bool {
         self.kind == TransactionKind::OptimisticScripts || self.is_speculating.load(Relaxed)
+    }
+
+    /// Notes the deadline of a key that a script has not declared. The key may expire before it is locked, and others
+    /// may see that, so the script must then start again with a later clock. A speculating script is left alone: its
+    /// `EXEC` would start again without the keys that it has found, and might never finish.
+    fn note_deadline(&self, at_ms: Option<u64>) {
+        if let Some(at_ms) = at_ms.filter(|_| self.kind.has_script() && !self.is_speculating()) {
+            self.undeclared_deadline_ms.fetch_min(at_ms, Relaxed);
+        }
     }
 
     /// Keeps a message until the commit.

@@ -80,7 +80,8 @@ impl Open {
                 if !self.is_optimistic() || (replica.has_index(key) && replica.index_state(key) == IndexState::Cold) {
                     return None;
                 }
-                poll_once(group.use_optimistically(vec![key.clone()], false)).filter(Vec::is_empty)?;
+                let used = poll_once(group.use_optimistically(vec![key.clone()], false, self.now_ms));
+                self.note_deadline(used.filter(|(others, _)| others.is_empty())?.1);
             }
             State::Ended => return None,
         }

@@ -72,7 +72,10 @@ impl Open {
             State::Member(turn, _) => {
                 let group = turn.group();
                 if self.is_optimistic() {
-                    missing = group.use_optimistically(missing, self.discovered_count() > MANY_KEYS).await;
+                    let may_guess = self.discovered_count() > MANY_KEYS;
+                    let (others, deadline) = group.use_optimistically(missing, may_guess, self.now_ms).await;
+                    self.note_deadline(deadline);
+                    missing = others;
                 }
                 if !missing.is_empty() {
                     let (asked, patience) = (Instant::now(), self.kind.patience());
@@ -81,6 +84,9 @@ impl Open {
                         NotLocked::Contended if asked.elapsed() < patience => Failure::Aborted,
                         refusal => refusal.failure(),
                     })?;
+                    self.note_deadline(
+                        group.next_deadline(&missing, self.now_ms).filter(|at_ms| group.has_passed(*at_ms)),
+                    );
                 }
             }
             State::Ended => {}

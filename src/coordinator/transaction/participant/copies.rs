@@ -41,7 +41,7 @@ impl Participant {
     }
 
     /// Like [`Participant::inspect`], but also returns the earliest deadline of a key or hash field after `after_ms`.
-    pub(super) async fn inspect_with_deadline(&self, keys: &[StorageKey], after_ms: u64) -> (Copies, Option<u64>) {
+    pub async fn inspect_with_deadline(&self, keys: &[StorageKey], after_ms: u64) -> (Copies, Option<u64>) {
         offload::begin_if(offload::is_large(keys.len(), 0)).await;
         if let Some(reading) = self.replica.fetch_ahead(keys.iter()) {
             let _ = reading.await;

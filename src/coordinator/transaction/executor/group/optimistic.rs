@@ -52,8 +52,14 @@ impl RunningGroup {
     }
 
     /// Lets the current transaction use keys without a lock, and returns those of which this node has no usable copy.
-    /// With `may_guess`, the keys of other nodes count as absent.
-    pub async fn use_optimistically(&mut self, keys: Vec<StorageKey>, may_guess: bool) -> Vec<StorageKey> {
+    /// With `may_guess`, the keys of other nodes count as absent. The second result is the earliest deadline after
+    /// `after_ms` in this node's copies.
+    pub async fn use_optimistically(
+        &mut self,
+        keys: Vec<StorageKey>,
+        may_guess: bool,
+        after_ms: u64,
+    ) -> (Vec<StorageKey>, Option<u64>) {
         let is_local = |key: &StorageKey| homes_of(&self.view, key).read.contains(&(self.view.me as u16));
         let (local, mut others): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_local);
         for key in others.extract_if(.., |_| may_guess) {
@@ -62,14 +68,25 @@ impl RunningGroup {
             self.workspace.borrow(key.clone(), Bytes::new());
             self.optimistic.insert(key, share(Summary::default(), None));
         }
-        let copies = self.participant.inspect(&local).await;
+        let (copies, deadline) = self.participant.inspect_with_deadline(&local, after_ms).await;
         for (key, summary) in local.into_iter().zip(copies.summaries) {
             match summary {
                 Some(summary) => drop(self.optimistic.entry(key).or_insert(share(summary, None))),
                 None => others.push(key),
             }
         }
-        others
+        (others, deadline)
+    }
+
+    /// The earliest deadline after `after_ms` that the home nodes have reported for these locked keys.
+    pub fn next_deadline(&self, keys: &[StorageKey], after_ms: u64) -> Option<u64> {
+        let grants = keys.iter().filter_map(|key| self.keys.get(key)).flat_map(|locked| &locked.grants);
+        grants.filter_map(|(_, copy)| copy.as_ref()?.newest.1).filter(|at_ms| *at_ms > after_ms).min()
+    }
+
+    /// Whether this node's clock has reached a deadline.
+    pub fn has_passed(&self, at_ms: u64) -> bool {
+        at_ms <= self.participant.replica.clock.now_ms()
     }
 
     /// Locks the optimistic keys, and returns whether the transaction has read their current state.
