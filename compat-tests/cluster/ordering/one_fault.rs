@@ -109,7 +109,7 @@ fn a_narrow_link_does_not_pace_a_quorum_of_the_other_nodes() {
     let cluster = Cluster::start_linked(3, &[], 0);
     let (homes, value) = (cluster.homes(0, 0, "k"), "x".repeat(100_000));
     let mut connection = cluster.connect(homes[0]);
-    cluster.links().set_bandwidth(&homes[..2], &homes[2..], 1_000_000);
+    cluster.links().set_bandwidth(&homes[..2], &homes[2..], 300_000);
     for number in 0..400 {
         assert_eq!(connection.ask(&["SET", &format!("{{k}}{number}"), &value]).to_string(), "+OK");
     }
