@@ -10,8 +10,8 @@
 //!
 //! # Assumption
 //! A draft is not logged, so a node that restarts or abandons an open draft loses its own vote. The model keeps that node
-//! cut off until the other two agree on the draft. The server relies on timing for this, and
-//! [`Bug::RejoinsBeforeOthersAgree`] shows what happens otherwise.
+//! cut off until the other two agree on the draft, and have ended the writes that they began without it. The server relies
+//! on timing for this, and [`Bug::RejoinsBeforeOthersAgree`] shows what happens otherwise.
 
 use crate::model_node::{Node, SharedNode, Writes, group, recover, summary, with_mutation};
 use dynamis::domain::causality::Hlc;
@@ -164,9 +164,10 @@ impl State {
         }
     }
 
-    /// Whether both other nodes have a draft and have reported it with any open lock, or neither will ever have it.
+    /// Whether both other nodes have a draft and no open lock or draft on an older copy, or neither will ever have it.
     fn is_settled(&self, draft: usize) -> bool {
-        (0..3).all(|at| at == draft || self.grants[at].unwrap_or(self.copies[at]) & 1 << draft != 0)
+        let in_use = |at: usize| if self.open[at].is_some() { self.bases[at] } else { self.grants[at] };
+        (0..3).all(|at| at == draft || in_use(at).unwrap_or(self.copies[at]) & 1 << draft != 0)
             || (!self.is_stored(draft) && self.offers.iter().all(|offer| offer.from != draft))
     }
 
