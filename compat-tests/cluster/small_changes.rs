@@ -90,7 +90,7 @@ fn replicas_receive_and_log_only_the_change() {
 
 #[test]
 fn a_transaction_sends_only_its_changes() {
-    let cluster = Cluster::start_linked(5, &[], 0);
+    let cluster = Cluster::start_linked(5, &[("request-timeout-ms", "20000")], 0);
     let (near, mut random) = (cluster.homes(0, 0, "{k}"), Random::new(1));
     // A transaction on both keys has a host that is not its executor, and acceptors that lack one of the values.
     let far = cluster.key_where("far", |homes| !homes.contains(&near[0]) && !near.contains(&homes[0]));

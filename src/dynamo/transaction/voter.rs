@@ -17,6 +17,7 @@
 pub mod admission;
 pub mod granting;
 pub mod accepting;
+mod ending;
 pub mod notes;
 #[cfg(test)]
 mod tests;
@@ -24,17 +25,10 @@ mod tests;
 use super::abstention::Abstention;
 use super::bars::Bars;
 use super::votes::Votes;
-use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::dynamo::message::transaction::{Decision, Ending, GroupHeader, GroupId};
+use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId};
 use crate::dynamo::paxos::Acceptor;
-use accepting::Records;
-use notes::Note;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
-
-/// The number of released groups that a node remembers.
-const RELEASED_MAX: usize = 4096;
 
 /// One node's groups and votes. `H` is what the driver holds for each open group, such as its locks and memory.
 ///
@@ -135,49 +129,5 @@ impl<H> Voter<H> {
         });
         group.header.needs_fsync |= header.needs_fsync;
         group
-    }
-
-    /// Records that a group has ended. Also returns the outcome that the node `me` has to log in place of its vote.
-    pub fn release(
-        &mut self,
-        (header, ending): (&GroupHeader, &Ending),
-        me: NodeTag,
-        gc_watermark: Hlc,
-        records: &mut impl Records,
-    ) -> (Next, Option<Note>) {
-        let (id, mut outcome) = (header.id, None);
-        // An executor releases a group that it has proposed only after the commit.
-        records.end(id, *ending != Ending::Recovered { is_committed: false });
-        self.released.truncate(RELEASED_MAX - 1);
-        self.released.push_front(id);
-        if let Ending::Recovered { is_committed } = *ending
-            && header.acceptors.contains(&me)
-            && self.votes.ended(id, gc_watermark).is_none()
-            && !is_broken(Mutation::OutcomeForgotten)
-        {
-            self.votes.open.remove(&id);
-            self.votes.recovered.insert(id, is_committed);
-            outcome = Some(Note::Recovered(id, is_committed));
-        }
-        let Some(group) = self.groups.get_mut(&id) else { return (Next::Wait, outcome) };
-        group.has_ended = true;
-        let may_lack_writes = ending.may_have_missed(me) && group.has_lock && !group.is_unlocked;
-        let next = match may_lack_writes && !is_broken(Mutation::UnlocksWithoutCatchUp) {
-            true if group.is_unlocking => Next::Wait,
-            true => Next::CatchUp,
-            false => Next::Close,
-        };
-        (next, outcome)
-    }
-
-    /// Forgets a group, except for an outcome that a recovery has decided.
-    pub fn close(&mut self, id: GroupId) -> Option<Closed<H>> {
-        let (group, vote) = (self.groups.remove(&id)?, self.votes.open.remove(&id));
-        Some(Closed { notes: u32::from(vote.is_none())..=group.notes, group, vote })
-    }
-
-    /// Forgets the outcomes that no node can ask for any more, and returns their groups.
-    pub fn collect_garbage(&mut self, gc_watermark: Hlc) -> Vec<GroupId> {
-        self.votes.collect_garbage(gc_watermark)
     }
 }

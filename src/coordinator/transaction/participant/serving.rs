@@ -18,6 +18,11 @@ impl Participant {
                 Request::Lock(_, keys, _) | Request::LockAndFetch(_, keys, ..) => {
                     self.first_homes.cannot_call_homes(keys)
                 }
+                // All its keys have the same home nodes.
+                Request::LockAndPropose(proposal) => proposal
+                    .bases
+                    .first()
+                    .is_some_and(|(key, _)| self.first_homes.cannot_call_homes(std::slice::from_ref(key))),
                 Request::IsRunning(_) => self.first_homes.cannot_call(),
                 _ => false,
             },

@@ -4,7 +4,7 @@
 //! |---|---|---|---|---|
 //! | [has lost data](crate::dynamo::transaction::abstention) | fences, and abstains | declines | abstains | abstains |
 //! | has a stalled disk | refuses | declines | refuses | refuses |
-//! | is cut off | refuses | declines | see below | serves |
+//! | is cut off | refuses | declines | as its disk allows | serves |
 //! | has a failed disk | only in open groups | declines | only in open groups | serves |
 //! | has a full disk | in open groups, or if it is needed | declines | only in open groups | serves |
 //! | [is unsure](crate::dynamo::transaction::reboot) | compares its copies first | declines | serves | serves |
