@@ -353,7 +353,7 @@ fn a_frozen_disk_blocks_no_client() {
 
 #[test]
 fn keys_can_be_counted_on_a_disk_without_a_free_byte() {
-    let mut cluster = Cluster::prepared(1, &[("free-space-min-bytes", "0")], None);
+    let mut cluster = Cluster::prepared(1, &[("appendfsync", "no"), ("free-space-min-bytes", "0")], None);
     let Some(disk) = SmallDisk::mount(&cluster.nodes[0].dir, DISK_MEBIBYTES) else { return };
     cluster.start_all();
     let (mut client, value) = (cluster.connect(0), "x".repeat(10_000));
@@ -361,6 +361,8 @@ fn keys_can_be_counted_on_a_disk_without_a_free_byte() {
     disk.fill_up_to(0);
     let stored =
         1 + (0..).take_while(|key| !client.run(&format!("SET {{tag}}{key} {value}")).is_error()).count() as i64;
+    // From now on, even an empty commit needs an fsync, and fails.
+    client.done("CONFIG SET appendfsync always");
     assert_eq!(client.done("DBSIZE").integer(), stored);
     let slot = client.done("CLUSTER KEYSLOT tag").integer();
     assert_eq!(client.done(&format!("CLUSTER COUNTKEYSINSLOT {slot}")).integer(), stored);
