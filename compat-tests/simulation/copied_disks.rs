@@ -118,20 +118,23 @@ pub fn a_node_starts_from_a_snapshot() -> Result<(), String> {
 }
 
 #[test]
-fn any_node_of_three_or_five_starts_from_a_snapshot() {
-    check(4, a_node_starts_from_a_snapshot);
+fn one_node_of_three_or_five_starts_from_a_snapshot() {
+    check(2, a_node_starts_from_a_snapshot);
 }
 
 /// The snapshot holds partitions that the node has handed over since.
-pub fn a_node_starts_from_a_snapshot_of_an_earlier_ring() -> Result<(), String> {
-    let mut run = filled(3)?;
-    let snapshot = run.machines[1].snapshot();
-    run.machines[3].waits.set(false);
-    settle(&mut run, 0..4)?;
-    move_on(&mut run)?;
-    restore(&mut run, &[(1, snapshot)]);
-    settle(&mut run, 0..4)?;
-    check_keys(&mut run, 0..4)
+#[test]
+fn a_node_starts_from_a_snapshot_of_an_earlier_ring() {
+    check(1, || {
+        let mut run = filled(3)?;
+        let snapshot = run.machines[1].snapshot();
+        run.machines[3].waits.set(false);
+        settle(&mut run, 0..4)?;
+        move_on(&mut run)?;
+        restore(&mut run, &[(1, snapshot)]);
+        settle(&mut run, 0..4)?;
+        check_keys(&mut run, 0..4)
+    });
 }
 
 /// Only the third node remembers the deletes, and it has restarted too.

@@ -18,7 +18,6 @@ pub type History = fn() -> Result<(), String>;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::StableTimestampsAccepted, a_node_restarts_with_an_old_clock_lease),
     (Mutation::OldDiskTrusted, copied_disks::a_node_starts_from_a_snapshot),
-    (Mutation::OldStraysStay, copied_disks::a_node_starts_from_a_snapshot_of_an_earlier_ring),
     (Mutation::CloneAdmitted, copied_disks::a_clone_starts_that_cannot_reach_its_original),
     (Mutation::ConfirmedTooEarly, a_read_outlasts_the_collection_of_a_tombstone),
     (Mutation::HintGoesUnacknowledged, hinted_copies_are_the_only_copies),

@@ -76,8 +76,6 @@ pub enum Mutation {
     DeadMayReturn,
     /// A node that starts from an old copy of its disk is trusted.
     OldDiskTrusted,
-    /// A restored node hands over its old copies of partitions that have moved since.
-    OldStraysStay,
     /// A clone is admitted while its original is connected.
     CloneAdmitted,
     /// Nodes are declared dead although too few home nodes remain (rule 19).
@@ -225,7 +223,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 105] = [
+    pub const ALL: [Mutation; 104] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -259,7 +257,6 @@ impl Mutation {
         Mutation::UnplacedServes,
         Mutation::DeadMayReturn,
         Mutation::OldDiskTrusted,
-        Mutation::OldStraysStay,
         Mutation::CloneAdmitted,
         Mutation::TwoDeadAtOnce,
         Mutation::RecoveryWaitsForDead,

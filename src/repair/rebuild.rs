@@ -321,10 +321,6 @@ impl Rebuilder {
     ) -> Result<DatabaseMask, NotRebuilt> {
         let partition = survey.partition;
         let lost = incomplete.databases(view.ring.partitions().run(partition));
-        if self.outdated.is_some() {
-            let foreign = mask_of(databases_in(lost).filter(|database| survey.sources_of(view, *database).is_none()));
-            copy::drop_old_strays(&self.replica, view, partition, foreign).await?;
-        }
         let finishable = survey.finishable(view, lost, accepted);
         let orphaned = survey.orphaned(view, finishable);
         let wanted = Wanted { view: view.clone(), partition, slots: incomplete.clone(), orphaned };

@@ -13,11 +13,9 @@
 
 use super::verdict::Source;
 use crate::domain::causality::{Context, Dot, Hlc};
-use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::slot_set::{DatabaseMask, SlotSet};
 use crate::domain::key::{DATABASES, Partition, StorageKey, Token};
 use crate::domain::object::encode::for_each_dot;
-use crate::domain::ring_config::Phase;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::rebuild::{Page, RebuildRequest};
 use crate::membership::view::View;
@@ -199,33 +197,6 @@ async fn commit(replica: &Arc<Replica>, batch: Batch) -> Result<(), Failed> {
         Ok(Err(error)) => Err(Failed::Storage(error.to_string())),
         Err(_) => Err(Failed::Storage("the store has been stopped".to_owned())),
     }
-}
-
-/// Drops the causally stable values of a partition that has moved away since this node's directory was copied. Its home
-/// nodes either have them or have deleted them, so handing them over could only revive deleted keys.
-pub async fn drop_old_strays(
-    replica: &Arc<Replica>,
-    view: &View,
-    partition: Partition,
-    databases: DatabaseMask,
-) -> Result<(), Failed> {
-    // During a ring change, such values may be copies that this node has received as a new home node.
-    if databases == 0 || view.version == 0 || view.phase != Phase::Stable || is_broken(Mutation::OldStraysStay) {
-        return Ok(());
-    }
-    let (replica, (from, to)) = (replica.clone(), view.ring.partitions().range(partition));
-    let dropping = spawn_blocking(move || {
-        let is_stray = |key: &StorageKey, _: &Dot| databases & (1 << key.database()) != 0;
-        let is_known = replica.knows_gc_watermark();
-        let gc_watermark = if is_known { replica.gc_watermark() } else { Hlc(u64::MAX) };
-        let keys = replica.settled(&from, to.as_ref().map(|to| to.as_slice()), gc_watermark, &is_stray);
-        let keys = keys.map_err(|error| Failed::Storage(error.to_string()))?;
-        if !is_known && !keys.is_empty() {
-            return Err(Failed::Unconfirmed(keys.len()));
-        }
-        replica.forget_stable(keys, gc_watermark, &is_stray).map_err(|error| Failed::Storage(error.to_string()))
-    });
-    dropping.await.map_err(|error| Failed::Storage(error.to_string()))?.map(drop)
 }
 
 /// Drops the local siblings that the complete home nodes have garbage-collected, in the given databases.
