@@ -46,7 +46,8 @@ pub(super) async fn join(
                 }
                 sleep(RETRY_PAUSE).await;
             }
-            (Mode::Refused(Failure::Busy), _) => return Err(Failure::Busy),
+            // A node that cannot call others has waited for its own stuck groups, which do not block the origin.
+            (Mode::Refused(Failure::Busy), _) if !coordinator.first_homes.cannot_call() => return Err(Failure::Busy),
             (Mode::Refused(failure), _) => return decline(failure),
             (chosen, None) => break chosen,
         }
