@@ -188,6 +188,8 @@ impl<'a> Run<'a> {
         let may_lose_majority = self.scenario.steps[step].event == Some(Event::LostMajority);
         self.clients.use_new_keys(self.scenario.kinds_of_step(step), &self.scenario.mix, |name| {
             let (places, shares_slot) = (*self.random.pick(&[1, 1, 3]), self.random.one_in(3));
+            // A broken link rarely takes a majority by chance, so half of the pairs search for such home nodes.
+            let attempts_to_lose = if may_lose_majority && self.random.one_in(2) { 300 } else { 0 };
             let place = |attempt: usize| {
                 let [first, second] = [(); 2].map(|()| self.random.below(16 + attempt / 8));
                 let tags = [first, if shares_slot { first } else { second }];
@@ -198,7 +200,9 @@ impl<'a> Run<'a> {
                 let has_victim = homes[0][..places].contains(&victim);
                 let promise = promise(&homes, affected, self.scenario.setup.down);
                 self.homes.extend(keys.clone().into_iter().zip(homes));
-                (has_victim && (promise != Promise::Replies || may_lose_majority)).then_some((keys, promise))
+                let is_wanted =
+                    if promise == Promise::Replies { may_lose_majority } else { attempt >= attempts_to_lose };
+                (has_victim && is_wanted).then_some((keys, promise))
             };
             (0..5000).find_map(place).expect("some pair keeps its majorities")
         });

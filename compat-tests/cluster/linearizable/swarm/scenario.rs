@@ -105,8 +105,12 @@ impl Scenario {
             appendfsync,
             fsync_ms,
         };
-        let (kinds, costly) = draw_kinds(random);
-        Scenario { seed, steps: draw_steps(seed, &setup, random), setup, mix, kinds, costly }
+        let (mut drawn, costly) = draw_kinds(random);
+        let steps = draw_steps(seed, &setup, random);
+        if steps.iter().any(|step| step.event == Some(Event::LostMajority)) {
+            drawn.extend(kinds().into_iter().find(|kind| kind.name == "counter"));
+        }
+        Scenario { seed, steps, setup, mix, kinds: drawn, costly }
     }
 
     /// One of three disks fills up again and again. A read of a paged collection is the most likely to need that disk.
@@ -133,7 +137,11 @@ impl Scenario {
 
     /// One kind for each team, with names that no other step uses.
     pub fn kinds_of_step(&self, step: usize) -> Vec<Kind> {
-        let kinds = self.costly.iter().chain(self.kinds.iter().cycle().skip(step * TEAMS)).take(TEAMS);
+        // Only writes that merge take the routes of a key without its majority, and most writes of counters do.
+        let loses_majority = self.steps[step].event == Some(Event::LostMajority);
+        let counters =
+            self.kinds.iter().filter(|kind| kind.name == "counter").cycle().take(2).filter(|_| loses_majority);
+        let kinds = self.costly.iter().chain(counters).chain(self.kinds.iter().cycle().skip(step * TEAMS)).take(TEAMS);
         kinds
             .enumerate()
             .map(|(team, kind)| Kind { name: format!("{step}.{team}:{}", kind.name), ..kind.clone() })
