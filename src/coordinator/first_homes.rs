@@ -249,11 +249,11 @@ impl FirstHomes {
 
     /// Whether a majority of each key's home nodes can call this node, but not the other way round. This node could not
     /// recover a group that holds those keys, and that majority does not need it.
-    pub(super) fn cannot_call_homes(&self, keys: &[StorageKey]) -> bool {
+    pub(super) fn cannot_call_homes<'a>(&self, keys: impl IntoIterator<Item = &'a StorageKey>) -> bool {
         self.cannot_call() && {
             let (view, state) = (self.membership.glance(), self.state.lock());
             let is_one_way = |node: &u16| state.leases.is_one_way(view.nodes[usize::from(*node)].tag);
-            keys.iter().all(|key| {
+            keys.into_iter().all(|key| {
                 let n = view.policies[usize::from(key.database())].n;
                 homes(&view, key, n).filter(is_one_way).count() >= majority(n.into())
             })

@@ -16,6 +16,7 @@ use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation};
+use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -98,7 +99,15 @@ impl Coordinator {
         }
         let keys = operations.iter().map(|operation| operation.key.clone()).collect();
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
-        if only_reads { self.wait_to_read(keys).await } else { self.wait_for_pass(keys).await }
+        let mut admitted =
+            pin!(async { if only_reads { self.wait_to_read(keys).await } else { self.wait_for_pass(keys).await } });
+        // A node that cannot call the others cannot recover its locks. The origin of a forwarded batch goes elsewhere.
+        while !self.first_homes.cannot_call_homes(operations.iter().map(|operation| &operation.key)) {
+            if let Ok(result) = timeout(POLL_INTERVAL, &mut admitted).await {
+                return result;
+            }
+        }
+        Err(Failure::NoReplicas { reachable: 1, needed: 2 })
     }
 
     pub(in crate::coordinator) fn needs_exclusion<'a>(

@@ -5,6 +5,7 @@ use crate::coordinator::transaction::calls::{Calls, homes_of};
 use crate::coordinator::transaction::participant::Participant;
 use crate::domain::key::StorageKey;
 use crate::dynamo::first_home::Contact;
+use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::Response;
 use crate::dynamo::standing::Standing;
 use crate::dynamo::transaction::homes::{Homes, majority};
@@ -119,6 +120,9 @@ impl RunningGroup {
                 break;
             }
             let Some((from, response)) = calls.next_before(started + now + POLL_INTERVAL).await else {
+                if first_homes.cannot_call_homes(round.wanted.keys()) {
+                    return Err(NotLocked::TooFew(Failure::Aborted, false));
+                }
                 round.waited(|node| first_homes.contact(view, node) == Contact::Skipped);
                 continue;
             };
