@@ -41,6 +41,12 @@ fn homes(view: &View, key: Token, policy: Policy) -> &[u16] {
     view.ring.homes(view.ring.partitions().of(key), usize::from(policy.n))
 }
 
+/// Whether a majority of these home nodes is in the region of `node`.
+fn has_majority_in_region(view: &View, homes: &[u16], node: u16) -> bool {
+    let region = |node: u16| &view.nodes[usize::from(node)].region;
+    homes.iter().filter(|home| region(**home) == region(node)).count() >= majority(homes.len())
+}
+
 /// Starts the task of a forwarded transaction, which returns the response. An empty response declines the transaction.
 pub type Execute = Box<dyn Fn(Bytes, Option<Arc<Ticket>>) -> JoinHandle<Vec<u8>> + Send + Sync>;
 
@@ -112,8 +118,12 @@ impl Routing {
         }
         let mut candidates = SmallVec::<[u16; 8]>::from_slice(homes(&view, lowest, policy));
         if keys.len() > 1 {
-            // Each command on a large key of which the executor has no copy would cost a round trip.
-            candidates.sort_by_key(|node| !keys.iter().all(|key| homes(&view, *key, policy).contains(node)));
+            // Each command on a large key of which the executor has no copy would cost a round trip. However, every
+            // round crosses the regions if the executor has no majority in its own.
+            candidates.sort_by_key(|node| {
+                let stores_all = keys.iter().all(|key| homes(&view, *key, policy).contains(node));
+                (view.has_regions() && !has_majority_in_region(&view, homes(&view, lowest, policy), *node), !stores_all)
+            });
         }
         candidates.insert_many(0, detour);
         let executor = self
