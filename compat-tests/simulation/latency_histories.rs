@@ -231,6 +231,8 @@ fn no_write_waits_for_a_timeout_while_a_node_joins() {
             }
             Ok(())
         });
+        // A node joins an empty cluster without a ring change.
+        run.pass(200)?;
         run.machines[5].waits.set(false);
         let has_joined = |run: &Run| node(run, 0).view().version > version && node(run, 0).view().other.is_none();
         assert!(run.wait(30_000, has_joined)?);
