@@ -49,7 +49,10 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         while policy.quorums_overlap()
             && let Some(segment) = self.segment(first)
         {
-            let executor = coordinator.routing.choose_executor(&segment.keys, policy).await;
+            let executor = match segment.is_portable() {
+                true => coordinator.routing.choose_executor(&segment.keys, policy).await,
+                false => None,
+            };
             if executor.is_none() && segment.shape != Shape::Mixed {
                 self.keep_for_retry(&segment);
                 break;

@@ -21,8 +21,15 @@ use smallvec::{SmallVec, smallvec};
 use std::ops::Range;
 use std::sync::LazyLock;
 
-/// The largest segment. A larger transaction runs on its client's node, which has already reserved memory for it.
+/// The largest segment that is forwarded. A larger transaction runs on its client's node, which has already reserved
+/// memory for it.
 const BYTES_MAX: usize = 256 << 10;
+
+/// A single transaction up to this size still forms a segment, so that it can be repeated after an abort.
+const REPEATED_BYTES_MAX: usize = 8 << 20;
+
+/// The most arguments in a segment. Keeping one for a retry copies the list of its arguments, but not their bytes.
+const ARGUMENTS_MAX: usize = BYTES_MAX / size_of::<Bytes>();
 
 static MULTI: LazyLock<Request> = LazyLock::new(|| Request { arguments: smallvec![Bytes::from_static(b"multi")] });
 
@@ -34,6 +41,18 @@ pub struct Segment {
     /// The requests' declared and watched keys.
     pub keys: SmallVec<[Token; 4]>,
     pub totals: Totals,
+    bytes_max: usize,
+}
+
+impl Segment {
+    /// Whether the segment is small enough to run on another node.
+    pub fn is_portable(&self) -> bool {
+        self.totals.bytes <= BYTES_MAX
+    }
+
+    fn fits(&self) -> bool {
+        self.totals.bytes <= self.bytes_max && self.totals.arguments <= ARGUMENTS_MAX
+    }
 }
 
 /// A summary of some requests.
@@ -44,6 +63,7 @@ pub struct Totals {
     /// Whether any of the requests may write or publish.
     pub has_effects: bool,
     bytes: usize,
+    arguments: usize,
 }
 
 /// A command outside `MULTI`, or everything from a `MULTI` to its `EXEC`.
@@ -63,8 +83,10 @@ impl<P> RequestBatch<'_, P> {
             positions: first..first,
             keys: SmallVec::new(),
             totals: Totals::default(),
+            bytes_max: REPEATED_BYTES_MAX,
         };
         let leader = self.add_unit(&mut segment)?;
+        segment.bytes_max = BYTES_MAX;
         segment.shape = match (leader, &self.session.waiter) {
             (Unit::Plain, _) => return None,
             (_, Some(waiter)) => {
@@ -130,6 +152,7 @@ impl<P> RequestBatch<'_, P> {
         if !std::mem::replace(&mut segment.totals.has_exec, true) {
             segment.keys.extend(session.watches.keys().iter().map(StorageKey::token));
             segment.totals.bytes += session.watches.bytes();
+            segment.totals.arguments += session.watches.bytes() / size_of::<Bytes>();
         }
         for Request { arguments } in queue {
             let Found::Command(entry) = table::find(arguments) else { return None };
@@ -140,18 +163,19 @@ impl<P> RequestBatch<'_, P> {
         }
         let is_redirected = session.port_kind == PortKind::ClusterView
             && redirect::refusal_of_all(&self.server.cluster_map(), session.cluster_session, queue).is_some();
-        (!is_redirected && !session.watches.has_failed() && segment.totals.bytes <= BYTES_MAX).then_some(Unit::Exec)
+        (!is_redirected && !session.watches.has_failed() && segment.fits()).then_some(Unit::Exec)
     }
 
     fn add_command(&self, segment: &mut Segment, Entry { command, .. }: &Entry, arguments: &[Bytes]) -> Option<()> {
         let totals = &mut segment.totals;
         totals.bytes += arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum::<usize>();
+        totals.arguments += arguments.len();
         totals.scripts += usize::from(command.runs_script());
         totals.has_effects |= !command.is(flag::READONLY);
         let is_refused =
             self.session.port_kind == PortKind::ClusterView && redirect::leaves_the_database(arguments).is_some();
         let keys = command.key_places(arguments).filter_map(|place| arguments.get(place));
-        (totals.bytes <= BYTES_MAX && !is_refused).then(|| segment.keys.extend(keys.map(|key| Token::of(key))))
+        (segment.fits() && !is_refused).then(|| segment.keys.extend(keys.map(|key| Token::of(key))))
     }
 
     /// The command of a request that the client may run.
