@@ -122,3 +122,33 @@ fn a_narrow_link_does_not_pace_a_quorum_of_the_other_nodes() {
         (0..400).all(|number| lagging.done(&format!("EXISTS {{k}}{number}")).integer() == 1)
     });
 }
+
+#[test]
+fn a_paged_read_is_retried_if_its_first_home_cannot_dial() {
+    let cluster = Cluster::start_linked(3, &[], 2);
+    let homes = cluster.homes(0, 0, "set");
+    let mut client = cluster.connect(homes[1]);
+    client.done(&format!("SADD set{}", (0..100).map(|at| format!(" {at:0200}")).collect::<String>()));
+    // Only the reads of a collection that has just changed are forwarded.
+    client.done("SADD set a");
+    client.done("SADD set b");
+    cluster.links().cut_dialled(&homes[..1], &homes[1..]);
+    assert_eq!(client.done("SCARD set").integer(), 102);
+}
+
+#[test]
+fn a_transaction_too_large_to_forward_is_repeated_after_an_abort() {
+    let mut cluster = Cluster::start_linked(5, &[], 100);
+    let (homes, all, value) = (cluster.homes(0, 0, "key"), [0, 1, 2, 3, 4], "v".repeat(300_000));
+    let mut client = cluster.connect(others(&cluster, &homes)[0]);
+    client.done(&format!("SET key {value}"));
+    // Any home node may hold the draft. It is cut off between its lock and its response to the command.
+    for victim in homes {
+        client.send(&["SETNX", "key", &value]).expect("the request can be sent");
+        thread::sleep(Duration::from_millis(150));
+        cluster.links().cut(&[victim], &all);
+        assert_eq!(client.receive().expect("the node replies").to_string(), ":0", "without node {victim}");
+        cluster.links().heal(&[victim], &all);
+        cluster.start_and_settle();
+    }
+}

@@ -6,7 +6,7 @@ use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::{Ended, Need};
 use super::ordered_write;
-use super::placement::Forwarding;
+use super::placement::{Forwarding, policy, reaches};
 use super::waits::Waits;
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::peers::RETRY_PAUSE;
@@ -166,7 +166,15 @@ impl<'a> Rounds<'a> {
                     self.not_writing.extend(is_refused_write.then_some(node));
                     // Finding out that a write has not run, or that a disk has stalled, may have used up the time.
                     let first_homes = &self.coordinator.first_homes;
-                    if is_refused_write || first_homes.is_replaceable(node, &first_homes.absent_for([&operation.key])) {
+                    // So may a read at a node that answers probes, but cannot reach the other replicas.
+                    let others_suffice = || {
+                        let view = self.coordinator.glance();
+                        reaches(&view, &operation.key, policy(&view, &operation), &self.avoid)
+                    };
+                    if is_refused_write
+                        || (operation.kind.is_read() && others_suffice())
+                        || first_homes.is_replaceable(node, &first_homes.absent_for([&operation.key]))
+                    {
                         self.deadline = self.deadline.max(Instant::now() + self.coordinator.request_timeout());
                     }
                     not_started.push((at, *operation));

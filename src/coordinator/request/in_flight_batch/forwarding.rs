@@ -4,7 +4,7 @@
 use super::InFlightBatch;
 use crate::coordinator::forwards::{Effects, Forwarded};
 use crate::coordinator::request::op::{Op, OpState};
-use crate::coordinator::request::placement::{policy, unrelated_outages};
+use crate::coordinator::request::placement::{policy, reaches, unrelated_outages};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::data_plane::RequestKind;
@@ -103,6 +103,14 @@ impl InFlightBatch {
             }
             // A node that has just started may not have its links yet.
             Some(Outcome::Failed(Failure::NoReplicas { .. })) if op.forwarded_read().is_some() => {
+                op.unforwarded(tag, false)
+            }
+            // The fault may lie in that node's own links.
+            Some(Outcome::Failed(Failure::ReadShort { .. }))
+                if op
+                    .forwarded_read()
+                    .is_some_and(|(read, _)| reaches(&self.view, &read.key, policy(&self.view, read), &[tag])) =>
+            {
                 op.unforwarded(tag, false)
             }
             Some(Outcome::Failed(Failure::Deferred)) => op.wait_for_memory(),
