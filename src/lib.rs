@@ -41,6 +41,9 @@
 //! a quorum machine for each operation: `replica` stores the local copy through `storage`, and `peer` sends it to the other
 //! replicas. The reply returns along the same path.
 
+// Proving that the nested futures of a request are `Send` can exceed the default depth in an incremental build.
+#![recursion_limit = "256"]
+
 pub mod util;
 pub mod config;
 pub mod domain;
