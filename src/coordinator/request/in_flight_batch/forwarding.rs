@@ -105,7 +105,7 @@ impl InFlightBatch {
             Some(Outcome::Failed(Failure::NoReplicas { .. })) if op.forwarded_read().is_some() => {
                 op.unforwarded(tag, false)
             }
-            // The fault may lie in that node's own links.
+            // That node's own links may be at fault.
             Some(Outcome::Failed(Failure::ReadShort { .. }))
                 if op
                     .forwarded_read()
