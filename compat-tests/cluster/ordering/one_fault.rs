@@ -106,7 +106,8 @@ fn a_node_that_cannot_call_its_peers_gives_up_its_keys_and_locks() {
 
 #[test]
 fn a_narrow_link_does_not_pace_a_quorum_of_the_other_nodes() {
-    let cluster = Cluster::start_linked(3, &[], 0);
+    // Timeouts would end the waiting too, by making the node count as down.
+    let cluster = Cluster::start_linked(3, &[("request-timeout-ms", "60000"), ("suspicion-timeout-ms", "60000")], 0);
     let (homes, value) = (cluster.homes(0, 0, "k"), "x".repeat(100_000));
     let mut connection = cluster.connect(homes[0]);
     cluster.links().set_bandwidth(&homes[..2], &homes[2..], 300_000);
