@@ -243,8 +243,11 @@ impl<'a> Run<'a> {
         // Noticing a hung disk takes almost as long as a wait for a lock may last.
         let errors = report.failures.iter().filter(|failure| failure.excuse.is_none());
         let errors = errors.filter(|failure| fault != Fault::HungDisk || !failure.error.contains("BUSY ")).count();
+        let has_one_stopped_node =
+            matches!(fault, Fault::Kill | Fault::ShortPause | Fault::LongPause) && self.scenario.setup.down.is_none();
         let is_tolerated = self.scenario.tolerates_rare_errors
             && !matches!(fault, Fault::Nothing | Fault::FullDisk)
+            && !has_one_stopped_node
             && errors <= RARE_ERRORS_MAX
             && report.violations.is_empty()
             && unisolated == 0;
