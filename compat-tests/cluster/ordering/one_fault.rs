@@ -95,13 +95,23 @@ fn a_restarted_node_that_reaches_only_a_fallback_node_does_not_use_its_old_copie
 fn a_node_that_cannot_call_its_peers_gives_up_its_keys_and_locks() {
     let cluster = Cluster::start_linked(3, &[], 10);
     let homes = cluster.homes(0, 0, "k");
-    race(&cluster, &homes[1..].repeat(2), 30, |connection, client, step| {
+    let replies = race(&cluster, &homes[1..].repeat(2), 30, |connection, client, step| {
         if (client, step) == (0, 5) {
             cluster.links().cut_dialled(&homes[..1], &homes[1..]);
         }
-        connection.done(if client < 2 { "XADD {k}stream * f v" } else { "INCR {k}count" });
+        if client < 2 {
+            connection.done("XADD {k}stream * f v");
+            return None;
+        }
+        match connection.ask(&["INCR", "{k}count"]) {
+            Value::Error(error) if error.starts_with("NOQUORUM") => None,
+            reply => Some(reply.integer()),
+        }
     });
-    check(&mut cluster.connect(homes[1]), &[("XLEN {k}stream", ":60"), ("INCR {k}count", ":61")]);
+    // A draft that the cut lets through to only one peer stays in doubt. It holds at most one write of each client.
+    let counts = Vec::from_iter(replies.into_iter().flatten());
+    assert!(counts.len() >= 58 && counts.is_sorted_by(|a, b| a < b) && counts.last() <= Some(&60), "{counts:?}");
+    check(&mut cluster.connect(homes[1]), &[("XLEN {k}stream", ":60")]);
 }
 
 #[test]
