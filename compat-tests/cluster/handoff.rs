@@ -28,7 +28,12 @@ fn written_without_one(settings: &[(&str, &str)]) -> (Cluster, Vec<Homed>) {
     cluster.nodes[AWAY].kill9();
     let up: Vec<usize> = (0..AWAY).collect();
     up.iter().for_each(|at| cluster.wait_until_reachable(*at, &up));
-    assert_eq!(write(&cluster, &keys, "v"), [""; 0]);
+    // A write whose draft is declined during the takeover runs as a transaction, which leaves no hint.
+    wait::until("no write runs as a transaction", 60, || {
+        let before = sum(&cluster, &up, "route_transaction_writes");
+        assert_eq!(write(&cluster, &keys, "v"), [""; 0]);
+        sum(&cluster, &up, "route_transaction_writes") == before
+    });
     (cluster, keys)
 }
 

@@ -297,8 +297,13 @@ mod tests {
     fn standby_takes_over_while_the_serving_thread_is_blocked() {
         static STANDBYS: AtomicU32 = AtomicU32::new(0);
         let threads = Threads::start(1, || _ = STANDBYS.fetch_add(1, Ordering::Relaxed)).unwrap();
+        // On a busy machine, one thread may also serve alone because the other is still waiting for a core.
+        let begun = Instant::now();
+        while STANDBYS.load(Ordering::Relaxed) == 0 {
+            assert!(begun.elapsed() < Duration::from_secs(20), "the standby callback was not called");
+            serving_workers(&threads);
+        }
         wait_until_one_serves(&threads);
-        assert!(STANDBYS.load(Ordering::Relaxed) > 0, "the standby callback was not called");
         for works in [false, true, false] {
             let (begun, blocked) = (Instant::now(), Duration::from_secs(2));
             threads.block_on(async {
