@@ -74,6 +74,10 @@ fn the_libraries_agree_with_redis() {
             "-?[0-9]{1,20}|-?[0-9]{1,3}(\\.5)?|-?[0-9]\\.[0-9]{1,17}e-?[0-9]{1,2}|-?2\\^[0-9]{1,2}(-1)?|-?1/0";
         pattern.prop_map(String::into_bytes).boxed()
     };
+    // `c0` takes the previous number as its length, and C leaves the conversion of a huge float undefined.
+    let defined_formats = format().prop_filter("a float is used as a length", |format| {
+        !format.windows(2).any(|pair| pair == b"c0") || !format.iter().any(|option| b"df".contains(option))
+    });
     let both = RefCell::new((interpreter(), Oracle::connect()));
     for (expression, first, second) in [
         ("cjson.decode(a)", json_like(), binary()),
@@ -83,7 +87,7 @@ fn the_libraries_agree_with_redis() {
         ("cjson.encode({value(a), {[value(b)] = 1, x = 1}})", numbers(), numbers()),
         ("cmsgpack.unpack(a)", binary(), binary()),
         ("cmsgpack.unpack_limit(a, #b % 3, #b % 5)", binary(), binary()),
-        ("struct.unpack(a, b)", format(), binary()),
+        ("struct.unpack(a, b)", defined_formats.boxed(), binary()),
         ("struct.pack(a, value(b), value(b), 'abc', 1, 2)", format(), numbers()),
         ("struct.size(a)", format(), binary()),
         (
