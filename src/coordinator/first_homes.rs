@@ -424,7 +424,7 @@ impl FirstHomes {
                 let response = response.ok()?;
                 link.record_round_trip(sent_at.elapsed());
                 self.set_round_trip(to, link.round_trip());
-                return ProbeReply::read(&response);
+                return ProbeReply::read(&response).inspect(|reply| node.health.set_cannot_call(reply.cannot_call));
             }
             // A tick that takes much longer than planned means that this node was not running, which says nothing about
             // the peer.

@@ -1,8 +1,7 @@
 //! Decides when a node's disk has *stalled*, so that the node refuses writes and leaves its keys to the others.
 //!
 //! # Contract
-//! - The clock lease is a small write that happens every second, so it also probes the disk. The log has more time,
-//!   because its writes can be large.
+//! - The clock lease is a small write that happens every second, so it also probes the disk.
 //! - An overdue disk stalls only if the other nodes can make up the quorums. Refusing writes would otherwise turn a
 //!   delay into errors, as on a single node, or when one large value keeps the disks of all its replicas busy.
 //! - A disk that has not saved the lease for [`LEASE_WAIT_MAX`] stalls in any case.
@@ -21,9 +20,8 @@ pub const LEASE_WAIT_MAX: Duration = Duration::from_secs(10);
 const BUSY_AFTER: Duration = Duration::from_millis(600);
 
 /// A node stalls before its previous lease runs out, which happens three seconds after the renewal has begun.
-const LEASE_OVERDUE_AFTER: Duration = Duration::from_secs(2);
-
-const LOG_OVERDUE_AFTER: Duration = Duration::from_secs(4);
+/// This also leaves the other nodes time to recover its locks before their waiters give up.
+const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 
 /// The numbers of the disk operations that are unfinished.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,8 +62,7 @@ impl DiskWatch {
     pub fn observe(&mut self, unfinished: Unfinished) -> bool {
         self.lease.tick(unfinished.lease);
         self.log.iter_mut().zip(unfinished.log).for_each(|(wait, operation)| wait.tick(operation));
-        self.probation =
-            if self.is_overdue() { LEASE_OVERDUE_AFTER + 2 * TICK } else { self.probation.saturating_sub(TICK) };
+        self.probation = if self.is_overdue() { OVERDUE_AFTER + 2 * TICK } else { self.probation.saturating_sub(TICK) };
         self.is_stalled || self.is_overdue()
     }
 
@@ -77,7 +74,7 @@ impl DiskWatch {
         };
         if self.is_stalled {
             DiskState::Stalled
-        } else if self.log.iter().chain([&self.lease]).any(|wait| wait.time >= BUSY_AFTER) {
+        } else if self.has_waited(BUSY_AFTER) {
             DiskState::Busy
         } else {
             DiskState::Responsive
@@ -85,7 +82,11 @@ impl DiskWatch {
     }
 
     fn is_overdue(&self) -> bool {
-        self.lease.time >= LEASE_OVERDUE_AFTER || self.log.iter().any(|wait| wait.time >= LOG_OVERDUE_AFTER)
+        self.has_waited(OVERDUE_AFTER)
+    }
+
+    fn has_waited(&self, time: Duration) -> bool {
+        self.log.iter().chain([&self.lease]).any(|wait| wait.time >= time)
     }
 }
 
@@ -132,7 +133,7 @@ mod tests {
     fn a_long_commit_stalls_only_a_replaceable_node() {
         let commit = Unfinished { lease: None, log: [Some(1), None] };
         assert_eq!(after(&mut DiskWatch::default(), 60_000, commit, false), DiskState::Busy);
-        assert_eq!(after(&mut DiskWatch::default(), 3_800, commit, true), DiskState::Busy);
-        assert_eq!(after(&mut DiskWatch::default(), 4_000, commit, true), DiskState::Stalled);
+        assert_eq!(after(&mut DiskWatch::default(), 1_800, commit, true), DiskState::Busy);
+        assert_eq!(after(&mut DiskWatch::default(), 2_000, commit, true), DiskState::Stalled);
     }
 }

@@ -457,7 +457,7 @@ impl Leases {
             was_skipped: self.peer(from, now).was_skipped,
         };
         if !is_current || is_silent || !is_reachable || probe.status.ring != self.status.ring {
-            return ProbeReply { status: self.status, is_granted: false, feedback };
+            return ProbeReply { status: self.status, is_granted: false, feedback, cannot_call: self.cannot_call() };
         }
         if std::mem::take(&mut self.peer(from, now).was_skipped) {
             self.start_generation(from, now);
@@ -467,7 +467,7 @@ impl Leases {
         (peer.waited, peer.is_overruled) = (Duration::ZERO, false);
         peer.promised = Duration::from_millis(probe.lease_ms);
         let is_granted = oldest.is_none_or(|oldest| oldest >= peer.needs_generation);
-        ProbeReply { status: self.status, is_granted, feedback }
+        ProbeReply { status: self.status, is_granted, feedback, cannot_call: self.cannot_call() }
     }
 
     /// Adds to the time that a probe has waited. The driver reports only time during which this node was running, so
@@ -487,7 +487,7 @@ impl Leases {
         let Some((sent_at, serial, timeout)) = peer.probe.take() else { return };
         (peer.probed_at, peer.waited, peer.connects_by) = (Some(now), Duration::ZERO, now);
         peer.unanswered_for = Duration::ZERO;
-        let Some(ProbeReply { status, is_granted, feedback }) = reply else {
+        let Some(ProbeReply { status, is_granted, feedback, .. }) = reply else {
             (peer.is_silent, peer.lease) = (true, None);
             return;
         };

@@ -7,7 +7,7 @@
 //! | `Serving` | none of the following | The peer is used for everything. |
 //! | `Slow` | It responds much more slowly than the others. | Reads ask it last. |
 //! | `Lagging` | Its link cannot carry what is sent. | Writes do not wait for it if the others are a quorum. |
-//! | `Stalled` | It reports that its disk hangs. | The requests that were forwarded to it are taken over. |
+//! | `Stalled` | It reports that its disk hangs, or that it cannot call others. | The requests that were forwarded to it are taken over. |
 //! | `Silent` | It has missed a lease probe. | Other nodes become the first home of its keys. |
 //! | `Unheard` | It has missed heartbeats. | This node reports that to its peers, and leaves it out of fences. |
 //! | `Missing` | It is unheard, and another peer confirms that. | It counts toward a network partition. |
@@ -23,7 +23,7 @@ pub struct Observations {
     pub is_slow: bool,
     /// Its link has a backlog that drains too slowly.
     pub is_lagging: bool,
-    /// It has recently reported a stalled disk.
+    /// It has recently reported a stalled disk, or that it cannot call its peers.
     pub is_stalled: bool,
     /// Its latest lease probe is overdue.
     pub misses_probe: bool,

@@ -27,7 +27,7 @@ pub const LATE_MAX: u32 = 3;
 /// The tail latency is recomputed after this many responses.
 const ANSWERS_PER_TAIL: u32 = 16;
 
-/// For how many seconds a report of a stalled disk counts. The node repeats it several times a second.
+/// For how many seconds a report of a stalled disk or of failing calls counts. The node repeats it several times a second.
 const STALLED_SECONDS: u32 = 3;
 
 /// What is known of one member's reachability.
@@ -46,6 +46,7 @@ pub struct Health {
     unheard_by_peer: AtomicBool,
     slow: AtomicBool,
     stalled_seconds_left: AtomicU32,
+    cannot_call_seconds_left: AtomicU32,
     stays_suspected: AtomicBool,
     /// The incarnation (start number) in which the node announced its shutdown, or 0 if it has not.
     left_incarnation: AtomicU64,
@@ -80,6 +81,7 @@ impl Default for Health {
             unheard_by_peer: AtomicBool::new(false),
             slow: AtomicBool::new(false),
             stalled_seconds_left: AtomicU32::new(0),
+            cannot_call_seconds_left: AtomicU32::new(0),
             stays_suspected: AtomicBool::new(false),
             left_incarnation: AtomicU64::new(0),
             link_since_ms: AtomicU64::new(0),
@@ -103,7 +105,7 @@ impl Health {
         Standing::of(Observations {
             is_slow: self.slow.load(Ordering::Relaxed),
             is_lagging: self.lagging.load(Ordering::Relaxed),
-            is_stalled: self.is_stalled(),
+            is_stalled: self.is_stalled() || self.cannot_call_seconds_left.load(Ordering::Relaxed) > 0,
             misses_probe: self.misses_probe.load(Ordering::Relaxed),
             misses_heartbeats: self.silent.load(Ordering::Relaxed),
             is_unreachable: !self.is_reachable(),
@@ -160,6 +162,11 @@ impl Health {
     /// Records the peer's report about its disk.
     pub(super) fn set_stalled(&self, is_stalled: bool) {
         self.stalled_seconds_left.store(if is_stalled { STALLED_SECONDS } else { 0 }, Ordering::Relaxed);
+    }
+
+    /// Records the peer's report about its outgoing connections.
+    pub fn set_cannot_call(&self, cannot_call: bool) {
+        self.cannot_call_seconds_left.store(if cannot_call { STALLED_SECONDS } else { 0 }, Ordering::Relaxed);
     }
 
     /// Whether the member has said that it is about to stop, in this incarnation or a later one.
@@ -232,10 +239,11 @@ impl Health {
         self.typical_us.store(latency.typical_us(), Ordering::Relaxed);
     }
 
-    /// Decays the latency samples and the report of a stalled disk. Call this once a second.
+    /// Decays the latency samples and the peer's reports. Call this once a second.
     pub fn age(&self) {
-        let _ =
-            self.stalled_seconds_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        for seconds in [&self.stalled_seconds_left, &self.cannot_call_seconds_left] {
+            let _ = seconds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        }
         let mut latency = self.latency.lock();
         latency.age();
         self.typical_us.store(latency.typical_us(), Ordering::Relaxed);

@@ -7,7 +7,7 @@
 //!
 //! | variable | effect |
 //! |---|---|
-//! | `SWARM_SEEDS=7,7,12` | `fixed_seeds` runs these seeds, and tolerates no rare errors |
+//! | `SWARM_SEEDS=7,7,12` | `fixed_seeds` runs these seeds |
 //! | `SWARM_MINUTES=60` | how long `fresh_seeds` runs |
 //! | `SWARM_STEPS=50` | the number of faults for each seed, or for `full_disk` |
 //! | `SWARM_FAULTS=kill,overload` | replaces the drawn faults |
@@ -44,14 +44,7 @@ fn run_all(scenarios: impl Iterator<Item = Scenario>) -> Routes {
 
 #[test]
 fn fixed_seeds() {
-    match numbers("SWARM_SEEDS") {
-        Some(seeds) => run_all(seeds.into_iter().map(Scenario::draw)),
-        None => run_all(FIXED_SEEDS.map(|seed| {
-            let mut scenario = Scenario::draw(seed);
-            scenario.tolerates_rare_errors = true;
-            scenario
-        })),
-    };
+    run_all(numbers("SWARM_SEEDS").unwrap_or(FIXED_SEEDS.collect()).into_iter().map(Scenario::draw));
 }
 
 #[test]

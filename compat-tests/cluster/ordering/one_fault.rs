@@ -103,14 +103,9 @@ fn a_node_that_cannot_call_its_peers_gives_up_its_keys_and_locks() {
             connection.done("XADD {k}stream * f v");
             return None;
         }
-        match connection.ask(&["INCR", "{k}count"]) {
-            Value::Error(error) if error.starts_with("NOQUORUM") => None,
-            reply => Some(reply.integer()),
-        }
+        Some(connection.done("INCR {k}count").integer())
     });
-    // A draft that the cut lets through to only one peer stays in doubt. It holds at most one write of each client.
-    let counts = Vec::from_iter(replies.into_iter().flatten());
-    assert!(counts.len() >= 58 && counts.is_sorted_by(|a, b| a < b) && counts.last() <= Some(&60), "{counts:?}");
+    assert_eq!(Vec::from_iter(replies.into_iter().flatten()), Vec::from_iter(1..=60));
     check(&mut cluster.connect(homes[1]), &[("XLEN {k}stream", ":60")]);
 }
 

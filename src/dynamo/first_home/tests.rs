@@ -237,6 +237,7 @@ fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
         status: Status { is_available: true, ..Status::default() },
         is_granted: false,
         feedback: Feedback::default(),
+        cannot_call: false,
     };
     for (ms, cannot_wait, expected) in
         [(0, false, Choice::Wait), (500, true, Choice::At(tag(0))), (501, false, Choice::At(tag(0)))]

@@ -66,6 +66,8 @@ pub struct ProbeReply {
     pub is_granted: bool,
     /// The responder's role, and its observations of the sender.
     pub feedback: Feedback,
+    /// Whether the responder cannot call its peers, and so cannot finish the requests that were forwarded to it.
+    pub cannot_call: bool,
 }
 
 impl Probe {
@@ -88,6 +90,7 @@ impl ProbeReply {
 
     /// Reads a response.
     pub fn read(body: &[u8]) -> Option<ProbeReply> {
-        postcard::from_bytes(body).ok()
+        // Release 0.5 omits the last field.
+        postcard::from_bytes(body).or_else(|_| postcard::from_bytes(&[body, &[0]].concat())).ok()
     }
 }

@@ -300,7 +300,8 @@ pub enum Response {
     Fenced(RequestId),
     /// The executors are barred, and these groups of theirs are open at the node.
     Barred(Vec<GroupId>),
-    /// The conditions of a proposal are not met, so the node has not voted.
+    /// The conditions of a proposal are not met, so the node has not voted. After a request for locks, the group is
+    /// too old to get them.
     Declined,
 }
 

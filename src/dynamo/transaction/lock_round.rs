@@ -101,6 +101,8 @@ pub struct LockRound {
     /// Whether one of the nodes that were last waited for in vain is up.
     is_only_slow: bool,
     has_timed_out: bool,
+    /// Whether a node has refused only this group, usually because a recovery has aborted it.
+    is_declined: bool,
 }
 
 impl LockRound {
@@ -185,6 +187,7 @@ impl LockRound {
             Response::Queued if now < self.asked_at + self.locking.patience() => return Ok(true),
             Response::Queued if self.may_be_first(from, conditions) => return Err(NotLocked::Contended),
             Response::Queued => self.is_contended = true,
+            Response::Declined => self.is_declined = true,
             Response::Abstained => {
                 self.has_lost_data = true;
                 self.locked_at.push(from);
@@ -211,6 +214,7 @@ impl LockRound {
             None if !self.nodes().any(is_missing) || is_broken(Mutation::LocksAtOneHome) => return Ok(()),
             None => return Err(NotLocked::Contended),
             Some(_) if self.is_contended => return Err(NotLocked::Contended),
+            Some(_) if self.is_declined => Failure::Aborted,
             // Nodes that are merely slow must not cause a downgrade.
             Some(_) if self.is_only_slow && (self.has_timed_out || !self.pending.is_empty()) => Failure::Aborted,
             Some(key) => too_few(key.homes.count(|node| key.copy_at(node).is_some()), majority(key.homes.read.len())),

@@ -21,8 +21,6 @@ use std::time::UNIX_EPOCH;
 
 /// The node whose disk can hang.
 const NODE_WITH_DISK: usize = 1;
-/// How many errors in one step count as rare.
-const RARE_ERRORS_MAX: usize = 2;
 
 /// Runs a scenario, and prints a line for each step. After a failure, it saves the histories and the nodes' logs.
 pub fn passes(scenario: &Scenario, routes: &mut Routes) -> bool {
@@ -176,7 +174,7 @@ impl<'a> Run<'a> {
         }
         let may_be_unisolated = event == Some(Event::LostMajority) || stalls.has_outage();
         let title = format!("{step} at {affected:?} during {periods_ms:?} of {} ms", start.elapsed().as_millis());
-        self.judge(&title, fault, &stalls, if may_be_unisolated { 0 } else { unisolated });
+        self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated });
         self.clients.set_faulty(None);
     }
 
@@ -218,16 +216,11 @@ impl<'a> Run<'a> {
         });
         self.clients.use_nodes(&self.cluster.nodes);
         let stalls = Stalls::during(&self.addresses_except(None), self.clients.start(), || self.clients.inspect_all());
-        self.judge(
-            &format!("after repair at {} ms", self.clients.start().elapsed().as_millis()),
-            Fault::Nothing,
-            &stalls,
-            0,
-        );
+        self.judge(&format!("after repair at {} ms", self.clients.start().elapsed().as_millis()), &stalls, 0);
     }
 
     /// Checks the latest step. `unisolated` counts the transactions that gave up their isolation without a reason.
-    fn judge(&mut self, title: &str, fault: Fault, stalls: &Stalls, unisolated: u64) {
+    fn judge(&mut self, title: &str, stalls: &Stalls, unisolated: u64) {
         let mut report = self.clients.report();
         stalls.excuse(&mut report);
         // Only fallback nodes let a key accept writes without its majority.
@@ -240,26 +233,11 @@ impl<'a> Run<'a> {
             (unisolated > 0)
                 .then(|| format!("{unisolated} transactions ran unisolated, although every key had a majority")),
         );
-        // Noticing a hung disk takes almost as long as a wait for a lock may last.
-        let errors = report.failures.iter().filter(|failure| failure.excuse.is_none());
-        let errors = errors.filter(|failure| fault != Fault::HungDisk || !failure.error.contains("BUSY ")).count();
-        let has_one_stopped_node =
-            matches!(fault, Fault::Kill | Fault::ShortPause | Fault::LongPause) && self.scenario.setup.down.is_none();
-        let is_tolerated = self.scenario.tolerates_rare_errors
-            && !matches!(fault, Fault::Nothing | Fault::FullDisk)
-            && !has_one_stopped_node
-            && errors <= RARE_ERRORS_MAX
-            && report.violations.is_empty()
-            && unisolated == 0;
-        let verdict = match (findings.is_empty(), is_tolerated) {
-            (true, _) => "passed",
-            (false, true) => "TOLERATED",
-            (false, false) => "FAILED",
-        };
+        let verdict = if findings.is_empty() { "passed" } else { "FAILED" };
         let line = format!("{verdict} {title}: {report}");
         println!("{line}");
         findings.iter().for_each(|finding| println!("    {finding}"));
-        self.has_failed |= !findings.is_empty() && !is_tolerated;
+        self.has_failed |= !findings.is_empty();
         self.details.extend([format!("== {line}\n{stalls:?}"), report.details(describe)]);
         let is_used = |key: &&String| report.operations.iter().any(|operation| operation.action.uses(key));
         self.details.extend(self.clients.keys().filter(is_used).map(|key| describe(key)));

@@ -69,8 +69,6 @@ pub struct Scenario {
     pub setup: Setup,
     pub mix: Mix,
     pub steps: Vec<Step>,
-    /// Whether a step passes despite the rare errors that a takeover can still cause. A wrong reply always fails.
-    pub tolerates_rare_errors: bool,
     kinds: Vec<Kind>,
     /// A kind of which each step has only one pair.
     costly: Option<Kind>,
@@ -112,7 +110,7 @@ impl Scenario {
         if steps.iter().any(|step| step.event == Some(Event::LostMajority)) {
             drawn.extend(kinds().into_iter().find(|kind| kind.name == "counter"));
         }
-        Scenario { seed, steps, setup, mix, tolerates_rare_errors: false, kinds: drawn, costly }
+        Scenario { seed, steps, setup, mix, kinds: drawn, costly }
     }
 
     /// One of three disks fills up again and again. A read of a paged collection is the most likely to need that disk.
@@ -130,7 +128,7 @@ impl Scenario {
             kinds().into_iter().partition(|kind| kind.name.starts_with("large"));
         let kinds = paged.into_iter().cycle().zip(others).flat_map(<[Kind; 2]>::from).collect();
         let steps = vec![Step { fault: Fault::FullDisk, event: None }; step_count(2)];
-        Scenario { seed: 0, setup, mix: Mix::default(), steps, tolerates_rare_errors: false, kinds, costly: None }
+        Scenario { seed: 0, setup, mix: Mix::default(), steps, kinds, costly: None }
     }
 
     pub fn kinds(&self) -> impl Iterator<Item = &Kind> {

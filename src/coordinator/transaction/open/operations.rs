@@ -82,7 +82,7 @@ impl Open {
                     group.lock(&missing, Locking::Within(patience)).await.map_err(|refusal| match refusal {
                         // No holder was too slow, but a first home was missing. Another attempt will wait for it.
                         NotLocked::Contended if asked.elapsed() < patience => Failure::Aborted,
-                        refusal => refusal.failure(),
+                        refusal => self.failure_to_lock(refusal),
                     })?;
                     self.note_deadline(
                         group.next_deadline(&missing, self.now_ms).filter(|at_ms| group.has_passed(*at_ms)),
@@ -92,6 +92,15 @@ impl Open {
             State::Ended => {}
         }
         Ok(())
+    }
+
+    /// The failure of a transaction that could not lock an undeclared key.
+    pub(super) fn failure_to_lock(&self, refusal: NotLocked) -> Failure {
+        match refusal {
+            // The origin of a forwarded transaction may be better connected, and runs it again.
+            NotLocked::TooFew(..) if self.ticket.is_some() => Failure::Aborted,
+            refusal => refusal.failure(),
+        }
     }
 
     /// Checks that the workspace can take some operations, if there still is one.

@@ -4,7 +4,6 @@
 //! in batches. If one of those reads was stale, the script is rolled back and runs again with the keys locked.
 
 use super::{MANY_KEYS, Open, State};
-use crate::dynamo::transaction::lock_round::NotLocked;
 use crate::runtime::offload;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -62,7 +61,7 @@ impl Open {
         let (group, found) = (turn.group(), self.discovered.lock()[savepoint.discovered..].to_vec());
         let borrows = found.len() > MANY_KEYS;
         if let Err(refusal) = Box::pin(group.undo_speculation(found, self.kind.patience())).await {
-            self.fail(NotLocked::failure(refusal));
+            self.fail(self.failure_to_lock(refusal));
             return false;
         }
         if borrows {

@@ -34,6 +34,9 @@ impl Participant {
         purpose: Purpose,
         respond: Respond,
     ) {
+        // The executor has to know that only this group is refused, and that the next one can succeed. A proposal that is
+        // declined would count as never accepted, which this node may no longer know.
+        let too_late = if matches!(purpose, Purpose::Accept(_)) { Response::Refused } else { Response::Declined };
         // The request joins the lock queues before this returns, because the next frame may release the group.
         let locks = {
             let tokens = tokens(&keys);
@@ -41,7 +44,7 @@ impl Participant {
             let request = LockRequest { header: &group, may_wait, is_large: tokens.is_wide() };
             let held = match state.enqueue(request, self.replica.gc_watermark(), self.hold()) {
                 Ok(held) => held,
-                Err(NotQueued::Ended) => return respond(Response::Refused),
+                Err(NotQueued::Ended) => return respond(too_late),
                 Err(NotQueued::Barred) => {
                     drop(state);
                     // The executor repeats a queued request at once.
@@ -77,7 +80,7 @@ impl Participant {
                 return respond(response);
             }
             if participant.locks.drafts.would_hide(keys.iter().map(StorageKey::token), group.id.timestamp) {
-                return respond(Response::Refused);
+                return respond(too_late);
             }
             let (response, inspection) = match &purpose {
                 Purpose::Report { fetched, .. } => {
@@ -107,6 +110,7 @@ impl Participant {
             let mut state = participant.state.lock();
             let (number, held) = match state.grant(group.id, inspection) {
                 Ok(granted) => granted,
+                Err(Response::Refused) => return respond(too_late),
                 Err(response) => return respond(response),
             };
             held.keys.push(keys);

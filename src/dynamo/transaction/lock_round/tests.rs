@@ -171,3 +171,11 @@ fn a_copy_is_fetched_from_a_majority_of_its_home_nodes() {
     assert_eq!(round.count(2, response, RESPONSE_TIME, &conditions(&|_, _| false)), Ok(false));
     assert_eq!(round.fetched, [(2, 1, Bytes::from("copy"))]);
 }
+
+#[test]
+fn a_group_that_a_recovery_has_aborted_does_not_blame_its_home_nodes() {
+    let (mut round, conditions) = (start(Locking::Try, [false; 2]), conditions(&|_, _| false));
+    (0..4).for_each(|node| round.asked(node, Duration::ZERO));
+    (0..4).for_each(|node| assert_eq!(round.count(node, Response::Declined, RESPONSE_TIME, &conditions), Ok(false)));
+    assert_eq!(round.result(&conditions), Err(NotLocked::TooFew(Failure::Aborted, false)));
+}

@@ -99,7 +99,11 @@ impl Round {
                 return Some(if self.claim(at).await? { Decision::CommitUnchecked } else { Decision::Abandon });
             }
             // A broken link may return, and an origin that is recovering the draft relies on this node's vote.
-            let time = if may_commit { coordinator.peers.partition_wait_max() } else { coordinator.request_timeout() };
+            let time = if may_commit || coordinator.first_homes.cannot_call() {
+                coordinator.peers.partition_wait_max()
+            } else {
+                coordinator.request_timeout()
+            };
             if !is_pending && self.sent.elapsed() >= time {
                 return Some(Decision::Abandon);
             }
