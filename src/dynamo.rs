@@ -21,3 +21,5 @@ pub mod eviction;
 pub mod expiry_events;
 pub mod interest;
 pub mod audience;
+pub mod census;
+pub mod message_order;

@@ -1,12 +1,17 @@
 //! The state that a [caller](super::Caller), such as a connection or a background task, keeps between its batches.
 
 use super::ledger::Ticket;
+use super::pubsub::{PubSub, Received};
 use super::request::acks::AckLog;
 use super::snapshot::Snapshot;
 use super::transaction::open::Open;
+use crate::dynamo::message::publish::{MessageId, Published, Sender};
+use crate::dynamo::message::transaction::RequestId;
+use crate::dynamo::message_order::Marks;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::oneshot;
 
 /// The state that all batches of a connection share, including those of its scripts.
 #[derive(Default)]
@@ -20,6 +25,8 @@ pub struct CallerState {
     ticket: Mutex<Option<Arc<Ticket>>>,
     writer: AtomicU64,
     is_background: AtomicBool,
+    /// The latest messages that this node has sent for the connection.
+    marks: Mutex<Marks>,
 }
 
 impl CallerState {
@@ -63,6 +70,37 @@ impl CallerState {
     /// others.
     pub fn set_writer(&self, writer: u64) {
         self.writer.store(writer, Ordering::Relaxed);
+    }
+
+    /// Publishes a message of the connection at once.
+    pub fn publish(&self, pubsub: &Arc<PubSub>, published: &Published) -> Received {
+        pubsub.publish(published, None, &mut self.marks.lock())
+    }
+
+    /// Publishes a message of the connection. A transaction that may still abort keeps it until it has committed.
+    pub fn publish_after_commit(&self, pubsub: &Arc<PubSub>, published: Published) -> Received {
+        let Some(open) = self.transaction().filter(|open| open.may_abort) else {
+            return self.publish(pubsub, &published);
+        };
+        let (report, sent) = oneshot::channel();
+        open.hold_back(published, report);
+        Box::pin(async move { if let Ok(received) = sent.await { received.await } else { 0 } })
+    }
+
+    /// Publishes the messages that an executor has returned, or those in the record of the request `recorded`.
+    pub fn publish_relayed(&self, pubsub: &Arc<PubSub>, messages: &[Published], recorded: Option<RequestId>) {
+        for (position, published) in (0..).zip(messages) {
+            let copy = recorded.map(|request| (MessageId::of(request, position), Sender::Origin));
+            drop(pubsub.publish(published, copy, &mut self.marks.lock()));
+        }
+    }
+
+    /// Waits until the messages of another node cannot overtake those that this node has sent for the connection.
+    pub async fn flush_messages(&self, pubsub: &PubSub) {
+        let marks = std::mem::take(&mut *self.marks.lock());
+        if !marks.is_empty() {
+            Box::pin(pubsub.delivered(&marks)).await;
+        }
     }
 
     /// The connection's open transaction.

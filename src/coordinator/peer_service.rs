@@ -166,7 +166,10 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         Kind::Execute => node.routing.serve(body, ticket, answer),
         Kind::Probe => answer.send(node.first_homes.probed(from, &Probe::read(&body)?).body()),
         // This runs on the link's task, so that messages keep the order in which they were sent.
-        Kind::Publish => answer.send(node.pubsub.publish_here(&Published::read(&body)?).to_le_bytes().to_vec()),
+        Kind::Publish | Kind::RecordedPublish => {
+            let copy = if kind == Kind::Publish { None } else { Some(take_trailer(&mut body)?) };
+            answer.send(node.pubsub.publish_here(&Published::read(&body)?, copy).to_le_bytes().to_vec())
+        }
         Kind::Audience => answer.send(node.pubsub.serve(from, read(&body)?)),
         Kind::Script => answer.send(node.inquiries.serve_scripts(read(&body)?)),
         Kind::Interest => answer.send(encode(&node.interests.serve_subscribe(from, read(&body)?))),

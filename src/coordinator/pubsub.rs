@@ -1,4 +1,4 @@
-//! PUBLISH and PUBSUB across all nodes. It drives [`crate::dynamo::audience`].
+//! PUBLISH and PUBSUB across all nodes. It drives [`crate::dynamo::audience`] and [`crate::dynamo::message_order`].
 //!
 //! # Contract
 //! - When [`PubSub::publish`] returns, it has handed the message to the local subscribers and to the link of every
@@ -7,21 +7,29 @@
 //! - A subscription is in force on all nodes once it has been [announced](PubSub::announce). A node that does not confirm
 //!   it within `request-timeout-ms` counts as unreachable, and may skip the subscriber until it responds again.
 //! - Delivery is at most once, as in Redis. A node that is unreachable, or whose link is full, misses the message.
-//!   Nothing is stored for later, and nothing is sent twice.
+//!   Nothing is stored for later, and nothing is delivered twice.
+//! - After [`PubSub::delivered`], the messages of other nodes cannot overtake the caller's. That waits for at most half of
+//!   `request-timeout-ms`.
 //! - The receivers on a node that does not respond within `request-timeout-ms` are not counted. Delivery of the message
 //!   never waits for a response.
 
-use super::caller::CallerState;
+mod counting;
+pub mod held;
+
 use super::peers::Peers;
-use super::transaction::open::Received;
 use crate::domain::causality::NodeId;
 use crate::domain::key::slot;
 use crate::dynamo::audience::{Announcer, Audience, Contact};
-use crate::dynamo::message::audience::{Channels, Request};
-use crate::dynamo::message::publish::{Published, Subscribed, Survey, read_surveyed};
+use crate::dynamo::message::audience::{Channels, Count, Counted, EVENTS, Request};
+use crate::dynamo::message::data_plane::RequestKind;
+use crate::dynamo::message::failover::put_trailer;
+use crate::dynamo::message::publish::{MessageId, Published, Sender, Subscribed, Survey, read_surveyed};
 use crate::dynamo::message::transaction::{decode, encode};
+use crate::dynamo::message_order::{Delivered, Marks, Unconfirmed};
 use crate::membership::view::{Node, View};
+use crate::peer::handshake::Level;
 use crate::peer::link::{CallError, Link};
+use crate::util::codec::body::Body;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -30,7 +38,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// How often failed announcements are repeated, and how often a subscriber checks which nodes are still connected.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -40,12 +48,19 @@ pub trait Subscribers: Send + Sync {
     /// Delivers a message to the local subscribers, and returns their number.
     fn publish(&self, published: &Published) -> u64;
     /// How many subscribers here would receive a message.
-    fn count(&self, published: &Published) -> u64;
+    fn count(&self, shard: bool, channel: &[u8]) -> u64;
+    /// Serves another node's request for a count.
+    fn serve_count(&self, request: &Count) -> Counted;
+    /// Whether a subscriber here may receive keyspace events.
+    fn wants_events(&self) -> bool;
     /// Lists the subscriptions of this node's clients.
     fn survey(&self, survey: &Survey) -> Subscribed;
     /// The channels that have subscribers here.
     fn channels(&self) -> Channels;
 }
+
+/// The number of subscribers that have received a message.
+pub type Received = Pin<Box<dyn Future<Output = u64> + Send>>;
 
 /// The pending result of a survey: the number of subscribers for each name.
 pub type Found = Pin<Box<dyn Future<Output = BTreeMap<Bytes, u64>> + Send>>;
@@ -60,12 +75,27 @@ pub struct PubSub {
     subscribed: Notify,
     /// Notified when a node has confirmed an announcement.
     confirmed: Notify,
+    unconfirmed: Mutex<Unconfirmed<Instant>>,
+    /// Notified when a message is no longer unconfirmed.
+    responded: Notify,
+    recorded: Mutex<Delivered>,
 }
 
 impl PubSub {
     pub(super) fn new(peers: Peers) -> Arc<PubSub> {
         let (subscribers, audience, announcer, subscribed, confirmed) = Default::default();
-        Arc::new(PubSub { peers, subscribers, audience, announcer, subscribed, confirmed })
+        let (unconfirmed, responded, recorded) = Default::default();
+        Arc::new(PubSub {
+            peers,
+            subscribers,
+            audience,
+            announcer,
+            subscribed,
+            confirmed,
+            unconfirmed,
+            responded,
+            recorded,
+        })
     }
 
     /// Connects the registry of this node's subscribers. Until then there are none. A second call changes nothing.
@@ -74,8 +104,13 @@ impl PubSub {
         let _ = self.subscribers.set(subscribers);
     }
 
-    /// Hands a message to the subscribers of this node.
-    pub(super) fn publish_here(&self, published: &Published) -> u64 {
+    /// Hands a message to the subscribers of this node, unless they already have another copy of it.
+    pub(super) fn publish_here(&self, published: &Published, copy: Option<(MessageId, Sender)>) -> u64 {
+        // The lock is kept, so that the sender of a refused copy cannot overtake the other copy with its next message.
+        let mut recorded = copy.map(|copy| (self.recorded.lock(), copy));
+        if recorded.as_mut().is_some_and(|(recorded, (id, sender))| !recorded.admit(*id, *sender)) {
+            return 0;
+        }
         self.subscribers.get().map_or(0, |subscribers| subscribers.publish(published))
     }
 
@@ -84,9 +119,14 @@ impl PubSub {
     }
 
     /// Sends a message to the subscribers on all reachable nodes. The returned future yields the number of receivers
-    /// in this region.
-    pub fn publish(self: &Arc<Self>, published: &Published) -> Received {
-        let (here, view, slot) = (self.publish_here(published), self.peers.glance(), slot(&published.channel));
+    /// in this region. `copy` identifies a message that another node may publish too.
+    pub fn publish(
+        self: &Arc<Self>,
+        published: &Published,
+        copy: Option<(MessageId, Sender)>,
+        marks: &mut Marks,
+    ) -> Received {
+        let (here, view, slot) = (self.publish_here(published, copy), self.peers.glance(), slot(&published.channel));
         let mut counts = Vec::new();
         for node in view.nodes.iter().filter(|node| node.is_reachable()) {
             let Some(link) = &node.link else { continue };
@@ -94,7 +134,11 @@ impl PubSub {
                 continue;
             }
             let ((sender, count), pubsub, id) = (oneshot::channel(), self.clone(), node.id);
+            let number = self.unconfirmed.lock().send(id, Instant::now() + self.patience());
+            marks.insert(id, number);
             let done = move |response: Result<Bytes, CallError>| {
+                pubsub.unconfirmed.lock().end(id, number);
+                pubsub.responded.notify_waiters();
                 let count = response.ok().and_then(|count| count.as_ref().try_into().ok()).map(u64::from_le_bytes);
                 if count == Some(0) {
                     pubsub.audience.lock().wasted(id);
@@ -102,7 +146,11 @@ impl PubSub {
                 // The caller may have stopped waiting.
                 let _ = sender.send(count.unwrap_or(0));
             };
-            link.call(published.body(), self.peers.request_timeout(), Box::new(done));
+            let mut body = Body::from(published.body());
+            if let Some(copy) = copy.filter(|_| link.supports(Level::V6)) {
+                put_trailer(&mut body, RequestKind::RecordedPublish, &copy);
+            }
+            link.call(body, self.peers.request_timeout(), Box::new(done));
             counts.extend((!node.is_distant).then_some(count));
             self.update_list(node, link);
         }
@@ -113,6 +161,43 @@ impl PubSub {
             }
             received
         })
+    }
+
+    /// Waits until the other nodes have queued some messages for their subscribers, or are behind.
+    pub async fn delivered(&self, marks: &Marks) {
+        loop {
+            let responded = self.responded.notified();
+            let Some(deadline) = self.unconfirmed.lock().wait_until(marks, Instant::now()) else { return };
+            let _ = timeout_at(deadline, responded).await;
+        }
+    }
+
+    /// How long a transaction keeps its locks for the sake of another node's subscribers.
+    fn patience(&self) -> Duration {
+        self.peers.request_timeout() / 2
+    }
+
+    /// Whether every node recognizes the second copy of a recorded message. Until then, only its origin may publish it.
+    pub fn drops_copies(&self) -> bool {
+        self.peers.membership.all_support(Level::V6)
+    }
+
+    /// Whether a subscriber on a reachable node may receive keyspace events.
+    pub fn has_event_subscribers(self: &Arc<Self>) -> bool {
+        if self.subscribers.get().is_some_and(|subscribers| subscribers.wants_events()) {
+            return true;
+        }
+        let (view, mut is_found) = (self.peers.glance(), false);
+        for node in view.nodes.iter().filter(|node| node.is_reachable()) {
+            let Some(link) = &node.link else { continue };
+            if self.audience.lock().may_want(node.id, contact(node), EVENTS) {
+                // The subscriber may have left, and no message shows that if its own keys are not written.
+                self.audience.lock().wasted(node.id);
+                self.update_list(node, link);
+                is_found = true;
+            }
+        }
+        is_found
     }
 
     /// Whether a message on this channel would be sent to another node.
@@ -145,6 +230,9 @@ impl PubSub {
                 self.announcer.lock().lists_for(from);
                 encode(&self.subscribers.get().map_or_else(Channels::default, |subscribers| subscribers.channels()))
             }
+            Request::Count(count) => encode(
+                &self.subscribers.get().map_or(Counted::Receivers(0), |subscribers| subscribers.serve_count(&count)),
+            ),
             Request::Add(channels) => {
                 self.audience.lock().announced(from, &channels);
                 Vec::new()
@@ -212,21 +300,6 @@ impl PubSub {
             sleep(RETRY_INTERVAL).await;
             self.send_announcements();
         }
-    }
-
-    /// As [`PubSub::publish`], but a transaction that may still abort keeps the message until it has committed.
-    pub fn publish_after_commit(self: &Arc<Self>, caller: Option<&CallerState>, published: Published) -> Received {
-        let Some(open) = caller.and_then(CallerState::transaction).filter(|open| open.may_abort) else {
-            return self.publish(&published);
-        };
-        let (report, sent) = oneshot::channel();
-        open.hold_back(published, report);
-        Box::pin(async move { if let Ok(received) = sent.await { received.await } else { 0 } })
-    }
-
-    /// How many of this node's subscribers would receive a message.
-    pub fn count_subscribers(&self, published: &Published) -> u64 {
-        self.subscribers.get().map_or(0, |subscribers| subscribers.count(published))
     }
 
     /// Collects the subscriptions on this node or, with `everywhere`, on all reachable nodes.

@@ -12,6 +12,7 @@
 //! # Contract
 //! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no
 //!   locks.
+//! - A transaction's messages are [published](crate::dynamo::message_order) before its locks are released.
 //! - A transaction that is dropped discards its workspace.
 //! - A transaction is isolated or refused, apart from the downgrades that [`mode`](mod@mode) lists. Each of those is
 //!   counted.
@@ -40,9 +41,10 @@ use super::deliveries::Popped;
 use super::interest::writes::TransactionWrites;
 use super::ledger::record;
 use super::peers::RETRY_PAUSE;
+use super::pubsub::held::Held;
 use super::request::waits::Times;
 use super::{Caller, Coordinator};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::dynamo::ledger::REPLY_BYTES_MAX;
 use crate::dynamo::lock_table::Owner;
@@ -50,6 +52,7 @@ use crate::dynamo::message::failover::RecordedReplies;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::{GroupId, Record, encode};
 use crate::dynamo::transaction::queue::Sharing;
+use crate::peer::handshake::Level;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
@@ -152,26 +155,21 @@ impl Transaction {
             turn.group().is_closed |= memory.is_some();
         }
         self.open.add_records(&coordinator, &mut state, records).await;
+        let mut held = None;
         let commit = match self.open.failure().cloned() {
             Some(failure) => Box::pin(async { Err(failure) }),
             None => {
+                held = self.open.take_messages(&coordinator.pubsub, &mut state, || caller.acks.is_relaying());
                 let caller = caller.clone();
                 state.commit(&coordinator, move |receipt| caller.acks.note_receipt(receipt))
             }
         };
-        let is_visible = matches!(std::mem::replace(&mut *state, State::Ended), State::Alone(_));
-        let mut messages = std::mem::take(&mut *self.open.messages.lock());
-        let mut publish = move |coordinator: &Coordinator, caller: &CallerState| {
-            if !messages.is_empty() {
-                caller.acks.relay(&mut messages);
-            }
-            messages
-                .drain(..)
-                .for_each(|(published, report)| drop(report.send(coordinator.pubsub.publish(&published))));
-        };
-        if is_visible && self.open.failure().is_none() {
-            publish(&coordinator, &caller);
+        let is_visible = matches!(*state, State::Alone(_));
+        if is_visible {
+            publish_remaining(held.take(), &caller);
         }
+        *state = State::Ended;
+        self.open.messages.lock().clear();
         let mut writes = TransactionWrites::take(&coordinator.interests, &self.open, &caller).filter(|_| !is_visible);
         let ticket = self.open.ticket.clone();
         let commit: Commit = Box::pin(async move {
@@ -182,12 +180,20 @@ impl Transaction {
             })?;
             drop(writes);
             coordinator.stats.transactions.add(is_counted.into());
-            publish(&coordinator, &caller);
+            publish_remaining(held, &caller);
             Ok(replicas.inspect(|count| caller.acks.note_ended(*count)))
         });
         // The connection's next transaction must not start before this one has released its memory.
         if memory.is_some() { Box::pin(std::future::ready(commit.await)) } else { commit }
     }
+}
+
+/// Publishes the messages of a committed transaction that no group has published, or passes them to its client's node.
+fn publish_remaining(held: Option<Arc<Held>>, caller: &CallerState) {
+    let Some(held) = held else { return };
+    let mut messages = std::mem::take(&mut *held.messages.lock());
+    caller.acks.relay(&mut messages);
+    messages.into_iter().for_each(|(published, report)| drop(report.send(caller.publish(&held.pubsub, &published))));
 }
 
 impl Drop for Transaction {
@@ -265,6 +271,16 @@ impl Coordinator {
     pub fn session_policy(&self, database: u8, (r, w): (Option<u8>, Option<u8>)) -> Policy {
         let policy = self.glance().policies[usize::from(database)];
         Policy { r: r.unwrap_or(policy.r).min(policy.n), w: w.unwrap_or(policy.w).min(policy.n), ..policy }
+    }
+
+    /// Whether plain writes to these keys can run as a transaction without losing the availability of their quorums.
+    pub fn can_lock_plain_writes(&self, policy: Policy, mut keys: impl Iterator<Item = Token>) -> bool {
+        let view = self.glance();
+        view.nodes.len() == 1
+            || ((policy.n == 1 || policy.uses_majorities())
+                // An executor of release 0.5 would run them as an `EXEC`.
+                && self.peers.membership.all_support(Level::V6)
+                && !keys.any(|key| self.locks.is_locked(key) && self.participant.is_stuck(&view, key)))
     }
 
     /// Whether this node is the whole cluster.

@@ -11,6 +11,7 @@
 //! The table is a plain struct without locks, sockets or messages. `H` is the handle through which a subscriber is
 //! reached.
 
+use crate::dynamo::message::audience::may_receive_events;
 use crate::util::glob;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,11 +44,13 @@ struct Subscriber<H> {
 pub struct Register<H> {
     lists: [BTreeMap<Bytes, BTreeMap<u64, H>>; KINDS.len()],
     subscribers_by_client: BTreeMap<u64, Subscriber<H>>,
+    /// The number of subscriptions that may receive keyspace events.
+    event_subscriptions: usize,
 }
 
 impl<H> Default for Register<H> {
     fn default() -> Register<H> {
-        Register { lists: Default::default(), subscribers_by_client: BTreeMap::new() }
+        Register { lists: Default::default(), subscribers_by_client: BTreeMap::new(), event_subscriptions: 0 }
     }
 }
 
@@ -60,6 +63,7 @@ impl<H: Clone> Register<H> {
         if names.contains(name) {
             return false;
         }
+        self.event_subscriptions += usize::from(may_receive_events(name));
         let name = Bytes::copy_from_slice(name);
         names.insert(name.clone());
         self.lists[kind as usize].entry(name).or_default().insert(client, subscriber.handle.clone());
@@ -88,6 +92,7 @@ impl<H: Clone> Register<H> {
     }
 
     fn remove(&mut self, client: u64, kind: Kind, name: &[u8]) {
+        self.event_subscriptions -= usize::from(may_receive_events(name));
         let lists = &mut self.lists[kind as usize];
         if let Some(list) = lists.get_mut(name) {
             list.remove(&client);
@@ -144,6 +149,11 @@ impl<H: Clone> Register<H> {
     /// The number of names that have subscribers.
     pub fn count(&self, kind: Kind) -> usize {
         self.lists[kind as usize].len()
+    }
+
+    /// Whether a subscription may receive keyspace events.
+    pub fn wants_events(&self) -> bool {
+        self.event_subscriptions > 0
     }
 
     /// How many clients have a subscription.

@@ -18,7 +18,7 @@ pub mod local_subscribers;
 
 use crate::command::step::Step;
 use crate::command::{CommandContext, arguments, done};
-use crate::dynamo::message::audience::Channels;
+use crate::dynamo::message::audience::{Channels, may_receive_events};
 use crate::dynamo::message::publish::Published;
 use crate::resp::reply::Reply;
 use crate::session::subscriptions::{KINDS, Kind};
@@ -100,6 +100,7 @@ fn confirmation(verb: &'static str, name: Reply, kind: Kind, counts: [u32; KINDS
 fn add_subscriptions(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let reply = subscribe_here(context, arguments, kind);
     let channels = if kind == Kind::Pattern { Channels::ALL } else { Channels::named(&arguments[1..]) };
+    let channels = channels.with_events(arguments[1..].iter().any(|name| may_receive_events(name)));
     match context.server.coordinator.pubsub.announce(&channels) {
         Some(announced) => Step::Wait(Box::pin(async move {
             announced.await;
@@ -159,14 +160,22 @@ pub fn spublish(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 fn send(context: &mut CommandContext, arguments: &[Bytes], shard: bool) -> Step {
     let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
     let published = Published { shard, channel: arguments[1].clone(), message: arguments[2].clone() };
-    if context.session.is_script {
-        // The message is sent after the script has ended, so only this node's subscribers can be counted.
-        let count = coordinator.pubsub.count_subscribers(&published);
-        drop(coordinator.pubsub.publish_after_commit(Some(&caller), published));
+    if context.session.is_script
+        && let Some(open) = caller.transaction()
+    {
+        // The message is sent after the script has ended, so its receivers are counted separately.
+        let Some(count) = open.known_receivers(&coordinator.pubsub, &published) else {
+            return Step::Wait(Box::pin(async move {
+                let count = open.count_receivers(&coordinator.pubsub, &published).await;
+                drop(caller.publish_after_commit(&coordinator.pubsub, published));
+                Reply::Integer(count as i64)
+            }));
+        };
+        drop(caller.publish_after_commit(&coordinator.pubsub, published));
         return Step::Reply(Reply::Integer(count as i64));
     }
     Step::Start(Box::new(move || {
-        let received = coordinator.pubsub.publish_after_commit(Some(&caller), published);
+        let received = caller.publish_after_commit(&coordinator.pubsub, published);
         Box::pin(async move { Reply::Integer(received.await as i64) })
     }))
 }

@@ -3,6 +3,8 @@
 //! # Contract
 //! - The node that runs a command publishes its events once the command has its reply. The events of one connection are
 //!   published in the order of its commands.
+//! - While events have subscribers, every write runs as a transaction, which publishes before it unlocks its keys. The
+//!   events of one key therefore follow the order of its writes.
 //! - Events are delivered like `PUBLISH` messages: at most once, to the subscribers on every reachable node.
 //! - While there is nothing to publish, the overhead for a command is reading one integer.
 //!
@@ -24,6 +26,7 @@ use crate::coordinator::caller::CallerState;
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::expiry_events::{Expired, Expiry};
 use crate::dynamo::message::publish::Published;
+use crate::dynamo::message_order::Marks;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -43,7 +46,10 @@ fn publish(coordinator: &Coordinator, caller: Option<&CallerState>, wanted: Keys
     let send = |channel: Vec<u8>, message: &Bytes| {
         let published = Published { shard: false, channel: channel.into(), message: message.clone() };
         // The message is sent regardless, and the number of receivers is not needed.
-        drop(coordinator.pubsub.publish_after_commit(caller, published));
+        drop(match caller {
+            Some(caller) => caller.publish_after_commit(&coordinator.pubsub, published),
+            None => coordinator.pubsub.publish(&published, None, &mut Marks::new()),
+        });
     };
     if wanted.has(b'K') {
         send([format!("__keyspace@{index}__:").as_bytes(), &key].concat(), &name);
@@ -89,6 +95,11 @@ impl Watching {
     pub fn begin(switch: &Switch) -> Option<Watching> {
         let wanted = switch.get();
         wanted.is_on().then(|| Watching { wanted, traces: BTreeMap::new(), waiting: BTreeMap::new() })
+    }
+
+    /// Whether a write may publish an event that has a subscriber.
+    pub fn has_audience(&self, coordinator: &Coordinator) -> bool {
+        b"g$lshztdn".iter().any(|class| self.wanted.has(*class)) && coordinator.pubsub.has_event_subscribers()
     }
 
     /// Traces a command that starts or restarts in `database`.

@@ -25,6 +25,7 @@ mod permission;
 mod count;
 mod forwarding;
 mod direct;
+mod event_order;
 mod isolation;
 mod message;
 pub mod proxy;
@@ -129,6 +130,7 @@ async fn run_in_rounds<P: Presence + Sync>(
     let now_ms = server.coordinator.now_ms_for(&session.caller);
     let mut batch = RequestBatch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
     batch.refuse_until_upgraded();
+    batch.orders_events = batch.has_observed_writes();
     let ended = scheduler::run(&mut batch).await;
     batch.settle().await;
     tracking::end_batch(batch.session);
@@ -244,6 +246,8 @@ struct RequestBatch<'a, P> {
     lookups: Lookups,
     /// The commands whose keyspace events have to be published.
     watching: Option<Watching>,
+    /// Whether plain writes [run as transactions](event_order).
+    orders_events: bool,
     /// How long the batch had run when its commands were last counted, in microseconds.
     accounted_us: u64,
 }
@@ -291,6 +295,7 @@ impl<'a, P> RequestBatch<'a, P> {
 
             lookups: Lookups::default(),
             watching: Watching::begin(&server.keyspace_events),
+            orders_events: false,
             accounted_us: 0,
         }
     }

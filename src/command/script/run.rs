@@ -339,7 +339,7 @@ impl Supervisor<'_> {
             let limit_ms = server.config.load().script_timeout_ms;
             if let Some(failed) = open.failure() {
                 break Interrupted::Failed(failed.clone());
-            } else if attempt.must_be_short {
+            } else if attempt.must_be_short && !open.is_counting() {
                 break Interrupted::TooLong;
             } else if long_run.get_or_insert_with(|| self.make_killable()).is_killed.load(Relaxed) {
                 break Interrupted::Stopped("ERR Script killed by user with SCRIPT KILL...".to_owned());

@@ -35,8 +35,7 @@ pub struct AckLog {
 pub struct Relayed {
     least: Option<usize>,
     receipts: Vec<Receipt>,
-    /// The pub/sub messages. The client's node publishes them, which keeps them in order with the connection's other
-    /// messages.
+    /// The pub/sub messages that the executor has left to the client's node.
     pub messages: Vec<Published>,
 }
 
@@ -139,6 +138,11 @@ impl AckLog {
     /// Makes this the log of a client that is connected to another node.
     pub fn start_relaying(&self) {
         *self.relayed.lock() = Some(Vec::new());
+    }
+
+    /// Whether the client is connected to another node.
+    pub fn is_relaying(&self) -> bool {
+        self.relayed.lock().is_some()
     }
 
     /// If the client is connected to another node, moves the messages into the log so that the client's node publishes

@@ -18,7 +18,7 @@ use std::time::Duration;
 /// The kind of commands that a transaction runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionKind {
-    /// Writes to single keys, which need locks only because they got no draft.
+    /// Writes to single keys, which need locks only because they got no draft, or to order their keyspace events.
     PlainWrites,
     /// Commands such as `MSET` or `SUNIONSTORE`, which need locks only because they use several keys.
     MultiKey,

@@ -10,6 +10,7 @@
 mod operations;
 mod commit;
 mod immediate;
+mod messages;
 pub mod savepoint;
 
 use super::executor::turn::GroupTurn;
@@ -17,6 +18,8 @@ use super::footprint::{Footprint, LOCK_BYTES};
 use super::locks::Lock;
 use super::mode::TransactionKind;
 use crate::coordinator::ledger::Ticket;
+use crate::coordinator::pubsub::Received;
+use crate::coordinator::pubsub::held::HeldMessage;
 use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
@@ -49,16 +52,13 @@ const MESSAGE_BYTES: usize = 200;
 /// lowest replica count among the writes, excluding the first replica.
 pub type Commit = Pin<Box<dyn Future<Output = Result<Option<usize>, Failure>> + Send>>;
 
-/// The number of subscribers that have received a message.
-pub type Received = Pin<Box<dyn Future<Output = u64> + Send>>;
-
 /// An open transaction.
 pub struct Open {
     /// The kind of commands that the transaction runs.
     pub kind: TransactionKind,
     /// The fixed time that the transaction uses for expiry checks, in Unix milliseconds.
     pub now_ms: u64,
-    /// Whether the transaction is in a group or has a script, and so may abort after it has run commands.
+    /// Whether the transaction may abort after it has run commands, and so has to hold its messages back.
     pub may_abort: bool,
     /// The messages that the transaction publishes if it commits.
     pub(super) messages: parking_lot::Mutex<Vec<HeldMessage>>,
@@ -74,6 +74,8 @@ pub struct Open {
     failure: OnceLock<Failure>,
     /// Whether the transaction has left its workspace, so that a failure no longer undoes it.
     is_in_place: AtomicBool,
+    /// Whether a script is waiting for other nodes to count their subscribers.
+    is_counting: AtomicBool,
     /// Whether the script of an `EXEC` is using keys optimistically.
     is_speculating: AtomicBool,
     /// Whether a speculating script has read stale data, and has to be rolled back.
@@ -83,9 +85,6 @@ pub struct Open {
     /// The undeclared keys that the transaction has asked for.
     discovered: parking_lot::Mutex<Vec<StorageKey>>,
 }
-
-/// A message, and the channel for the number of its receivers.
-type HeldMessage = (Published, oneshot::Sender<Received>);
 
 #[expect(clippy::large_enum_variant, reason = "a box would cost every transaction of a single node an allocation")]
 pub(super) enum State {
@@ -122,7 +121,8 @@ impl Open {
         declared_count: usize,
         ticket: Option<Arc<Ticket>>,
     ) -> Open {
-        let may_abort = kind.needs_workspace() || matches!(state, State::Member(..));
+        let may_abort =
+            kind.needs_workspace() || kind == TransactionKind::PlainWrites || matches!(state, State::Member(..));
         Open {
             kind,
             now_ms,
@@ -135,6 +135,7 @@ impl Open {
             state: Mutex::new(state),
             failure: OnceLock::new(),
             is_in_place: AtomicBool::new(false),
+            is_counting: AtomicBool::new(false),
             is_speculating: AtomicBool::new(false),
             has_stale_reads: AtomicBool::new(false),
             undeclared_deadline_ms: AtomicU64::new(u64::MAX),

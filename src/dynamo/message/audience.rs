@@ -1,9 +1,23 @@
 //! The messages with which a node learns [where its messages are wanted](crate::dynamo::audience), encoded with postcard.
 
 use super::data_plane::{DATA, RequestKind};
+use super::publish::Subscribed;
 use crate::domain::key::slot;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+
+/// The common prefix of the channels of keyspace events.
+const EVENT_PREFIX: &[u8] = b"__key";
+
+/// Not a real slot: it marks a set that may include a channel of keyspace events. Release 0.5 ignores it.
+pub const EVENTS: u16 = u16::MAX;
+
+/// Whether a subscription to this channel or pattern may receive keyspace events.
+pub fn may_receive_events(name: &[u8]) -> bool {
+    let common = name.iter().zip(EVENT_PREFIX).take_while(|(one, other)| one == other).count();
+    common == EVENT_PREFIX.len() || matches!(name.get(common), Some(b'*' | b'?' | b'[' | b'\\'))
+}
 
 /// A set of channels, which may include more than were put into it. Channels are grouped by their hash slots, which
 /// bounds its size.
@@ -22,9 +36,15 @@ impl Channels {
         Channels { is_all: false, slots: names.into_iter().map(|name| slot(name.as_ref())).collect() }
     }
 
+    /// Adds the mark [`EVENTS`] if a condition holds.
+    pub fn with_events(mut self, has_events: bool) -> Channels {
+        self.slots.extend(has_events.then_some(EVENTS));
+        self
+    }
+
     /// Whether it includes the channels of a slot.
     pub fn has_slot(&self, slot: u16) -> bool {
-        self.is_all || self.slots.contains(&slot)
+        (self.is_all && slot != EVENTS) || self.slots.contains(&slot)
     }
 
     /// The number of slots that it lists.
@@ -34,13 +54,13 @@ impl Channels {
 
     /// Whether it includes all of another set.
     pub fn includes(&self, other: &Channels) -> bool {
-        self.is_all || (!other.is_all && self.slots.is_superset(&other.slots))
+        (self.is_all || !other.is_all) && other.slots.iter().all(|slot| self.has_slot(*slot))
     }
 
     /// Adds another set.
     pub fn add(&mut self, other: &Channels) {
         if self.is_all || other.is_all {
-            *self = Channels::ALL;
+            *self = Channels::ALL.with_events(self.has_slot(EVENTS) || other.has_slot(EVENTS));
         } else {
             self.slots.extend(&other.slots);
         }
@@ -54,6 +74,33 @@ pub enum Request {
     List,
     /// Announces new channels of the sender. The response is empty.
     Add(Channels),
+    /// The response is a [`Counted`]. It needs level V6.
+    Count(Count),
+}
+
+/// Asks how many subscribers would receive a message.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Count {
+    /// Whether the channel is a shard channel.
+    pub shard: bool,
+    /// The channel.
+    pub channel: Bytes,
+    /// A node with at most this many channels and patterns lists them all instead.
+    pub names_max: usize,
+}
+
+/// The response to a [`Count`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Counted {
+    /// The number of subscriptions that match the channel.
+    Receivers(u64),
+    /// All subscriptions in the channel's namespace.
+    All {
+        /// The subscribers of each channel.
+        channels: Subscribed,
+        /// The subscribers of each pattern.
+        patterns: Subscribed,
+    },
 }
 
 impl Request {

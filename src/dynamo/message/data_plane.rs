@@ -29,6 +29,8 @@ pub enum RequestKind {
     Subscriptions = 7,
     /// A list or an announcement of the channels that have subscribers: [`super::audience`].
     Audience = 50,
+    /// Like [`RequestKind::Publish`], with the message's [ID](super::publish::MessageId) and sender as its trailer.
+    RecordedPublish = 51,
     /// A page of the keys a node holds: [`super::keys`].
     Keys = 8,
     /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`].
@@ -80,7 +82,7 @@ pub enum RequestKind {
     RenewingDraft = 38,
 }
 
-const ALL: [RequestKind; 33] = [
+const ALL: [RequestKind; 34] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -90,6 +92,7 @@ const ALL: [RequestKind; 33] = [
     RequestKind::Publish,
     RequestKind::Subscriptions,
     RequestKind::Audience,
+    RequestKind::RecordedPublish,
     RequestKind::Keys,
     RequestKind::Put,
     RequestKind::Draft,

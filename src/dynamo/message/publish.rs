@@ -15,6 +15,7 @@
 //! Decoding rejects trailing bytes and unknown kinds. It never returns a partly decoded message.
 
 use super::data_plane::{DATA, RequestKind};
+use super::transaction::RequestId;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_u32};
 use bytes::Bytes;
 
@@ -47,6 +48,33 @@ impl Published {
         let message = reader.shared_slice(reader.remaining())?;
         Ok(Published { shard, channel, message })
     }
+}
+
+/// Identifies a message in the record of a forwarded transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+pub struct MessageId {
+    /// The stream of the request.
+    pub stream: u64,
+    /// The request's number in that stream.
+    pub request: u64,
+    /// The message's position among those of the request.
+    pub position: u32,
+}
+
+impl MessageId {
+    /// The ID of one of a request's messages.
+    pub fn of(request: RequestId, position: u32) -> MessageId {
+        MessageId { stream: request.stream, request: request.number, position }
+    }
+}
+
+/// The node that sends a copy of a recorded message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Sender {
+    /// The node that has committed the transaction.
+    Executor,
+    /// The client's node, after it has lost the executor's response.
+    Origin,
 }
 
 /// Which names are asked about.

@@ -7,7 +7,7 @@ use crate::command::Server;
 use crate::config::value::ClusterViewEvents;
 use crate::coordinator::pubsub::Subscribers;
 use crate::domain::key;
-use crate::dynamo::message::audience::Channels;
+use crate::dynamo::message::audience::{Channels, Count, Counted};
 use crate::dynamo::message::publish::{Names, Published, Subscribed, Survey};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -33,12 +33,36 @@ impl Subscribers for LocalSubscribers {
         self.0.upgrade().map_or(0, |server| deliver(&server, published))
     }
 
-    fn count(&self, Published { shard, channel, .. }: &Published) -> u64 {
+    fn count(&self, shard: bool, channel: &[u8]) -> u64 {
         let mut count = 0;
         self.0
             .upgrade()
-            .inspect(|server| server.clients.subscriptions.read().receivers(*shard, channel, |_, _| count += 1));
+            .inspect(|server| server.clients.subscriptions.read().receivers(shard, channel, |_, _| count += 1));
         count
+    }
+
+    fn serve_count(&self, Count { shard, channel, names_max }: &Count) -> Counted {
+        if let Some(server) = self.0.upgrade() {
+            let (register, kind) =
+                (server.clients.subscriptions.read(), if *shard { Kind::Shard } else { Kind::Channel });
+            let list = |kind| -> Subscribed {
+                register
+                    .subscribed(kind, None)
+                    .map(|name| (name.clone(), register.subscribers(kind, name) as u32))
+                    .collect()
+            };
+            if register.count(kind) + register.count(Kind::Pattern) <= *names_max {
+                return Counted::All {
+                    channels: list(kind),
+                    patterns: if *shard { Vec::new() } else { list(Kind::Pattern) },
+                };
+            }
+        }
+        Counted::Receivers(self.count(*shard, channel))
+    }
+
+    fn wants_events(&self) -> bool {
+        self.0.upgrade().is_some_and(|server| server.clients.subscriptions.read().wants_events())
     }
 
     fn survey(&self, survey: &Survey) -> Subscribed {
@@ -57,9 +81,10 @@ impl Subscribers for LocalSubscribers {
         let Some(server) = self.0.upgrade() else { return Channels::default() };
         let register = server.clients.subscriptions.read();
         if register.count(Kind::Pattern) > 0 {
-            return Channels::ALL;
+            return Channels::ALL.with_events(register.wants_events());
         }
         Channels::named(register.subscribed(Kind::Channel, None).chain(register.subscribed(Kind::Shard, None)))
+            .with_events(register.wants_events())
     }
 }
 

@@ -84,6 +84,9 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         }
         let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
         let kind = self.transaction_kind(next);
+        if is_shared && kind == Some(TransactionKind::PlainWrites) {
+            self.repeatable = Some(Repeatable::COMMANDS);
+        }
         let only_reads = |number: usize| self.pending[self.order[number]].is(flag::READONLY);
         let most = match is_shared && self.block(next).is_none() {
             true if only_reads(next) => isolation::SHARED_READS_MAX,
@@ -113,19 +116,18 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
     fn starts_transaction(&self, next: usize) -> bool {
         let Some(pending_reply) = self.order.get(next) else { return false };
         let (request, pending_reply) = (&self.requests[*pending_reply], &self.pending[*pending_reply]);
-        pending_reply
-            .found
-            .is_some_and(|entry| isolation::is_wanted(&self.server.coordinator, self.session, entry, request))
-            && pending_reply.refusal.is_none()
+        pending_reply.found.is_some_and(|entry| {
+            isolation::is_wanted(&self.server.coordinator, self.session, entry, request)
+                || (self.kind_for_events(entry, &request.arguments).is_some() && self.session.transaction.is_none())
+        }) && pending_reply.refusal.is_none()
             && !self.server.is_loading()
     }
 
     fn transaction_kind(&self, number: usize) -> Option<TransactionKind> {
         let position = self.order[number];
-        self.pending[position]
-            .found?
-            .command
-            .transaction_kind(&self.requests[position].arguments, || self.server.coordinator.is_single_node())
+        let (entry, arguments) = (self.pending[position].found?, &self.requests[position].arguments);
+        let kind = entry.command.transaction_kind(arguments, || self.server.coordinator.is_single_node());
+        kind.or_else(|| self.kind_for_events(entry, arguments))
     }
 
     /// How a command would wait if it found nothing.

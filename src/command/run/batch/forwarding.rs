@@ -123,10 +123,12 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             true => Effects::Recorded(RequestKind::TaggedExecute),
             false => Effects::None,
         };
+        self.session.caller.flush_messages(&coordinator.pubsub).await;
         let (id, forwarded) = coordinator
             .routing
             .forward(executor, self.encode(segment), effects, (&segment.keys, self.session.stored()))
             .await;
+        let recorded = matches!(forwarded, Forwarded::Lost(..)).then_some(id);
         let verdict = match forwarded {
             Forwarded::Answered(body) => message::decode_response(&body),
             Forwarded::Lost(..) if is_broken(Mutation::RepeatsLostForward) => Some(Verdict::Declined),
@@ -152,7 +154,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 return Verdict::Ran(Ran { replies, ..Ran::default() });
             }
         };
-        ran.relayed.messages.iter().for_each(|message| drop(coordinator.pubsub.publish(message)));
+        self.session.caller.publish_relayed(&coordinator.pubsub, &ran.relayed.messages, recorded);
         self.session.caller.acks.note_relayed(std::mem::take(&mut ran.relayed));
         if let Some(handover) = ran.handover.take() {
             self.delivery = Some(Box::pin(coordinator.deliveries.take_over(executor, *handover)).await);

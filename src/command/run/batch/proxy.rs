@@ -141,9 +141,14 @@ pub(super) fn run<'a>(
         let mut batch = RequestBatch::new(server, session, requests, &Detached, 0, Timings::start());
         (batch.proxied, batch.isolation.end) = (Some(shape), batch.asked);
         let options = batch.transaction_options(shape);
+        let is_plain = options.as_ref().is_some_and(|options| options.kind == TransactionKind::PlainWrites);
         let begun = batch.isolation.begin_with(&server.coordinator, batch.session, 0..batch.asked, options).await;
         if let Err(Reply::Error(line)) = begun {
             return if shape == Shape::Mixed { Verdict::Split } else { Verdict::Refused(line) };
+        }
+        if is_plain && !batch.isolation.is_open() && batch.session.caller.acks.is_relaying() {
+            // Without a transaction, the writes would leave no record for their origin.
+            return Verdict::Declined;
         }
         if let Shape::Attempt { has_blocked } = shape {
             batch.begin_detached_attempt(has_blocked);
@@ -167,7 +172,8 @@ impl RequestBatch<'_, Detached> {
             Shape::Exec => options(self.requests.get(1..self.asked - 1)?, None),
             Shape::Commands | Shape::Attempt { .. } => {
                 let kind = self.pending[0].found?.command.transaction_kind(&self.requests[0].arguments, || false);
-                options(&self.requests[..], kind)
+                // Any other command is here for the order of its keyspace events.
+                options(&self.requests[..], kind.or(Some(TransactionKind::PlainWrites)))
             }
             // These kinds are never downgraded and never write in place, so a failure leaves no trace.
             Shape::Mixed => options(&self.requests[..], None).map(|options| match options.kind.has_script() {

@@ -140,11 +140,14 @@ impl<P> RequestBatch<'_, P> {
             return None;
         }
         self.add_command(segment, entry, arguments)?;
-        Some(match entry.command.transaction_kind(arguments, || false) {
-            _ if entry.command.runs_script() => Unit::Script,
-            Some(kind) if entry.command.is(flag::WRITE) => Unit::Command(kind),
-            _ => Unit::Plain,
-        })
+        Some(
+            match entry.command.transaction_kind(arguments, || false).or_else(|| self.kind_for_events(entry, arguments))
+            {
+                _ if entry.command.runs_script() => Unit::Script,
+                Some(kind) if entry.command.is(flag::WRITE) => Unit::Command(kind),
+                _ => Unit::Plain,
+            },
+        )
     }
 
     fn add_exec(&self, segment: &mut Segment, queue: &[Request]) -> Option<Unit> {

@@ -9,10 +9,12 @@ mod one_round;
 mod commit;
 
 use crate::coordinator::ledger::Ticket;
+use crate::coordinator::pubsub::held::Held;
 use crate::coordinator::transaction::participant::Participant;
 use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
+use crate::dynamo::census::Census;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Record};
 use crate::dynamo::transaction::locked_key::{LockedKey, LockedKeys, SharedSummary};
@@ -21,6 +23,7 @@ use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
 use indexmap::IndexMap;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,6 +87,12 @@ pub struct RunningGroup {
     pub is_shared: bool,
     /// The forwarded requests among the transactions that are kept.
     pub records: Vec<Record>,
+    /// The unpublished messages of the transactions that are kept.
+    pub messages: Vec<Arc<Held>>,
+    /// The numbers of subscribers that its scripts have asked for.
+    pub census: Option<Arc<Mutex<Census>>>,
+    /// Whether the group's proposal contains a write.
+    has_written: bool,
     /// The highest W of the transactions that are kept.
     w: u8,
     /// The result of the group's commit, once that has been attempted.
@@ -133,6 +142,9 @@ impl RunningGroup {
             is_closed: false,
             is_shared: false,
             records: Vec::new(),
+            messages: Vec::new(),
+            census: None,
+            has_written: false,
             w: 0,
             outcome: None,
             holds_locks: false,

@@ -2,6 +2,7 @@
 
 use super::one_round::Verdict;
 use super::{Committed, QUEUED_MAX, Replication, RunningGroup};
+use crate::coordinator::pubsub::held;
 use crate::coordinator::transaction::distribution::Distribution;
 use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
 use crate::coordinator::transaction::participant::QUEUE_WAIT;
@@ -60,8 +61,18 @@ impl RunningGroup {
         let mut report = Some(report);
         let mut report_once = |committed: Committed| report.take().map_or((), |report| report(committed));
         let committed = self.commit_once(false, &mut report_once).await;
+        if committed.is_ok() {
+            self.publish().await;
+        }
         self.release();
         report_once(committed);
+    }
+
+    /// Publishes the messages. The group must still hold its locks, and every read must already see its writes.
+    async fn publish(&mut self) {
+        if !self.messages.is_empty() {
+            Box::pin(held::publish(std::mem::take(&mut self.messages), self.has_written)).await;
+        }
     }
 
     async fn commit_once(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Committed {
@@ -152,6 +163,9 @@ impl RunningGroup {
             tokio::time::sleep(QUEUE_WAIT).await;
         }
         let is_early = proposal.reply == Reply::WhenDecided && is_fenced && !proposal.writes.is_empty();
+        if is_early {
+            self.publish().await;
+        }
         let mut distribution = Distribution::new(&self.participant, &view, &header, &proposal);
         distribution.refer_to_votes(is_early);
         if is_early {
@@ -191,6 +205,7 @@ impl RunningGroup {
 
     fn proposal(&mut self, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {
         let reply = if !keeps_locks && self.may_reply_early(&writes) { Reply::WhenDecided } else { Reply::WhenApplied };
+        self.has_written = !writes.is_empty();
         let mut proposal = Proposal::new(&self.view, writes, reply);
         if !self.records.is_empty() && !proposal.writes.is_empty() {
             proposal.records = std::mem::take(&mut self.records).into();
