@@ -1,6 +1,6 @@
 //! Each key has one order of writes, so no acknowledged write is lost on a real network.
 //!
-//! Each test stages one situation in which two writers could disagree. All nodes have default settings.
+//! Each test stages one situation in which two writers could disagree. Most tests use default settings.
 //! `linearizable.rs` checks the same promises with random commands.
 
 mod conditions;
@@ -9,6 +9,7 @@ mod failures;
 mod full_disk;
 mod large_values;
 mod long_links;
+mod messages;
 mod one_fault;
 mod overwrites;
 mod pipelines;

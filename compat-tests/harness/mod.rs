@@ -24,6 +24,7 @@ pub mod certificates;
 pub mod cluster;
 pub mod disk;
 pub mod faketime;
+pub mod feed;
 pub mod http;
 pub mod info;
 pub mod links;

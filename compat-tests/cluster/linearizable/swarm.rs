@@ -12,12 +12,14 @@
 //! | `SWARM_STEPS=50` | the number of faults for each seed, or for `full_disk` |
 //! | `SWARM_FAULTS=kill,overload` | replaces the drawn faults |
 //! | `SWARM_KINDS=json,counter` | replaces the drawn kinds of keys |
+//! | `SWARM_SUBSCRIBERS=1` | gives every seed [`subscribers`]; 0 gives none any |
 //! | `LINEARIZABLE_FAULTY_WRITES=0` | sends only reads to the faulty node, so that no write should be in doubt |
 
 mod routes;
 mod run;
 mod scenario;
 mod stalls;
+mod subscribers;
 
 use super::faults::FAULTS;
 use routes::Routes;

@@ -3,11 +3,13 @@
 use super::routes::{Counters, Routes, UNISOLATED};
 use super::scenario::{Event, Scenario, Step};
 use super::stalls::Stalls;
+use super::subscribers;
 use crate::cluster::linearizable::clients::{Clients, Promise};
 use crate::cluster::linearizable::faults::Fault;
 use crate::cluster::linearizable::{CLIENTS, delay_links, skew_clocks};
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::disk::BadDisk;
+use crate::harness::feed::Findings;
 use crate::harness::random::Random;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::{node, wait};
@@ -90,6 +92,9 @@ impl<'a> Run<'a> {
             skew_clocks(&mut cluster);
         }
         cluster.start_and_settle();
+        if setup.subscribers {
+            cluster.connect(0).done("CONFIG SET notify-keyspace-events KA");
+        }
         if let Some((disk, milliseconds)) = slow_disk.as_ref().zip(setup.fsync_ms) {
             disk.slow(milliseconds);
         }
@@ -139,42 +144,51 @@ impl<'a> Run<'a> {
             self.cluster.add(&seeds, &[]);
         }
         let (mut periods_ms, mut unisolated) = (Vec::new(), 0);
+        let (nodes, has_subscribers) = (self.addresses_except(None), self.scenario.setup.subscribers);
+        let mut messages = Findings::default();
         let stalls = Stalls::during(&self.addresses_except(faulty), start, || {
             self.create_keys(number, victim, &affected);
             self.clients.set_faulty(faulty);
             let Run { cluster, clients, random, disk, .. } = &mut *self;
-            clients.run_steadily_during(|| {
-                let backup = begin(event, cluster, peer);
-                for strike in 0..fault.strikes() {
-                    // Between two strikes, the victim has time to become the first home node again.
-                    thread::sleep(random.milliseconds(if strike == 0 { 3..300 } else { 500..1200 }));
-                    let (before, began_ms) = (Counters::read(cluster), start.elapsed().as_millis());
-                    fault.inflict(cluster, [victim, peer], disk.as_ref(), random);
-                    periods_ms.push(began_ms..start.elapsed().as_millis());
-                    let counted = Counters::read(cluster).since(&before);
-                    let healthy = (0..serving).filter(|node| faulty != Some(*node));
-                    unisolated += healthy.map(|node| counted.of(&cluster.nodes[node], UNISOLATED)).sum::<u64>();
-                    routes.add(&counted);
-                }
-                if let Some(mut backup) = backup {
-                    // The fault may degrade or fail the backup. Only its effect on the clients is judged.
-                    wait::found("the backup ends", CHANGE_SECONDS, || {
-                        backup.try_wait().expect("a child can be polled")
-                    });
-                }
-                if event == Some(Event::Leave) {
-                    cluster.nodes[serving].wait_until_ended();
-                    cluster.nodes.pop();
-                }
-                wait_until_healed(cluster, down);
-            });
+            let mut suffer = || {
+                clients.run_steadily_during(|| {
+                    let backup = begin(event, cluster, peer);
+                    for strike in 0..fault.strikes() {
+                        // Between two strikes, the victim has time to become the first home node again.
+                        thread::sleep(random.milliseconds(if strike == 0 { 3..300 } else { 500..1200 }));
+                        let (before, began_ms) = (Counters::read(cluster), start.elapsed().as_millis());
+                        fault.inflict(cluster, [victim, peer], disk.as_ref(), random);
+                        periods_ms.push(began_ms..start.elapsed().as_millis());
+                        let counted = Counters::read(cluster).since(&before);
+                        let healthy = (0..serving).filter(|node| faulty != Some(*node));
+                        unisolated += healthy.map(|node| counted.of(&cluster.nodes[node], UNISOLATED)).sum::<u64>();
+                        routes.add(&counted);
+                    }
+                    if let Some(mut backup) = backup {
+                        // The fault may degrade or fail the backup. Only its effect on the clients is judged.
+                        wait::found("the backup ends", CHANGE_SECONDS, || {
+                            backup.try_wait().expect("a child can be polled")
+                        });
+                    }
+                    if event == Some(Event::Leave) {
+                        cluster.nodes[serving].wait_until_ended();
+                        cluster.nodes.pop();
+                    }
+                    wait_until_healed(cluster, down);
+                })
+            };
+            if has_subscribers {
+                messages = subscribers::around(number, &nodes[..serving], faulty, suffer);
+            } else {
+                suffer();
+            }
         });
         if matches!(event, Some(Event::Join | Event::Leave)) {
             self.tags.clear();
         }
         let may_be_unisolated = event == Some(Event::LostMajority) || stalls.has_outage();
         let title = format!("{step} at {affected:?} during {periods_ms:?} of {} ms", start.elapsed().as_millis());
-        self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated });
+        self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated }, messages);
         self.clients.set_faulty(None);
     }
 
@@ -216,11 +230,16 @@ impl<'a> Run<'a> {
         });
         self.clients.use_nodes(&self.cluster.nodes);
         let stalls = Stalls::during(&self.addresses_except(None), self.clients.start(), || self.clients.inspect_all());
-        self.judge(&format!("after repair at {} ms", self.clients.start().elapsed().as_millis()), &stalls, 0);
+        self.judge(
+            &format!("after repair at {} ms", self.clients.start().elapsed().as_millis()),
+            &stalls,
+            0,
+            Findings::default(),
+        );
     }
 
     /// Checks the latest step. `unisolated` counts the transactions that gave up their isolation without a reason.
-    fn judge(&mut self, title: &str, stalls: &Stalls, unisolated: u64) {
+    fn judge(&mut self, title: &str, stalls: &Stalls, unisolated: u64, messages: Findings) {
         let mut report = self.clients.report();
         stalls.excuse(&mut report);
         // Only fallback nodes let a key accept writes without its majority.
@@ -233,6 +252,12 @@ impl<'a> Run<'a> {
             (unisolated > 0)
                 .then(|| format!("{unisolated} transactions ran unisolated, although every key had a majority")),
         );
+        findings.extend(messages.repeated);
+        if stalls.is_empty() {
+            findings.extend(messages.disordered);
+        } else {
+            messages.disordered.iter().for_each(|finding| println!("excused by a stall: {finding}"));
+        }
         let verdict = if findings.is_empty() { "passed" } else { "FAILED" };
         let line = format!("{verdict} {title}: {report}");
         println!("{line}");

@@ -62,6 +62,8 @@ pub struct Setup {
     pub appendfsync: &'static str,
     /// How long an fsync takes on the nodes with correct clocks. The others already have a preloaded library.
     pub fsync_ms: Option<u64>,
+    /// Whether keyspace events are enabled and have subscribers.
+    pub subscribers: bool,
 }
 
 pub struct Scenario {
@@ -104,6 +106,7 @@ impl Scenario {
             wrong_clocks: !mix.deadlines && random.one_in(2),
             appendfsync,
             fsync_ms,
+            subscribers: numbers("SWARM_SUBSCRIBERS").map_or(seed.is_multiple_of(4), |chosen| chosen[0] > 0),
         };
         let (mut drawn, costly) = draw_kinds(random);
         let steps = draw_steps(seed, &setup, random);
@@ -123,6 +126,7 @@ impl Scenario {
             wrong_clocks: true,
             appendfsync: "everysec",
             fsync_ms: None,
+            subscribers: false,
         };
         let (paged, others): (Vec<Kind>, Vec<Kind>) =
             kinds().into_iter().partition(|kind| kind.name.starts_with("large"));

@@ -39,6 +39,11 @@ impl Stalls {
         })
     }
 
+    /// Whether every node has responded promptly.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether a stall was so long that a key may have lost its majority.
     pub fn has_outage(&self) -> bool {
         self.0.iter().any(|stall| stall.end - stall.start >= OUTAGE_MIN)
