@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The longest time that a transaction waits in the queue. A backlog of transactions therefore drains within five
-/// seconds.
+/// seconds. The wait doubles if a node falls silent meanwhile.
 const QUEUE_WAIT_MAX: Duration = Duration::from_millis(4500);
 
 /// How long a round waits for the remaining home nodes once it has a majority.

@@ -34,18 +34,26 @@ impl Membership {
     }
 
     /// Reports this node's disk to its peers. Returns whether those with responsive disks make up a majority and a
-    /// write quorum of database 0 for every partition that this node stores.
+    /// write quorum of database 0 for the partitions that this node stores. One that needs this node only because
+    /// another is down does not count, so that it cannot make the keys with a single fault wait too.
     pub async fn compare_disks(&self) -> bool {
         let view = self.view();
         let is_responsive = join_all(view.nodes.iter().map(|node| self.is_responsive_peer(node))).await;
         let sound = view.nodes.iter().zip(&is_responsive).filter(|(_, is_responsive)| **is_responsive);
         *self.sound_disks.lock() = sound.map(|(node, _)| node.id).collect();
         let policy = view.main_policy();
-        (0..view.ring.partitions().count()).all(|partition| {
-            let homes = view.ring.homes(Partition(partition as u16), policy.n.into());
-            let responsive = homes.iter().filter(|at| is_responsive[usize::from(**at)]).count();
-            !homes.contains(&(view.me as u16)) || responsive >= majority(homes.len()).max(policy.w.into())
-        })
+        let has_quorum = |homes: &[u16], counts: &dyn Fn(usize) -> bool| {
+            homes.iter().filter(|at| counts(usize::from(**at))).count() >= majority(homes.len()).max(policy.w.into())
+        };
+        let mut partitions = (0..view.ring.partitions().count())
+            .map(|partition| view.ring.homes(Partition(partition as u16), policy.n.into()))
+            .filter(|homes| homes.contains(&(view.me as u16)))
+            .peekable();
+        let stores_none = partitions.peek().is_none();
+        let mut counted = partitions
+            .filter(|homes| has_quorum(homes, &|at| at != view.me && view.nodes[at].is_reachable()))
+            .peekable();
+        stores_none || (counted.peek().is_some() && counted.all(|homes| has_quorum(homes, &|at| is_responsive[at])))
     }
 
     async fn is_responsive_peer(&self, node: &Node) -> bool {

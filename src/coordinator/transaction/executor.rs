@@ -97,7 +97,7 @@ impl Executor {
     ) -> Result<GroupTurn, NotLocked> {
         let TransactionOptions { writes, may_repeat, first_attempt, .. } = *options;
         let keys = options.keys.clone();
-        let (turn, taken) = oneshot::channel();
+        let (turn, mut taken) = oneshot::channel();
         let wait = self.participant.peers.queue_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
         let member = Member { keys, writes, may_repeat, arrived: first_attempt.unwrap_or_else(Instant::now), turn };
@@ -111,7 +111,13 @@ impl Executor {
                 executor.start_groups_when_due();
             });
         }
-        match timeout(wait, taken).await {
+        let silences = || self.participant.first_homes.silences.load(Relaxed);
+        let (silences_before, mut result) = (silences(), timeout(wait, &mut taken).await);
+        if result.is_err() && silences() != silences_before {
+            // The queue has stood still while the locks of a silent node were recovered.
+            result = timeout(wait, taken).await;
+        }
+        match result {
             Ok(turn) => turn.unwrap_or(Err(NotLocked::TooFew(Failure::Aborted, false))),
             Err(_) => {
                 self.participant.locks.timeouts.fetch_add(1, Relaxed);
