@@ -146,6 +146,21 @@ fn a_read_that_spans_the_deadline_does_not_miss_a_renewed_session() {
     }
 }
 
+#[test]
+fn a_read_that_is_pipelined_with_a_write_does_not_miss_a_renewed_session() {
+    let cluster = Cluster::start_linked(3, &[("first-home-timeout-ms", "5000"), ("request-timeout-ms", "5000")], 0);
+    let homes = cluster.homes(0, 0, "k");
+    let (mut client, deadline_ms) = (cluster.connect(homes[2]), now_ms() + 2000);
+    client.done(&format!("SET k v PXAT {deadline_ms}"));
+    sleep_until(deadline_ms - 1400);
+    cluster.links().cut_one_way(&homes[..1], &homes[2..]);
+    client.send_lines(&["GET k", "EXPIRE k 600"]);
+    sleep_until(deadline_ms + 20);
+    heal(&cluster);
+    let [read, renewed] = [(); 2].map(|()| client.receive().expect("the node replies"));
+    assert!(!fits(&read, "nil") || renewed.integer() == 0, "GET found nothing, and EXPIRE then found the session");
+}
+
 fn delete_expired(connection: &mut Connection, group: &str) {
     for line in lines(group, |one| one.delete) {
         let reply = connection.run(&line);

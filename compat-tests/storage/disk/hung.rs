@@ -68,6 +68,27 @@ fn a_node_with_a_hung_disk_leaves_its_work_to_the_others_and_returns() {
     transfers.finish(&cluster);
 }
 
+#[test]
+fn a_hung_disk_gives_up_its_keys_while_an_unrelated_node_is_down() {
+    let mut cluster = Cluster::prepared(5, &[], None);
+    let Some(disk) = StillDisk::mount(&cluster.nodes[BAD].dir, 1024) else { return };
+    cluster.start_and_settle();
+    let key = cluster.key_where("stream", |homes| homes[0] == BAD && !homes.contains(&4));
+    cluster.nodes[4].kill9();
+    (0..4).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2, 3]));
+    let mut frozen = disk.freeze();
+    let mut clients = [0, 1, 3].map(|at| cluster.connect(at));
+    for client in &mut clients {
+        client.send_lines(&[&format!("XADD {key} * f v")]);
+        // The later writes have to queue behind the first one, instead of joining its group.
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let replies = clients.map(|mut client| client.receive().expect("the node replies"));
+    frozen.wait().expect("the disk thaws");
+    assert!(!replies.iter().any(|reply| reply.is_error()), "{replies:?}");
+    assert_eq!(cluster.connect(0).done(&format!("XLEN {key}")).integer(), 3);
+}
+
 /// Writes while a renewal of the clock lease takes longer than the lease lasts.
 fn assert_slowness_causes_no_errors(cluster: &Cluster, disk: &BadDisk) {
     let load = writers::start(cluster);

@@ -136,7 +136,7 @@ pub trait Host {
     /// Reads the wall clock in Unix milliseconds. Commands that start later use this reading.
     fn now_ms(&mut self) -> u64;
 
-    /// Reads the clock like [`Host::now_ms`], and returns the time at which a round that only reads has taken effect.
+    /// Reads the clock like [`Host::now_ms`], and returns the time at which the reads of a round have taken effect.
     fn time_of_reads(&mut self, _outcomes: &[Outcome]) -> u64 {
         self.now_ms()
     }
@@ -302,8 +302,8 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
         let asked = operations.len();
         let mut outcomes = host.run(operations).await;
         debug_assert_eq!(outcomes.len(), asked, "one outcome for each operation");
-        let now_ms =
-            if going.iter().all(|task| task.reads_only) { host.time_of_reads(&outcomes) } else { host.now_ms() };
+        let read_ms = going.iter().any(|task| task.reads_only).then(|| host.time_of_reads(&outcomes));
+        let write_ms = going.iter().any(|task| !task.reads_only).then(|| host.now_ms());
         tasks = Vec::with_capacity(staying.len());
         for (mut task, share) in going.into_iter().zip(shares) {
             let mut outcomes: Outcomes = match share {
@@ -328,7 +328,7 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
                 (None, [read @ Outcome::Got(_)]) if task.is_sequenced => Some(Box::new(read.clone())),
                 _ => None,
             };
-            let queued = tasks.len();
+            let (queued, now_ms) = (tasks.len(), if task.reads_only { read_ms } else { write_ms }.unwrap_or_default());
             if let Some((number, barrier)) = advance(host, &mut tasks, task, outcomes, now_ms)
                 && !pass(host, number, barrier, started).await
             {

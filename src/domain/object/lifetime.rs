@@ -111,6 +111,15 @@ impl<V: Value> Object<V> {
         self.shown(now_ms).and_then(|shown| deadlines.register(shown).1)
     }
 
+    /// Removes the expired siblings from the result of a read, so that they stay hidden if it is judged at an earlier time.
+    pub fn hide_expired(&mut self, now_ms: u64) {
+        let (deadlines, count) = (self.deadlines(), self.siblings.len());
+        self.siblings.retain(|sibling| deadlines.of(sibling).is_none_or(|at_ms| at_ms > now_ms));
+        if self.siblings.len() < count {
+            self.lifetime = deadlines.newest;
+        }
+    }
+
     /// If the newest register has expired, writes it into the members that it applies to.
     pub fn end_expired(&mut self, now_ms: u64) {
         let deadlines = self.deadlines();

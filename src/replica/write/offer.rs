@@ -265,7 +265,7 @@ fn run(replica: &Replica, draft: &mut Draft, is_paged: bool, operation: &Operati
         OperationKind::Sequence(steps) => Outcome::Sequence(
             steps
                 .iter()
-                .map(|step| run(replica, draft, is_paged, step, now_ms).filter(|ran| !matches!(ran, Outcome::Deferred)))
+                .map(|step| run(replica, draft, is_paged, step, now_ms).and_then(|ran| as_step(ran, now_ms)))
                 .collect::<Option<_>>()?,
         ),
         OperationKind::Query(request) if replica.is_listed(key, request, now_ms) => return None,
@@ -280,6 +280,17 @@ fn run(replica: &Replica, draft: &mut Draft, is_paged: bool, operation: &Operati
         Outcome::Failed(_) | Outcome::Raced => None,
         _ => Some(outcome),
     }
+}
+
+/// The outcome of one step of a sequence. A read must not show a value that an earlier step has found expired.
+fn as_step(mut outcome: Outcome, now_ms: u64) -> Option<Outcome> {
+    match &mut outcome {
+        Outcome::Deferred => return None,
+        Outcome::Got(object) => object.hide_expired(now_ms),
+        Outcome::GotMetadata(metadata) => metadata.hide_expired(now_ms),
+        _ => {}
+    }
+    Some(outcome)
 }
 
 fn is_bulk(work: &Work) -> bool {

@@ -1,4 +1,4 @@
-//! Chooses the time at which a round of reads checks for expiry.
+//! Chooses the time at which the reads of a round check for expiry.
 //!
 //! A replica may have responded just before a deadline, and then accepted a renewal. Judged when the round ends, its
 //! copy would make a key look expired that never was.
@@ -12,7 +12,7 @@ use crate::dynamo::message::operation::Outcome;
 /// a write that the round has seen.
 pub fn of(outcomes: &[Outcome], started_ms: u64, ended_ms: u64) -> u64 {
     let (mut written_ms, mut deadline) = (0, None);
-    for outcome in outcomes {
+    for outcome in outcomes.iter().flat_map(steps) {
         let (written, next) = match outcome {
             Outcome::Got(object) => times(object, started_ms),
             Outcome::GotMetadata(metadata) => times(&**metadata, started_ms),
@@ -21,6 +21,10 @@ pub fn of(outcomes: &[Outcome], started_ms: u64, ended_ms: u64) -> u64 {
         (written_ms, deadline) = (written.max(written_ms), earlier(deadline, next));
     }
     deadline.map_or(ended_ms, |at_ms| (at_ms - 1).max(written_ms).min(ended_ms))
+}
+
+fn steps(outcome: &Outcome) -> &[Outcome] {
+    if let Outcome::Sequence(steps) = outcome { steps } else { std::slice::from_ref(outcome) }
 }
 
 /// When an object was last written, and its first deadline after `after_ms`.
