@@ -205,9 +205,10 @@ async fn serve_slow(
         RequestKind::Count => {
             answer.send(local_keys.count(Count::read(body)?).await.as_deref().map(counts_body).unwrap_or_default())
         }
-        RequestKind::Keys => {
+        RequestKind::Keys | RequestKind::SparseKeys => {
+            let request = KeysRequest { is_sparse: kind == RequestKind::SparseKeys, ..KeysRequest::read(body)? };
             // The caller stops waiting after the timeout, so a scan that has not started by then is dropped.
-            let page = timeout(peers.request_timeout(), local_keys.list(KeysRequest::read(body)?)).await;
+            let page = timeout(peers.request_timeout(), local_keys.list(request)).await;
             answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
         }
         RequestKind::Rebuild => {

@@ -6,6 +6,7 @@
 //!   scanned in one step. After a step that finds little, the next queries twice as many partitions; after pages that
 //!   end early, it queries fewer.
 //! - A key on which the replicas disagree is read at R before it is returned.
+//! - In a step, home nodes skip the slots in which they have no key, so other databases and deleted keys cost little.
 //! - A step is bounded: its pages limit its keys and bytes, and `request-timeout-ms` limits the listing and,
 //!   separately, the reads.
 
@@ -27,6 +28,7 @@ use crate::dynamo::scan::page::PAGE_KEYS;
 use crate::dynamo::scan::range_quorum::RangeRequest;
 use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges, joined};
 use crate::membership::view::View;
+use crate::peer::handshake::Level;
 use crate::runtime::memory_budget::policy::Lane;
 use range_quorum::{policy, slots, survey};
 use std::sync::Arc;
@@ -100,12 +102,18 @@ impl Scan {
 
     /// Advances by about `keys_max` keys. After an error, the scan keeps its position and continues in small steps.
     pub async fn step(&mut self, keys_max: usize) -> Result<ScanResult, Failure> {
-        let (before, merged) = (self.at.clone(), self.list(keys_max).await?);
+        let is_sparse = self.coordinator.membership().all_support(Level::V6);
+        let (before, merged) = (self.at.clone(), self.advance(keys_max, is_sparse).await?);
         self.resolve(merged).await.inspect_err(|_| (self.at, self.window) = (before, Some(1)))
     }
 
-    /// As [`Scan::step`], but does not read the keys on which the replicas disagree.
+    /// As [`Scan::step`], but does not read the keys on which the replicas disagree. It skips no slots, so that a
+    /// key that one replica lacks still has a digest.
     pub async fn list(&mut self, keys_max: usize) -> Result<Merged, Failure> {
+        self.advance(keys_max, false).await
+    }
+
+    async fn advance(&mut self, keys_max: usize, is_sparse: bool) -> Result<Merged, Failure> {
         let Some(at) = self.at.clone() else { return Ok(Merged { until: None, keys: Vec::new(), looked: 0 }) };
         // The epoch is entered before the ring is read, so that a ring change waits for the scans that use the old
         // ring.
@@ -129,7 +137,7 @@ impl Scan {
         self.check_not_lost(&partition_ranges)?;
         let pages = match &self.snapshot {
             Some(snapshot) => snapshot.pages(database, &at, &partition_ranges, keys_max).await?,
-            None => self.pages(&view, &at, &partition_ranges, keys_max).await?,
+            None => self.pages(&view, &at, &partition_ranges, keys_max, is_sparse).await?,
         };
         let flush_digest = flush_digest(&coordinator.replica, self.snapshot.as_deref(), database);
         let merged = merge(pages, flush_digest, coordinator.now_ms());
@@ -199,11 +207,15 @@ impl Scan {
         from: &Position,
         ranges: &[PartitionRange],
         keys_max: u32,
+        is_sparse: bool,
     ) -> Result<Vec<NodePage>, Failure> {
         let (database, deadline) = (self.database, Instant::now() + self.coordinator.request_timeout());
+        let slots_of = |asked: &RangeRequest| joined(slots(asked, ranges).into_iter());
+        // A fallback node lacks most keys, and each of those would have to be read.
+        let may_skip = |asked: &RangeRequest| is_sparse && !asked.from_fallback;
         let ask = |asked: RangeRequest, limit| {
-            let slots = joined(slots(&asked, ranges).into_iter());
-            let request = KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots };
+            let (slots, is_sparse) = (slots_of(&asked), may_skip(&asked));
+            let request = KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots, is_sparse };
             let (coordinator, link) = (self.coordinator.clone(), view.nodes[usize::from(asked.node)].link.clone());
             async move {
                 match link {
@@ -213,7 +225,11 @@ impl Scan {
             }
         };
         let pages = survey(view, policy(view, database, self.r), ranges, deadline, ask).await?;
-        Ok(pages.into_iter().map(|(asked, page)| NodePage { page, from_fallback: asked.from_fallback }).collect())
+        let pages = pages.into_iter().map(|(asked, page)| {
+            let sparse = if may_skip(&asked) { slots_of(&asked) } else { Vec::new() };
+            NodePage { page, from_fallback: asked.from_fallback, sparse }
+        });
+        Ok(pages.collect())
     }
 
     /// A new scan of the same database.

@@ -105,8 +105,13 @@ impl Snapshot {
         let homes = |range: &PartitionRange| self.homes_in(database, range.partition);
         let shares = by_node(ranges.iter().flat_map(|range| homes(range).iter().map(|home| (*home, range.slots))));
         let responses = self.ask_holders(&shares, |slots| {
-            let request =
-                KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots: joined(slots.iter().copied()) };
+            let request = KeysRequest {
+                database,
+                from: from.as_bytes().clone(),
+                keys_max,
+                slots: joined(slots.iter().copied()),
+                is_sparse: false,
+            };
             Request::List(Bytes::from(request.into_body()).slice(2..))
         });
         let mut pages = BTreeMap::new();
@@ -114,7 +119,7 @@ impl Snapshot {
             if let Response::Keys(body) = response
                 && let Ok(Some(page)) = KeysPage::read(&body)
             {
-                pages.insert(node, NodePage { page, from_fallback: false });
+                pages.insert(node, NodePage { page, from_fallback: false, sparse: Vec::new() });
             }
         }
         for homes in ranges.iter().map(homes) {

@@ -33,6 +33,8 @@ pub enum RequestKind {
     RecordedPublish = 51,
     /// A page of the keys a node holds: [`super::keys`].
     Keys = 8,
+    /// Like [`RequestKind::Keys`], but the page may omit the slots that hold only tombstones.
+    SparseKeys = 60,
     /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`].
     Put = 9,
     /// Writes that apply only to a given base: [`crate::dynamo::quorum::draft`]. They are encoded as in [`super::data`].
@@ -94,6 +96,7 @@ const ALL: [RequestKind; 34] = [
     RequestKind::Audience,
     RequestKind::RecordedPublish,
     RequestKind::Keys,
+    RequestKind::SparseKeys,
     RequestKind::Put,
     RequestKind::Draft,
     RequestKind::Reconcile,

@@ -9,6 +9,7 @@
 //!              1 no value              digest (16)
 //!              2 never expires         digest (16)
 //!              3 expires               digest (16), u64 Unix ms
+//! sparse     like keys, with 60 in place of 8
 //! count      0 (data), 2 (count), u8 database, slots
 //!   response empty if refused. Otherwise a u64 for each slot range
 //! slots      list of: u16 first, u16 last; in order, without overlap
@@ -42,6 +43,8 @@ pub struct KeysRequest {
     pub keys_max: u32,
     /// The slots to list.
     pub slots: Vec<Slots>,
+    /// Whether the node may skip the slots in which none of its keys has a value. The request's kind carries this.
+    pub is_sparse: bool,
 }
 
 /// A page of keys.
@@ -96,7 +99,8 @@ impl State {
 impl KeysRequest {
     /// Encodes the message as a frame body.
     pub fn into_body(self) -> Vec<u8> {
-        let mut out = vec![DATA, RequestKind::Keys as u8, self.database];
+        let kind = if self.is_sparse { RequestKind::SparseKeys } else { RequestKind::Keys };
+        let mut out = vec![DATA, kind as u8, self.database];
         put_bytes(&mut out, &self.from);
         put_u32(&mut out, self.keys_max);
         put_slots(&mut out, &self.slots);
@@ -110,7 +114,7 @@ impl KeysRequest {
         let (from, keys_max) = (reader.shared()?, reader.u32()?);
         let slots = read_slots(&mut reader)?;
         reader.finish()?;
-        Ok(KeysRequest { database, from, keys_max, slots })
+        Ok(KeysRequest { database, from, keys_max, slots, is_sparse: false })
     }
 }
 
@@ -282,8 +286,13 @@ mod tests {
     #[test]
     fn requests_and_pages_round_trip() {
         let slots = vec![Slots { first: 0, last: 0 }, Slots { first: 3, last: SLOTS - 1 }];
-        let request =
-            KeysRequest { database: 3, from: Bytes::from_static(b"from"), keys_max: 10, slots: slots.clone() };
+        let request = KeysRequest {
+            database: 3,
+            from: Bytes::from_static(b"from"),
+            keys_max: 10,
+            slots: slots.clone(),
+            is_sparse: false,
+        };
         assert_eq!(KeysRequest::read(&Bytes::from(request.clone().into_body()).slice(2..)), Ok(request));
         let count = Count { database: 15, slots };
         assert_eq!(Count::read(&Bytes::from(count.clone().into_body()).slice(2..)), Ok(count));

@@ -50,7 +50,7 @@ fn first_from(from: &Position) -> StorageKey {
 }
 
 fn given(page: KeysPage) -> NodePage {
-    NodePage { page, from_fallback: false }
+    NodePage { page, from_fallback: false, sparse: Vec::new() }
 }
 
 fn merged_object(homes: &[&Home], key: &StorageKey) -> Object {
@@ -184,7 +184,7 @@ fn one_copy_is_enough_to_list_a_key_and_differing_copies_need_a_read() {
 #[test]
 fn a_fallback_copy_or_one_with_another_flush_digest_needs_confirmation() {
     let live = || whole(vec![listed("a", 1, u64::MAX)]);
-    let fallback = || NodePage { page: live(), from_fallback: true };
+    let fallback = || NodePage { from_fallback: true, ..given(live()) };
     let unflushed = || given(KeysPage { flush_digest: LINE + 1, ..live() });
     for doubtful in [&fallback as &dyn Fn() -> NodePage, &unflushed] {
         assert_eq!(found(vec![doubtful(), given(whole(vec![]))]), [Found::Unsure]);
@@ -243,4 +243,14 @@ fn a_page_ends_at_its_limits_on_name_bytes_and_scanned_bytes() {
     let record = LOOKED_BYTES / 16;
     let end = (0..100).find_map(|token| page.ends_before(key(token, 1, "").as_bytes(), record));
     assert_eq!(end, Some(Position::token(16)), "the scan advances even if it finds no keys");
+}
+
+#[test]
+fn a_key_that_a_sparse_page_omits_needs_a_read() {
+    let sparse = |slots, keys| NodePage { sparse: vec![slots], ..given(whole(keys)) };
+    let live = || sparse(Slots::ALL, vec![listed("a", 1, u64::MAX)]);
+    assert_eq!(found(vec![live(), sparse(Slots::ALL, vec![])]), [Found::Unsure]);
+    let next = key(9, 0, "a").token().slot() + 1;
+    let elsewhere = sparse(Slots { first: next, last: next }, vec![]);
+    assert_eq!(found(vec![live(), live(), elsewhere]), [Found::Live(Digest(1))]);
 }

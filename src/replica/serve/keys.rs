@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! - All committed keys are listed, which includes every write that this node has acknowledged. A deleted key is listed
-//!   as long as it has a record here, because another node may not know of the deletion.
+//!   as long as it has a record here, because another node may not know of the deletion. Only a sparse request
+//!   lets the node skip the slots whose key count is zero.
 //! - The node lists nothing if one of the requested slots is incomplete.
 
 use crate::domain::object::record::{self, Record};
@@ -29,7 +30,8 @@ impl Replica {
         }
         let mut page = PageBuilder::new(request.keys_max);
         let mut until = None;
-        for slots in &request.slots {
+        let occupied = request.is_sparse.then(|| self.occupied_slots(request.database, &request.slots)).flatten();
+        for slots in occupied.as_ref().unwrap_or(&request.slots) {
             let (first, to) = slots.range();
             let from = request.from.as_ref().max(&first[..]);
             self.store.scan_objects(from, to.as_ref().map(|to| to.as_slice()), Skip::Slow, &mut |key, value| {

@@ -218,7 +218,9 @@ impl Page<'_> {
     /// A damaged record counts as absent.
     fn take(&mut self, key: &[u8], record: &Bytes) {
         let Some(key) = StorageKey::from_bytes(Bytes::copy_from_slice(key)) else { return };
-        let Ok(Record { object, .. }) = Record::decode(record) else { return };
+        let Ok(Record { object, .. }) = Record::decode(record) else {
+            return self.replica.counts.omits_damaged.store(true, Ordering::Relaxed);
+        };
         self.count(&key, &object, Share::of(&key, &object));
     }
 

@@ -18,7 +18,10 @@ use crate::util::codec::{self, Damaged, Reader, put_i64};
 use bytes::Bytes;
 use std::collections::HashSet;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{Ordering, fence};
+
+/// A scan reads through up to this many empty slots, which limits the number of its seeks.
+const GAP_SLOTS_MAX: u16 = 16;
 
 impl Replica {
     /// Encodes the counters for a clean shutdown: the numbers of keys and of expiring keys, ordered by slot and then by
@@ -180,6 +183,33 @@ impl Replica {
             left == 0
         });
         found.map_or(SLOTS - 1, |(slot, _)| slot)
+    }
+
+    /// Narrows slot ranges to the parts in which a database has keys here, including expired ones. Returns `None` if the
+    /// counts may be too low.
+    pub(in crate::replica) fn occupied_slots(&self, database: u8, ranges: &[Slots]) -> Option<Vec<Slots>> {
+        let version = self.counts_version()?;
+        let (counters, mut occupied) = (self.counts.slot_counters(database), Vec::<Slots>::new());
+        for range in ranges {
+            let slots = (range.first..=range.last).zip(counters.iter().skip(range.first.into()));
+            for (slot, _) in slots.filter(|(_, counter)| counter.keys() > 0) {
+                match occupied.last_mut() {
+                    Some(run) if run.last >= range.first && slot - run.last - 1 <= GAP_SLOTS_MAX => run.last = slot,
+                    _ => occupied.push(Slots { first: slot, last: slot }),
+                }
+            }
+        }
+        // As with a seqlock, this detects a backfill that has cleared the counters meanwhile.
+        fence(Ordering::Acquire);
+        (self.counts_version() == Some(version)).then_some(occupied)
+    }
+
+    /// A number that changes with every backfill, or `None` if the counters do not cover all records.
+    fn counts_version(&self) -> Option<u64> {
+        let is_complete = self.snapshot_databases.is_none()
+            && !self.is_backfilling()
+            && !self.counts.omits_damaged.load(Ordering::Relaxed);
+        is_complete.then(|| self.backfill.pages.load(Ordering::Relaxed))
     }
 
     /// Counts a database's live local keys in one slot, like [`Replica::count`].

@@ -18,7 +18,7 @@ use crate::domain::object::value::Value;
 use crate::dynamo::message::keys::State;
 use std::num::NonZeroU64;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering, fence};
 
 /// An object's contribution to its slot counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -230,6 +230,8 @@ pub struct SlotCounters {
     databases: [OnceLock<Vec<SlotCounter>>; DATABASES as usize],
     /// Whether a hash field with a deadline has been written or scanned since the node started.
     pub(super) has_field_deadlines: AtomicBool,
+    /// Whether the last backfill found a record that it could not decode, and so did not count.
+    pub(super) omits_damaged: AtomicBool,
 }
 
 impl SlotCounters {
@@ -259,6 +261,9 @@ impl SlotCounters {
     }
 
     pub(super) fn clear(&self) {
+        // A reader that sees a cleared counter must also see that a backfill has begun.
+        fence(Ordering::Release);
+        self.omits_damaged.store(false, Ordering::Relaxed);
         self.databases.iter().filter_map(OnceLock::get).flatten().for_each(SlotCounter::clear);
     }
 }

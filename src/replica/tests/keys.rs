@@ -23,7 +23,8 @@ fn put_in(replica: &Arc<Replica>, database: u8, name: &str, put: &Put) -> Storag
 }
 
 fn page(replica: &Replica, database: u8, from: &Position, slots: &[Slots], keys_max: u32) -> KeysPage {
-    let request = KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots: slots.to_vec() };
+    let request =
+        KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots: slots.to_vec(), is_sparse: false };
     replica.keys(&request).unwrap().expect("the replica is not rebuilding")
 }
 
@@ -79,7 +80,7 @@ fn a_rebuilding_node_refuses_to_list_keys() {
     let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
     replica.start_rebuild();
     let from = Position::token(0).as_bytes().clone();
-    let request = KeysRequest { database: 0, from, keys_max: 10, slots: vec![Slots::ALL] };
+    let request = KeysRequest { database: 0, from, keys_max: 10, slots: vec![Slots::ALL], is_sparse: false };
     assert_eq!(replica.keys(&request).unwrap(), None);
     replica.end_rebuild_pass(replica.begin_rebuild_pass()).unwrap();
     assert_eq!(replica.keys(&request).unwrap(), Some(KeysPage::default()));
@@ -104,4 +105,24 @@ fn a_random_slot_is_weighted_by_its_key_count() {
         ),
         Some(other)
     );
+}
+
+#[test]
+fn a_sparse_page_skips_empty_slots_only_while_the_counts_are_reliable() {
+    let engine = Arc::new(MemoryEngine::new());
+    let replica = replica_over(engine.clone(), Hlc(0));
+    let live = put_in(&replica, 0, "live", &value("v", Basis::Local));
+    put_in(&replica, 0, "deleted", &Put { value: None, ..value("", Basis::Local) });
+    replica.store().commit_barrier().unwrap();
+    let from = Position::token(0).as_bytes().clone();
+    let request = KeysRequest { database: 0, from, keys_max: 10, slots: vec![Slots::ALL], is_sparse: true };
+    let listed = || replica.keys(&request).unwrap().unwrap().keys.len();
+    assert_eq!(listed(), 1);
+    replica.begin_backfill();
+    assert_eq!(listed(), 2);
+    replica.count_all().unwrap();
+    assert_eq!(listed(), 1);
+    engine.commit(&[Write::put(Keyspace::Objects, live.as_bytes(), b"broken")], false).unwrap();
+    replica.count_all().unwrap();
+    assert_eq!(listed(), 2, "a damaged record is not counted, but must be listed");
 }

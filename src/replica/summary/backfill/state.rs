@@ -47,7 +47,7 @@ pub(in crate::replica) struct Backfill {
     pub(super) counted: AtomicU32,
     pub(super) keys: AtomicU64,
     /// Pages read in this incarnation.
-    pub(super) pages: AtomicU64,
+    pub(in crate::replica::summary) pages: AtomicU64,
     pub(super) running: watch::Sender<bool>,
     /// The number of callers that are waiting for the backfill to finish.
     pub(super) hurried: watch::Sender<usize>,
