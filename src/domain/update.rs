@@ -90,6 +90,13 @@ impl KeyState {
     }
 }
 
+impl Content {
+    fn patched_len(&self, parts: &[(usize, Bytes)]) -> usize {
+        let old = if let Content::String(old) = self { old.len() } else { 0 };
+        parts.iter().map(|(offset, part)| offset + part.len()).fold(old, usize::max)
+    }
+}
+
 /// The memory of a string that patches are changing.
 #[derive(Default)]
 struct Buffer {
@@ -100,8 +107,8 @@ struct Buffer {
 impl Buffer {
     /// Patches the string, in place if it is already in this buffer. An error changes nothing.
     fn patch(&mut self, content: &mut Content, parts: &[(usize, Bytes)], allowance: &Allowance) -> Result<(), Refused> {
+        let length = content.patched_len(parts);
         let old: &[u8] = if let Content::String(old) = content { old } else { &[] };
-        let length = parts.iter().map(|(offset, part)| offset + part.len()).fold(old.len(), usize::max);
         let mut value = Vec::new();
         if length > self.capacity {
             let capacity = length + self.capacity / SPARE_SHARE;
@@ -119,14 +126,31 @@ impl Buffer {
 }
 
 /// Evaluates commands in order. Returns `None` if they have to wait for memory.
-pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], mut state: KeyState, now_ms: u64) -> Option<Evaluated> {
+pub fn evaluate_all(evaluate: Evaluate, requests: &[Request], state: KeyState, now_ms: u64) -> Option<Evaluated> {
+    evaluate_all_with(evaluate, requests, state, now_ms, |_, patch| patch())
+}
+
+/// Runs a patch that has to fill this many bytes of new memory.
+pub type RunPatch = fn(usize, &mut dyn FnMut() -> Result<(), Refused>) -> Result<(), Refused>;
+
+/// Like [`evaluate_all`], but lets the caller offload slow patches. A request of a few bytes can build a huge string.
+pub fn evaluate_all_with(
+    evaluate: Evaluate,
+    requests: &[Request],
+    mut state: KeyState,
+    now_ms: u64,
+    run_patch: RunPatch,
+) -> Option<Evaluated> {
     let (mut replies, mut combined) = (Vec::with_capacity(requests.len()), Update::Keep);
     let existed = state.exists();
     let mut buffer = Buffer::default();
     for request in requests {
         let evaluated = evaluate(request, &state, now_ms).and_then(|(reply, update)| {
             if let Update::Patch(parts) = &update {
-                buffer.patch(&mut state.content, parts, &request.allowance).map_err(|refused| refused.line())?;
+                let length = state.content.patched_len(parts);
+                let new_bytes = if length > buffer.capacity { length } else { 0 };
+                run_patch(new_bytes, &mut || buffer.patch(&mut state.content, parts, &request.allowance))
+                    .map_err(|refused| refused.line())?;
             }
             Ok((reply, update))
         });

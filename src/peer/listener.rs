@@ -4,7 +4,8 @@
 //! - Nothing reaches the [`Service`] before the handshake.
 //! - One connection's unanswered calls (each counted as its length plus a small overhead) and unsent responses take at
 //!   most `Limits::load_bytes_max` plus one read. Beyond `Limits::queue_bytes_max` of unsent bytes plus one frame of
-//!   the maximum size, responses are dropped and the caller's request times out.
+//!   the maximum size, responses are dropped and the caller's request times out. A call that has a share of the memory
+//!   budget counts for at most [`BUDGETED_CALL_WEIGHT_MAX`].
 //! - A connection is closed if a large frame stalls partway for `Limits::silence`.
 //! - When a node connects with a new incarnation, the connections of its other incarnations are closed.
 
@@ -37,6 +38,9 @@ use tokio::time::timeout;
 
 /// The overhead charged for each unanswered call, so that many empty calls also reach the limit.
 const CALL_WEIGHT_BYTES: usize = 1024;
+/// The most that is charged for a call whose bytes already count against the memory budget. Two huge calls would
+/// otherwise stop this node from reading the caller's heartbeats until it has stored one of them.
+const BUDGETED_CALL_WEIGHT_MAX: usize = 2 << 20;
 /// The pause after `accept` fails, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -268,9 +272,10 @@ impl ListenerState {
             PeerStats::add(&self.settings.stats.frames_in, 1);
             match frame.kind {
                 Kind::Call => {
-                    let hold = Some(outbox.hold(frame.payload.len() + CALL_WEIGHT_BYTES));
                     let (settings, outbox, _memory) =
                         (self.settings.clone(), outbox.clone(), long_frames.whole(&frame));
+                    let weight_max = _memory.as_ref().map_or(usize::MAX, |_| BUDGETED_CALL_WEIGHT_MAX);
+                    let hold = Some(outbox.hold(frame.payload.len().min(weight_max) + CALL_WEIGHT_BYTES));
                     let answer = Responder { settings, outbox, id: frame.id, hold, _memory };
                     self.service.call(from, frame.payload, answer);
                 }

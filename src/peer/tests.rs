@@ -507,3 +507,15 @@ async fn progress_frames_extend_only_their_own_call() {
     };
     assert_eq!(tokio::join!(ask(), respond).0, Ok(Bytes::from_static(b"done")));
 }
+
+#[tokio::test]
+async fn a_heartbeat_is_answered_while_huge_calls_are_unanswered() {
+    let (node, link, _changes) = pair(settings(identity(1))).await;
+    for count in 1..=2 {
+        let mut body = Body::from(vec![b'?']);
+        body.put(&vec![0; Limits::default().load_bytes_max].into());
+        link.call(body, 10 * SOON, Box::new(drop));
+        until(|| node.echo.kept.lock().len() == count).await;
+    }
+    assert_eq!(link.ask(Body::from(vec![1]).unordered(), SOON).await, Ok(Bytes::from_static(&[1])));
+}

@@ -11,9 +11,10 @@ use crate::domain::collection::{self, EncodedReply, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::value::{Held, Value};
-use crate::domain::update::{Content, Evaluated, KeyState, Request, Update, evaluate_all};
+use crate::domain::update::{Content, Evaluated, KeyState, Request, RunPatch, Update, evaluate_all_with};
 use crate::dynamo::message::operation::{Edit, EditResult, Edited, Failure, NewExpiry, Work};
 use crate::replica::Replica;
+use crate::runtime::offload::{self, SLOW_COPY_BYTES};
 use crate::storage::commit::batch::Batch;
 
 /// The edit that applies an update; `None` if the update changes nothing.
@@ -101,7 +102,8 @@ impl Replica {
 
     pub(super) fn evaluate_on(&self, state: KeyState, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
         let evaluator = self.evaluator.get().ok_or(Failure::NotHome)?;
-        evaluate_all(evaluator.update, requests, state, now_ms).ok_or(Failure::Deferred)
+        let run_patch: RunPatch = |bytes, patch| offload::run_if(bytes >= SLOW_COPY_BYTES, patch);
+        evaluate_all_with(evaluator.update, requests, state, now_ms, run_patch).ok_or(Failure::Deferred)
     }
 
     /// Updates a paged collection. Returns `None` if the whole record is needed, and nothing was changed.
