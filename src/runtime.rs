@@ -3,6 +3,7 @@
 pub mod heap;
 pub mod env;
 pub mod offload;
+pub mod ticks;
 pub mod background;
 pub mod tls;
 pub mod memory_budget;

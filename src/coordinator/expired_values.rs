@@ -31,6 +31,7 @@ use crate::membership::view::View;
 use crate::replica::gc::expired::ExpiredCopy;
 use crate::runtime::env::{spawn_blocking, yield_to_ready};
 use crate::runtime::throttle::task::Task;
+use crate::runtime::ticks;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -63,7 +64,7 @@ impl Coordinator {
         caller.set_background();
         let mut patient_until = [Instant::now(); DATABASES as usize];
         loop {
-            sleep(PAUSE).await;
+            ticks::pause(PAUSE).await;
             let view = self.view();
             let absent = view.nodes.iter().filter(|node| !node.is_dead && !node.standing().is_heard()).count();
             for (policy, until) in view.policies.iter().zip(&mut patient_until) {

@@ -19,11 +19,12 @@ use crate::domain::object::value::Metadata;
 use crate::dynamo::expiry_events::{Expired, Expiry, ExpiryEvents};
 use crate::dynamo::message::keys::State;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::runtime::ticks;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The shortest pause between two searches.
+/// The pause between two searches.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The number of slot ranges that are searched between two pauses.
@@ -40,7 +41,7 @@ impl Coordinator {
     pub async fn publish_expired(self: Arc<Self>, on_expired: Arc<OnExpired>) {
         let mut watching: Option<ExpiryEvents> = None;
         loop {
-            sleep(PAUSE).await;
+            ticks::pause(PAUSE).await;
             if !self.replica.expired.is_watched() {
                 watching = None;
                 continue;

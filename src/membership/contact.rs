@@ -17,12 +17,13 @@ use crate::domain::key::Partition;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::control::Control;
 use crate::peer::link::{CallError, Link};
+use crate::runtime::ticks;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -115,7 +116,7 @@ impl Membership {
     pub async fn watch_contact(self: Arc<Self>) {
         let (mut peers, mut turn) = (BTreeMap::<NodeId, Symptoms>::new(), 0);
         loop {
-            sleep(TICK).await;
+            ticks::pause(TICK).await;
             let view = self.view();
             let links = view.nodes.iter().filter_map(|node| Some((node, node.link.as_ref()?)));
             let links: Vec<_> = links.filter(|(_, link)| link.is_up()).collect();

@@ -16,6 +16,7 @@ use crate::membership::view::{Rings, View};
 use crate::membership::{Command, Counters, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
 use crate::peer::own_address::OwnAddress;
 use crate::runtime::env::{catch_panic, restart_on_panic, spawn};
+use crate::runtime::ticks;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -25,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// How many messages may wait for the driver; more are refused.
 const QUEUE: usize = 1024;
@@ -175,10 +176,8 @@ impl Driver {
     }
 
     async fn run(mut self, mut queue: mpsc::Receiver<Command>) {
-        let mut second = interval(SECOND);
-        let mut ping = interval(PING_PERIOD);
-        second.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        ping.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut second = ticks::interval(SECOND);
+        let mut ping = ticks::interval(PING_PERIOD);
         loop {
             let due = self.timers.first().map(|(due, _)| *due);
             let event = tokio::select! {

@@ -13,11 +13,11 @@ use crate::dynamo::gossip::healing::{Outages, check};
 use crate::dynamo::message::change::OutageReport;
 use crate::dynamo::message::control::Control;
 use crate::runtime::env::spawn_blocking;
+use crate::runtime::ticks;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// How often the other nodes' health is sampled. Time is counted in ticks, so a pause of this process does not count.
 const TICK: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ impl Membership {
     pub async fn heal(self: Arc<Self>, inputs: impl Fn() -> HealingInputs) {
         let (mut outages, mut logged) = (Outages::default(), None);
         for tick in 0usize.. {
-            sleep(TICK).await;
+            ticks::pause(TICK).await;
             let view = self.view();
             let is_down = |node: &&Node| !node.is_dead && !node.is_reachable();
             let down: Vec<NodeId> = view.nodes.iter().filter(is_down).map(|node| node.id).collect();

@@ -20,12 +20,13 @@ use crate::dynamo::message::control::{Control, DiskState, Refusal};
 use crate::membership::Responder;
 use crate::peer::link::Link;
 use crate::runtime::env::{boxed, spawn};
+use crate::runtime::ticks;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// How often this node compares with another one.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
@@ -278,8 +279,7 @@ impl SharedRegisters {
 
     /// Compares registers with each node in turn. Never returns.
     pub async fn run(self: Arc<Self>) {
-        let mut ticks = interval(COMPARE_EVERY);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = ticks::interval(COMPARE_EVERY);
         let mut compared: Vec<NodeId> = Vec::new();
         for turn in 0usize.. {
             ticks.tick().await;

@@ -5,10 +5,10 @@ use crate::dynamo::message::control::DiskState;
 use crate::membership::Membership;
 use crate::peer::settings::PeerSettings;
 use crate::replica::Replica;
+use crate::runtime::ticks;
 use crate::storage::data_dir::DataDir;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::time::{MissedTickBehavior, interval};
 
 /// Watches this node's disk. It never returns.
 pub(super) async fn run(
@@ -17,8 +17,7 @@ pub(super) async fn run(
     peers: Arc<PeerSettings>,
     data_dir: Arc<DataDir>,
 ) {
-    let (mut watch, mut ticks) = (DiskWatch::default(), interval(TICK));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut watch, mut ticks) = (DiskWatch::default(), ticks::interval(TICK));
     loop {
         ticks.tick().await;
         let unfinished = Unfinished { lease: data_dir.unfinished_lease(), log: replica.store().unfinished_io() };

@@ -3,7 +3,8 @@
 //! # Contract
 //! - With `io-threads` 1, one thread serves and a second stands by. When the first has spent [`BLOCKED_AFTER`] on one
 //!   thing (a stalled write, a read from a slow disk, a command with a hundred thousand keys), the second serves all
-//!   other work, until the first has run normally for [`CALM`].
+//!   other work, until the first has run normally for [`CALM`]. On an almost idle node, the second may start
+//!   [`POLL_INTERVAL_MAX`] later.
 //! - A thread that is waiting for a CPU core does not count as blocked, because a second thread would have to wait too.
 //! - With a higher `io-threads`, that many threads serve and none stands by.
 //!
@@ -41,6 +42,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The interval to which those checks back off while the node is idle.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(40);
+
+/// A node counts as idle until it has worked this long in one period of standby. Heartbeats and timers take less.
+const IDLE_WORK_MAX: Duration = Duration::from_millis(15);
 
 /// How long neither thread may be blocked before one returns to standby.
 const CALM: Duration = Duration::from_millis(500);
@@ -217,6 +221,7 @@ fn stand_by(
     let (mut seen, mut since, mut pause) = (Sample::at(metrics, other_worker), begun, POLL_INTERVAL);
     // The time and statistics from when the serving thread was first seen to make no progress.
     let mut stuck = None;
+    let idle_until = seen.worked + IDLE_WORK_MAX;
     while begun.elapsed() < STANDBY_MAX {
         if closed.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
             return StandbyEnd::Closed;
@@ -229,7 +234,8 @@ fn stand_by(
             }
             continue;
         }
-        pause = if now == seen { POLL_INTERVAL_MAX.min(pause * 2) } else { POLL_INTERVAL };
+        let is_idle = now == seen || (now.is_asleep() && now.worked < idle_until);
+        pause = if is_idle { POLL_INTERVAL_MAX.min(pause * 2) } else { POLL_INTERVAL };
         (seen, since, stuck) = (now, Instant::now(), None);
     }
     StandbyEnd::TimedOut

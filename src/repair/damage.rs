@@ -4,6 +4,7 @@
 
 use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
+use crate::runtime::ticks;
 use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +29,9 @@ pub async fn run(replica: Arc<Replica>) {
             continue;
         }
         pause = POLL;
-        sleep(POLL).await;
+        ticks::pause(POLL).await;
         while !replica.has_damage() {
-            sleep(POLL).await;
+            ticks::pause(POLL).await;
         }
     }
 }

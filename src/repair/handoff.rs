@@ -26,6 +26,7 @@ use crate::replica::Replica;
 use crate::replica::hints::{HintedCopy, HintedPage};
 use crate::runtime::env::{boxed, spawn_blocking, wall_ms};
 use crate::runtime::throttle::task::Task;
+use crate::runtime::ticks;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -34,7 +35,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 /// The concurrency and backoff limits for delivering pages.
 const SETTINGS: Settings = Settings { pages_max: 4, pause_min_ms: 250, pause_max_ms: 10_000 };
@@ -67,14 +68,13 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
     let mut pages = JoinSet::new();
     let mut homes: HashMap<tokio::task::Id, NodeTag> = HashMap::new();
     let mut started: BTreeSet<NodeTag> = BTreeSet::new();
-    let mut polls = interval(POLL_INTERVAL);
-    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut polls = ticks::interval(POLL_INTERVAL);
     let mut poll_count = 0u32;
     loop {
         tokio::select! {
             biased;
             _ = polls.tick() => {
-                if poll_count.is_multiple_of(POLLS_PER_SEARCH) && replica.store().stats().hints != Some(0) {
+                if poll_count.is_multiple_of(POLLS_PER_SEARCH) && replica.store().hint_count() != Some(0) {
                     machine.found(replica.hinted_homes());
                 }
                 poll_count = poll_count.wrapping_add(1);

@@ -18,11 +18,12 @@ use crate::replica::Replica;
 use crate::replica::hints::rescan::HintFor;
 use crate::runtime::env::{spawn_blocking, wall_ms};
 use crate::runtime::throttle::task::Task;
+use crate::runtime::ticks;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, sleep};
 
 /// How often the hints are checked against their limits.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,8 +36,7 @@ const ROOM_PAUSE: Duration = Duration::from_millis(100);
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     let begun = Instant::now();
     let mut machine = HintScheduler::default();
-    let mut polls = interval(POLL_INTERVAL);
-    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut polls = ticks::interval(POLL_INTERVAL);
     loop {
         polls.tick().await;
         let view = membership.view();

@@ -8,6 +8,7 @@
 
 use crate::replica::Replica;
 use crate::runtime::throttle::task::{Pausing, Task};
+use crate::runtime::ticks;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -16,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn run(replica: &Replica) {
     loop {
         apply(replica);
-        tokio::time::sleep(POLL_INTERVAL).await;
+        ticks::pause(POLL_INTERVAL).await;
     }
 }
 

@@ -24,6 +24,7 @@ use crate::replica::Replica;
 use crate::replica::gc::candidates::Reaped;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::throttle::task::Task;
+use crate::runtime::ticks;
 use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,7 @@ pub const ID_MEMORY_MS: u64 = 60 * 60 * 1000;
 /// Runs the reaper. Never returns.
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     loop {
-        sleep(PAUSE).await;
+        ticks::pause(PAUSE).await;
         if is_broken(Mutation::ReapsByTimer) {
             replica.raise_gc_watermark(Hlc::from_ms(crate::runtime::env::wall_ms().saturating_sub(500)));
         }

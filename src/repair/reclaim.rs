@@ -13,6 +13,7 @@
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
 use crate::runtime::throttle::task::Task;
+use crate::runtime::ticks;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -30,7 +31,7 @@ pub async fn run(replica: Arc<Replica>, stability: Arc<StabilityDriver>) {
     let store = replica.store();
     let (mut deleted_bytes, mut compacted_bytes, mut rested_at) = (0, 0, Instant::now());
     loop {
-        sleep(POLL_INTERVAL).await;
+        ticks::pause(POLL_INTERVAL).await;
         let freed_bytes = replica.gc_candidates.take_freed_bytes();
         deleted_bytes = if stability.status().is_stalled { deleted_bytes + freed_bytes } else { 0 };
         let is_full = !store.is_writable() && Instant::now() >= rested_at && store.disk_bytes() != compacted_bytes;

@@ -12,6 +12,7 @@ use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::runtime::env::{Instant, spawn_blocking};
 use crate::runtime::throttle::task::Task;
+use crate::runtime::ticks;
 use crate::storage::damage::{Checked, TableCheck};
 use crate::storage::data_dir::{DataDir, checksummed_file};
 use crate::storage::error::StorageError;
@@ -20,7 +21,6 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// The file that holds the [`Progress`].
 const SCRUB_FILE: &str = "scrub";
@@ -87,7 +87,7 @@ pub async fn run(replica: Arc<Replica>, data_dir: Arc<DataDir>, interval_ms: imp
     loop {
         let (interval_ms, is_done) = (interval_ms(), scrub.progress.next == Step::Done);
         if interval_ms == 0 || (is_done && !scrub.progress.is_due(wall_ms(), interval_ms)) {
-            sleep(TICK).await;
+            ticks::pause(TICK).await;
             continue;
         }
         replica.throttle.allowed(Task::Scrub).await;
@@ -96,7 +96,7 @@ pub async fn run(replica: Arc<Replica>, data_dir: Arc<DataDir>, interval_ms: imp
         (bytes, scrub) = off_runtime(move || (scrub.advance(), scrub)).await;
         match bytes {
             Some(bytes) => replica.throttle.take_time(Task::Scrub, bytes, begun.elapsed()).await,
-            None => sleep(TICK).await,
+            None => ticks::pause(TICK).await,
         }
     }
 }

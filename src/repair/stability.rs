@@ -28,6 +28,7 @@ use crate::peer::settings::PeerSettings;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EarlierEpochs;
 use crate::runtime::env::{boxed, spawn_blocking};
+use crate::runtime::ticks;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Fsync;
 use crate::storage::data_dir::DataDir;
@@ -42,7 +43,7 @@ use tokio::time::{Instant, sleep, timeout};
 /// The file that stores the highest cluster watermark, as a little-endian u64.
 pub const GC_WATERMARK_FILE: &str = "floor";
 
-/// How often the state machine takes a step.
+/// How often the state machine takes a step. Outside a round, this is rounded up to the grid of [`ticks`].
 const STEP_EVERY: Duration = Duration::from_millis(50);
 /// After this many cycles without a higher cluster watermark, garbage collection counts as stalled.
 const STALL_CYCLES: u32 = 5;
@@ -284,7 +285,12 @@ pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, d
         cycle: cycle(1),
     };
     loop {
-        sleep(STEP_EVERY).await;
+        // Joins and ring changes wait for a round.
+        if driver.stability.status().in_round {
+            sleep(STEP_EVERY).await
+        } else {
+            ticks::pause(STEP_EVERY).await
+        }
         driver.step();
         driver.save_watermark().await;
     }

@@ -136,7 +136,7 @@ impl Replica {
     /// Whether this node may hold copies for other nodes, with or without hints.
     pub fn keeps_copies(&self) -> bool {
         let all_known = self.hints.found.load(Ordering::Acquire);
-        !all_known || self.store.stats().hints != Some(0) || !self.hints.usage.with_orphans().is_empty()
+        !all_known || self.store.hint_count() != Some(0) || !self.hints.usage.with_orphans().is_empty()
     }
 
     /// The home nodes for which there may be hints.

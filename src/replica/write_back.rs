@@ -5,12 +5,12 @@
 
 use super::Replica;
 use crate::runtime::env::spawn_blocking;
+use crate::runtime::ticks;
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::sleep;
 
 /// The interval between two checks of a collection.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ impl Replica {
     /// Runs the write-back task forever.
     pub async fn write_back(self: Arc<Self>) {
         loop {
-            sleep(PAUSE).await;
+            ticks::pause(PAUSE).await;
             self.loans.end_idle();
             if self.store.may_have_abandoned_pages() {
                 let store = self.store.clone();

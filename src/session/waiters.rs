@@ -18,6 +18,7 @@ use crate::coordinator::deliveries::Popped;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::runtime::env::spawn;
+use crate::runtime::ticks;
 use bytes::Bytes;
 use lines::{Line, Lines};
 use parking_lot::Mutex;
@@ -167,7 +168,7 @@ impl Waiters {
     /// Runs until no key is awaited.
     async fn sweep(self: Arc<Self>, coordinator: Arc<Coordinator>) {
         loop {
-            sleep(SWEEP_INTERVAL).await;
+            ticks::pause(SWEEP_INTERVAL).await;
             let keys: Vec<StorageKey> = {
                 let mut state = self.state.lock();
                 state.keys.retain(|_, awaited| !awaited.lines.is_empty());

@@ -19,6 +19,7 @@ use crate::command::table::{Entry, table};
 use crate::command::{CommandContext, Server, done, help_lines, text};
 use crate::config::{AppendFsync, Config};
 use crate::resp::reply::Reply;
+use crate::runtime::ticks;
 use bytes::Bytes;
 use histogram::Histogram;
 use std::fmt::Write;
@@ -183,7 +184,7 @@ pub fn info_lines(server: &Server) -> Vec<String> {
 
 /// Checks the log's longest fsync every second, and records an event if it reaches the threshold. Never returns.
 pub async fn watch_log(server: Arc<Server>) {
-    let mut ticks = tokio::time::interval(Duration::from_secs(1));
+    let mut ticks = ticks::interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
         let most_ms = server.coordinator.replica().store().take_sync_most_us() / 1000;

@@ -11,6 +11,7 @@ use crate::dynamo::eviction::{Rank, Rounds, Usage, live_limit, write_rate};
 use crate::dynamo::message::operation::{Basis, Edit, EditResult, Operation, OperationKind, Outcome, Put, Work};
 use crate::replica::eviction::{Candidate, usage_of};
 use crate::runtime::env::{random_u64, spawn_blocking, yield_to_ready};
+use crate::runtime::ticks;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -64,7 +65,11 @@ impl Coordinator {
             }
             let start_bytes = wanted.map_or(0, |_| store.disk_bytes());
             let Some((policy, limit)) = wanted.filter(|(_, limit)| rounds.is_due(start_bytes, *limit)) else {
-                sleep(if wanted.is_some() { CHECK_INTERVAL } else { IDLE_INTERVAL }).await;
+                if wanted.is_some() {
+                    sleep(CHECK_INTERVAL).await
+                } else {
+                    ticks::pause(IDLE_INTERVAL).await
+                }
                 continue;
             };
             let threshold = rounds.threshold(limit);

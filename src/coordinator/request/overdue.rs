@@ -10,10 +10,11 @@
 //! - Watching a batch costs one list entry and no timer.
 
 use super::in_flight_batch::InFlightBatch;
+use crate::runtime::ticks;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// How long after its deadline a batch may still wait for this node's own disk.
 const GRACE: Duration = Duration::from_secs(5);
@@ -55,7 +56,7 @@ impl Overdue {
     /// Runs forever, and abandons the batches that have waited for too long.
     pub async fn watch(&self) {
         loop {
-            sleep(POLL_INTERVAL).await;
+            ticks::pause(POLL_INTERVAL).await;
             self.look(Instant::now());
         }
     }

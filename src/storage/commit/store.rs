@@ -502,6 +502,11 @@ impl Store {
         }
     }
 
+    /// Returns [`StoreStats::hints`] without the cost of the other statistics.
+    pub fn hint_count(&self) -> Option<u64> {
+        self.shared.counters.read().hints
+    }
+
     /// Commits and fsyncs all submissions, records a clean stop unless a write has failed since the start, and stops
     /// the threads. Later submissions are refused. Blocks, so never call it in a `done` callback.
     pub fn stop(&self) {
