@@ -192,7 +192,7 @@ fn assert_recovered(cluster: &Cluster, name: &str, context: &str, mode: &str) {
         let value = connection.run(&format!("GET {name}:{at}"));
         assert_eq!(value.to_string(), format!("\"value {at}\""), "{name}:{at} with appendfsync {mode}");
     }
-    assert_eq!(connection.run(&format!("STRLEN {name}:large")).integer(), 3 << 20);
+    assert_eq!(connection.run(&format!("GET {name}:large")).text().len(), 3 << 20);
     assert!((900..=1000).contains(&connection.run(&format!("TTL {name}:timed")).integer()));
     assert_eq!(connection.run(&format!("GET {name}:gone")).to_string(), "nil");
     let siblings = connection.run(&format!("DYN.GET {name}:siblings"));

@@ -203,7 +203,7 @@ fn data_dropped_by_a_failed_fsync_is_rewritten() {
         for gone in [Gone::Forgotten, Gone::Unsynced] {
             crash(&mut cluster, 0, &disk, gone);
             assert_eq!(results.missing_at(&cluster, 0), [""; 0], "{appendfsync}, {gone:?}");
-            assert_eq!(cluster.connect(0).run("STRLEN large").integer(), 3 << 20, "{appendfsync}, {gone:?}");
+            assert_eq!(cluster.connect(0).run("GET large").text().len(), 3 << 20, "{appendfsync}, {gone:?}");
             assert_eq!(info(&cluster, 0, "disk_losses"), 0, "{appendfsync}, {gone:?}");
         }
     }
@@ -224,7 +224,8 @@ fn a_disk_failure_during_a_flush_loses_no_data() {
     wait_until_writable(&cluster, true);
     crash(&mut cluster, 0, &disk, Gone::Forgotten);
     let mut connection = cluster.connect(0);
-    let missing = (0..taken).filter(|at| connection.ask(&["STRLEN", &format!("bulk:{at}")]).integer() != 500 << 10);
+    let missing = (0..taken)
+        .filter(|at| connection.ask(&["GETRANGE", &format!("bulk:{at}"), "0", "-1"]).text().len() != 500 << 10);
     assert_eq!(missing.collect::<Vec<_>>(), [0; 0], "of {taken}");
     assert_eq!(info(&cluster, 0, "disk_losses"), 0);
 }

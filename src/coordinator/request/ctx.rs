@@ -8,8 +8,9 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::policy::Policy;
-use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
+use crate::replica::separated_values::Copied;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::runtime::memory_budget::policy::Lane;
 use bytes::Bytes;
@@ -46,13 +47,30 @@ impl Ctx<'_> {
         policy.r > 1 && policy.quorums_overlap() && own().is_ok_and(|own| Some(own.digest) != agreed)
     }
 
-    /// Answers a read from this node's copy, merged with `others` if given, and decodes no more of the copy than
-    /// necessary. Returns `None` if the copy is incomplete or cannot be read.
-    pub fn read_local(&self, key: &StorageKey, kind: &OperationKind, others: Option<Object>) -> Option<Outcome> {
-        self.read_local_at(key, kind, others, None)
+    /// Answers a read from this node's copy, and decodes no more of the copy than necessary. Returns `None` if the copy
+    /// is incomplete or cannot be read.
+    pub fn read_local(&self, Operation { key, kind, local, .. }: &Operation) -> Option<Outcome> {
+        if local.needs_only_length
+            && let Some(Copied::Held(copy)) = self.unpaged_copy(key)
+            && !copy.has_counted_value()
+        {
+            return Some(Outcome::GotMetadata(Box::new(copy.into_metadata())));
+        }
+        self.read_local_at(key, kind, None, None)
     }
 
-    /// Like [`Ctx::read_local`]. If `at_ms` is given, a query checks the deadlines of fields against it.
+    /// Whether this node's copy of a key has a value in a blob file, or this node has no copy to go by.
+    pub fn may_be_large_string(&self, key: &StorageKey) -> bool {
+        self.unpaged_copy(key).is_some_and(|copy| matches!(copy, Copied::Held(_)) || copy.is_empty())
+    }
+
+    fn unpaged_copy(&self, key: &StorageKey) -> Option<Copied> {
+        let replica = &self.coordinator.replica;
+        if replica.has_index(key) { None } else { replica.peek_as_home(key).ok() }
+    }
+
+    /// Like [`Ctx::read_local`], but merges the copy with `others` if given. If `at_ms` is given, a query checks
+    /// the deadlines of fields against it.
     pub fn read_local_at(
         &self,
         key: &StorageKey,

@@ -206,7 +206,7 @@ impl<'a> Dispatch<'a> {
         };
         let mut planned = plan(&operation, facts, view, forwarding, avoid);
         if planned == Plan::ReadLocal {
-            if let Some(outcome) = self.ctx.read_local(key, &operation.kind, None) {
+            if let Some(outcome) = self.ctx.read_local(&operation) {
                 coordinator.stats.gets.add(1);
                 return Op::over(operation.key, outcome);
             }
@@ -239,6 +239,10 @@ impl<'a> Dispatch<'a> {
             Plan::Claim => self.block(Op::needing(operation, Need::Claim)),
             Plan::ReadThenWrite(_) if matches!(operation.kind, OperationKind::Sequence(_)) => {
                 Op::over(operation.key, Outcome::Raced)
+            }
+            Plan::Read(readers) if operation.local.needs_only_length && self.ctx.may_be_large_string(key) => {
+                let op = self.begin_get::<Length>(at, operation.key, Purpose::Read(operation.kind), policy, readers);
+                self.resume_if_ready(at, op)
             }
             Plan::Read(readers) => self.begin_read(at, operation.key, operation.kind, policy, readers),
             Plan::Write(candidates) => self.begin_put(at, operation, OtherCopies::Unread, policy, candidates),
@@ -358,7 +362,11 @@ impl<'a> Dispatch<'a> {
             true => self.begin_get::<Bytes>(at, key, purpose, policy, readers),
             false => self.begin_get::<Length>(at, key, purpose, policy, readers),
         };
-        // If this node's copy is enough, the read has already finished.
+        self.resume_if_ready(at, op)
+    }
+
+    /// Continues an operation whose read has finished at once, because this node's copy was enough.
+    fn resume_if_ready(&mut self, at: u32, op: Op) -> Op {
         self.outbound.ready.pop().map_or(op, |ready| self.resume(Ready { at, ..ready }, false))
     }
 

@@ -48,7 +48,7 @@ pub fn read(
     // The vector is allocated here because `collect` would not know the final length.
     let mut shown = Vec::with_capacity(operations.len());
     for operation in operations {
-        let read = || ctx.read_local(&operation.key, &operation.kind, None);
+        let read = || ctx.read_local(operation);
         let Some(outcome) = reads_locally(operation, &view).then(read).flatten() else {
             // These reads are repeated on the general path. An earlier read that was deferred stays deferred.
             drop(shown);

@@ -199,6 +199,10 @@ impl ReadValue for Length {
             {
                 outbound.continue_with(read_op.again(key, kind), Next::ReadWhole);
             }
+            // A length has the same guarantee as a value, so differing copies are repaired whatever their size.
+            Purpose::Read(kind @ OperationKind::GetString) if !stale.is_empty() || merged.has_counted_value() => {
+                outbound.continue_with(read_op.again(key, kind), Next::ReadWhole);
+            }
             _ => return Some(Outcome::GotMetadata(Box::new(merged))),
         }
         None

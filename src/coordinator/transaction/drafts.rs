@@ -109,7 +109,8 @@ pub(super) fn is_deferred(kind: &OperationKind, read_budget: Option<&Arc<ReadBud
 }
 
 /// Answers a read from the workspace if that has changed the key, and otherwise from the store.
-fn read(ctx: &Ctx<'_>, workspace: &mut Workspace, Operation { key, kind, .. }: &Operation, now_ms: u64) -> Outcome {
+fn read(ctx: &Ctx<'_>, workspace: &mut Workspace, operation: &Operation, now_ms: u64) -> Outcome {
+    let Operation { key, kind, .. } = operation;
     let replica = &ctx.coordinator.replica;
     if is_deferred(kind, ctx.read_budget) {
         return Outcome::Deferred;
@@ -121,7 +122,7 @@ fn read(ctx: &Ctx<'_>, workspace: &mut Workspace, Operation { key, kind, .. }: &
             Outcome::Deferred
         }
         Some(outcome) => outcome,
-        None => ctx.read_local(key, kind, None).unwrap_or_else(|| {
+        None => ctx.read_local(operation).unwrap_or_else(|| {
             // Unlike the first attempt, this one reports the damage.
             replica.read(key).map_or(Outcome::Failed(Failure::Damaged), |_| Outcome::Raced)
         }),

@@ -97,6 +97,11 @@ impl Object {
 }
 
 impl<V: Value> Object<V> {
+    /// Whether any sibling has been incremented, so that its stored bytes are not its visible value.
+    pub fn has_counted_value(&self) -> bool {
+        self.siblings.iter().any(|sibling| sibling.counter || !sibling.increments.is_empty())
+    }
+
     /// The visible value of a string sibling, if its bytes are loaded.
     pub(super) fn value_of(&self, sibling: &Sibling<V>, now_ms: u64) -> Option<Bytes> {
         if !sibling.counter && sibling.increments.is_empty() {

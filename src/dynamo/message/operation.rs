@@ -44,6 +44,8 @@ pub struct LocalOptions {
     pub is_unchecked: bool,
     /// Whether the operation is a write that has failed to run as a transaction, and may be stored directly instead.
     pub is_direct: bool,
+    /// Whether an [`OperationKind::GetString`] may return [`Outcome::GotMetadata`] if that shows the string's length.
+    pub needs_only_length: bool,
     /// The operation's position in the forwarded batch in which it has arrived.
     pub position: u32,
 }

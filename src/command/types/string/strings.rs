@@ -11,9 +11,9 @@ use crate::command::run::update;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::types::string::comparison;
 use crate::command::types::string::updates::SetOptions;
-use crate::command::{CommandContext, storable};
+use crate::command::{CommandContext, failure, storable};
 use crate::domain::object::Object;
-use crate::dynamo::message::operation::{Basis, Operation, OperationKind};
+use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -28,13 +28,21 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `STRLEN key`: the value's length in bytes; 0 if the key is missing.
 pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
-        reply_or_error(got_one(outcomes).map(|object| {
-            reply_or_error(
-                string(&object, now_ms).map(|value| Reply::Integer(value.map_or(0, |value| value.len()) as i64)),
-            )
-        }))
-    })
+    let read = context.operation(&arguments[1], OperationKind::GetString).map(|mut read| {
+        read.local.needs_only_length = true;
+        read
+    });
+    ask(read, |outcomes, now_ms| reply_or_error(length(outcomes, now_ms).map(|bytes| Reply::Integer(bytes as i64))))
+}
+
+fn length(outcomes: Outcomes, now_ms: u64) -> Result<usize, Reply> {
+    let [Outcome::GotMetadata(metadata)] = &outcomes[..] else {
+        return Ok(string(&got_one(outcomes)?, now_ms)?.map_or(0, |value| value.len()));
+    };
+    match metadata.shown(now_ms) {
+        Some(shown) if shown.kind().is_some() => Err(Reply::error(failure::WRONG_TYPE)),
+        shown => Ok(shown.and_then(|shown| shown.value).map_or(0, |length| length.0 as usize)),
+    }
 }
 
 /// `DIGEST key`: a hash of the value, or nil.

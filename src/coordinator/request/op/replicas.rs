@@ -261,7 +261,7 @@ impl Op {
                 (read_op.purpose.take(), read_op.machine.needed(), read_op.if_behind, read_op.avoided(ctx))
             }
             OpState::GetMetadata(read_op) => {
-                (Purpose::Read(OperationKind::Probe), read_op.machine.needed(), None, read_op.avoided(ctx))
+                (read_op.purpose.take(), read_op.machine.needed(), None, read_op.avoided(ctx))
             }
             _ => return,
         };
