@@ -9,6 +9,7 @@ mod harness;
 mod redis {
     mod batches;
     mod blocking;
+    mod client_list;
     mod clients;
     mod cluster_view;
     mod commands;
@@ -22,6 +23,7 @@ mod redis {
     mod rename;
     mod scan;
     mod sentinel;
+    mod strlen;
     mod swapdb;
     mod tracking;
     mod users;

@@ -53,6 +53,7 @@ use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::runtime::env::{Instant, random_bytes};
 use crate::runtime::memory_budget::sizes::Sizes;
+use crate::runtime::ticks;
 use crate::runtime::tls::Tls;
 use crate::session::Session;
 use crate::session::clients::Clients;
@@ -199,7 +200,7 @@ impl Server {
     /// Samples the rates forever. It also refreshes the cluster map, because the node must know which slots it has led
     /// even if no client asked at that time.
     pub async fn watch_rates(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(observe::rate::SAMPLE_EVERY);
+        let mut ticks = ticks::interval(observe::rate::SAMPLE_EVERY);
         for tick in 0_u64.. {
             ticks.tick().await;
             self.rates.sample(&self.stats);
@@ -223,9 +224,9 @@ impl Server {
         apply: Apply,
         script_commands: ScriptCommands,
     ) -> Arc<Server> {
-        let run_id = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
+        let run_id: String = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
         let saves = Saves::new(coordinator.now_ms() / 1000);
-        let clients = Clients::new();
+        let clients = Clients::with_unique_ids(xxhash_rust::xxh3::xxh3_64(run_id.as_bytes()));
         Arc::new(Server {
             concurrency_limit: ConcurrencyLimit::new(coordinator.membership().clone(), config.io_threads.into()),
             tracker: Tracker::new(coordinator.clone(), clients.clone(), &config),

@@ -51,8 +51,8 @@ pub use load::{Asked, Loaded, load};
 pub use output::{OutputLimit, OutputLimits};
 pub use table::Config;
 pub use value::{
-    AclPubsubDefault, AppendFsync, BestEffort, Conflict, DebugCommand, EndpointType, LogFormat, LogLevel, PortChoice,
-    StorageEngine, TlsAuthClients, TlsCluster, UserLines,
+    AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, Conflict, DebugCommand, EndpointType, LogFormat,
+    LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster, UserLines,
 };
 
 use table::{ChangedBy, SETTINGS, Setting};

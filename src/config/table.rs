@@ -10,8 +10,9 @@ use super::output::OutputLimits;
 use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
 use super::value::{
-    AclPubsubDefault, AppendFsync, BestEffort, ClusterViewEvents, Conflict, DebugCommand, EndpointType, EvictionPolicy,
-    LogFormat, LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
+    AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, ClusterViewEvents, Conflict, DebugCommand,
+    EndpointType, EvictionPolicy, LogFormat, LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster,
+    UserLines, Value,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -182,6 +183,11 @@ settings! {
              takes a file descriptor and a few kilobytes. The node raises its open file limit (ulimit -n) to this \
              value plus 1,200 for its own use, as far as it is allowed to. If that is not enough, it starts with a \
              lower maxclients and says so in the log.";
+        client_list_scope("client-list-scope"): ClientListScope = "node", "",
+            Range::OneOf(ClientListScope::WORDS), mutable,
+            "Which clients CLIENT LIST returns on this node. node: its own. cluster: those of all reachable nodes, \
+             which BullMQ needs to find its workers. CLIENT KILL and CLIENT UNBLOCK act only on this node's clients \
+             in either case.";
         io_threads("io-threads"): u8 = "1", "threads", Range::Between(1, 128), at_start,
             "The number of threads that serve clients and other nodes. As in Redis, 1 has the lowest cost per \
              command; a standby thread takes over while the disk or a large command blocks it. More threads serve \

@@ -78,6 +78,13 @@ words! {
         /// Only events for keys in this node's own slots.
         Own = "own",
     }
+    /// Whose clients `CLIENT LIST` returns.
+    ClientListScope {
+        /// Those of this node.
+        Node = "node",
+        /// Those of all reachable nodes.
+        Cluster = "cluster",
+    }
     /// How nodes are named to clients.
     EndpointType {
         /// By address.

@@ -35,6 +35,12 @@ impl Clients {
         Arc::new(Clients::default())
     }
 
+    /// Creates an empty table whose IDs start at a point that `random` selects. An ID from another node or an earlier
+    /// incarnation then names no client here. The IDs stay below 2^53, so JavaScript represents them exactly.
+    pub fn with_unique_ids(random: u64) -> Arc<Clients> {
+        Arc::new(Clients { last_id: AtomicU64::new(random >> 12), ..Clients::default() })
+    }
+
     /// Adds a connection. Returns `None` if `limit` clients are already connected.
     pub fn enter(
         self: &Arc<Self>,

@@ -1,8 +1,9 @@
 //! `CLIENT`: lists, names and kills connections.
 //!
-//! Contract: `KILL` accepts any combination of Redis's filters.
+//! Contract: `KILL` accepts any combination of Redis's filters, and acts only on this node's clients.
 
 pub mod line;
+pub mod cluster_list;
 pub mod pause;
 pub mod tracking;
 
@@ -10,12 +11,14 @@ use super::{BAD_NAME, is_printable};
 use crate::command::arguments::{is, parse_integer, syntax_error};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, help_lines, text};
+use crate::config::ClientListScope;
 use crate::resp::reply::Reply;
 use crate::session::Replies;
 use crate::session::client::{Client, Facts};
 use crate::session::user::User;
 use bytes::Bytes;
 use line::describe;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -109,15 +112,24 @@ pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 /// `CLIENT LIST [TYPE type] [ID id …]`
 pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mut wanted = context.server.clients.all();
+    let is_cluster = context.server.config.load().client_list_scope == ClientListScope::Cluster;
     match &arguments[2..] {
+        [] if is_cluster => return cluster_list::list(context, |_| true),
         [] => {}
         [option, kind] if is(option, "TYPE") => match Type::read(kind) {
-            Ok(kind) => wanted.retain(|client| kind == Type::of(client)),
+            Ok(kind) if is_cluster => {
+                return cluster_list::list(context, move |client| kind == Type::of(client.is_subscribed));
+            }
+            Ok(kind) => wanted.retain(|client| kind == Type::of(client.is_subscribed())),
             Err(reply) => return done(reply),
         },
         [option, ids @ ..] if is(option, "ID") && !ids.is_empty() => {
             let ids: Option<Vec<i64>> = ids.iter().map(|id| parse_integer(id)).collect();
             let Some(ids) = ids else { return done(Reply::error("ERR Invalid client ID")) };
+            if is_cluster {
+                let ids: HashSet<i64> = ids.into_iter().collect();
+                return cluster_list::list(context, move |client| ids.contains(&(client.id as i64)));
+            }
             let all = std::mem::take(&mut wanted);
             let named = |id: i64| all.iter().find(|client| client.id as i64 == id).cloned();
             wanted = ids.into_iter().filter_map(named).collect();
@@ -156,8 +168,8 @@ impl Type {
         }
     }
 
-    fn of(client: &Client) -> Type {
-        if client.is_subscribed() { Type::Pubsub } else { Type::Normal }
+    fn of(is_subscribed: bool) -> Type {
+        if is_subscribed { Type::Pubsub } else { Type::Normal }
     }
 }
 
@@ -200,7 +212,7 @@ impl Filter {
     fn matches(&self, client: &Client, me: u64) -> bool {
         let spared = self.keep_me && client.id == me;
         !spared
-            && self.kind.is_none_or(|kind| kind == Type::of(client))
+            && self.kind.is_none_or(|kind| kind == Type::of(client.is_subscribed()))
             && self.id.is_none_or(|id| client.id == id)
             && self.user.as_ref().is_none_or(|user| Arc::ptr_eq(&client.user.load(), user))
             && self.address.as_ref().is_none_or(|address| client.address == *address)

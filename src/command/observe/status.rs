@@ -9,6 +9,7 @@ use super::alerts::rules::{self, Rule};
 use super::traffic::{self, HISTORY_S, INTERVAL_S};
 use super::{background, margins, metrics, slowlog};
 use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::connection::client::cluster_list;
 use crate::command::dynamis::regions;
 use crate::command::dynamis::ring::known_id;
 use crate::command::step::Step;
@@ -136,6 +137,7 @@ pub fn serve(server: &Arc<Server>, request: StatusRequest) -> Vec<u8> {
     match request {
         StatusRequest::Summary { is_resp3 } => encoded(summary(server), is_resp3),
         StatusRequest::SlowLog { is_resp3, count } => encoded(slowlog::explained(server, count as usize), is_resp3),
+        StatusRequest::Clients => cluster_list::serve(&server.clients),
         StatusRequest::Traffic { after_s } => {
             postcard::to_allocvec(&server.traffic.lock().after(after_s)).unwrap_or_default()
         }

@@ -84,7 +84,7 @@ pub enum RequestKind {
     RenewingDraft = 38,
 }
 
-const ALL: [RequestKind; 34] = [
+const ALL: [RequestKind; 35] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,

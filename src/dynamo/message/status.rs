@@ -24,6 +24,9 @@ pub enum StatusRequest {
         /// Intervals that ended at or before this Unix time in seconds are omitted.
         after_s: u64,
     },
+    /// The response is an optional list of [`ListedClient`]s, which is absent if it would be too large. Release 0.5
+    /// does not know this request.
+    Clients,
 }
 
 impl StatusRequest {
@@ -42,4 +45,15 @@ pub struct Interval {
     pub commands: u64,
     /// Their latency histogram: the number of each bucket that is not empty, and its count.
     pub latencies: Vec<(u16, u64)>,
+}
+
+/// A client of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedClient {
+    /// The client's ID.
+    pub id: u64,
+    /// Whether it has subscriptions.
+    pub is_subscribed: bool,
+    /// Its line of `CLIENT LIST`.
+    pub line: String,
 }
