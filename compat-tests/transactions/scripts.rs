@@ -49,6 +49,51 @@ fn scripts_are_isolated_on_keys_that_they_have_not_declared() {
     }
 }
 
+/// Runs a script that counts in a channel from twelve clients, and checks that the runs share commits instead of
+/// aborting each other.
+fn assert_undeclared_keys_share_commits(nodes: usize, script: &str) {
+    const CLIENTS: usize = 12;
+    const RUNS: usize = 15;
+    let cluster = Cluster::start_linked(nodes, &[], 2);
+    let mut counts: Vec<i64> = Vec::new();
+    let mut run_clients = || {
+        scope(|scope| {
+            let clients: [_; CLIENTS] = std::array::from_fn(|client| {
+                let mut connection = cluster.connect(client % nodes);
+                let run = move |at: usize| {
+                    connection.ask(&["EVAL", script, "0", "news", &format!("{client}-{at}")]).integer()
+                };
+                scope.spawn(move || (0..RUNS).map(run).collect::<Vec<i64>>())
+            });
+            counts.extend(clients.into_iter().flat_map(|client| client.join().unwrap()));
+        });
+        ["transaction_groups", "transactions_aborted"].map(|field| info::total(&cluster, field) as usize)
+    };
+    // The nodes learn the keys during the first half.
+    let (before, after) = (run_clients(), run_clients());
+    let (groups, aborts, scripts) = (after[0] - before[0], after[1] - before[1], CLIENTS * RUNS);
+    assert!(groups < scripts / 2 && aborts < scripts / 3, "{scripts} scripts, {groups} groups, {aborts} aborts");
+    counts.sort_unstable();
+    assert_eq!(counts, (1..=2 * scripts as i64).collect::<Vec<_>>());
+}
+
+#[test]
+fn scripts_share_commits_on_a_busy_key_that_they_do_not_declare() {
+    assert_undeclared_keys_share_commits(3, "return redis.call('INCR', ARGV[1])");
+}
+
+/// Nchan publishes in this way.
+#[test]
+fn scripts_share_commits_although_each_creates_an_undeclared_key() {
+    const PUBLISH: &str = "local channel = '{channel:' .. ARGV[1] .. '}' \
+        local id = redis.call('HINCRBY', channel, 'last', 1) \
+        redis.call('HSET', channel .. (id - 1), 'next', id) redis.call('HSET', channel .. id, 'data', ARGV[2]) \
+        return redis.call('LPUSH', channel .. 'messages', id)";
+    for nodes in [3, 5] {
+        assert_undeclared_keys_share_commits(nodes, PUBLISH);
+    }
+}
+
 /// Sends scripts that declare the key `log` in one write, and returns their replies.
 fn pipeline(connection: &mut Connection, scripts: &[&str]) -> Vec<Value> {
     let requests: Vec<u8> = scripts.iter().flat_map(|script| request(&["EVAL", script, "1", "log"])).collect();

@@ -13,6 +13,7 @@
 pub mod catalog;
 mod invocation;
 mod queue;
+pub mod busy_keys;
 pub mod cache;
 pub mod threads;
 mod inline;

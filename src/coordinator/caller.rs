@@ -45,6 +45,11 @@ impl CallerState {
         self.ticket.lock().clone()
     }
 
+    /// Whether this node has declined the forwarded request, which its origin will then run elsewhere.
+    pub fn has_declined(&self) -> bool {
+        self.ticket().is_some_and(|ticket| ticket.is_declined.load(Ordering::Relaxed))
+    }
+
     /// Sets the [ticket](CallerState::ticket).
     pub fn set_ticket(&self, ticket: Option<Arc<Ticket>>) {
         *self.ticket.lock() = ticket;

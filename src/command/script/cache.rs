@@ -1,8 +1,9 @@
 //! The state that the scripts of one node share: the cache of their sources, their threads, the decoded function
-//! libraries, and the list of scripts that run long.
+//! libraries, their busy keys, and the list of scripts that run long.
 //!
 //! The cache is not stored. Like Redis, a node forgets it when it restarts, and clients reload a script on `NOSCRIPT`.
 
+use super::busy_keys::BusyKeys;
 use super::catalog::Catalog;
 use super::queue::Queue;
 use super::threads::Threads;
@@ -12,7 +13,7 @@ use crate::dynamo::message::script::ScriptRequest;
 use crate::lua::library::Declaration;
 use crate::lua::script::Script;
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use std::sync::atomic::AtomicBool;
@@ -52,6 +53,7 @@ pub struct Scripts {
     pub(in crate::command) threads: Arc<Threads>,
     /// The scripts waiting to share a transaction. This is `Some` while a task is about to run them.
     pub(super) queue: Mutex<Option<Queue>>,
+    pub(in crate::command) busy_keys: RwLock<BusyKeys>,
     /// The scripts that `SCRIPT KILL` stops, oldest first.
     pub(super) killable: Mutex<Vec<Weak<LongRun>>>,
     /// The libraries, and the registers from which they were decoded.
@@ -78,6 +80,7 @@ impl Scripts {
             cache,
             threads: Threads::new(memory_bytes_max),
             queue: Mutex::default(),
+            busy_keys: RwLock::default(),
             killable: Mutex::default(),
             catalog: Mutex::default(),
             may_debug: AtomicBool::new(false),

@@ -2,7 +2,8 @@
 //!
 //! A script has no effect before its commit, so it can always start again. It does so if an undeclared key is locked, if
 //! a node fails, if its [heap](super::heap) needs a reservation, and if it has kept the other transactions of its group
-//! waiting for [`LONG`]. Each attempt declares the keys that the earlier ones have found.
+//! waiting for [`LONG`]. Each attempt declares the keys that the earlier ones have found, and the
+//! [busy keys](super::busy_keys) that other runs have found.
 //!
 //! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts), and so are a few more if the
 //! script finds many keys. Such an attempt may see an impossible state and loop forever, so its reads are confirmed
@@ -115,7 +116,8 @@ fn next_batch(locked: usize) -> usize {
 impl Supervisor<'_> {
     /// Makes one attempt to run all the scripts, and returns the replies of those that may have had an effect.
     pub async fn run_together(self) -> Vec<Reply> {
-        let keys = self.declared_keys();
+        let mut keys = self.declared_keys();
+        keys.extend(self.predicted_keys());
         let sharing = sharing_for(&keys);
         let Ok((transaction, open)) = self.begin(keys, TransactionKind::OptimisticScripts, sharing, None).await else {
             return Vec::new();
@@ -191,6 +193,27 @@ impl Supervisor<'_> {
         names.map(|key| StorageKey::any(self.session.stored(), key)).collect()
     }
 
+    fn predicted_keys(&self) -> Vec<StorageKey> {
+        let (busy, database) = (self.server.scripts.busy_keys.read(), self.session.stored());
+        let mut keys: Vec<_> = self.invocations.iter().flat_map(|one| busy.predict(database, &one.request)).collect();
+        keys.sort_unstable();
+        keys.dedup();
+        keys
+    }
+
+    /// Learns from a run that has committed. `contended` has the undeclared keys of its first attempt, if that failed.
+    fn learn(&self, open: &Open, contended: Option<Vec<StorageKey>>, started: Instant) {
+        // A node without a copy waits for the lock instead of failing, so it cannot tell whether it has competed.
+        let distant = || {
+            let keys = (open.declared_count == 0 && open.discovered_count() <= MANY_KEYS).then(|| open.discovered())?;
+            (!self.server.coordinator.routing.stores_all(&keys)).then_some(keys)
+        };
+        if let Some(keys) = contended.or_else(distant).filter(|keys| !keys.is_empty()) {
+            let request = &self.invocations[0].request;
+            self.server.scripts.busy_keys.write().learn(self.session.stored(), request, &keys, started..Instant::now());
+        }
+    }
+
     async fn begin(
         &self,
         keys: Vec<StorageKey>,
@@ -216,14 +239,26 @@ impl Supervisor<'_> {
     async fn run_as_transaction(&self) -> Result<Vec<Reply>, Reply> {
         let coordinator = &self.server.coordinator;
         let mut keys = self.declared_keys();
-        let mut sharing = sharing_for(&keys);
-        let mut kind =
-            if coordinator.is_single_node() { TransactionKind::Script } else { TransactionKind::OptimisticScripts };
-        let (mut growth, mut failures) = (Growth::Gradual, 0);
+        let (mut kind, mut predicted) = match coordinator.is_single_node() {
+            true => (TransactionKind::Script, Vec::new()),
+            false => (TransactionKind::OptimisticScripts, self.predicted_keys()),
+        };
+        let (mut sharing, mut growth, mut failures, mut contended) = (Sharing::Freely, Growth::Gradual, 0, None);
         let first_attempt = Instant::now();
         let mut deadline = first_attempt + coordinator.lock_wait_max();
         loop {
-            let (transaction, open) = self.begin(keys.clone(), kind, sharing, Some(first_attempt)).await?;
+            let locked = [&keys[..], &predicted[..]].concat();
+            let allowed = sharing.min(sharing_for(&locked));
+            let (transaction, open) = match self.begin(locked, kind, allowed, Some(first_attempt)).await {
+                // The script may not need the key that is unavailable. If this node has declined a forwarded script,
+                // its origin runs it instead.
+                Err(_) if !predicted.is_empty() && !self.session.caller.has_declined() => {
+                    self.server.scripts.busy_keys.write().forget(self.session.stored(), &self.invocations[0].request);
+                    predicted.clear();
+                    continue;
+                }
+                begun => begun?,
+            };
             let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
             let must_be_short = !coordinator.is_single_node() && transaction.shares_group().await;
             let ran = self.run_once(&open, Attempt { must_be_short, growth, failures, ..SHORT }).await;
@@ -231,7 +266,12 @@ impl Supervisor<'_> {
             coordinator.stats.transactions_aborted.fetch_add(u64::from(ran.is_err()), Relaxed);
             let failed = match ran {
                 Ok(replies) => match self.commit(transaction, &replies).await {
-                    Ok(_) => return Ok(replies),
+                    Ok(_) => {
+                        if is_optimistic || contended.is_some() {
+                            self.learn(&open, contended, first_attempt);
+                        }
+                        return Ok(replies);
+                    }
                     Err(failed @ (Failure::Busy | Failure::Aborted)) => Some(failed),
                     Err(failed) => return Err(failure::reply(failed)),
                 },
@@ -259,11 +299,11 @@ impl Supervisor<'_> {
                 Err(Interrupted::Failed(failed)) => Some(failed),
             };
             keys.extend(open.discovered());
-            sharing = sharing.min(sharing_for(&keys));
             match failed {
                 None => deadline += started.elapsed(),
                 Some(_) if is_optimistic => {
                     deadline += started.elapsed();
+                    contended.get_or_insert_with(|| open.discovered().into_iter().take(MANY_KEYS).collect());
                     // An attempt that has multiplied the number of known keys counts as progress. The memory limit
                     // bounds that number.
                     failures += u32::from(open.discovered_count() < next_batch(open.declared_count));

@@ -6,6 +6,7 @@
 //! because majority locks isolate a transaction on any node. A home node that is already running transactions therefore
 //! does not forward those whose keys are not locked.
 
+use super::calls::homes_of;
 use super::executor::Executor;
 use super::participant::Participant;
 use crate::coordinator::forwards::{Effects, Forwarded, Forwards};
@@ -13,7 +14,7 @@ use crate::coordinator::ledger::Ticket;
 use crate::coordinator::request::placement::unrelated_outages;
 use crate::coordinator::stats::CoordinatorStats;
 use crate::domain::causality::NodeTag;
-use crate::domain::key::Token;
+use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::transaction::{RequestId, encode};
@@ -103,6 +104,12 @@ impl Routing {
             let reachable = homes.iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
             reachable.count() >= majority(homes.len()).max(policy.w.into())
         })
+    }
+
+    /// Whether this node is a home node of all these keys.
+    pub fn stores_all(&self, keys: &[StorageKey]) -> bool {
+        let view = self.participant.peers.glance();
+        keys.iter().all(|key| homes_of(&view, key).read.contains(&(view.me as u16)))
     }
 
     /// The link to the executor for these keys, or `None` if the transaction runs on this node.

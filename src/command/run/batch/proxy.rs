@@ -177,10 +177,20 @@ impl RequestBatch<'_, Detached> {
             }
             // These kinds are never downgraded and never write in place, so a failure leaves no trace.
             Shape::Mixed => options(&self.requests[..], None).map(|options| match options.kind.has_script() {
-                true => TransactionOptions { kind: TransactionKind::OptimisticScripts, ..options },
+                true => self.with_busy_keys(TransactionOptions { kind: TransactionKind::OptimisticScripts, ..options }),
                 false => TransactionOptions { kind: TransactionKind::StrictCommands, ..options },
             }),
         }
+    }
+
+    fn with_busy_keys(&self, mut options: TransactionOptions) -> TransactionOptions {
+        let busy = self.server.scripts.busy_keys.read();
+        for (Request { arguments }, pending) in self.requests.iter().zip(&self.pending) {
+            if pending.found.is_some_and(|entry| entry.command.runs_script()) {
+                options.keys.extend(busy.predict(self.session.stored(), arguments));
+            }
+        }
+        options
     }
 
     /// Starts an attempt without joining any wait queue, because the client waits on its own node.

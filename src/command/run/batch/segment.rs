@@ -38,7 +38,7 @@ pub struct Segment {
     pub shape: Shape,
     /// The requests' positions in the batch. If the first is an `EXEC`, its commands are in the session's queue.
     pub positions: Range<usize>,
-    /// The requests' declared and watched keys.
+    /// The requests' declared and watched keys, and the [busy keys](crate::command::script::busy_keys) of its scripts.
     pub keys: SmallVec<[Token; 4]>,
     pub totals: Totals,
     bytes_max: usize,
@@ -177,6 +177,10 @@ impl<P> RequestBatch<'_, P> {
         totals.has_effects |= !command.is(flag::READONLY);
         let is_refused =
             self.session.port_kind == PortKind::ClusterView && redirect::leaves_the_database(arguments).is_some();
+        if command.runs_script() {
+            let predicted = self.server.scripts.busy_keys.read().predict(self.session.stored(), arguments);
+            segment.keys.extend(predicted.iter().map(StorageKey::token));
+        }
         let keys = command.key_places(arguments).filter_map(|place| arguments.get(place));
         (segment.fits() && !is_refused).then(|| segment.keys.extend(keys.map(|key| Token::of(key))))
     }
