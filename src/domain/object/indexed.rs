@@ -555,6 +555,19 @@ impl Indexed {
         taken.inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
     }
 
+    /// Removes a member that has no rivals from both trees. The removed entry has the score, which saves two lookups.
+    fn remove_entry(&mut self, name: &[u8], predicate: impl FnOnce(&IndexEntry) -> bool) -> Option<IndexEntry> {
+        if self.kind != Kind::SortedSet {
+            return self.rescored(name, |index| index.take_entry(name, predicate));
+        }
+        let entry = self.take_entry(name, predicate)?;
+        if !self.members.has_failed() {
+            let score = if entry.is_plain() { order(entry.pair.value()) } else { self.scored_pair(&entry).0 };
+            self.scores.remove_existing((score, name));
+        }
+        Some(entry)
+    }
+
     /// Removes a sibling, and returns whether it was present.
     fn take_out(&mut self, one: &Removed) -> bool {
         let Some(name) = &one.name else {
@@ -564,6 +577,9 @@ impl Indexed {
                 .inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
                 .is_some();
         };
+        if !self.has_rival(name) {
+            return self.remove_entry(name, |entry| entry.dot == one.dot).is_some();
+        }
         self.rescored(name, |index| {
             if let Some(rival) = index.rivals.remove(name, one.dot) {
                 index.count_out(rival.digest(), rival.encoded_bytes());

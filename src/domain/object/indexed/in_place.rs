@@ -118,7 +118,7 @@ impl Indexed {
         let (length, now_ms, mut deadlines_set) = (self.len(), editor.now_ms, None);
         for change in changes {
             let gone = match change {
-                Change::Remove(name) => self.rescored(name, |index| index.take_entry(name, |_| true)),
+                Change::Remove(name) => self.remove_entry(name, |_| true),
                 Change::Put(Member { name, value }) | Change::PutExpiring(Member { name, value }, _) => {
                     let dot = self.begin_write(editor, unlogged)?;
                     let entry = IndexEntry::new(dot, editor.writer, self.newest, name, value);
