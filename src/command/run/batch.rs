@@ -464,6 +464,7 @@ impl<'a, P> RequestBatch<'a, P> {
         self.pending[self.order[number]].children = Some((first, queue.len()));
         let count = queue.len();
         self.isolation.in_place_from = self.isolation.first_in_place(&queue).map(|at| number + 1 + at);
+        self.pending.reserve(count);
         for request in &queue {
             // Its slot was checked when it was queued.
             let child = PendingReply { child: true, ..PendingReply::of(request, self.session.protocol, |_| None) };

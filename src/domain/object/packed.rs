@@ -3,9 +3,8 @@
 //!
 //! # Contract
 //! - A packed object is one string, or a small collection of one kind whose members all have the key's expiry register.
-//!   It contains no increments, no writes under a request id, no members that a cluster transaction has written, and no
-//!   tombstones. Every other object has to be decoded.
-//! - Every read and write gives the same result as on the decoded [`Object`](super::Object).
+//!   It contains no increments, no writes under a request id, and no tombstones. Every other object has to be decoded.
+//! - Every read and write gives the same result as on the decoded [`Object`].
 
 use super::digest::{Digest, of_members, of_sibling, of_string};
 use super::encode::{
@@ -15,7 +14,8 @@ use super::encode::{
 use super::field_expiry::{FieldExpiry, earlier};
 use super::gc::{ENTRIES_SPARE, gone};
 use super::request::TRANSACTIONS;
-use super::{Register, paged_bytes_min};
+use super::summary::Summary;
+use super::{Object, Register, paged_bytes_min};
 use crate::domain::causality::{Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Kind, Member};
 use crate::domain::key::StorageKey;
@@ -250,6 +250,19 @@ impl<'a> Packed<'a> {
         }
     }
 
+    /// The equivalent of [`Summary::with_string_expiry`].
+    pub fn summary(&self, key: &StorageKey) -> Summary {
+        let (set, at) = self.register;
+        let set = if self.kind.is_some() { set } else { set.max(self.first.hlc) };
+        Summary { digest: self.digest(key), seen: self.context(), newest: (set, at) }
+    }
+
+    /// Whether another copy has this object's whole context, and a lifetime that is at least as new.
+    pub fn is_seen_by<V>(&self, other: &Object<V>) -> bool {
+        (self.kind.is_none() || self.register <= other.lifetime)
+            && self.entries.iter().map(entry).all(|(actor, hlc)| other.context.covers(&Dot { hlc, actor }))
+    }
+
     /// The object's totals under a key.
     pub fn totals(&self, key: &StorageKey) -> Totals {
         let spare_entries = self.entries.len().saturating_sub(self.count);
@@ -304,14 +317,14 @@ impl<'a> Packed<'a> {
         put_header(out, Some(self.register), context, 0);
         let (header_end, mut count, mut digests) = (out.len(), 0u32, self.digests);
         let mut first_field_deadline = None;
-        let mut begin_member = |out: &mut Vec<u8>, dot, field_expiry: FieldExpiry| {
+        let mut begin_member = |out: &mut Vec<u8>, origin, field_expiry: FieldExpiry| {
             let register = (count == 0).then_some(self.register);
             if field_expiry.is_set() {
-                begin_sibling(out, context, dot, NAMED | FIELD_EXPIRY, register);
+                begin_sibling(out, context, origin, NAMED | FIELD_EXPIRY, register);
                 field_expiry.encode(out);
                 first_field_deadline = earlier(first_field_deadline, field_expiry.deadline());
             } else {
-                begin_sibling(out, context, dot, NAMED, register);
+                begin_sibling(out, context, origin, NAMED, register);
             }
             count += 1;
         };
@@ -325,14 +338,14 @@ impl<'a> Packed<'a> {
                         digests.wrapping_sub(field_expiry.digest(old.dot.hlc)).wrapping_add(new.digest(old.dot.hlc));
                     field_expiry = *new;
                 }
-                begin_member(out, old.dot, field_expiry);
+                begin_member(out, (old.dot, old.writer), field_expiry);
                 out.extend_from_slice(old.body);
             }
         }
         for (dot, Member { name, value }, deadline) in puts {
             let field_expiry = FieldExpiry::initial(dot.hlc, *deadline);
             digests = digests.wrapping_add(of_member(*dot, self.register, field_expiry));
-            begin_member(out, *dot, field_expiry);
+            begin_member(out, (*dot, dot.actor.node), field_expiry);
             put_u8(out, kind as u8);
             put_bytes(out, name);
             put_bytes(out, value);
@@ -376,7 +389,7 @@ pub fn put_string(
     out: &mut Vec<u8>,
 ) -> Totals {
     put_header(out, None, context, 1);
-    begin_sibling(out, context, dot, 0, Some((dot.hlc, expiry)));
+    begin_sibling(out, context, (dot, dot.actor.node), 0, Some((dot.hlc, expiry)));
     put_bytes(out, value);
     Totals::written(of_string(dot, (dot.hlc, expiry), key), expiry, context, 1)
 }
@@ -395,12 +408,25 @@ fn is_same_name(one: &[u8], other: &[u8]) -> bool {
 
 /// Appends the fields that precede a sibling's body. If `register` is `None`, it shares the previous sibling's.
 #[inline(always)]
-fn begin_sibling(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32, register: Option<Register>) {
+fn begin_sibling(
+    out: &mut Vec<u8>,
+    context: &Context,
+    (dot, writer): (Dot, NodeTag),
+    bits: u32,
+    register: Option<Register>,
+) {
     put_dot(out, context, dot, bits | if register.is_none() { SAME_REGISTER } else { 0 });
-    let Some((set, at)) = register else { return put_u8(out, VALUE) };
-    let set = (set != dot.hlc).then_some(set.0);
-    put_u8(out, VALUE | set.map_or(0, |_| REGISTER) | at.map_or(0, |_| EXPIRES));
-    set.into_iter().chain(at).for_each(|word| put_u64(out, word));
+    let flags = if writer == dot.actor.node { VALUE } else { VALUE | WRITER };
+    if let Some((set, at)) = register {
+        let set = (set != dot.hlc).then_some(set.0);
+        put_u8(out, flags | set.map_or(0, |_| REGISTER) | at.map_or(0, |_| EXPIRES));
+        set.into_iter().chain(at).for_each(|word| put_u64(out, word));
+    } else {
+        put_u8(out, flags);
+    }
+    if flags & WRITER != 0 {
+        put_u64(out, writer.0);
+    }
 }
 
 /// Reads a sibling and its register. The register is `None` if it is shared with the previous sibling.
@@ -416,11 +442,15 @@ fn read_sibling<'a>(
     let mut writer = actor.node;
     let register = match (at & SAME_REGISTER != 0, reader.u8().ok()?) {
         (true, VALUE) => None,
+        (true, flags) if flags == VALUE | WRITER && actor.node == TRANSACTIONS => {
+            writer = NodeTag(reader.u64().ok()?);
+            None
+        }
         (false, flags) if flags & !(REGISTER | EXPIRES | WRITER) == VALUE => {
             let set = if flags & REGISTER != 0 { Hlc(reader.u64().ok()?) } else { hlc };
             let expiry = if flags & EXPIRES != 0 { Some(reader.u64().ok()?) } else { None };
             if flags & WRITER != 0 {
-                writer = reader.u64().ok().map(NodeTag).filter(|_| !is_named && actor.node == TRANSACTIONS)?;
+                writer = reader.u64().ok().map(NodeTag).filter(|_| actor.node == TRANSACTIONS)?;
             }
             Some((set, expiry))
         }

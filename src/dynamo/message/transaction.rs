@@ -335,13 +335,36 @@ impl Request {
     pub fn body(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(USUAL_BYTES);
         body.extend([DATA, RequestKind::Transaction as u8]);
-        postcard::to_extend(self, body).unwrap_or_default()
+        postcard::serialize_with_flavor(self, Appender(body)).unwrap_or_default()
+    }
+}
+
+/// Appends whole slices, whereas [`postcard::to_extend`] iterates over their bytes.
+struct Appender(Vec<u8>);
+
+impl postcard::ser_flavors::Flavor for Appender {
+    type Output = Vec<u8>;
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<Vec<u8>> {
+        Ok(self.0)
     }
 }
 
 /// Encodes a response, or anything that a node logs for a group.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES)).unwrap_or_default()
+    postcard::serialize_with_flavor(value, Appender(Vec::with_capacity(USUAL_BYTES))).unwrap_or_default()
 }
 
 /// Decodes the output of [`encode`], or a request without its first two bytes.

@@ -283,7 +283,12 @@ impl Draft {
     ) -> Result<Outcome, NotStored> {
         let (mut draft, mut replies) = (self.clone(), Vec::with_capacity(requests.len()));
         let (mut context, mut entry) = (None, None);
-        for piece in requests.chunks(DECODED_REQUESTS_MAX) {
+        let mut rest = requests;
+        while !rest.is_empty() {
+            // Each edit of an index copies the leaves that it changes, so an index takes all remaining commands.
+            let count = if draft.paged().is_some() { rest.len() } else { rest.len().min(DECODED_REQUESTS_MAX) };
+            let piece;
+            (piece, rest) = rest.split_at(count);
             let edited = match draft.change(replica, key, &Edit::kind(Work::Run(piece.to_vec())), now_ms) {
                 Ok(Outcome::Edited(edited)) => {
                     (draft.is_changed, context) = (true, Some(edited.context.clone()));
@@ -390,7 +395,11 @@ impl Draft {
             return Some(NewState::Changes(encode_changes(&Summary::of(base, key), &[delta])));
         }
         let mut encoded = Vec::with_capacity(record.object.encoded_bytes());
-        with_values(replica, key, record.object, conflict)?.encode(&mut encoded);
+        if record.object.apart().next().is_some() {
+            with_values(replica, key, record.object, conflict)?.encode(&mut encoded);
+        } else {
+            record.object.encode(&mut encoded);
+        }
         Some(NewState::Object(encoded.into()))
     }
 

@@ -8,6 +8,7 @@
 //! | [`Replica::update_packed`] | `SET NX` and similar commands on such a key |
 //! | [`Replica::edit_packed`] | commands that write a few named members or their deadlines into a small collection |
 //! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
+//! | [`Replica::merge_deletion`] | an incoming tombstone that has seen all of the local copy |
 //!
 //! # Contract
 //! Records, outcomes, Merkle trees and key counters are the same as on the general path; the tests run both. If
@@ -27,8 +28,10 @@ use crate::domain::object::digest::Digest;
 use crate::domain::object::field_expiry::FieldExpiry;
 use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::packed::{Packed, PackedEdit, Totals, put_string, string_bytes};
-use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{self, Record, whole_behind};
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Held as StoredValue;
+use crate::domain::object::{Object, Sibling, paged_bytes_min};
 use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
@@ -350,6 +353,54 @@ impl Replica {
         self.drop_flushed_since(flushed, batch, key);
         // The general path will hit the same error and report it.
         merged.unwrap_or(false)
+    }
+
+    /// Like [`Replica::merge_packed`], for a copy that is a single tombstone.
+    pub(super) fn merge_deletion(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (copy, encoded): (&Object<StoredValue>, &[u8]),
+        gc_watermark: Hlc,
+    ) -> bool {
+        let [Sibling { dot, value: None, name: None, .. }] = copy.siblings[..] else { return false };
+        self.trees.prefetch(key);
+        let (flushed, now_ms) = (self.flushes.version(), self.clock.now_ms());
+        if !self.can_evaluate(gc_watermark) || self.has_index(key) || self.damaged_values.has(key) {
+            return false;
+        }
+        let merge = |old: Bytes| {
+            let (kept, held) = self.current(key, &old, now_ms)?;
+            let is_new = dot.hlc > held.highest() && dot.hlc > self.collectable_up_to();
+            if !is_new || !held.is_seen_by(copy) {
+                return None;
+            }
+            self.observe_timestamp(now_ms, copy.highest(), || copy.latest_writer());
+            let (before, digest) = (PackedChange::new(key, Some(&held), Totals::default()), copy.digest(key));
+            if self.backfill.counts_share(key, || Share::with(copy, digest)) {
+                self.counts.change(key, before.state_before, KeyState::of(copy));
+                self.trees.replace(key, before.digest_before, digest);
+                self.gc_candidates.add_tombstones(1);
+                self.gc_candidates.note_freed(held.siblings().map(|sibling| sibling.value.len()).sum());
+            }
+            self.flushes.seen.note(key.database(), copy, self.tag);
+            self.gc_candidates.note(key, copy, self.clock.drift_ms_max());
+            let new = whole_behind(key.as_bytes(), kept, encoded.len(), |out| out.extend_from_slice(encoded));
+            Some(KeyValue::new(new, key.as_bytes().len()))
+        };
+        batch.removing(true);
+        let merged = self
+            .store
+            .update(batch, key.as_bytes(), |old| old.and_then(merge).map_or((false, None), |new| (true, Some(new))));
+        self.drop_flushed_since(flushed, batch, key);
+        merged.unwrap_or(false)
+    }
+
+    /// The [summary](Summary::with_string_expiry) of a packed record that has no field deadlines.
+    pub fn summarize_packed(&self, key: &StorageKey, record: &[u8]) -> Option<Summary> {
+        let (_, held) = record::packed(record)?;
+        (held.first_field_deadline().is_none() && self.flushes.spares(key.database(), held.lowest()))
+            .then(|| held.summary(key))
     }
 
     /// Returns a record's actor epoch and packed object, unless something in it has expired or was flushed.

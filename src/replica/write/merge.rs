@@ -154,7 +154,7 @@ impl Replica {
     fn merge_whole(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
         let bytes = object.encoded_bytes();
         if bytes <= inline_collection_bytes_max() || !object.has_members() {
-            return self.merge_decoded(batch, key, object, terms);
+            return self.merge_decoded(batch, key, object.into_held(), terms);
         }
         let mut encoded = Vec::with_capacity(bytes);
         object.encode(&mut encoded);
@@ -167,7 +167,14 @@ impl Replica {
         if turn.is_some() && self.merge_without_decoding(batch, key, object, terms)? {
             return Ok(());
         }
-        self.merge_decoded(batch, key, Object::decode(object).map_err(|_| Refusal::Malformed)?, terms)
+        // Another node's blob references would be meaningless here.
+        let copy = Object::<Held>::decode(object).ok().filter(|copy| copy.apart().next().is_none());
+        let copy = copy.ok_or(Refusal::Malformed)?;
+        if terms.is_put && terms.home.is_none() && self.merge_deletion(batch, key, (&copy, object), terms.gc_watermark)
+        {
+            return Ok(());
+        }
+        self.merge_decoded(batch, key, copy, terms)
     }
 
     /// Runs the checks and bookkeeping that precede every merge. Fails if the copy must be refused.
@@ -254,11 +261,17 @@ impl Replica {
     }
 
     /// The caller holds the key's [turn](SlowMerges::turn) if the copy is a slow collection.
-    fn merge_decoded(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
-        self.begin_merge(batch, key, &object, terms)?;
+    fn merge_decoded(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        copy: Object<Held>,
+        terms: Terms,
+    ) -> Result<(), Refusal> {
+        self.begin_merge(batch, key, &copy, terms)?;
         let terms =
             if is_broken(Mutation::MergeDropsSibling) { Terms { conflict: Conflict::Newest, ..terms } } else { terms };
-        let (bytes, copy) = (object.encoded_bytes(), object.into_held());
+        let bytes = copy.encoded_bytes();
         let is_slow = bytes > inline_collection_bytes_max() && copy.has_members();
         let is_large = self.paged_bytes(key) > whole_bytes_max();
         if is_large && !terms.is_put && !self.is_incomplete(key) {

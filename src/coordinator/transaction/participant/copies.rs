@@ -85,6 +85,9 @@ impl Participant {
         if is_large_collection(&stored) || !is_whole(&stored) {
             return None;
         }
+        if let Some(summary) = self.replica.summarize_packed(key, &stored) {
+            return Some((summary, None));
+        }
         let mut object = Record::decode_whole(&stored).ok()?;
         self.replica.drop_flushed_siblings(key.database(), &mut object);
         Some(inspected(&object, key, after_ms))

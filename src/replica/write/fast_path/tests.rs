@@ -3,7 +3,6 @@
 use super::*;
 use crate::domain::causality::NodeTag;
 use crate::domain::collection::{AccessPattern, Evaluator, Selection};
-use crate::domain::object::Object;
 use crate::domain::object::flush::{FlushVector, FlushVectors};
 use crate::domain::object::test_support::{self, Home};
 use crate::domain::policy::Conflict::Siblings;
@@ -229,6 +228,28 @@ fn a_copy_is_stored_as_received_only_if_a_merge_has_the_same_result() {
     });
 }
 
+#[test]
+fn a_tombstone_is_stored_as_received_only_if_a_merge_has_the_same_result() {
+    on_histories(|twins, states| {
+        let deleted = |state: &Object| {
+            let mut home = Home::executor(9);
+            home.take(state, 20);
+            home.edit(&[], &Write::Replace(Held::Nothing), 20);
+            home.object
+        };
+        let compare = |(held, copy): (_, Object)| {
+            let (key, decoded) = (twins.holding(held), copy.clone().into_held());
+            let is_taken = twins.fast.merge_deletion(&mut Batch::new(), &key, (&decoded, &encoded(&copy)), Hlc(1));
+            if is_taken {
+                twins.general.merge_put(&mut Batch::new(), &key, copy, Hlc(1), Siblings, None).unwrap();
+            }
+            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            usize::from(is_taken)
+        };
+        states.iter().flat_map(|held| states.iter().map(move |state| (held, deleted(state)))).map(compare).sum()
+    });
+}
+
 proptest! {
     /// A packed copy is stored without being decoded, so bytes that cannot be decoded must be rejected.
     #[test]
@@ -243,6 +264,7 @@ proptest! {
             if let (Some(pairs), Held::Collection(Collection { kind: Kind::Hash, members, .. })) = (packed.pairs(), object.held(0)) {
                 prop_assert!(members.iter().flat_map(|member| [&member.name[..], &member.value]).eq(pairs));
             }
+            prop_assert_eq!(packed.summary(&key), Summary::with_string_expiry(&object, &key));
             prop_assert_eq!(totals.may_have_garbage(), object.may_have_garbage());
             prop_assert_eq!(totals.collectable_from(500), object.collectable_from(500));
         }
