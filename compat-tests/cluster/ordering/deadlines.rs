@@ -154,10 +154,10 @@ fn a_read_that_is_pipelined_with_a_write_does_not_miss_a_renewed_session() {
     client.done(&format!("SET k v PXAT {deadline_ms}"));
     sleep_until(deadline_ms - 1400);
     cluster.links().cut_one_way(&homes[..1], &homes[2..]);
-    client.send_lines(&["GET k", "EXPIRE k 600"]);
+    client.send_lines(&["APPEND k v", "GET k", "EXPIRE k 600"]);
     sleep_until(deadline_ms + 20);
     heal(&cluster);
-    let [read, renewed] = [(); 2].map(|()| client.receive().expect("the node replies"));
+    let [_, read, renewed] = [(); 3].map(|()| client.receive().expect("the node replies"));
     assert!(!fits(&read, "nil") || renewed.integer() == 0, "GET found nothing, and EXPIRE then found the session");
 }
 
