@@ -101,10 +101,10 @@ fn messages_and_keyspace_events_go_only_to_nodes_with_subscribers() {
     subscriber.done("UNSUBSCRIBE");
     assert_eq!(copies(&["PUBLISH", "news", &large]), 0);
 
-    // An event carries the key's name, like the write itself.
-    let unheard = copies(&["SET", &large, "value"]);
+    // An event carries the key's name, like the write itself. `SET` would take another route once it has a subscriber.
+    let unheard = copies(&["DYN.SET", &large, "value"]);
     let _subscriber = listener(&cluster, 1, 2, "SUBSCRIBE __keyevent@0__:set");
-    assert_eq!(copies(&["SET", &large, "value"]), unheard + 1);
+    assert_eq!(copies(&["DYN.SET", &large, "value"]), unheard + 1);
 }
 
 /// The client could publish long before a message from the subscriber's node arrives at the publisher's.
