@@ -3,7 +3,8 @@
 //! # Contract
 //! - A configuration is saved locally before it is acted on or sent to any node, and so are this node's votes.
 //! - When [`crate::dynamo::gossip::change`] says that a step is due, one of the voters proposes it. The first reachable
-//!   voter does so immediately, and the others follow after a delay if the step has not happened by then.
+//!   voter does so immediately, and the others follow after a delay if the step has not happened by then. A voter
+//!   that meets another proposer [backs off](crate::dynamo::gossip::vote::backoff).
 //! - [`Membership::versions`] wakes its receivers only after the view with that version is visible.
 
 use super::change_state::ChangeStatus;
@@ -21,7 +22,7 @@ use crate::dynamo::message::change::{
     Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteRequest, VoteResponse,
 };
 use crate::dynamo::message::control::{Control, Refusal};
-use crate::runtime::env::{boxed, spawn};
+use crate::runtime::env::{boxed, random_u64, spawn};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -29,7 +30,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// How long a voter may take to answer.
+/// How long a voter may take to answer, apart from saving its vote.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How much longer each voter waits than the previous one before it proposes a step that is due.
@@ -195,6 +196,10 @@ impl Driver {
         } else {
             self.changes.due_since = None;
         }
+        if membership.change().version != configuration.version {
+            self.changes.backoff.decided();
+            self.changes.yields_until = None;
+        }
         let status = ChangeStatus { version: configuration.version, all_know, progress, waits_for: due.err() };
         if is_broken(Mutation::ReadOnceCopied)
             && membership.view().phase == Phase::Transfer
@@ -243,7 +248,7 @@ impl Driver {
         };
         let before = |peer: &&Peer| voters.contains(&peer.id) && peer.id < self.me.id;
         let turn = PROPOSAL_STAGGER * u32::try_from(self.peers.reachable().filter(before).count()).unwrap_or(u32::MAX);
-        if self.changes.due_since.is_none_or(|since| since.elapsed() < turn) {
+        if self.changes.due_since.max(self.changes.yields_until).is_none_or(|since| Instant::now() < since + turn) {
             return;
         }
         if is_broken(Mutation::ChangeWithoutVote) {
@@ -258,8 +263,8 @@ impl Driver {
         let voters: BTreeSet<NodeId> = voters.difference(&self.changes.forced).copied().collect();
         let (proposer, request) = Proposer::start(voters, configuration, ballot, proposed);
         self.changes.is_proposing = true;
-        let known = self.encoded();
-        spawn(propose(proposer, request, (self.me.id, known), others, self.membership.clone()));
+        let (known, timeout) = (self.encoded(), VOTE_TIMEOUT + self.changes.backoff.vote_time());
+        spawn(propose(proposer, request, (self.me.id, known), others, timeout, self.membership.clone()));
     }
 
     /// Handles a vote request. The vote is saved to disk before it is returned.
@@ -270,10 +275,19 @@ impl Driver {
         if acceptor != self.changes.acceptor {
             // Writing to a vector fails only for types whose length is unknown, which this one does not contain.
             let bytes = postcard::to_allocvec(&acceptor).unwrap_or_default();
+            let started = Instant::now();
             (self.hooks.save_vote)(bytes).await.map_err(Refusal::NotSaved)?;
-            self.changes.acceptor = acceptor;
+            (self.changes.acceptor, self.changes.backoff.save_time) = (acceptor, started.elapsed());
+            if request.ballot.by != self.me.id.tag() {
+                self.yield_vote();
+            }
         }
         Ok(answer)
+    }
+
+    /// Gives another proposer time to finish.
+    fn yield_vote(&mut self) {
+        self.changes.yields_until = Some(Instant::now() + self.changes.backoff.pause(random_u64()));
     }
 
     /// Handles the result of a vote on this node's proposal.
@@ -283,8 +297,11 @@ impl Driver {
             Ok(proposal) => proposal,
             Err(outbid) => {
                 self.changes.outbid = self.changes.outbid.max(outbid);
-                // Let the other voters go first, so that two proposers do not outbid each other forever.
-                self.changes.due_since = Some(Instant::now());
+                // A vote that has found no majority has no rival, and should resume soon after the nodes return.
+                if outbid != Ballot::default() {
+                    self.changes.backoff.outbid();
+                }
+                self.yield_vote();
                 return;
             }
         };
@@ -369,10 +386,11 @@ async fn propose(
     mut request: VoteRequest,
     me: (NodeId, Vec<u8>),
     others: Vec<Peer>,
+    timeout: Duration,
     membership: Weak<Membership>,
 ) {
     let mut outcome = Err(Ballot::default());
-    while let Some(counted) = ask_all(&mut proposer, &request, &me, &others, &membership).await {
+    while let Some(counted) = ask_all(&mut proposer, &request, &me, &others, timeout, &membership).await {
         match counted {
             Counted::Ask(next) => request = next,
             Counted::Decided(proposal) => {
@@ -399,6 +417,7 @@ async fn ask_all(
     request: &VoteRequest,
     (me, known): &(NodeId, Vec<u8>),
     others: &[Peer],
+    timeout: Duration,
     membership: &Weak<Membership>,
 ) -> Option<Counted> {
     // This node votes first. If it stops before the others respond, its saved promise prevents it from reusing the
@@ -410,7 +429,7 @@ async fn ask_all(
     let question = LongRequest::new(&Control::Vote(Box::new(request.clone())), known);
     for Peer { id, link, .. } in others.iter().cloned() {
         let question = question.clone();
-        asked.spawn(boxed(async move { (id, question.ask(&link, VOTE_TIMEOUT).await) }));
+        asked.spawn(boxed(async move { (id, question.ask(&link, timeout).await) }));
     }
     while counted == Counted::Pending
         && let Some(answer) = asked.join_next().await

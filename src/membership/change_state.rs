@@ -4,6 +4,7 @@ use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::change::Waiting;
 use crate::dynamo::gossip::reminders::Reminders;
 use crate::dynamo::gossip::vote::Acceptor;
+use crate::dynamo::gossip::vote::backoff::Backoff;
 use crate::dynamo::message::change::{Ballot, ChangeReport, Progress};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
@@ -36,6 +37,10 @@ pub(super) struct Changes {
     pub(super) reminders: Reminders,
     /// When the next step became due.
     pub(super) due_since: Option<Instant>,
+    /// How long to leave a vote to another proposer.
+    pub(super) backoff: Backoff,
+    /// Until when this node does so.
+    pub(super) yields_until: Option<Instant>,
     /// Whether a vote on this node's proposal is in progress.
     pub(super) is_proposing: bool,
     /// Dead members that count as having agreed.

@@ -18,6 +18,8 @@ use crate::dynamo::paxos::{self, Choice};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
+pub mod backoff;
+
 #[cfg(test)]
 mod tests;
 
