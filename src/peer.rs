@@ -3,7 +3,7 @@
 //!
 //! # Contract
 //! - A [`Link`](link::Link) is one outgoing TCP connection per peer, which reconnects automatically. Many calls share
-//!   it, and responses are matched by id.
+//!   it, and responses are matched by id. [Bulk reads](link::Link::ask_bulk) get a second connection.
 //! - [`serve`](listener::serve) is the incoming side. It passes each call to a [`Service`](listener::Service).
 //! - [`ask_address`](dial::ask_address) and [`identify`](dial::identify) send one request to an address whose node id
 //!   is unknown.

@@ -27,6 +27,9 @@ pub use reader::FrameReader;
 /// Bytes before the payload.
 pub const HEAD_BYTES: usize = 17;
 
+/// The id of the empty [`Kind::Tell`] that starts a connection for [bulk reads](super::link::Link::ask_bulk).
+pub(super) const BULK_MARK: u64 = 1;
+
 /// How often a node sends [`Kind::Progress`] for a call that takes long.
 pub const PROGRESS_INTERVAL: std::time::Duration = std::time::Duration::from_millis(50);
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 struct Inbound {
     since_ms: u64,
     outbox: Arc<Outbox>,
+    is_bulk: bool,
 }
 
 /// Statistics of a connection from another node.
@@ -30,7 +31,12 @@ pub struct InboundConnections(Mutex<BTreeMap<(NodeId, u64, u64), Inbound>>);
 impl InboundConnections {
     /// Registers a connection with its sequence number and the outbox for its responses.
     pub(super) fn add(&self, node: NodeId, start_number: u64, number: u64, outbox: Arc<Outbox>, since_ms: u64) {
-        self.0.lock().insert((node, start_number, number), Inbound { since_ms, outbox });
+        self.0.lock().insert((node, start_number, number), Inbound { since_ms, outbox, is_bulk: false });
+    }
+
+    /// Records that the connection with this outbox carries only bulk reads.
+    pub(super) fn mark_as_bulk(&self, outbox: &Arc<Outbox>) {
+        self.0.lock().values_mut().for_each(|inbound| inbound.is_bulk |= Arc::ptr_eq(&inbound.outbox, outbox));
     }
 
     pub(super) fn remove(&self, node: NodeId, start_number: u64, number: u64) {
@@ -42,9 +48,9 @@ impl InboundConnections {
         self.0.lock().range((node, 0, 0)..(node, start_number, 0)).next().is_some()
     }
 
-    /// How many connections a node has, over all its incarnations.
+    /// How many connections of a node can deliver writes, over all its incarnations.
     pub fn count(&self, node: NodeId) -> usize {
-        self.0.lock().range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).count()
+        self.0.lock().range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).filter(|(_, inbound)| !inbound.is_bulk).count()
     }
 
     /// Closes all connections of a node.
@@ -55,10 +61,11 @@ impl InboundConnections {
         }
     }
 
-    /// The latest connection of a node's latest incarnation.
+    /// The latest connection of a node's latest incarnation, apart from those for bulk reads.
     pub(super) fn latest(&self, node: NodeId) -> Option<InboundStats> {
         let inbound = self.0.lock();
-        let (_, latest) = inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).next_back()?;
+        let (_, latest) =
+            inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).rfind(|(_, inbound)| !inbound.is_bulk)?;
         Some(InboundStats { since_ms: latest.since_ms, unsent_bytes: latest.outbox.unsent_bytes() })
     }
 }

@@ -27,17 +27,20 @@ use crate::domain::causality::NodeId;
 use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
 use crate::util::simulated::is_simulated;
+use bulk::BulkLink;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use round_trip::RoundTrip;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
+mod bulk;
 mod connection;
 mod fault_injection;
 mod reconnect;
@@ -113,6 +116,7 @@ struct State {
     level: Option<Level>,
     round_trip: RoundTrip,
     stopped: bool,
+    bulk: Weak<BulkLink>,
 }
 
 impl State {
@@ -129,6 +133,9 @@ pub struct Link {
     address: String,
     peer: NodeId,
     on_change: OnChange,
+    /// Whether this is the [second connection](bulk) of another link.
+    is_bulk: bool,
+    runtime: Handle,
     state: Mutex<State>,
     next_id: AtomicU64,
     dialed: Notify,
@@ -141,11 +148,23 @@ impl Link {
     /// Starts a link to `peer` at `address` (host and port, resolved again for each attempt). It runs on the current
     /// runtime until [`Link::stop`]; dropping the handle does not end it.
     pub fn start(settings: Arc<PeerSettings>, address: String, peer: NodeId, on_change: OnChange) -> Arc<Link> {
+        Link::open(settings, address, peer, on_change, false)
+    }
+
+    fn open(
+        settings: Arc<PeerSettings>,
+        address: String,
+        peer: NodeId,
+        on_change: OnChange,
+        is_bulk: bool,
+    ) -> Arc<Link> {
         let link = Arc::new(Link {
             settings,
             address,
             peer,
             on_change,
+            is_bulk,
+            runtime: Handle::current(),
             state: Mutex::default(),
             next_id: AtomicU64::new(1),
             dialed: Notify::new(),
@@ -360,7 +379,11 @@ impl Link {
         let unsent = state.outbox.take().map(|outbox| outbox.close());
         let known =
             |batch| if unsent.is_some_and(|unsent| batch >= unsent) { CallError::NotSent } else { CallError::Lost };
-        let pending = std::mem::take(&mut state.pending);
+        let (pending, bulk) = (std::mem::take(&mut state.pending), std::mem::take(&mut state.bulk));
+        drop(state);
+        if let Some(bulk) = bulk.upgrade() {
+            bulk.0.stop();
+        }
         pending.into_values().map(|call| (call.done, known(call.batch))).collect()
     }
 }

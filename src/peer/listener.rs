@@ -11,7 +11,7 @@
 
 use super::chunks::chunk_bytes;
 use super::dial::{Connection, DialError, accept};
-use super::frame::{FrameError, FrameReader, HEAD_BYTES, Kind};
+use super::frame::{BULK_MARK, FrameError, FrameReader, HEAD_BYTES, Kind};
 use super::frame::{PROGRESS_INTERVAL, PROGRESS_MAX};
 use super::handshake::{HandshakeError, Hello, Refusal};
 use super::long_frames::LongFrames;
@@ -279,6 +279,7 @@ impl ListenerState {
                     let answer = Responder { settings, outbox, id: frame.id, hold, _memory };
                     self.service.call(from, frame.payload, answer);
                 }
+                Kind::Tell if frame.id == BULK_MARK => self.settings.inbound.mark_as_bulk(outbox),
                 Kind::Tell => self.service.tell(from, frame.payload),
                 Kind::Chunk if frame.is_ack() => outbox.ack(frame.id),
                 Kind::Chunk => long_frames.chunk(frame.id, reader.whole_bytes()),

@@ -139,6 +139,22 @@ async fn calls_get_responses_and_one_way_messages_arrive() {
 }
 
 #[tokio::test]
+async fn bulk_reads_share_a_second_connection_that_ends_with_the_link() {
+    let (test_node, link, _changes) = pair(settings(identity(1))).await;
+    for _ in 0..3 {
+        assert_eq!(link.ask_bulk(b"page".to_vec(), SOON).await, Ok(Bytes::from_static(b"page")));
+    }
+    assert_eq!((test_node.echo.greeted.lock().len(), link.sent_bytes()), (2, 0));
+    assert_eq!(test_node.settings.inbound.count(NodeId([1; 20])), 1, "a second one would hold back the watermark");
+    let stop = async {
+        until(|| !test_node.echo.kept.lock().is_empty()).await;
+        link.stop();
+    };
+    assert_eq!(tokio::join!(link.ask_bulk(b"?".to_vec(), SOON), stop).0, Err(CallError::Lost));
+    assert_eq!(link.ask_bulk(b"page".to_vec(), SOON).await, Err(CallError::NotSent));
+}
+
+#[tokio::test]
 async fn many_calls_share_one_link_small_and_large() {
     let (_test_node, link, _changes) = pair(settings(identity(1))).await;
     let calls = (0u32..500).map(|n| {

@@ -28,8 +28,13 @@ impl Snapshots {
             let node = &current.nodes[current.index_of(&view.nodes[usize::from(to)].id)?];
             let link = node.link.clone().filter(|_| node.is_reachable())?;
             Some(spawn(async move {
-                let body = link.ask(request.body(id), silence_max).await.ok();
-                body.and_then(|body| decode(&body)).unwrap_or(Response::Failed(Obstacle::Silent))
+                let body = match request {
+                    Request::List(_) | Request::Inspect(_) | Request::Read(_) | Request::ReadSmall(_) => {
+                        link.ask_bulk(request.body(id), silence_max).await
+                    }
+                    _ => link.ask(request.body(id), silence_max).await,
+                };
+                body.ok().and_then(|body| decode(&body)).unwrap_or(Response::Failed(Obstacle::Silent))
             }))
         };
         let calls: Vec<_> = requests.into_iter().map(|(to, request)| (to, start(to, request))).collect();

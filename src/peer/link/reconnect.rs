@@ -2,9 +2,11 @@
 
 use super::{Link, end};
 use crate::peer::dial::{Connection, DialError, dial};
-use crate::peer::outbox::Outbox;
+use crate::peer::frame::{BULK_MARK, Kind};
+use crate::peer::outbox::{Outbox, OutgoingFrame};
 use crate::peer::settings::{Limits, PeerStats};
 use crate::runtime::env::catch_panic;
+use crate::util::codec::body::Body;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -85,12 +87,17 @@ impl Link {
                 return Duration::ZERO;
             }
             state.outbox = Some(outbox.clone());
+            if self.is_bulk {
+                self.push(&state, OutgoingFrame::new(Kind::Tell, BULK_MARK, Body::default()));
+            }
             state.level = Some(line.hello.level);
             state.hello = Some(line.hello);
             state.unheard_since = None;
         }
         *up = true;
-        tracing::info!(peer = %self.peer, address = self.address, "connected");
+        if !self.is_bulk {
+            tracing::info!(peer = %self.peer, address = self.address, "connected");
+        }
         (self.on_change)(self.peer, true);
         self.mark_dialed();
         // A separate task confines a panic to this connection. The set aborts that task when this function ends.

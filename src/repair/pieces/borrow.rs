@@ -108,7 +108,7 @@ impl Loan<'_> {
             Loan::Remote(link, loan) => {
                 // One member may be as large as a whole collection.
                 let body = link
-                    .ask(PiecesRequest::Read { loan: *loan, prefix, offset, is_throttled }.body(), COPIES_TIMEOUT)
+                    .ask_bulk(PiecesRequest::Read { loan: *loan, prefix, offset, is_throttled }.body(), COPIES_TIMEOUT)
                     .await?;
                 Ok((Piece::decode(&body)?, body.len() as u64))
             }

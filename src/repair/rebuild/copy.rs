@@ -88,7 +88,8 @@ fn hash(key: &StorageKey, dot: &Dot) -> u128 {
 }
 
 async fn request_page(link: &Link, partition: Partition, after: Option<StorageKey>) -> Option<(Page, usize)> {
-    let answer = link.ask(RebuildRequest { partition: partition.0, after }.into_body(), COPIES_TIMEOUT).await.ok()?;
+    let answer =
+        link.ask_bulk(RebuildRequest { partition: partition.0, after }.into_body(), COPIES_TIMEOUT).await.ok()?;
     Some((Page::read(&answer).ok()?, answer.len()))
 }
 

@@ -247,7 +247,7 @@ async fn stream(
             let page = RebuildRequest { partition: share.partition.0, after: after.clone() };
             // Read the watermark before sending the request, so that the page is at least that recent.
             let gc_watermark = ctx.replica.gc_watermark().max(Hlc(1));
-            let answer = link.ask(page.into_body(), COPIES_TIMEOUT).await;
+            let answer = link.ask_bulk(page.into_body(), COPIES_TIMEOUT).await;
             let answer = answer.map_err(|error| format!("{}: {error}", node.address()))?;
             ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
             let mut page = Page::read(&answer).map_err(|error| format!("{}: {error}", node.address()))?;
