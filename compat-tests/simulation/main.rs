@@ -44,6 +44,7 @@ mod regions;
 #[path = "../harness/resp.rs"]
 #[expect(dead_code, reason = "the black box tests use more of it")]
 mod resp;
+mod ring_change_model;
 mod ring_histories;
 mod round_trips;
 mod routing_histories;

@@ -132,8 +132,11 @@ fn ring(run: &Run, node: usize) -> Option<(u64, Phase)> {
     run.machines[node].node.borrow().as_ref().map(|node| (node.view().version, node.view().phase))
 }
 
+/// The pre-copy counts as part of the transfer.
 fn is_in(run: &Run, node: usize, phase: Phase) -> bool {
-    ring(run, node).is_some_and(|(version, now)| version > 0 && now == phase)
+    ring(run, node).is_some_and(|(version, now)| {
+        version > 0 && (now == phase || (now, phase) == (Phase::PreCopy, Phase::Transfer))
+    })
 }
 
 /// Whether a node has heard that all nodes use its ring.

@@ -44,6 +44,21 @@ pub enum Phase {
     Transfer,
     /// Reads use the new ring, and writes still go to both.
     Switched,
+    /// Precedes [`Phase::Transfer`], and differs from it only in that a draft needs no quorum in the new ring. Release
+    /// 0.5 cannot decode this phase.
+    PreCopy,
+}
+
+impl Phase {
+    /// Whether new home nodes are copying their data.
+    pub fn is_copying(self) -> bool {
+        matches!(self, Phase::PreCopy | Phase::Transfer)
+    }
+
+    /// Whether another node may read from a different ring before this node's requests have ended.
+    pub fn is_near_switch(self) -> bool {
+        matches!(self, Phase::Transfer | Phase::Switched)
+    }
 }
 
 /// A position in the ring, which one node holds at a time.
@@ -88,7 +103,7 @@ pub struct Configuration {
     pub before: u64,
     /// The phase of the ring change.
     pub phase: Phase,
-    /// The list that reads use: the old one in [`Phase::Transfer`], and the new one from [`Phase::Switched`] on.
+    /// The list that reads use: the old one while the data is copied, and the new one from [`Phase::Switched`] on.
     pub ring: MemberList,
     /// The second member list that receives writes during a change; `None` in [`Phase::Stable`].
     pub other: Option<MemberList>,
@@ -324,7 +339,7 @@ impl Configuration {
     /// The list that will be in effect when the current change completes.
     pub fn target(&self) -> &MemberList {
         match self.phase {
-            Phase::Transfer => self.other.as_ref().unwrap_or(&self.ring),
+            Phase::PreCopy | Phase::Transfer => self.other.as_ref().unwrap_or(&self.ring),
             Phase::Stable | Phase::Switched => &self.ring,
         }
     }

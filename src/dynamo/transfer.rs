@@ -149,6 +149,11 @@ impl Transfer {
         Transfer { settings, shares, states, comparing: None, retry_at: BTreeMap::new(), done: 0 }
     }
 
+    /// Makes a new transfer start with the comparisons, because the shares have just been copied.
+    pub fn skip_streams(&mut self) {
+        self.states.fill(State::Comparing(Nodes::new()));
+    }
+
     /// The shares that the indexes in effects refer to.
     pub fn shares(&self) -> &Arc<[Share]> {
         &self.shares

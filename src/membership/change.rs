@@ -22,6 +22,7 @@ use crate::dynamo::message::change::{
     Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteRequest, VoteResponse,
 };
 use crate::dynamo::message::control::{Control, Refusal};
+use crate::peer::handshake::Level;
 use crate::runtime::env::{boxed, random_u64, spawn};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -162,8 +163,15 @@ impl Driver {
     fn due(&self) -> Option<Result<Configuration, Waiting>> {
         let state = self.state.as_ref()?;
         let members: BTreeSet<NodeId> = state.present().map(|member| member.id).collect();
+        let configuration = &state.configuration();
+        let may_pre_copy = match configuration.phase {
+            // A node that has just started may not know the cluster's level yet.
+            Phase::PreCopy => self.peers.iter().filter_map(|peer| peer.link.level()).all(|level| level >= Level::V6),
+            _ => self.membership.upgrade()?.all_support(Level::V6),
+        };
         let due = change::next(Facts {
-            configuration: &state.configuration(),
+            configuration,
+            may_pre_copy,
             desired_state: &state.desired_state,
             members: &members,
             reports: &self.changes.reports,
@@ -202,7 +210,7 @@ impl Driver {
         }
         let status = ChangeStatus { version: configuration.version, all_know, progress, waits_for: due.err() };
         if is_broken(Mutation::ReadOnceCopied)
-            && membership.view().phase == Phase::Transfer
+            && membership.view().phase.is_copying()
             && status.all_know
             && status.progress.values().all(|progress| progress.complete)
             && let Some((state, rings)) = self.state.as_ref().zip(self.rings.as_ref().and_then(Rings::switched))
@@ -365,7 +373,13 @@ impl Driver {
         };
         let (new, gone) = (names(&came, &went), names(&went, &came));
         match now.phase {
-            Phase::Transfer => tracing::info!(
+            Phase::Transfer if before.phase == Phase::PreCopy => {
+                tracing::info!(
+                    version = now.version,
+                    "the ring is changing: the new home nodes are checking their data"
+                )
+            }
+            Phase::PreCopy | Phase::Transfer => tracing::info!(
                 version = now.version,
                 ?new,
                 ?gone,

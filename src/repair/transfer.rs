@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Takes this node through each ring change. Never returns.
 pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, replica: Arc<Replica>) {
     let mut versions = membership.versions();
-    let was_complete = Arc::default();
+    let (was_complete, copied) = (Arc::default(), Arc::default());
     loop {
         versions.borrow_and_update();
         let version = membership.view().version;
@@ -48,6 +48,7 @@ pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, r
             replica: replica.clone(),
             version,
             was_complete: Arc::clone(&was_complete),
+            copied: Arc::clone(&copied),
         };
         tokio::select! {
             biased;
@@ -87,7 +88,7 @@ async fn take_part(ctx: Ctx) {
         sleep(AGAIN).await;
     }
     match view.phase {
-        Phase::Transfer => copy::run(&ctx, &view, progress).await,
+        Phase::PreCopy | Phase::Transfer => copy::run(&ctx, &view, progress).await,
         Phase::Switched => ctx.membership.report(Progress { complete: true, ..progress }),
         Phase::Stable => hand_over::run(&ctx, Progress { complete: true, ..progress }).await,
     }

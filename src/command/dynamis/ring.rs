@@ -193,9 +193,9 @@ fn state(phase: Phase, waits_for: Option<&Waiting>, is_handing_over: bool) -> &'
         (Phase::Stable, Some(Waiting::Nothing)) if !is_handing_over => "stable",
         (Phase::Stable, Some(Waiting::Nothing | Waiting::ToHandOver(_))) => "handing over",
         (Phase::Stable, _) => "requested",
-        (Phase::Transfer, Some(Waiting::ToKnow(_))) => "announcing",
+        (Phase::PreCopy | Phase::Transfer, Some(Waiting::ToKnow(_))) => "announcing",
         (Phase::Transfer, None) => "switching",
-        (Phase::Transfer, _) => "copying",
+        (Phase::PreCopy | Phase::Transfer, _) => "copying",
         (Phase::Switched, _) => "finishing",
     }
 }

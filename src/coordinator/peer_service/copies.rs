@@ -5,7 +5,6 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::request::placement;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::domain::ring_config::Phase;
 use crate::dynamo::message::data;
 use crate::peer::listener::Responder;
 use crate::replica::serve::Terms;
@@ -133,7 +132,7 @@ fn serve(
     let view = coordinator.view();
     // Other nodes may learn of the switch to the new ring first. If this node refused their reads, fallback nodes
     // without the data would count in its place.
-    let copies = view.phase == Phase::Transfer && !coordinator.peers.membership.is_complete(&view);
+    let copies = view.phase.is_copying() && !coordinator.peers.membership.is_complete(&view);
     let copies = copies && !is_broken(Mutation::ReadWhileCopying);
     let is_copying = |key: &StorageKey| placement::is_other_home(&view, key);
     let expanded: usize = requests.iter().filter_map(data::Request::expanded_bytes).sum();

@@ -17,7 +17,6 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{Partition, StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::domain::ring::Ring;
-use crate::domain::ring_config::Phase;
 use crate::dynamo::ledger::Absent;
 use crate::dynamo::message::operation::{MAJORITY_OF_HOMES, Operation};
 use crate::dynamo::quorum::latency::rank;
@@ -135,6 +134,12 @@ pub fn keeps_its_homes(view: &View, key: &StorageKey) -> bool {
         other.policies[database] == view.policies[database]
             && other.ring.homes(partition, n) == view.ring.homes(partition, n)
     })
+}
+
+/// Whether the nodes may disagree about which home nodes or policy serve the key's reads. A majority of one ring then
+/// decides nothing.
+pub fn is_switching(view: &View, key: &StorageKey) -> bool {
+    view.phase.is_near_switch() && !keeps_its_homes(view, key)
 }
 
 /// During a ring change, the partition's home nodes in the ring that takes only writes.
@@ -287,7 +292,7 @@ pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
     let is_dead_home = |candidate: &Candidate| {
         candidate.home && view.nodes[usize::from(candidate.node)].is_dead && !is_broken(Mutation::DeadHaveNoFallbacks)
     };
-    if view.phase == Phase::Transfer && !candidates.iter().any(is_dead_home) {
+    if view.phase.is_copying() && !candidates.iter().any(is_dead_home) {
         candidates.retain(|candidate| candidate.home || !candidate.other_home);
     }
     candidates
@@ -307,6 +312,7 @@ mod tests {
     use super::*;
     use crate::domain::causality::NodeId;
     use crate::domain::ring::{Ring, RingMember};
+    use crate::domain::ring_config::Phase;
     use crate::membership::view::Placement;
     use std::sync::Arc;
 

@@ -20,8 +20,7 @@
 //! | [`Plan::ReadThenWrite`] | is any other |
 
 use super::placement::{
-    Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, keeps_its_homes, policy,
-    reaches,
+    Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, is_switching, policy, reaches,
 };
 use crate::domain::policy::Policy;
 
@@ -190,7 +189,7 @@ pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
     policy.r == 2
         && policy.n <= 3
         && policy.quorums_overlap()
-        && keeps_its_homes(view, &operation.key)
+        && !is_switching(view, &operation.key)
         && (kind.is_read() || is_unconditional_write(kind))
         && (matches!(kind, OperationKind::Put(_))
             || kind.updates().is_some()

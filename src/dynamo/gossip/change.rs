@@ -9,6 +9,11 @@
 //!                      +--+---> stable, if all requests are withdrawn
 //! ```
 //!
+//! A transfer runs twice, as in the live migration of a virtual machine. The *pre-copy* moves nearly all the data, while
+//! [drafts](crate::dynamo::quorum::draft) are decided by the old ring alone and reach the new one afterwards. Nothing
+//! relies on that pass. It is followed by the phase `transfer`, to which the rules below apply in full, and which only
+//! has to compare the data (rule 11). A new target leads back to the pre-copy.
+//!
 //! # Contract
 //! [`next`] is a pure function, so all voters with the same facts compute the same result. That result is only a
 //! proposal: nodes act on it after a vote ([`super::vote`]) has decided it. If the change cannot proceed yet,
@@ -119,6 +124,8 @@ pub struct Facts<'a> {
     pub ring: &'a Ring,
     /// Dead nodes whose removal an operator has forced, without waiting for other nodes and despite any data loss.
     pub forced: &'a BTreeSet<NodeId>,
+    /// Whether all nodes understand [`Phase::PreCopy`].
+    pub may_pre_copy: bool,
 }
 
 /// Why nothing is proposed.
@@ -147,7 +154,12 @@ pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
     }
     if present.phase != Phase::Switched {
         following.other = facts.target(&following.removed);
-        following.phase = if following.other.is_some() { Phase::Transfer } else { Phase::Stable };
+        let is_last_pass = present.phase == Phase::Transfer && following.other == present.other;
+        following.phase = match following.other {
+            None => Phase::Stable,
+            Some(_) if facts.may_pre_copy && !is_last_pass => Phase::PreCopy,
+            Some(_) => Phase::Transfer,
+        };
     }
     let has_changed = (following.phase, &following.other) != (present.phase, &present.other);
     if !dead.is_empty() || has_changed {
@@ -158,6 +170,7 @@ pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
     }
     let stepped = match present.phase {
         Phase::Stable => facts.remove_drained_nodes(following),
+        Phase::PreCopy => facts.all_have_copied().map(|()| Configuration { phase: Phase::Transfer, ..following }),
         Phase::Transfer => facts.switch(following),
         Phase::Switched => facts.finish(following),
     };
@@ -225,11 +238,7 @@ impl Facts<'_> {
 
     /// Switches reads to the new ring, once all nodes have acknowledged the transfer phase and finished copying.
     fn switch(&self, mut following: Configuration) -> Result<Configuration, Waiting> {
-        self.all_know()?;
-        let copying = self.unconfirmed(&following.removed, |report| report.progress.complete);
-        if !copying.is_empty() {
-            return Err(Waiting::ToCopy(copying));
-        }
+        self.all_have_copied()?;
         if let Some(other) = &mut following.other {
             std::mem::swap(&mut following.ring, other);
         }
@@ -241,6 +250,12 @@ impl Facts<'_> {
     fn finish(&self, following: Configuration) -> Result<Configuration, Waiting> {
         self.all_know()?;
         Ok(Configuration { phase: Phase::Stable, other: None, ..following })
+    }
+
+    fn all_have_copied(&self) -> Result<(), Waiting> {
+        self.all_know()?;
+        let copying = self.unconfirmed(&self.configuration.removed, |report| report.progress.complete);
+        if copying.is_empty() { Ok(()) } else { Err(Waiting::ToCopy(copying)) }
     }
 
     fn all_know(&self) -> Result<(), Waiting> {

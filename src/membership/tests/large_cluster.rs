@@ -47,7 +47,7 @@ fn step(state: &ClusterState) -> Configuration {
     let (desired_state, ring, forced) =
         (&state.desired_state, &Ring::new(&[], state.founded().unwrap()), &BTreeSet::new());
     let (configuration, members, reports) = (&configuration, &members, &reports);
-    next(Facts { configuration, desired_state, members, reports, ring, forced }).unwrap()
+    next(Facts { configuration, desired_state, members, reports, ring, forced, may_pre_copy: true }).unwrap()
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn each_step_of_a_ring_change_is_sent_as_a_small_patch() {
     let id = *id;
     state.desired_state.place(id, RequestedPosition::Own { zone: String::new(), weight: 2 });
     assert_small_patch(&before, &state, "the requested change");
-    for phase in [Phase::Transfer, Phase::Switched, Phase::Stable] {
+    for phase in [Phase::PreCopy, Phase::Transfer, Phase::Switched, Phase::Stable] {
         let before = state.clone();
         let configuration = step(&state);
         assert_eq!(configuration.phase, phase);

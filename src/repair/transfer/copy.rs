@@ -1,6 +1,6 @@
 //! Copies partitions to this node, by driving [`crate::dynamo::transfer::Transfer`].
 
-use super::ctx::{AGAIN, Ctx};
+use super::ctx::{AGAIN, Ctx, Pass};
 use super::stale;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -60,6 +60,11 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         planned
     };
     let mut transfer = Transfer::new(SETTINGS, planned.into());
+    let previous = ctx.copied.lock().take();
+    if previous.is_some_and(|pass| pass.version + 1 == ctx.version && pass.shares == *transfer.shares()) {
+        // The stale copies are gone, and looking for them again would ask the old home nodes about every key.
+        transfer.skip_streams();
+    }
     progress.partitions = partitions(transfer.shares());
     progress.complete = transfer.is_complete();
     ctx.membership.report(progress.clone());
@@ -116,6 +121,7 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         ctx.membership.report(progress.clone());
         tokio::time::sleep(AGAIN).await;
     }
+    *ctx.copied.lock() = Some(Pass { version: ctx.version, shares: transfer.shares().clone() });
     ctx.was_complete.store(true, Ordering::Relaxed);
     (progress.complete, progress.trouble) = (true, String::new());
     let seconds = begun.elapsed().as_secs_f32();

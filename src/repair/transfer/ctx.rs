@@ -1,10 +1,12 @@
 //! The context that the steps of one ring change share.
 
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::dynamo::transfer::Share;
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
+use parking_lot::Mutex;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +23,14 @@ pub(super) struct Ctx {
     pub(super) version: u64,
     /// Whether this node has finished copying for any version in this incarnation.
     pub(super) was_complete: Arc<std::sync::atomic::AtomicBool>,
+    /// The last pass that this node has completed, until the next one starts.
+    pub(super) copied: Arc<Mutex<Option<Pass>>>,
+}
+
+/// The shares that a node has copied under one version.
+pub(super) struct Pass {
+    pub(super) version: u64,
+    pub(super) shares: Arc<[Share]>,
 }
 
 impl Ctx {

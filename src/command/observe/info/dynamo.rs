@@ -62,7 +62,7 @@ section! {
             "Version of the ring; it is the same on all nodes except during a change."),
     "ring_phase": match view.phase {
         Phase::Stable => "stable",
-        Phase::Transfer => "transfer",
+        Phase::PreCopy | Phase::Transfer => "transfer",
         Phase::Switched => "switched",
     },
     "ring_change_blocked": u8::from(margins::is_change_blocked(&view, &server.coordinator.membership().change()))

@@ -5,7 +5,7 @@ use crate::coordinator::draft_gate::OpenKey;
 use crate::coordinator::ledger::{Ticket, record};
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
-use crate::coordinator::request::placement::policy;
+use crate::coordinator::request::placement::{keeps_its_homes, policy};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -192,12 +192,14 @@ impl Proposal {
 
     /// Acts on a vote, or on the result of this node's commit. `at` is the proposal's position in its round.
     pub fn advance(&mut self, (coordinator, view): (&Coordinator, &View), at: u32, actions: &mut Actions, now_ms: u64) {
+        // The home nodes of the next ring do not vote. They get the draft as an ordinary write, like distant nodes.
+        let is_moving = !keeps_its_homes(view, &self.key);
         if self.open.is_some() {
             let Some(decision) = self.votes.decision(self.effect).or(self.last_resort) else { return };
             self.close((coordinator, view), decision, at, actions, now_ms);
             self.offer.discard();
-            // The round lasts until the slowest peer has responded, and only other regions need the base after this.
-            self.offer.record.take_if(|_| !view.has_regions());
+            // The round lasts until the slowest peer has responded, and only those nodes need the base after this.
+            self.offer.record.take_if(|_| !view.has_regions() && !is_moving);
         }
         let acknowledged = self.votes.count(Vote::Accepted) + u8::from(self.is_stored == Some(true));
         // With DW 1, only this node fsyncs the draft.
@@ -208,16 +210,17 @@ impl Proposal {
             actions.replies.succeed(std::mem::take(&mut self.operations));
         }
         let copies = view.policies[usize::from(self.key.database())].n;
-        if acknowledged == copies || self.votes.count(Vote::Pending) > 0 {
+        if (acknowledged == copies && !is_moving) || self.votes.count(Vote::Pending) > 0 {
             return;
         }
         if self.is_stored == Some(false) {
             self.fail((coordinator, view), actions);
         } else if let Some(state) = self.offer.state.take_if(|_| self.is_stored.is_some()) {
             let is_unchecked = self.effect == Effect::Overwrites && self.votes.count(Vote::Accepted) == 0;
-            // Distant nodes usually get no offer, so lacking the draft does not mean that they lack its base.
-            let may_patch =
-                view.has_regions() && self.effect != Effect::Overwrites && self.votes.count(Vote::Refused) == 0;
+            // A node that got no offer probably has the draft's base.
+            let may_patch = (view.has_regions() || is_moving)
+                && self.effect != Effect::Overwrites
+                && self.votes.count(Vote::Refused) == 0;
             let write = Unreplicated {
                 key: self.key.clone(),
                 state,

@@ -47,13 +47,15 @@ struct Table {
     members: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, ChangeReport>,
     forced: BTreeSet<NodeId>,
+    may_pre_copy: bool,
 }
 
 impl Table {
     fn new(nodes: &[u8]) -> Table {
         let members = nodes.iter().map(|n| id(*n)).collect();
         let (desired_state, reports, forced) = Default::default();
-        let mut table = Table { configuration: first(nodes), desired_state, members, reports, forced };
+        let mut table =
+            Table { configuration: first(nodes), desired_state, members, reports, forced, may_pre_copy: false };
         table.all_say(true, false);
         table
     }
@@ -76,6 +78,7 @@ impl Table {
             reports: &self.reports,
             ring: &ring_of(&self.configuration),
             forced: &self.forced,
+            may_pre_copy: self.may_pre_copy,
         })
     }
 
@@ -102,6 +105,31 @@ impl Table {
         self.desired_state.place(id(n), own(1));
         self.says(n, true, false, true);
     }
+}
+
+#[test]
+fn reads_switch_only_after_a_transfer_has_followed_the_pre_copy() {
+    let mut table = Table { may_pre_copy: true, ..Table::new(&[1, 2, 3]) };
+    for newcomer in [4, 5] {
+        table.join(newcomer);
+        for phase in [Phase::PreCopy, Phase::Transfer] {
+            assert_eq!(table.advance(), phase);
+            assert!(matches!(table.next(), Err(Waiting::ToKnow(_))));
+            table.all_say(true, false);
+            assert!(matches!(table.next(), Err(Waiting::ToCopy(_))));
+            table.all_say(true, true);
+        }
+    }
+    assert_eq!(table.advance(), Phase::Switched);
+}
+
+#[test]
+fn a_node_of_the_previous_release_ends_the_pre_copy() {
+    let mut table = Table { may_pre_copy: true, ..Table::new(&[1, 2, 3]) };
+    table.join(4);
+    assert_eq!(table.advance(), Phase::PreCopy);
+    table.may_pre_copy = false;
+    assert_eq!(table.advance(), Phase::Transfer);
 }
 
 #[test]
