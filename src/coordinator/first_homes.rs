@@ -8,8 +8,9 @@
 //!   waiting to take over. It [resumes](FirstHomes::resume) before it writes.
 
 mod executor;
+mod rivals;
 
-use super::request::placement::{has_learners, homes, other_homes, policy, unrelated_outages};
+use super::request::placement::{has_learners, homes, policy, unrelated_outages};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
@@ -25,6 +26,7 @@ use crate::replica::Replica;
 use crate::runtime::env::{random_u64, spawn};
 use crate::util::codec::body::Body;
 use parking_lot::Mutex;
+use rivals::rivals;
 use smallvec::SmallVec;
 use std::pin::pin;
 use std::sync::Arc;
@@ -110,7 +112,8 @@ impl FirstHomes {
     /// Starts without leases. Call [`FirstHomes::set_timeout_ms`] next.
     pub(super) fn new(membership: Arc<Membership>, replica: Arc<Replica>) -> Arc<FirstHomes> {
         let view = membership.view();
-        let leases = Leases::new(view.own().tag, view.own().incarnation, Duration::ZERO);
+        let mut leases = Leases::new(view.own().tag, view.own().incarnation, Duration::ZERO);
+        leases.set_ring_voted(view.version > 0);
         let state = State {
             leases,
             configuration: view.configuration.clone(),
@@ -140,6 +143,7 @@ impl FirstHomes {
         self: &Arc<Self>,
         operations: &[Operation],
         avoid: &[NodeTag],
+        holds_locks: bool,
         deadline: Instant,
     ) -> Assignment {
         if !operations.iter().any(|operation| operation.kind.needs_first_home())
@@ -152,7 +156,7 @@ impl FirstHomes {
         loop {
             let changed = self.changed.notified();
             let cannot_wait = now - started >= deadline.saturating_duration_since(started) / 2;
-            if let Some(assignment) = self.try_assign(operations, avoid, now, cannot_wait) {
+            if let Some(assignment) = self.try_assign(operations, avoid, holds_locks, now, cannot_wait) {
                 return assignment;
             }
             // The timeout repeats refused probes, and notices changes in the membership.
@@ -165,6 +169,7 @@ impl FirstHomes {
         self: &Arc<Self>,
         operations: &[Operation],
         avoid: &[NodeTag],
+        holds_locks: bool,
         now: Instant,
         cannot_wait: bool,
     ) -> Option<Assignment> {
@@ -179,18 +184,18 @@ impl FirstHomes {
                 continue;
             }
             let mut homes: SmallVec<[Home; 5]> = homes(&view, key, policy.n).map(home).collect();
-            let others = other_homes(&view, view.ring.partitions().of(key.token()), key.database());
-            let mut others: SmallVec<[Home; 5]> = others.unwrap_or_default().iter().copied().map(home).collect();
+            let mut others =
+                rivals(&view, operation, holds_locks).map(|nodes| Vec::from_iter(nodes.iter().copied().map(home)));
             if has_learners(&view, key, policy) {
                 // Each region has its own first home. Without one, the write is forwarded to another region.
                 homes.retain(|home| !home.is_distant);
-                others.retain(|home| !home.is_distant);
+                others.iter_mut().for_each(|others| others.retain(|home| !home.is_distant));
             }
             if !policy.uses_majorities() {
                 // Only the leases order such writes.
                 homes.iter_mut().for_each(|home| home.is_lagging = false);
             }
-            match state.leases.choose(&homes, &others, now, cannot_wait) {
+            match state.leases.choose(&homes, others.as_deref(), now, cannot_wait) {
                 Choice::At(node) => {
                     assignment.keys.entry((key.token(), key.database())).or_insert(node);
                     writes_here |= node == view.own().tag;
@@ -372,6 +377,7 @@ impl FirstHomes {
         let view = self.membership.view();
         if !Arc::ptr_eq(&state.configuration, &view.configuration) {
             (state.configuration, state.ring) = (view.configuration.clone(), view.configuration.digest());
+            state.leases.set_ring_voted(view.version > 0);
             state.leases.retain(|tag| view.index_of_tag(tag).is_some());
         }
         state.has_returned =

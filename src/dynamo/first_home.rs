@@ -9,6 +9,8 @@
 //! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.
 //! - A node that is unreachable, or silent for the timeout, is skipped. Two nodes may then try to write a key, and a
 //!   majority [decides](super::quorum::draft) which of them succeeds.
+//! - A lease outlasts the steps of a ring change, which nodes save at different times. Two nodes need the same ring
+//!   only for a write that names *rivals*, and while a new cluster changes its ring without votes.
 //! - Leases are requested on demand, and renewed only while they are likely to be used again. An idle cluster
 //!   sends no probes.
 //! - The probes also find slow nodes (`slow_peers`), which then report themselves as unavailable (`step_back`). Only the
@@ -126,8 +128,11 @@ struct Lease {
 #[derive(Debug, Default)]
 struct Peer {
     status: Option<Status>,
-    /// Valid only for the current statuses of both nodes; cleared when either changes.
+    /// Cleared when either node's availability or incarnation changes.
     lease: Option<Lease>,
+    /// Whether the latest lease also holds for moving keys. Cleared when either node's status changes.
+    shares_ring: bool,
+    is_ring_voted: bool,
     renewal: Renewal,
     feedback: Feedback,
     /// When the outstanding probe was sent, this node's serial at that time, and the duration of the requested lease.
@@ -152,6 +157,8 @@ struct Peer {
     was_skipped: bool,
     /// The peer gets no lease while writes of an earlier generation are running.
     needs_generation: Generation,
+    /// Its lease does not cover moving keys while writes from before this generation are running.
+    ring_generation: Generation,
     /// A peer that is [connecting](Home::is_connecting) is not skipped before this time.
     connects_by: Duration,
     is_distant: bool,
@@ -165,6 +172,9 @@ struct Peer {
 pub struct Leases {
     me: NodeTag,
     status: Status,
+    /// The serial of the status in which this node's availability last changed.
+    availability_serial: u64,
+    is_ring_voted: bool,
     timeout: Duration,
     peers: BTreeMap<NodeTag, Peer>,
     generation: Generation,
@@ -186,6 +196,8 @@ impl Leases {
         Leases {
             me,
             status: Status { incarnation, ..Status::default() },
+            availability_serial: 0,
+            is_ring_voted: false,
             timeout,
             peers: BTreeMap::new(),
             generation: 0,
@@ -210,6 +222,11 @@ impl Leases {
         self.peer(tag, now).round_trip = round_trip;
     }
 
+    /// Sets whether a vote has decided this node's ring. The rules of a ring change then limit how rings can differ.
+    pub fn set_ring_voted(&mut self, is_voted: bool) {
+        self.is_ring_voted = is_voted;
+    }
+
     /// Forgets the nodes that are no longer members.
     pub fn retain(&mut self, is_member: impl Fn(NodeTag) -> bool) {
         self.peers.retain(|tag, _| is_member(*tag));
@@ -222,25 +239,36 @@ impl Leases {
         if (self.status.ring, self.status.is_available) == (ring, is_available) {
             return;
         }
+        let keeps_leases = self.status.is_available == is_available;
         self.status = Status { serial: self.status.serial + 1, ring, is_available, ..self.status };
         self.generation += 1;
+        for peer in self.peers.values_mut() {
+            (peer.shares_ring, peer.ring_generation) = (false, self.generation);
+        }
+        if keeps_leases {
+            return;
+        }
+        self.availability_serial = self.status.serial;
         for peer in self.peers.values_mut() {
             (peer.lease, peer.needs_generation, peer.waived_until) = (None, self.generation, Duration::ZERO);
         }
     }
 
-    /// Chooses the first home among `homes`, which are in preference order. `other_homes` are the key's home nodes in
-    /// the other ring during a ring change. A caller that `cannot_wait` any longer never gets [`Choice::Wait`].
-    pub fn choose(&mut self, homes: &[Home], other_homes: &[Home], now: Duration, cannot_wait: bool) -> Choice {
+    /// Chooses the first home among `homes`, which are in preference order. If the key is switching rings and only the
+    /// leases order the write, `rivals` are its home nodes in the other ring.
+    /// A caller that `cannot_wait` any longer never gets [`Choice::Wait`].
+    pub fn choose(&mut self, homes: &[Home], rivals: Option<&[Home]>, now: Duration, cannot_wait: bool) -> Choice {
+        let (is_moving, other_homes) = (rivals.is_some(), rivals.unwrap_or_default());
         let (mut first, mut standby, mut lacks_lease) = (None, None, false);
         let has_local_majority = || 2 * homes.iter().filter(|home| home.is_near()).count() > homes.len();
         for home in homes {
-            match self.lease_state(home, now) {
+            match self.lease_state_for(home, is_moving, now) {
                 LeaseState::Skipped => {}
                 state
                     if !home.is_near()
                         && first == Some(Choice::At(self.me))
                         && now < self.peer(home.tag, now).waived_until
+                        && (self.peer(home.tag, now).shares_ring || (self.is_ring_voted && !is_moving))
                         && has_local_majority() =>
                 {
                     self.peer(home.tag, now).was_skipped |= state.lacks_lease();
@@ -259,14 +287,14 @@ impl Leases {
         let mut choice = first.or(standby).unwrap_or(Choice::Anywhere);
         if choice == Choice::At(self.me) {
             for home in other_homes {
-                lacks_lease |= self.lease_state(home, now).lacks_lease();
+                lacks_lease |= self.lease_state_for(home, is_moving, now).lacks_lease();
             }
             choice = if lacks_lease { Choice::Wait } else { choice };
         }
         let (me, waived_until) = (self.me, now + self.timeout);
         for home in homes.iter().chain(other_homes).filter(|home| home.tag != me) {
             match choice {
-                Choice::Wait if cannot_wait && self.lease_state(home, now).may_block() => {
+                Choice::Wait if cannot_wait && self.lease_state_for(home, is_moving, now).may_block() => {
                     let peer = self.peer(home.tag, now);
                     (peer.is_overruled, peer.connects_by) = (true, now);
                 }
@@ -288,7 +316,7 @@ impl Leases {
                 self.taken_over.push(home.tag);
             }
         }
-        if choice == Choice::Wait && cannot_wait { self.choose(homes, other_homes, now, false) } else { choice }
+        if choice == Choice::Wait && cannot_wait { self.choose(homes, rivals, now, false) } else { choice }
     }
 
     /// Whether a peer has left its latest probe unanswered for the timeout. This starts no probe.
@@ -456,8 +484,16 @@ impl Leases {
             is_slow: self.slow_peers.contains(from),
             was_skipped: self.peer(from, now).was_skipped,
         };
-        if !is_current || is_silent || !is_reachable || probe.status.ring != self.status.ring {
-            return ProbeReply { status: self.status, is_granted: false, feedback, cannot_call: self.cannot_call() };
+        let refusal = ProbeReply {
+            status: self.status,
+            feedback,
+            cannot_call: self.cannot_call(),
+            is_ring_voted: self.is_ring_voted,
+            ..ProbeReply::default()
+        };
+        let is_same_ring = probe.status.ring == self.status.ring;
+        if !is_current || is_silent || !is_reachable || (!is_same_ring && self.peer(from, now).is_overruled) {
+            return refusal;
         }
         if std::mem::take(&mut self.peer(from, now).was_skipped) {
             self.start_generation(from, now);
@@ -466,8 +502,10 @@ impl Leases {
         let peer = self.peer(from, now);
         (peer.waited, peer.is_overruled) = (Duration::ZERO, false);
         peer.promised = Duration::from_millis(probe.lease_ms);
-        let is_granted = oldest.is_none_or(|oldest| oldest >= peer.needs_generation);
-        ProbeReply { status: self.status, is_granted, feedback, cannot_call: self.cannot_call() }
+        let has_reached = |generation| oldest.is_none_or(|oldest| oldest >= generation);
+        let grants_unmoved_keys = has_reached(peer.needs_generation);
+        let is_granted = grants_unmoved_keys && is_same_ring && has_reached(peer.ring_generation);
+        ProbeReply { is_granted, grants_unmoved_keys, ..refusal }
     }
 
     /// Adds to the time that a probe has waited. The driver reports only time during which this node was running, so
@@ -482,19 +520,21 @@ impl Leases {
     /// Ends a probe; `None` if it failed.
     pub fn answered(&mut self, from: NodeTag, reply: Option<ProbeReply>, now: Duration) {
         let is_current = reply.is_some_and(|reply| self.learn(from, reply.status, now));
-        let own = self.status;
+        let (own, availability_serial) = (self.status, self.availability_serial);
         let peer = self.peer(from, now);
         let Some((sent_at, serial, timeout)) = peer.probe.take() else { return };
         (peer.probed_at, peer.waited, peer.connects_by) = (Some(now), Duration::ZERO, now);
         peer.unanswered_for = Duration::ZERO;
-        let Some(ProbeReply { status, is_granted, feedback, .. }) = reply else {
+        let Some(reply @ ProbeReply { status, feedback, .. }) = reply else {
             (peer.is_silent, peer.lease) = (true, None);
             return;
         };
-        peer.feedback = feedback;
+        (peer.feedback, peer.is_ring_voted) = (feedback, reply.is_ring_voted);
+        let is_granted = reply.is_granted || reply.grants_unmoved_keys;
         let was_interrupted =
             peer.lease.take_if(|lease| lease.is_granted && (feedback.was_skipped || !is_granted)).is_some();
-        if is_current && serial == own.serial && status.ring == own.ring && now < sent_at + timeout {
+        if is_current && serial >= availability_serial && now < sent_at + timeout {
+            peer.shares_ring = serial == own.serial && status.ring == own.ring && reply.is_granted == is_granted;
             peer.lease = Some(Lease {
                 requested_at: sent_at,
                 until: sent_at + timeout,
@@ -502,8 +542,8 @@ impl Leases {
                 is_granted,
             });
             peer.is_silent = false;
-            peer.is_overruled &= !is_granted;
-            peer.is_taken_over &= !is_granted;
+            peer.is_overruled &= !reply.is_granted;
+            peer.is_taken_over &= !is_granted || peer.is_overruled;
             self.one_way.reached(from, now);
         }
         self.generation += u64::from(was_interrupted);
@@ -522,12 +562,16 @@ impl Leases {
     }
 
     fn lease_state(&mut self, home: &Home, now: Duration) -> LeaseState {
+        self.lease_state_for(home, false, now)
+    }
+
+    fn lease_state_for(&mut self, home: &Home, is_moving: bool, now: Duration) -> LeaseState {
         if home.tag == self.me {
             let known = LeaseState::Known { is_available: self.status.is_available, is_granted: true };
             return if home.is_reachable { known } else { LeaseState::Skipped };
         }
         // A request renews a lease only if the background renewal is late.
-        let renew_after = self.timeout / 3;
+        let (renew_after, is_ring_voted) = (self.timeout / 3, self.is_ring_voted);
         self.in_use_until = now + IN_USE_FOR;
         let peer = self.keep_renewing(home.tag, now);
         if !home.is_reachable {
@@ -539,7 +583,8 @@ impl Leases {
         }
         // If a node has announced that it is stopping, a status that still shows it as available is out of date.
         let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));
-        let state = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
+        let covers_key = peer.shares_ring || (!is_moving && (is_ring_voted || peer.is_ring_voted));
+        let state = match status.zip(peer.lease.filter(|lease| covers_key && now < lease.until)) {
             _ if peer.is_silent || peer.is_overruled => LeaseState::Skipped,
             Some((status, lease)) if status.is_available && lease.is_granted && now >= lease.overdue_at => {
                 LeaseState::Overdue
@@ -562,7 +607,18 @@ impl Leases {
         if peer.status.is_some_and(|known| known.incarnation == status.incarnation && known.serial > status.serial) {
             return false;
         }
-        if peer.status.replace(status) != Some(status) {
+        let known = peer.status.replace(status);
+        if known == Some(status) {
+            return true;
+        }
+        peer.shares_ring = false;
+        if known.is_some_and(|known| {
+            known.ring != status.ring
+                && (known.incarnation, known.is_available) == (status.incarnation, status.is_available)
+        }) {
+            self.generation += 1;
+            self.peer(from, now).ring_generation = self.generation;
+        } else {
             peer.lease = None;
             self.start_generation(from, now);
         }

@@ -178,7 +178,7 @@ fn needs_transaction(operation: &Operation, policy: Policy, majority: MajorityFa
 }
 
 /// Whether an operation is a Redis write without a condition, which neither a draft nor a transaction would check.
-pub(super) fn is_unconditional_write(kind: &OperationKind) -> bool {
+pub fn is_unconditional_write(kind: &OperationKind) -> bool {
     kind.needs_first_home() && !matches!(kind, OperationKind::Edit(edit) if edit.seen.is_some())
 }
 

@@ -93,9 +93,10 @@ impl<'a> Rounds<'a> {
             }
         }
         let (forwarding, mut first_homes) = match self.forwarding {
-            Some(forwarding) => {
-                (forwarding, coordinator.first_homes.assign(&operations, &self.not_writing, self.deadline).await)
-            }
+            Some(forwarding) => (
+                forwarding,
+                coordinator.first_homes.assign(&operations, &self.not_writing, caller.holds_locks, self.deadline).await,
+            ),
             None => (Forwarding::Never, Assignment::default()),
         };
         // A forwarded operation waits at its first home.

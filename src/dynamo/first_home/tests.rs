@@ -1,11 +1,15 @@
 //! Runs three lease machines over a network with random delays, and checks that at most one writes at a time.
 
 use super::*;
+use crate::domain::ring_config::Phase;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const TIMEOUT: Duration = Duration::from_millis(200);
 const STEP: Duration = Duration::from_millis(1);
+
+/// The phases through which voted rings cycle.
+const PHASES: [Phase; 4] = [Phase::Switched, Phase::Stable, Phase::PreCopy, Phase::Transfer];
 
 enum Message {
     Probe(Probe),
@@ -18,7 +22,7 @@ struct World {
     /// The minimum delay of a message.
     latency: Duration,
     nodes: Vec<Leases>,
-    /// Each node's ring. Ring `r` puts node `r % 3` first.
+    /// Each node's ring. Ring `r` puts node `r % 3` first, but voted rings change the order only at a switch.
     rings: [u64; 3],
     available: [bool; 3],
     stopped: Option<usize>,
@@ -49,14 +53,26 @@ impl World {
         }
     }
 
+    fn with_voted_ring(seed: u64) -> World {
+        let mut world = World { rings: [1; 3], ..World::new(seed) };
+        world.nodes.iter_mut().for_each(|leases| leases.set_ring_voted(true));
+        world
+    }
+
     fn send(&mut self, from: usize, to: usize, message: Message) {
         let delay = STEP * self.random.random_range(0..3u32) * self.random.random_range(0..4u32);
         self.messages.push((self.now + self.latency + delay, from, to, message));
     }
 
     fn choose(&mut self, node: usize, cannot_wait: bool) -> Choice {
+        let (first, is_moving) = match self.rings[node] as usize {
+            ring if self.nodes[node].is_ring_voted => {
+                (ring / PHASES.len(), PHASES[ring % PHASES.len()].is_near_switch())
+            }
+            ring => (ring, false),
+        };
         let home = |at| Home {
-            tag: tag((self.rings[node] as usize + at) % 3),
+            tag: tag((first + at) % 3),
             is_reachable: true,
             is_connecting: false,
             is_distant: false,
@@ -65,7 +81,7 @@ impl World {
         };
         let homes = [0, 1, 2].map(home);
         self.nodes[node].observe(self.rings[node], self.available[node]);
-        let choice = self.nodes[node].choose(&homes, &[], self.now, cannot_wait);
+        let choice = self.nodes[node].choose(&homes, is_moving.then_some(&homes[..]), self.now, cannot_wait);
         if choice == Choice::At(tag(node)) {
             assert!(self.writes.iter().all(|write| write.1 == node), "two nodes write at {:?}", self.now);
             let until = self.now + STEP * self.random.random_range(1..40u32);
@@ -132,6 +148,41 @@ fn one_node_writes_at_a_time_while_rings_and_availability_change() {
             world.step();
         }
         assert!(world.started.iter().all(|count| *count > 0), "seed {seed}: {:?}", world.started);
+    }
+}
+
+#[test]
+fn one_node_writes_at_a_time_while_leases_outlast_voted_ring_changes() {
+    for seed in 0..20 {
+        let (mut world, mut all_know_at) = (World::with_voted_ring(seed), Duration::ZERO);
+        for _ in 0..10_000 {
+            let (node, newest) = (world.random.random_range(0..3usize), world.rings.into_iter().max().unwrap());
+            if world.rings != [newest; 3] {
+                // The next step waits for the writes of earlier versions.
+                all_know_at = world.writes.iter().map(|write| write.0).fold(world.now, Duration::max);
+            }
+            match world.random.random_range(0..400u32) {
+                0..20 if world.now > all_know_at => world.rings[node] = newest + 1,
+                20..22 => world.available[node] ^= true,
+                22..40 => world.rings[node] = newest,
+                _ => drop(world.choose(node, false)),
+            }
+            world.step();
+        }
+        assert!(world.rings[0] > 12 && world.started.iter().all(|count| *count > 0), "seed {seed}");
+    }
+}
+
+#[test]
+fn no_write_waits_for_a_node_that_is_slow_to_save_a_ring() {
+    for rings in [[2, 2, 1], [1, 2, 2]] {
+        let mut world = World::with_voted_ring(0);
+        world.settle(0);
+        world.rings = rings;
+        for _ in 0..1_000 {
+            assert_eq!(world.choose(0, false), Choice::At(tag(0)));
+            world.step();
+        }
     }
 }
 
@@ -233,16 +284,11 @@ fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
         is_lagging: false,
         is_leaving: false,
     });
-    let refusal = ProbeReply {
-        status: Status { is_available: true, ..Status::default() },
-        is_granted: false,
-        feedback: Feedback::default(),
-        cannot_call: false,
-    };
+    let refusal = ProbeReply { status: Status { is_available: true, ..Status::default() }, ..ProbeReply::default() };
     for (ms, cannot_wait, expected) in
         [(0, false, Choice::Wait), (500, true, Choice::At(tag(0))), (501, false, Choice::At(tag(0)))]
     {
-        assert_eq!(leases.choose(&homes, &[], STEP * ms, cannot_wait), expected, "at {ms} ms");
+        assert_eq!(leases.choose(&homes, None, STEP * ms, cannot_wait), expected, "at {ms} ms");
         leases.answered(tag(1), Some(refusal), STEP * ms);
     }
 }
@@ -260,10 +306,10 @@ fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
         is_leaving: false,
     });
     let killed = homes.map(|home| Home { is_connecting: false, ..home });
-    assert_eq!(leases.choose(&killed, &[], Duration::ZERO, false), Choice::At(tag(1)));
-    assert_eq!(leases.choose(&homes, &[], Duration::ZERO, false), Choice::Wait);
-    assert_eq!(leases.choose(&homes, &[], TIMEOUT, false), Choice::At(tag(1)));
-    assert_eq!(leases.choose(&homes[..1], &[], TIMEOUT, false), Choice::Anywhere);
+    assert_eq!(leases.choose(&killed, None, Duration::ZERO, false), Choice::At(tag(1)));
+    assert_eq!(leases.choose(&homes, None, Duration::ZERO, false), Choice::Wait);
+    assert_eq!(leases.choose(&homes, None, TIMEOUT, false), Choice::At(tag(1)));
+    assert_eq!(leases.choose(&homes[..1], None, TIMEOUT, false), Choice::Anywhere);
 }
 
 fn reachable_homes() -> [Home; 3] {

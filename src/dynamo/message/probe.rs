@@ -58,7 +58,7 @@ pub struct Probe {
 }
 
 /// The response to a [`Probe`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeReply {
     /// The responder's status.
     pub status: Status,
@@ -68,6 +68,10 @@ pub struct ProbeReply {
     pub feedback: Feedback,
     /// Whether the responder cannot call its peers, and so cannot finish the requests that were forwarded to it.
     pub cannot_call: bool,
+    /// Like `is_granted`, but only for the keys that both nodes place alike, even if their rings differ.
+    pub grants_unmoved_keys: bool,
+    /// Whether a vote has decided the responder's ring.
+    pub is_ring_voted: bool,
 }
 
 impl Probe {
@@ -90,7 +94,7 @@ impl ProbeReply {
 
     /// Reads a response.
     pub fn read(body: &[u8]) -> Option<ProbeReply> {
-        // Release 0.5 omits the last field.
-        postcard::from_bytes(body).or_else(|_| postcard::from_bytes(&[body, &[0]].concat())).ok()
+        // Release 0.5 omits the last three fields.
+        postcard::from_bytes(body).or_else(|_| postcard::from_bytes(&[body, &[0; 3]].concat())).ok()
     }
 }
