@@ -7,6 +7,7 @@
 mod clients;
 mod dead_nodes;
 mod queued_writes;
+mod stalls;
 mod transfers;
 
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};

@@ -105,3 +105,21 @@ fn a_snapshot_waits_for_the_recovery_of_a_half_applied_commit() {
     create(&mut connection);
     assert_eq!(names(&mut connection).len(), 2);
 }
+
+#[test]
+fn a_read_does_not_wait_behind_the_pages_of_a_snapshot() {
+    let (cluster, all) = (Cluster::start_linked(3, &[("request-timeout-ms", "60000")], 0), [0, 1, 2]);
+    let (mut backup, mut client) = (cluster.connect(0), cluster.connect(0));
+    (0..500).for_each(|number| drop(client.done(&format!("SET {number:x<1000} v"))));
+    create(&mut backup);
+    // Each peer's page of keys now takes ten seconds.
+    cluster.links().set_bandwidth(&all, &all, 50_000);
+    let before = cluster.links().bytes();
+    backup.send(&["DYN.SCAN", "0", "COUNT", "4096"]).unwrap();
+    wait::until("the pages are on their way", 60, || cluster.links().bytes() > before + 200_000);
+    assert_eq!(client.run("GET other"), Value::Nil);
+    let sent = cluster.links().bytes() - before;
+    assert!(sent < 700_000, "the read returned only after {sent} bytes");
+    cluster.links().set_bandwidth(&all, &all, 0);
+    assert_eq!(backup.receive().unwrap().items()[2].items().len(), 2 * 500);
+}
