@@ -110,7 +110,7 @@ fn a_snapshot_waits_for_the_recovery_of_a_half_applied_commit() {
 fn a_read_does_not_wait_behind_the_pages_of_a_snapshot() {
     let (cluster, all) = (Cluster::start_linked(3, &[("request-timeout-ms", "60000")], 0), [0, 1, 2]);
     let (mut backup, mut client) = (cluster.connect(0), cluster.connect(0));
-    (0..500).for_each(|number| drop(client.done(&format!("SET {number:x<1000} v"))));
+    (0..500).for_each(|number| drop(client.done(&format!("SET {number:x<900} v"))));
     create(&mut backup);
     // Each peer's page of keys now takes ten seconds.
     cluster.links().set_bandwidth(&all, &all, 50_000);

@@ -423,7 +423,15 @@ impl Model {
         let has_deaths = !actor.desired_state.deaths(configuration).is_empty();
         let ring = &if has_deaths { ring_of(configuration) } else { Ring::new(&[], Partitions::new(1).unwrap()) };
         let (desired_state, forced) = (&actor.desired_state, &BTreeSet::new());
-        let facts = Facts { configuration, desired_state, members: &members, reports: &reports, ring, forced };
+        let facts = Facts {
+            configuration,
+            desired_state,
+            members: &members,
+            reports: &reports,
+            ring,
+            forced,
+            may_pre_copy: true,
+        };
         if let Ok(following) = next(facts) {
             assert_eq!((following.version, following.before), (configuration.version + 1, configuration.digest()));
             assert_eq!(following.check(), Ok(()));

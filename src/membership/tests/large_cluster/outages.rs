@@ -156,7 +156,15 @@ impl World {
         let Node { known, reports, acceptor, .. } = &self.nodes[&by];
         let (configuration, desired_state) = (&known.state.configuration(), &known.state.desired_state);
         let (members, forced) = (&known.state.present().map(|member| member.id).collect(), &BTreeSet::new());
-        let due = next(Facts { configuration, desired_state, members, reports, ring: &self.ring, forced });
+        let due = next(Facts {
+            configuration,
+            desired_state,
+            members,
+            reports,
+            ring: &self.ring,
+            forced,
+            may_pre_copy: true,
+        });
         self.is_at_rest = due == Err(Waiting::Nothing);
         let Ok(following) = due else { return };
         let proposal = Proposal { configuration: following, desired_state: desired_state.clone() };
@@ -229,12 +237,12 @@ fn ring_changes_finish_and_idle_traffic_stays_low_while_three_of_300_nodes_are_d
     world.change(operator, |state| dead.iter().for_each(|id| state.desired_state.place(*id, RequestedPosition::Dead)));
     world.measure("forgetting three nodes", |world| world.is_at_rest);
     let state = world.agreed();
-    assert_eq!((state.configuration().version, state.members.len(), state.pruned.len()), (3, MEMBERS - 3, 3));
+    assert_eq!((state.configuration().version, state.members.len(), state.pruned.len()), (4, MEMBERS - 3, 3));
 
     let (heavier, position) = (world.up()[9], RequestedPosition::Own { zone: "z1".to_owned(), weight: 2 });
     world.change(heavier, |state| state.desired_state.place(heavier, position));
     let (seconds, _) = world.measure("changing a weight", |world| world.is_at_rest);
-    assert!(seconds <= 3 * (OUTAGE + 1), "each step waits for one outage at most");
+    assert!(seconds <= 4 * (OUTAGE + 1), "each step waits for one outage at most");
     let configuration = world.agreed().configuration();
     assert_eq!((configuration.phase, configuration.ring.position_of(&heavier).unwrap().weight), (Phase::Stable, 2));
 
