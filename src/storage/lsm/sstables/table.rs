@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 const TREE_ID: u64 = 0;
 
 /// A larger table gets a partitioned index, so that a read does not load all of it.
-const WHOLE_INDEX_BYTES: u64 = 8 << 20;
+const WHOLE_INDEX_BYTES: u64 = 1 << 20;
 
 /// The block cache for merges. It is small because each block is read once.
 const MERGE_CACHE_BYTES: u64 = 1 << 20;
