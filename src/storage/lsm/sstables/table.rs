@@ -47,6 +47,12 @@ impl Tier {
     fn filter_bits(self) -> f32 {
         if self == Tier::Small { 15.0 } else { 10.0 }
     }
+
+    /// Returns how much of the `budget` for pinned filters a new table may find in use. A quarter is reserved for small
+    /// runs, because a lookup probes many more of them.
+    fn filter_bytes_max(self, budget: u64) -> u64 {
+        if self == Tier::Small { budget } else { budget - budget / 4 }
+    }
 }
 
 /// An SSTable that is open.
@@ -258,7 +264,7 @@ impl TableFolder {
         if bytes > WHOLE_INDEX_BYTES {
             writer = writer.use_partitioned_index();
         }
-        if self.filter_bytes() >= self.filter_bytes_max {
+        if self.filter_bytes() >= tier.filter_bytes_max(self.filter_bytes_max) {
             writer = writer.use_partitioned_filter();
         }
         Ok(TableWriter { folder: self, writer: Some(writer), path, bytes: 0 })

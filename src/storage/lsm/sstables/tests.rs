@@ -119,6 +119,21 @@ fn bloom_filters_are_pinned_in_memory_up_to_the_cache_size() {
 }
 
 #[test]
+fn large_runs_leave_memory_for_the_filters_of_small_ones() {
+    use super::table::{TableFolder, Tier};
+    let directory = tempfile::tempdir().unwrap();
+    let folder = TableFolder::new(directory.path().to_owned(), 2_000, 100);
+    let write = |tier| {
+        let mut writer = folder.begin(0, tier).unwrap();
+        (0..100u32).for_each(|key| writer.add(key.to_be_bytes().into(), None).unwrap());
+        writer.finish().unwrap()
+    };
+    let _large = [Tier::Large; 20].map(write);
+    let (before, _small) = (folder.filter_bytes(), write(Tier::Small));
+    assert!(folder.filter_bytes() > before);
+}
+
+#[test]
 fn obsolete_tables_are_deleted_after_their_last_reader() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
