@@ -254,12 +254,16 @@ impl Worker {
         let (partition, to) = (&version.partitions[at], version.end_of(at));
         let runs = &partition.runs[..count];
         let is_oldest = count == partition.runs.len();
-        let entries = |run: &Run| -> Result<Entries, lsm_tree::Error> {
-            let tables = run.between(&partition.from, to).iter();
-            let read = tables.map(|table| self.tree.folder.read_for_merge(table, &partition.from, to));
-            Ok(Box::new(read.collect::<Result<Vec<_>, _>>()?.into_iter().flatten()))
+        // A run can have hundreds of tables, so each is opened only when the merge reaches it.
+        let entries = |run: &Run| -> Entries {
+            let tables = run.between(&partition.from, to).to_vec();
+            let (tree, from, to) = (self.tree.clone(), partition.from.clone(), to.map(Bytes::copy_from_slice));
+            Box::new(tables.into_iter().flat_map(move |table| {
+                let read = tree.folder.read_for_merge(&table, &from, to.as_deref());
+                read.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
+            }))
         };
-        let merge = Merge::new(runs.iter().map(entries).collect::<Result<_, _>>()?);
+        let merge = Merge::new(runs.iter().map(entries).collect());
         let bytes: u64 = runs.iter().map(|run| run.size.bytes).sum();
         let tier = if bytes < partition.bytes() / SMALL_SHARE { Tier::Small } else { Tier::Large };
         let mut writer = RunWriter::new(&self.tree, self.tree.settings.table_bytes, tier);
