@@ -22,7 +22,7 @@ pub(super) const MEMTABLE_BYTES: (u64, u64) = (24 * MIB, 128 * MIB);
 /// together they must leave memory for the row cache.
 pub(super) const MEMTABLE_SHARE: u64 = 6;
 
-/// The maximum size of an SSTable. A smaller memtable size lowers it.
+/// The maximum size of an SSTable. A smaller memtable size lowers it, except in large runs.
 pub(super) const TABLE_BYTES_MAX: u64 = 64 * MIB;
 
 /// A partition is split when it exceeds the size of this many SSTables.

@@ -45,6 +45,12 @@ const SPARE_BYTES: u64 = 32 << 20;
 /// A run is small if it has less than `1 / SMALL_SHARE` of its partition's bytes.
 const SMALL_SHARE: u64 = 16;
 
+/// A run that would need more tables than this gets larger ones, because every flush rewrites the list of all tables.
+const RUN_TABLES: u64 = 16;
+
+/// Tables grow only to this size, because a nearly full disk must still have room to rewrite one.
+const GROWN_TABLE_BYTES_MAX: u64 = 64 << 20;
+
 /// The number of entries between checks for whether a merge must stop.
 const ENTRIES_PER_CHECK: u64 = 1000;
 
@@ -266,7 +272,8 @@ impl Worker {
         let merge = Merge::new(runs.iter().map(entries).collect());
         let bytes: u64 = runs.iter().map(|run| run.size.bytes).sum();
         let tier = if bytes < partition.bytes() / SMALL_SHARE { Tier::Small } else { Tier::Large };
-        let mut writer = RunWriter::new(&self.tree, self.tree.settings.table_bytes, tier);
+        let table_bytes = (bytes.min(bytes_max) / RUN_TABLES).min(GROWN_TABLE_BYTES_MAX);
+        let mut writer = RunWriter::new(&self.tree, table_bytes.max(self.tree.settings.table_bytes), tier);
         let mut size = RunSize::default();
         let (mut looked, mut counted_bytes) = (Instant::now(), 0);
         for entry in merge {
