@@ -53,39 +53,31 @@ impl Replica {
         Ok(first)
     }
 
-    /// Deletes a database's records in a range, except those with a hint. Returns how many were deleted. Reads the
-    /// disk.
+    /// Deletes a database's records in the first page of a range, except those with a hint. Returns how many were
+    /// deleted, and the start of the next page, if there is one. Reads the disk.
     pub fn delete_strays(
         self: &std::sync::Arc<Self>,
         database: u8,
         from: &[u8],
         to: Option<&[u8]>,
-    ) -> Result<u64, StorageError> {
+    ) -> Result<(u64, Option<Bytes>), StorageError> {
         if !self.homes_with_orphans().is_empty() {
             // Some copies have lost their hints, and must stay until the rescan finds them.
             return Err(StorageError::Stopped);
         }
         self.store.commit_barrier()?;
-        let (mut next, mut deleted) = (Bytes::copy_from_slice(from), 0);
-        loop {
-            let mut keys = Vec::new();
-            self.store.scan_objects(&next, to, Skip::All, &mut |key, _| {
-                keys.push(Bytes::copy_from_slice(key));
-                if keys.len() < PAGE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            })?;
-            let Some(last) = keys.last().filter(|_| keys.len() == PAGE).cloned() else {
-                for key in keys {
-                    deleted += u64::from(self.delete_stray(database, key)?);
-                }
-                self.store.commit_barrier()?;
-                return Ok(deleted);
-            };
-            for key in keys {
-                deleted += u64::from(self.delete_stray(database, key)?);
-            }
-            // Appending a zero byte gives the smallest key after this one.
-            next = Bytes::from([&last[..], &[0]].concat());
+        let (mut keys, mut deleted) = (Vec::new(), 0);
+        self.store.scan_objects(from, to, Skip::All, &mut |key, _| {
+            keys.push(Bytes::copy_from_slice(key));
+            if keys.len() < PAGE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        // Appending a zero byte gives the smallest key after this one.
+        let next = keys.get(PAGE - 1).map(|last| Bytes::from([&last[..], &[0]].concat()));
+        for key in keys {
+            deleted += u64::from(self.delete_stray(database, key)?);
         }
+        self.store.commit_barrier()?;
+        Ok((deleted, next))
     }
 
     fn delete_stray(self: &std::sync::Arc<Self>, database: u8, name: Bytes) -> Result<bool, StorageError> {

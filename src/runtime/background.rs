@@ -2,7 +2,9 @@
 //!
 //! # Contract
 //! - The threads belong to a runtime of their own, because a thread passes its priority on to those that it starts.
-//! - They still get about a tenth of a contested core, so their work always finishes.
+//! - Work that takes the locks of the live store must keep the normal [`Priority`]. The kernel could otherwise suspend it
+//!   for a long time while a serving thread waits for one of them.
+//! - The threads still get about a tenth of a contested core, so their work always finishes.
 //! - Only Linux has priorities for threads. A simulation runs all this work like any other.
 
 use crate::runtime::env::{spawn_blocking, yield_to_ready};
@@ -33,22 +35,48 @@ static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
 thread_local! {
     /// Whether the [`movable`] task that this thread is polling has asked to be moved; `None` outside such a task.
     static WANTS_TO_MOVE: Cell<Option<bool>> = const { Cell::new(None) };
+    /// The CPU time of the moved task that this thread is polling, since its last call of [`take_cpu_time`].
+    static CPU_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// The priority of the thread that runs some blocking work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Priority {
+    /// For work on data that clients use too.
+    Normal,
+    /// For work on immutable data.
+    Low,
 }
 
 fn runtime() -> Option<&'static Runtime> {
     if is_simulated() { None } else { RUNTIME.as_ref() }
 }
 
-/// Runs blocking work, and also returns the CPU time that it has used.
-pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<(T, Duration), JoinError> {
-    let Some(runtime) = runtime() else { return spawn_blocking(|| (work(), Duration::ZERO)).await };
+fn measure<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
-    let measured = move || {
-        let (before, result) = (cpu_time(), work());
-        heap::end_job();
-        (result, cpu_time().saturating_sub(before))
+    let (before, result) = (cpu_time(), work());
+    (result, if is_simulated() { Duration::ZERO } else { cpu_time().saturating_sub(before) })
+}
+
+/// Runs blocking work, and also returns the CPU time that it has used.
+pub async fn run<T: Send + 'static>(
+    priority: Priority,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<(T, Duration), JoinError> {
+    let Some(runtime) = (priority == Priority::Low).then(runtime).flatten() else {
+        return spawn_blocking(|| measure(work)).await;
     };
-    runtime.spawn_blocking(measured).await
+    let job = move || {
+        let measured = measure(work);
+        heap::end_job();
+        measured
+    };
+    runtime.spawn_blocking(job).await
+}
+
+/// Returns the CPU time that the current task has used on these threads since the last call, up to its last wait.
+pub fn take_cpu_time() -> Duration {
+    CPU_TIME.take()
 }
 
 /// Runs a task that may call [`move_task`]. Dropping the returned future cancels the task wherever it runs.
@@ -65,8 +93,14 @@ pub async fn movable(task: impl Future<Output = ()> + Send + 'static) {
     if moves.await
         && let Some(runtime) = runtime()
     {
-        let mut moved = JoinSet::new();
-        moved.spawn_on(task, runtime.handle());
+        let (mut moved, mut cpu_time) = (JoinSet::new(), Duration::ZERO);
+        let measured = poll_fn(move |context| {
+            CPU_TIME.set(cpu_time);
+            let (polled, used) = measure(|| task.as_mut().poll(context));
+            cpu_time = CPU_TIME.take() + used;
+            polled
+        });
+        moved.spawn_on(measured, runtime.handle());
         moved.join_next().await;
     }
 }
@@ -87,14 +121,33 @@ pub async fn move_task() {
 mod tests {
     use super::*;
 
+    /// Uses at least 20 ms of CPU time.
+    fn spin() {
+        let until = clock_gettime(ClockId::ThreadCPUTime).tv_nsec / 10_000_000 + 3;
+        while clock_gettime(ClockId::ThreadCPUTime).tv_nsec / 10_000_000 != until % 100 {}
+    }
+
     #[tokio::test]
     async fn work_is_charged_for_its_cpu_time_but_not_for_waiting() {
-        let spin = || {
-            let until = clock_gettime(ClockId::ThreadCPUTime).tv_nsec / 10_000_000 + 3;
-            while clock_gettime(ClockId::ThreadCPUTime).tv_nsec / 10_000_000 != until % 100 {}
+        for priority in [Priority::Normal, Priority::Low] {
+            assert!(run(priority, spin).await.unwrap().1 >= Duration::from_millis(20));
+            let wait = || std::thread::sleep(Duration::from_millis(100));
+            assert!(run(priority, wait).await.unwrap().1 < Duration::from_millis(20));
+        }
+    }
+
+    #[tokio::test]
+    async fn moved_task_is_charged_once_for_its_cpu_time() {
+        let (report, reported) = tokio::sync::oneshot::channel();
+        let task = async move {
+            move_task().await;
+            spin();
+            tokio::task::yield_now().await;
+            report.send([take_cpu_time(), take_cpu_time()]).unwrap();
         };
-        assert!(run(spin).await.unwrap().1 >= Duration::from_millis(20));
-        assert!(run(|| std::thread::sleep(Duration::from_millis(100))).await.unwrap().1 < Duration::from_millis(20));
+        movable(task).await;
+        let [first, second] = reported.await.unwrap();
+        assert!(first >= Duration::from_millis(20) && second.is_zero());
     }
 
     #[cfg(target_os = "linux")]

@@ -18,7 +18,7 @@ pub mod aimd;
 pub mod steering;
 pub mod task;
 
-use crate::runtime::background;
+use crate::runtime::background::{self, Priority};
 use crate::runtime::throttle::aimd::{BUCKETS, Latencies, RateLimit, Settings};
 use crate::util::striped::Striped;
 use parking_lot::Mutex;
@@ -170,17 +170,24 @@ impl RepairThrottle {
         self.charge(task, bytes, bytes.max(u64::try_from(worth).unwrap_or(u64::MAX))).await;
     }
 
-    /// Runs a step on a [background] thread. On a busy node, it then waits for as long as the step's CPU time costs.
+    /// Runs a step on another thread, and [charges](RepairThrottle::take_cpu_time) it.
     pub async fn work<T: Send + 'static>(
         &self,
         task: Task,
         step: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
-        let (result, cpu_time) = background::run(step).await?;
+        // Only an export reads a snapshot. The other tasks share the live store's locks with clients.
+        let priority = if task == Task::Export { Priority::Low } else { Priority::Normal };
+        let (result, cpu_time) = background::run(priority, step).await?;
+        self.take_cpu_time(task, cpu_time).await;
+        Ok(result)
+    }
+
+    /// On a busy node, waits for as long as this CPU time costs.
+    pub async fn take_cpu_time(&self, task: Task, cpu_time: Duration) {
         if self.limit.lock().is_busy() {
             let _ = timeout(WORK_WAIT_MAX, self.take_time(task, 0, cpu_time)).await;
         }
-        Ok(result)
     }
 
     /// Adjusts the rate once a second. It never returns.

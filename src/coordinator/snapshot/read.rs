@@ -21,6 +21,7 @@ use crate::membership::view::View;
 use crate::repair::pieces::borrow::{Failed, Loan, open_here};
 use crate::repair::pieces::merged::MergedCopies;
 use crate::runtime::background;
+use crate::runtime::throttle::task::Task;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -84,6 +85,12 @@ impl Snapshot {
         self.homes_in(key.database(), self.view.ring.partitions().of(key.token()))
     }
 
+    /// Moves the reader's connection to the background threads, and charges it for what it has done there so far.
+    async fn continue_in_background(&self) {
+        background::move_task().await;
+        self.snapshots.replica.throttle.take_cpu_time(Task::Export, background::take_cpu_time()).await;
+    }
+
     async fn ask_holders<T>(
         &self,
         shares: &BTreeMap<u16, Vec<T>>,
@@ -127,7 +134,7 @@ impl Snapshot {
         }
         let listed: usize = pages.values().map(|listing: &NodePage| listing.page.keys.len()).sum();
         if listed >= BACKGROUND_KEYS_MIN {
-            background::move_task().await;
+            self.continue_in_background().await;
         }
         Ok(pages.into_values().collect())
     }
@@ -160,7 +167,7 @@ impl Snapshot {
         read_budget: &ReadBudget,
     ) -> Vec<Outcome> {
         if operations.len() >= BACKGROUND_KEYS_MIN {
-            background::move_task().await;
+            self.continue_in_background().await;
         }
         let agreed = self.read_agreed(&operations).await;
         let others = operations.into_iter().zip(&agreed).filter(|(_, object)| object.is_none());

@@ -21,6 +21,7 @@ use crate::repair::exchange::peer::Direction;
 use crate::repair::homes::homes_of;
 use crate::runtime::env::{random_u64, spawn_blocking};
 use crate::runtime::throttle::task::Task;
+use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -100,20 +101,28 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
     if !is_latest {
         return Err("too few nodes have confirmed that this is the latest ring".to_owned());
     }
-    let (replica, ranges) = (ctx.replica.clone(), view.ring.partitions());
-    let deleting = spawn_blocking(move || {
-        let all =
-            strays.into_iter().flat_map(|(database, of)| of.into_iter().map(move |partition| (database, partition)));
-        all.into_iter().try_fold(0, |deleted, (database, partition)| {
-            let (from, to) = ranges.range(Partition(partition as u16));
-            Ok(deleted + replica.delete_strays(database, &from, to.as_ref().map(|to| to.as_slice()))?)
-        })
-    });
-    let deleted: Result<u64, crate::storage::error::StorageError> =
-        deleting.await.map_err(|error| error.to_string())?;
-    let keys = deleted.map_err(|error| error.to_string())?;
+    let mut keys = 0;
+    for (database, partitions) in strays {
+        for partition in partitions {
+            keys += delete(ctx, &view, database, Partition(partition as u16)).await?;
+        }
+    }
     tracing::info!(keys, partitions = partitions.len(), "deleted the copies that were handed over to their home nodes");
     Ok(())
+}
+
+/// Deletes a database's strays in one partition, within the budget for background work. Returns their number.
+async fn delete(ctx: &Ctx, view: &View, database: u8, partition: Partition) -> Result<u64, String> {
+    let (from, to) = view.ring.partitions().range(partition);
+    let (mut next, mut keys) = (Some(Bytes::copy_from_slice(&from)), 0);
+    while let Some(from) = next {
+        let replica = ctx.replica.clone();
+        let step = move || replica.delete_strays(database, &from, to.as_ref().map(|to| to.as_slice()));
+        let page = ctx.replica.throttle.work(Task::Transfer, step).await.map_err(|error| error.to_string())?;
+        let (deleted, rest) = page.map_err(|error| error.to_string())?;
+        (next, keys) = (rest, keys + deleted);
+    }
+    Ok(keys)
 }
 
 /// Sends one home node the data that it lacks in its partitions, and waits until all of it is on that node's disk.
