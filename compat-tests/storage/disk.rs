@@ -1,6 +1,7 @@
 //! Tests a node whose disk fills up, fails or is slow. Writes continue on the other nodes and reads continue on all
 //! nodes. When the disk recovers, the node recovers without operator action.
 
+mod fsyncs;
 mod hung;
 mod set_aside;
 mod start_errors;

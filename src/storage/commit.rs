@@ -3,7 +3,7 @@
 //! A caller submits a [`batch`] of changes to the [`store`], which adds it to the `queue`. The `committer` decides
 //! whether the commit thread or the `inline_committer` takes the queued batches, and `group_commit` passes them to the
 //! engine as one write. Until then, readers find the changes in `pending_writes` and `pending_meta`. The `io_worker`
-//! performs the slow disk operations.
+//! performs the slow disk operations, and `fsync_waiters` holds back the outcomes that need an fsync.
 //!
 //! # Waits
 //! - A submitter waits for as long as the disk takes. If the committer dies, running and queued batches fail and later
@@ -30,6 +30,7 @@ mod shared;
 mod hint_count;
 mod io_worker;
 pub mod recovery;
+mod fsync_waiters;
 mod group_commit;
 mod committer;
 mod inline_committer;

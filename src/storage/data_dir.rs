@@ -290,7 +290,10 @@ impl DataDir {
     }
 
     pub(super) fn sync_commit_id(&self) -> Result<(), FileError> {
-        self.commit_id.lock().as_mut().map_or(Ok(()), DoubleBufferedFile::sync)
+        // The lock is free during the fsync, because every fsync of the log ends with a write to this file.
+        let file = self.commit_id.lock().as_mut().map_or(Ok(None), DoubleBufferedFile::begin_sync)?;
+        let synced = file.map_or(Ok(()), |file| file.sync_data());
+        self.commit_id.lock().as_mut().map_or(Ok(()), |slots| slots.end_sync(synced))
     }
 
     pub(super) fn write_clean(&self, number: u64) -> Result<(), FileError> {

@@ -28,9 +28,9 @@ pub struct StoreStats {
     pub failures: u64,
     /// Fsyncs.
     pub syncs: u64,
-    /// Periodic fsyncs that failed.
+    /// Fsyncs that failed.
     pub sync_failures: u64,
-    /// The duration of the last fsync, including the preceding write, in microseconds.
+    /// The duration of the last fsync, in microseconds.
     pub sync_last_us: u64,
     /// The number of the last engine batch.
     pub number: u64,

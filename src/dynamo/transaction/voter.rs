@@ -113,6 +113,12 @@ impl<H> Default for Voter<H> {
 }
 
 impl<H> Voter<H> {
+    /// Whether a group's notes have to be fsynced. A recovery may have an older header than this node, and must not
+    /// learn of a vote whose fsync is still running.
+    pub fn needs_fsync(&self, header: &GroupHeader) -> bool {
+        header.needs_fsync || self.groups.get(&header.id).is_some_and(|group| group.header.needs_fsync)
+    }
+
     /// Returns a group, which is opened if necessary.
     pub fn open(&mut self, header: &GroupHeader, hold: impl FnOnce(bool) -> H) -> &mut Group<H> {
         let is_first = self.groups.is_empty();

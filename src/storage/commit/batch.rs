@@ -45,6 +45,14 @@ impl Batch {
         batch
     }
 
+    /// Creates an empty batch for which no client is waiting. If it needs an fsync, it waits briefly for a chance to
+    /// share one, because an urgent batch that just misses the start of an fsync has to wait for two.
+    pub fn unhurried() -> Batch {
+        let mut batch = Batch::default();
+        batch.parts.is_unhurried = true;
+        batch
+    }
+
     /// Sets whether the following edits only remove data, which exempts them from the minimum free space.
     pub fn removing(&mut self, only_removes: bool) {
         self.parts.frees_space = only_removes;

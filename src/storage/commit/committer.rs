@@ -9,7 +9,7 @@
 //! # Contract
 //! - Only [`Committer::choose_committer`] and [`Committer::may_commit_inline`] make this choice.
 //! - A thread or task holds the group commit lock while it takes submissions from the queue, commits all of them and
-//!   queues their outcomes. Commits and outcomes therefore stay in submission order.
+//!   queues their outcomes. Commits therefore stay in submission order, and so do the outcomes that need no fsync.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::group_commit::GroupCommit;
-use super::io_worker::{self, IoDone, IoWorker, Next};
+use super::io_worker::{self, IoWorker, Next, Starter};
 use super::parts::Parts;
 use super::queue::{Completion, Queue, Submission};
 use super::settings::{Done, Fsync};
@@ -86,7 +86,7 @@ impl Committer {
     pub(super) fn may_commit_inline(&self, group_commit: &GroupCommit, fsync: Fsync) -> bool {
         group_commit.is_undisturbed()
             && self.shared.engine.can_commit_inline()
-            && (fsync != Fsync::Always || group_commit.can_begin())
+            && (fsync != Fsync::Always || self.io_worker.has_threads())
     }
 
     /// Accepts a batch. `done` is called with its outcome.
@@ -120,10 +120,9 @@ impl Committer {
             return Some(submission);
         }
         let mut group_commit = self.group_commit.lock();
-        group_commit.commit(&self.shared, &mut vec![submission]);
+        group_commit.commit(&self.shared, &mut vec![submission], Starter::CommitThread);
         drop(group_commit);
         self.shared.outcomes.deliver();
-        self.group_commit.lock().write_commit_id(&self.shared);
         None
     }
 
@@ -158,8 +157,8 @@ impl Committer {
         self.shared.broken.store(true, Ordering::Release);
         self.io_worker.refuse_blobs();
         self.queue.close();
-        // A group may be waiting for its fsync. Its submitters are notified even if this panics too.
-        let _ = catch_unwind(AssertUnwindSafe(|| self.group_commit.lock().end_held(&self.shared)));
+        // Batches may be waiting for an fsync.
+        let _ = catch_unwind(AssertUnwindSafe(|| self.group_commit.lock().drain(&self.shared)));
         let mut waiting = Vec::new();
         self.queue.take(&mut waiting);
         waiting.into_iter().for_each(|submission| submission.done.deliver(Err(StorageError::Poisoned)));
@@ -175,20 +174,18 @@ impl Committer {
             let until = self.group_commit.lock().wake_at(shared);
             self.queue.wait(until);
             let mut group_commit = self.group_commit.lock();
-            group_commit.end_held(shared);
+            group_commit.catch_up(shared);
             if !self.queue.take(&mut taken) {
                 break;
             }
             self.commit_all(&mut group_commit, &mut taken, &mut group);
             drop(group_commit);
             shared.outcomes.deliver();
-            let mut group_commit = self.group_commit.lock();
-            group_commit.end_held(shared);
-            group_commit.upkeep(shared);
-            drop(group_commit);
+            self.group_commit.lock().upkeep(shared);
             shared.outcomes.deliver();
         }
-        self.group_commit.lock().end_io_task(shared);
+        self.group_commit.lock().drain(shared);
+        shared.outcomes.deliver();
         self.finish();
     }
 
@@ -196,16 +193,14 @@ impl Committer {
     pub(super) fn run_io(&self) {
         while let Some(next) = self.io_worker.next() {
             match next {
-                Next::Io(io_task) => {
-                    let done = catch_unwind(AssertUnwindSafe(|| io_task.run(&self.shared)));
-                    let done = done.unwrap_or(IoDone { io_task, synced: Err(StorageError::Poisoned) });
-                    self.io_worker.finish(done);
-                    if io_task.awaited {
-                        self.wake_inline();
-                    } else {
-                        self.queue.wake();
-                        let _ = catch_unwind(AssertUnwindSafe(|| io_worker::upkeep(&self.shared)));
-                    }
+                Next::Fsync(task) => {
+                    let done = catch_unwind(AssertUnwindSafe(|| task.run(&self.shared)));
+                    self.io_worker.finish(done.unwrap_or(Err(StorageError::Poisoned)));
+                    if task.starter == Starter::InlineCommitter { self.wake_inline() } else { self.queue.wake() }
+                }
+                Next::Upkeep => {
+                    let _ = catch_unwind(AssertUnwindSafe(|| io_worker::upkeep(&self.shared)));
+                    self.io_worker.upkeep_ended();
                 }
                 Next::Blobs(submission) => {
                     let has_meta = !submission.parts.meta.is_empty();
@@ -258,14 +253,14 @@ impl Committer {
             bytes += submission.parts.bytes;
             group.push(submission);
             if bytes > GROUP_BYTES_MAX {
-                group_commit.commit(&self.shared, group);
+                group_commit.commit(&self.shared, group, Starter::CommitThread);
                 // Deliver the outcomes now, so that this group's submitters do not wait for the next group.
                 self.shared.outcomes.deliver();
                 bytes = 0;
             }
         }
         if !group.is_empty() {
-            group_commit.commit(&self.shared, group);
+            group_commit.commit(&self.shared, group, Starter::CommitThread);
         }
     }
 

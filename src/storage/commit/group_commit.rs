@@ -1,4 +1,4 @@
-//! Group commit: writes several submitted batches to the engine as one batch, and fsyncs it.
+//! Group commit: writes several submitted batches to the engine as one batch, and schedules the fsyncs.
 //!
 //! # Contract
 //! - For each touched key, the *newest* pending value is written, whichever batch touched the key. Changes to one key
@@ -6,6 +6,9 @@
 //!   completes after that value is in the engine, even if the batch that wrote it has not been submitted yet.
 //! - If a group fails, its entries are removed from the pending writes. Every batch started before the failure fails
 //!   too, because it may depend on a value that is now gone.
+//! - One fsync runs at a time, and covers the groups that were written before it started. Later groups are written
+//!   meanwhile, and only the batches that need an fsync [wait](super::fsync_waiters) for one. With [`Fsync::Always`],
+//!   all of them do, so the next group forms in the queue instead.
 //! - Data committed by an earlier incarnation counts as durable only once this incarnation has fsynced it. Being
 //!   readable does not prove that it is on disk.
 //! - Every fsynced commit also writes its number and a running checksum to
@@ -21,7 +24,9 @@ use bytes::Bytes;
 
 use crate::runtime::env::Instant;
 
-use super::io_worker::{IoDone, IoTask, IoWorker};
+use super::fsync_waiters::{FsyncWaiters, Waiter};
+use super::io_worker::{self, FsyncTask, IoWorker, Starter};
+use super::parts::Parts;
 use super::pending_writes::{EntryId, Place, Version};
 use super::queue::Submission;
 use super::recovery::{OnReopened, Recovery};
@@ -33,19 +38,15 @@ use crate::storage::error::StorageError;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// With `everysec`, commits wait for an fsync that takes longer than this. As in Redis, this bounds the data at risk.
+/// All commits wait for an fsync that takes longer than this. As in Redis, this bounds the data at risk.
 const SYNC_PATIENCE: Duration = Duration::from_secs(2);
 
 /// An fsync that takes this long causes a warning about a slow disk.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
-/// A group that has been written and is waiting for its fsync.
-struct Held {
-    group: Vec<Submission>,
-    next: CommitId,
-    failures: u64,
-    io_task: IoTask,
-}
+/// An [unhurried](super::batch::Batch::unhurried) batch delays its fsync by half the duration of the last one, but at
+/// most by this.
+const SYNC_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// The state of group commit.
 pub(super) struct GroupCommit {
@@ -58,12 +59,15 @@ pub(super) struct GroupCommit {
     waited: Duration,
     /// Whether the warning about a slow disk has been logged.
     is_slow: bool,
-    /// The id of an fsynced commit that is not yet in the commit id file.
-    unsaved: Option<CommitId>,
-    held: Option<Held>,
-    /// The running I/O task. `io_task_at` is the start time of the latest one.
-    io_task: Option<IoTask>,
-    io_task_at: Option<Instant>,
+    /// How long an unhurried batch delays its fsync.
+    sync_delay: Duration,
+    /// Whether the last group has written its commit id, which the next fsync then need not do.
+    has_logged_id: bool,
+    waiters: FsyncWaiters,
+    /// The fsync that the I/O worker is running.
+    running: Option<FsyncTask>,
+    /// When the I/O worker's periodic work is next due.
+    upkeep_at: Instant,
     writes: Vec<Write>,
     versions: Vec<Version>,
     places: HashMap<(Keyspace, Bytes), usize>,
@@ -83,10 +87,11 @@ impl GroupCommit {
             sync_failed: false,
             waited: Duration::ZERO,
             is_slow: false,
-            unsaved: None,
-            held: None,
-            io_task: None,
-            io_task_at: None,
+            sync_delay: Duration::ZERO,
+            has_logged_id: false,
+            waiters: FsyncWaiters::default(),
+            running: None,
+            upkeep_at: now,
             writes: Vec::new(),
             versions: Vec::new(),
             places: HashMap::default(),
@@ -95,52 +100,25 @@ impl GroupCommit {
         }
     }
 
-    /// Commits `group` as one engine batch, empties it and queues its outcomes. The caller must then call
-    /// [`Outcomes::deliver`](super::outcomes::Outcomes::deliver).
-    pub(super) fn commit(&mut self, shared: &Shared, group: &mut Vec<Submission>) {
-        self.end_held(shared);
+    /// Commits `group` as one engine batch, empties it, and queues the outcomes that need not wait for an fsync. The
+    /// caller must then call [`Outcomes::deliver`](super::outcomes::Outcomes::deliver).
+    pub(super) fn commit(&mut self, shared: &Shared, group: &mut Vec<Submission>, starter: Starter) {
         self.gather(shared, group);
-        let sync = shared.fsync() == Fsync::Always || group.iter().any(|submission| submission.sync);
+        if shared.fsync() == Fsync::Always {
+            group.iter_mut().for_each(|submission| (submission.sync, submission.parts.is_unhurried) = (true, false));
+        }
+        let sync = group.iter().any(|submission| submission.sync);
         let failures = shared.counters.failures.load(Ordering::Acquire);
         let result = self.write(shared, sync);
         self.end(shared, group, failures, &result);
-    }
-
-    /// Writes a group of light submissions and hands its fsync to the I/O worker. Until [`GroupCommit::end_held`] is
-    /// called, no outcome is reported and no other group may start.
-    pub(super) fn begin(&mut self, shared: &Shared, group: &mut Vec<Submission>) {
-        self.gather(shared, group);
-        let failures = shared.counters.failures.load(Ordering::Acquire);
-        let next = self.last.next(&self.writes);
-        let begun = Instant::now();
-        self.writes.push(next.write());
-        if let Err(error) = self.enter(shared, false) {
-            return self.end(shared, group, failures, &Err(error));
+        if sync {
+            self.serve_waiters(shared, starter);
         }
-        let io_task = IoTask { sync: Some(next), begun, awaited: true };
-        self.held = Some(Held { group: std::mem::take(group), next, failures, io_task });
-        self.io_worker.submit(shared, io_task);
     }
 
     /// Sets the callback that runs when the engine is reopened. Only the first call has an effect.
     pub(super) fn on_reopened(&mut self, callback: OnReopened) {
         self.recovery.on_reopened(callback);
-    }
-
-    /// Whether a group is waiting for its fsync.
-    pub(super) fn holds_group(&self) -> bool {
-        self.held.is_some()
-    }
-
-    /// Waits for the fsync of the held group, if there is one, and completes that group.
-    pub(super) fn end_held(&mut self, shared: &Shared) {
-        let Some(Held { mut group, next, failures, io_task }) = self.held.take() else { return };
-        let result = self.io_worker.wait().synced;
-        match &result {
-            Ok(()) => self.entered(shared, next, io_task.begun, true),
-            Err(error) => self.recovery.broke(shared, &self.writes, error),
-        }
-        self.end(shared, &mut group, failures, &result);
     }
 
     /// Completes a successful or failed group: removes its pending writes and queues its outcomes.
@@ -165,13 +143,22 @@ impl GroupCommit {
         let fsync_us = std::mem::take(&mut self.waited).as_micros() as u64;
         let committed = Committed { durable: !self.dirty, number: self.last.number, fsync_us };
         shared.counters.submissions.fetch_add(group.len() as u64, Ordering::Relaxed);
-        let bytes = group.iter().map(|submission| submission.parts.bytes).sum();
-        shared.counters.queued_bytes.fetch_sub(bytes, Ordering::AcqRel);
-        shared.room.notify_waiters();
+        let is_overtaken = |parts: &Parts| parts.failures_seen.is_some_and(|seen| seen != failures);
+        let waits = |Submission { sync, parts, .. }: &mut Submission| {
+            *sync && !committed.durable && result.is_ok() && parts.refused.is_none() && !is_overtaken(parts)
+        };
+        let mut now = None;
+        for Submission { parts, done, .. } in group.extract_if(.., waits) {
+            shared.meta.end(&parts.meta);
+            let since = *now.get_or_insert_with(Instant::now);
+            let due = if parts.is_unhurried && self.io_worker.has_threads() { since + self.sync_delay } else { since };
+            self.waiters.push(Waiter { number: committed.number, bytes: parts.bytes, since, due, done });
+        }
+        shared.dequeued(group.iter().map(|submission| submission.parts.bytes).sum());
         shared.outcomes.add(group.drain(..).map(|submission| {
             let parts = submission.parts;
             shared.meta.end(&parts.meta);
-            let overtaken = parts.failures_seen.is_some_and(|seen| seen != failures);
+            let overtaken = is_overtaken(&parts);
             let verdict = match (result, parts.refused) {
                 (_, Some(refused)) => Err(refused),
                 (Err(error), None) => Err(error.clone()),
@@ -241,43 +228,28 @@ impl GroupCommit {
         gone.extend(taken.gone);
     }
 
+    /// Appends the gathered writes to the log, first waiting for any write stall to end. `sync` says that an fsync
+    /// will follow.
     fn write(&mut self, shared: &Shared, sync: bool) -> Result<(), StorageError> {
         if self.writes.is_empty() {
-            return if sync { self.sync(shared) } else { Ok(()) };
+            return Ok(());
         }
-        let next = self.last.next(&self.writes);
+        if shared.broken.load(Ordering::Relaxed) {
+            return Err(StorageError::Poisoned);
+        }
+        let (next, keys) = (self.last.next(&self.writes), self.writes.len() as u64);
         let (added, removed) = self.hints_changed(shared);
-        let begun = Instant::now();
         // The commit id file only refers to fsynced batches, so other batches need not store their id.
         if sync {
             self.writes.push(next.write());
         }
-        self.enter(shared, sync)?;
-        shared.counters.hints_changed(added, removed);
-        self.entered(shared, next, begun, sync);
-        Ok(())
-    }
-
-    /// Commits the gathered writes to the engine, first waiting for any write stall to end.
-    fn enter(&mut self, shared: &Shared, sync: bool) -> Result<(), StorageError> {
-        if shared.broken.load(Ordering::Relaxed) {
-            return Err(StorageError::Poisoned);
-        }
         shared.stall.wait(&*shared.engine)?;
-        shared.commit(&self.writes, sync).inspect_err(|error| self.recovery.broke(shared, &self.writes, error))
-    }
-
-    /// Records that the writes were committed as batch `next`. With `sync`, they include its commit id and are fsynced.
-    fn entered(&mut self, shared: &Shared, next: CommitId, begun: Instant, sync: bool) {
+        shared.commit(&self.writes, false).inspect_err(|error| self.recovery.broke(shared, &self.writes, error))?;
+        shared.counters.hints_changed(added, removed);
         self.recovery.committed(self.writes.last());
-        self.last = next;
-        self.dirty = true;
-        shared.counters.committed(next.number, (self.writes.len() - usize::from(sync)) as u64);
-        if sync {
-            let took = self.synced(shared, next, begun);
-            self.waited += took;
-            self.unsaved = Some(next);
-        }
+        (self.last, self.dirty, self.has_logged_id) = (next, true, sync);
+        shared.counters.committed(next.number, keys);
+        Ok(())
     }
 
     /// How many hints these writes add and remove. A hint that cannot be looked up counts as unchanged.
@@ -293,28 +265,84 @@ impl GroupCommit {
         })
     }
 
-    /// Makes all commits durable, unless they already are.
-    pub(super) fn sync(&mut self, shared: &Shared) -> Result<(), StorageError> {
-        if !self.dirty {
-            return Ok(());
+    /// Starts an fsync if a waiting batch is due and none is running.
+    fn serve_waiters(&mut self, shared: &Shared, starter: Starter) {
+        let is_due = |due: Instant| due <= Instant::now() || shared.broken.load(Ordering::Relaxed);
+        if self.running.is_none() && self.waiters.due().is_some_and(is_due) {
+            self.start_fsync(shared, starter);
         }
-        if shared.broken.load(Ordering::Relaxed) {
-            return Err(StorageError::Poisoned);
-        }
-        let begun = Instant::now();
-        // Record the time even if the attempt fails, so that it is retried only once a second.
-        self.synced_at = begun;
-        self.sync_failed = true;
-        let commit_id = [self.last.write()];
-        shared.commit(&commit_id, true).inspect_err(|error| self.recovery.broke(shared, &commit_id, error))?;
-        let took = self.synced(shared, self.last, begun);
-        self.waited += took;
-        self.unsaved = Some(self.last);
-        Ok(())
     }
 
-    /// Records that all commits up to `commit_id` are fsynced. Returns the duration of the fsync.
-    fn synced(&mut self, shared: &Shared, commit_id: CommitId, begun: Instant) -> Duration {
+    /// Starts an fsync of all commits. None may be running. Its failure is reported to the waiting batches.
+    fn start_fsync(&mut self, shared: &Shared, starter: Starter) {
+        // With `always`, the commit thread has nothing else to do, and saves two thread switches.
+        if !self.io_worker.has_threads() || (starter == Starter::CommitThread && shared.fsync() == Fsync::Always) {
+            let _ = self.fsync_here(shared, starter);
+        } else if let Ok(task) = self.prepare_fsync(shared, starter) {
+            self.running = Some(task);
+            self.io_worker.start_fsync(task);
+        }
+    }
+
+    fn fsync_here(&mut self, shared: &Shared, starter: Starter) -> Result<(), StorageError> {
+        let task = self.prepare_fsync(shared, starter)?;
+        let result = task.run(shared);
+        self.fsync_ended(shared, task, &result);
+        result
+    }
+
+    /// Makes sure that the log ends with the last commit id.
+    fn prepare_fsync(&mut self, shared: &Shared, starter: Starter) -> Result<FsyncTask, StorageError> {
+        if shared.broken.load(Ordering::Relaxed) {
+            self.waiters.fail(shared, &StorageError::Poisoned);
+            return Err(StorageError::Poisoned);
+        }
+        // Record the time even if the attempt fails, so that it is retried only once a second.
+        self.synced_at = Instant::now();
+        if !std::mem::take(&mut self.has_logged_id) {
+            shared.commit(&[self.last.write()], false).inspect_err(|error| self.sync_failed(shared, error))?;
+        }
+        Ok(FsyncTask { commit_id: self.last, begun: self.synced_at, starter })
+    }
+
+    /// Handles the result of the running fsync, if it has one. With `waits`, it blocks until then.
+    pub(super) fn end_fsync(&mut self, shared: &Shared, waits: bool) {
+        if let Some(task) = self.running
+            && let Some(result) = self.io_worker.fsync_result(waits)
+        {
+            self.running = None;
+            self.fsync_ended(shared, task, &result);
+        }
+    }
+
+    /// Prepares the commit thread for its next group. It waits for the running fsync if every batch needs one, or if
+    /// the result would otherwise be left to the inline committer, whose thread may be blocked on a queued batch.
+    pub(super) fn catch_up(&mut self, shared: &Shared) {
+        self.end_fsync(shared, self.has_inline_fsync() || shared.fsync() == Fsync::Always);
+    }
+
+    /// Blocks until no fsync is running and no batch is waiting for one.
+    pub(super) fn drain(&mut self, shared: &Shared) {
+        self.end_fsync(shared, true);
+        if self.waiters.due().is_some() {
+            // The waiting batches receive any error.
+            let _ = self.fsync_here(shared, Starter::CommitThread);
+        }
+    }
+
+    fn fsync_ended(&mut self, shared: &Shared, task: FsyncTask, result: &Result<(), StorageError>) {
+        match result {
+            Ok(()) => self.synced(shared, task.commit_id, task.begun),
+            Err(error) => self.sync_failed(shared, error),
+        }
+        if task.starter == Starter::Timer {
+            // The commit id file follows at once.
+            self.upkeep_at = task.begun;
+        }
+    }
+
+    /// Records that all commits up to `commit_id` are fsynced, and queues the outcomes that have waited for that.
+    fn synced(&mut self, shared: &Shared, commit_id: CommitId, begun: Instant) {
         if commit_id == self.last {
             self.dirty = false;
         }
@@ -328,7 +356,8 @@ impl GroupCommit {
         self.warn_if_slow(took);
         shared.counters.synced(commit_id.number, took);
         shared.synced.notify_waiters();
-        took
+        self.sync_delay = (took / 2).min(SYNC_DELAY_MAX);
+        self.waiters.complete(shared, commit_id.number);
     }
 
     /// Logs a warning for the first of a series of slow fsyncs.
@@ -342,69 +371,34 @@ impl GroupCommit {
         }
     }
 
-    /// Does the periodic work: the `everysec` fsync, saving the commit id and checking the disk. Cheap if none is due.
+    /// Does the timed work: the fsyncs that are due, reopening the engine and checking the disk. Cheap if none is due.
     pub(super) fn upkeep(&mut self, shared: &Shared) {
         let now = Instant::now();
-        self.take_io_done(shared);
-        if let Some(IoTask { sync: Some(_), begun, .. }) = self.io_task {
+        self.catch_up(shared);
+        if let Some(FsyncTask { begun, .. }) = self.running {
             self.warn_if_slow(now - begun);
-        }
-        if self.io_task.is_some_and(|io_task| io_task.sync.is_some() && now - io_task.begun >= SYNC_PATIENCE) {
-            self.end_io_task(shared);
-            self.waited += now.elapsed();
-        }
-        if self.io_task.is_some() {
-            return;
-        }
-        self.recover(shared, now);
-        self.write_commit_id(shared);
-        let sync =
-            !shared.broken.load(Ordering::Relaxed) && self.sync_due_at(shared.fsync()).is_some_and(|due| due <= now);
-        if sync || self.io_task_at.is_none_or(|begun| now - begun >= SECOND) {
-            self.begin_io_task(shared, sync, now);
-            self.take_io_done(shared);
-        }
-    }
-
-    fn begin_io_task(&mut self, shared: &Shared, sync: bool, now: Instant) {
-        self.io_task_at = Some(now);
-        let mut io_task = IoTask { sync: None, begun: now, awaited: false };
-        if sync {
-            self.synced_at = now;
-            match shared.commit(&[self.last.write()], false) {
-                Ok(()) => io_task.sync = Some(self.last),
-                Err(error) => self.sync_failed(shared, &error),
+            if now - begun >= SYNC_PATIENCE {
+                self.end_fsync(shared, true);
+                self.waited += now.elapsed();
             }
         }
-        self.io_task = Some(io_task);
-        self.io_worker.submit(shared, io_task);
-    }
-
-    /// Handles the result of the I/O task, if it has finished.
-    fn take_io_done(&mut self, shared: &Shared) {
-        if let Some(done) = self.io_worker.done() {
-            self.io_task_ended(shared, done);
+        // This comes before a reopen, which may lose the batches that a failed engine has left waiting.
+        self.serve_waiters(shared, Starter::CommitThread);
+        if self.running.is_none() {
+            self.recover(shared, now);
+            if self.sync_due_at(shared).is_some_and(|due| due <= now) {
+                self.start_fsync(shared, Starter::Timer);
+            }
         }
-    }
-
-    /// Waits for the running I/O task, if there is one, and handles its result.
-    pub(super) fn end_io_task(&mut self, shared: &Shared) {
-        if self.io_task.is_some() {
-            self.io_task_ended(shared, self.io_worker.wait());
-        }
-    }
-
-    fn io_task_ended(&mut self, shared: &Shared, IoDone { io_task, synced }: IoDone) {
-        self.io_task = None;
-        match (io_task.sync, synced) {
-            (Some(commit_id), Ok(())) => drop(self.synced(shared, commit_id, io_task.begun)),
-            (Some(_), Err(error)) => self.sync_failed(shared, &error),
-            (None, _) => {}
+        if self.upkeep_due_at().is_some_and(|due| due <= now) {
+            self.upkeep_at = now + SECOND;
+            self.io_worker.start_upkeep(shared);
         }
     }
 
     fn sync_failed(&mut self, shared: &Shared, error: &StorageError) {
         self.recovery.broke(shared, &[self.last.write()], error);
+        self.waiters.fail(shared, error);
         shared.counters.sync_failures.fetch_add(1, Ordering::Relaxed);
         if !std::mem::replace(&mut self.sync_failed, true) {
             tracing::error!(%error, "could not fsync the log; will retry every second; check this node's disk");
@@ -414,11 +408,11 @@ impl GroupCommit {
     /// Reopens a failed engine when a retry is due, and confirms with an fsync that it accepts writes.
     fn recover(&mut self, shared: &Shared, now: Instant) {
         let Some(found) = self.recovery.try_again(shared, self.last, now) else { return };
-        self.last = found;
+        (self.last, self.has_logged_id) = (found, false);
         match shared.commit(&[found.write()], true) {
             Ok(()) => {
+                io_worker::save_commit_id(shared, found);
                 self.synced(shared, found, now);
-                self.unsaved = Some(found);
                 self.recovery.ended(shared);
             }
             Err(error) => self.recovery.failed_again(&error),
@@ -427,7 +421,9 @@ impl GroupCommit {
 
     /// Runs the final fsync and saves the commit id. With `clean`, it also records a clean stop.
     pub(super) fn finish(&mut self, shared: &Shared, clean: bool) {
-        if let Err(error) = self.sync(shared) {
+        if self.dirty
+            && let Err(error) = self.fsync_here(shared, Starter::CommitThread)
+        {
             tracing::error!(%error, "the final fsync failed, so this does not count as a clean stop; check this \
                 node's disk");
             // This is the last chance to save data that exists only in memory.
@@ -438,10 +434,7 @@ impl GroupCommit {
             return;
         }
         let Some(data_dir) = &shared.data_dir else { return };
-        // Save only an id that this incarnation fsynced. If the commit id file was ahead of the engine at startup, it
-        // must stay ahead, so that the next start also detects the missing data.
-        let marked = self.unsaved.take().map_or(Ok(()), |commit_id| data_dir.write_commit_id(commit_id));
-        let synced = marked.and_then(|()| data_dir.sync_commit_id());
+        let synced = data_dir.sync_commit_id();
         // If this incarnation lost writes, the next start must retire its actors, as it would after a crash. A start
         // retires actors only after an unclean stop, so do not record a clean one.
         let clean = clean && shared.counters.losses.load(Ordering::Acquire) == 0;
@@ -452,45 +445,38 @@ impl GroupCommit {
         }
     }
 
-    /// Writes the commit id file right after an fsync. An I/O task fsyncs the file later, which is safe because the
-    /// file may lag behind the engine.
-    pub(super) fn write_commit_id(&mut self, shared: &Shared) {
-        let Some(data_dir) = &shared.data_dir else { return };
-        if let Some(commit_id) = self.unsaved.take()
-            && let Err(error) = data_dir.write_commit_id(commit_id)
-        {
-            tracing::warn!(%error, "could not write the commit id; will retry at the next fsync; check this node's \
-                disk");
-        }
-    }
-
-    fn sync_due_at(&self, fsync: Fsync) -> Option<Instant> {
-        match fsync {
-            _ if !self.dirty => None,
+    /// When the commits for which no batch is waiting have to be fsynced.
+    fn sync_due_at(&self, shared: &Shared) -> Option<Instant> {
+        match shared.fsync() {
+            _ if !self.dirty || shared.broken.load(Ordering::Relaxed) => None,
             Fsync::Always if !self.sync_failed => Some(self.synced_at),
             Fsync::Always | Fsync::EverySec => Some(self.synced_at + SECOND),
             Fsync::No => None,
         }
     }
 
-    /// Whether no background fsync is running that could block a commit.
+    /// When the I/O worker's periodic work is due, unless it is going to follow the running fsync.
+    fn upkeep_due_at(&self) -> Option<Instant> {
+        self.running.is_none_or(|task| task.starter != Starter::Timer).then_some(self.upkeep_at)
+    }
+
+    /// Whether no fsync is running that could block a commit.
     pub(super) fn is_undisturbed(&self) -> bool {
-        self.io_task.is_none_or(|io_task| io_task.sync.is_none())
+        self.running.is_none()
     }
 
-    /// Whether an I/O thread is available to fsync a group.
-    pub(super) fn can_begin(&self) -> bool {
-        self.io_task.is_none() && self.io_worker.has_threads()
+    /// Whether the inline committer has started the running fsync.
+    pub(super) fn has_inline_fsync(&self) -> bool {
+        self.running.is_some_and(|task| task.starter == Starter::InlineCommitter)
     }
 
-    /// Returns when [`GroupCommit::upkeep`] is next due, or `None` if it can wait for a commit or the end of the I/O
-    /// task.
+    /// Returns when [`GroupCommit::upkeep`] is next due, or `None` if it can wait for a commit or the end of the
+    /// running fsync.
     pub(super) fn wake_at(&self, shared: &Shared) -> Option<Instant> {
-        if self.io_task.is_some() {
-            return None;
+        let upkeep = self.upkeep_due_at().filter(|_| shared.data_dir.is_some());
+        if self.running.is_some() {
+            return upkeep;
         }
-        let look = shared.data_dir.as_ref().map(|_| self.io_task_at.map_or_else(Instant::now, |begun| begun + SECOND));
-        let sync = self.sync_due_at(shared.fsync()).filter(|_| !shared.broken.load(Ordering::Relaxed));
-        [sync, look, self.recovery.due()].into_iter().flatten().min()
+        [self.waiters.due(), self.sync_due_at(shared), upkeep, self.recovery.due()].into_iter().flatten().min()
     }
 }

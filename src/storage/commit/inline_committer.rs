@@ -6,7 +6,7 @@
 //! # Contract
 //! - The task commits only what the [committer](super::committer) currently allows. Otherwise it wakes the commit
 //!   thread.
-//! - If every commit needs an fsync ([`Fsync::Always`]), the task writes a group, hands the fsync to another thread,
+//! - If every commit needs an fsync (`appendfsync always`), the task writes a group, hands the fsync to another thread,
 //!   and completes the group when that thread signals it. Batches that arrive in the meantime form the next group.
 //! - It yields to all ready tasks first, so that their batches form one group, as in one iteration of Redis's event
 //!   loop.
@@ -22,8 +22,8 @@ use std::time::Duration;
 use crate::runtime::env::{Instant, yield_to_ready};
 
 use super::committer::Committer;
+use super::io_worker::Starter;
 use super::queue::Submission;
-use super::settings::Fsync;
 
 /// A commit that takes this long was blocked by the disk. Other commits are faster, even on a busy machine.
 const SLOW: Duration = Duration::from_millis(20);
@@ -86,18 +86,18 @@ impl Committer {
         }
     }
 
-    /// Completes the held group, if there is one. Returns false if its fsync is still running.
+    /// Completes the group whose fsync this task has started, if any. Returns false if that fsync is still running.
     fn end_synced(&self) -> bool {
         // If another thread holds the lock, that thread completes the group.
-        let Some(mut group_commit) = self.group_commit.try_lock().filter(|group_commit| group_commit.holds_group())
+        let Some(mut group_commit) =
+            self.group_commit.try_lock().filter(|group_commit| group_commit.has_inline_fsync())
         else {
             return true;
         };
-        if !self.io_worker.is_done() {
+        group_commit.end_fsync(&self.shared, false);
+        if group_commit.has_inline_fsync() {
             return false;
         }
-        group_commit.end_held(&self.shared);
-        group_commit.write_commit_id(&self.shared);
         drop(group_commit);
         self.shared.outcomes.deliver();
         true
@@ -125,15 +125,11 @@ impl Committer {
         if group.is_empty() {
             return true;
         }
-        if fsync == Fsync::Always {
-            group_commit.begin(&self.shared, group);
-            return true;
-        }
         let due = group_commit.wake_at(&self.shared);
-        group_commit.commit(&self.shared, group);
+        group_commit.commit(&self.shared, group, Starter::InlineCommitter);
         // The commit thread is sleeping until the old deadline, so it must be woken if this commit changed the
         // deadline.
-        group_commit.wake_at(&self.shared) == due
+        group_commit.has_inline_fsync() || group_commit.wake_at(&self.shared) == due
     }
 }
 

@@ -1,14 +1,14 @@
-//! The background I/O worker: two threads that perform slow disk operations so that commits do not wait for them.
+//! The background I/O worker: three threads that perform slow disk operations so that commits do not wait for them.
 //!
-//! One thread fsyncs the log and does the other work that is due every second: it writes the commit id and checks the
-//! free space. The other writes large values to blob files before their batch is queued.
+//! One thread fsyncs the log. Another does the [`upkeep`] that is due every second. The third writes large values to
+//! blob files before their batch is queued.
 //!
 //! # Contract
-//! - Only one [`IoTask`] runs at a time, and its completion is reported once. A panic in it counts as a failed fsync.
+//! - Only one [`FsyncTask`] runs at a time, and its result is reported once. A panic in it counts as a failed fsync.
 //! - Large values are written one at a time, in submission order. Light work ([`Submission::is_light`]) may overtake
 //!   them, unless that would reorder two changes of metadata. All other submissions stay behind them, so a caller that
 //!   waits for everything submitted so far also waits for these values.
-//! - The two threads never wait for each other.
+//! - The threads never wait for each other.
 //! - Without threads, the caller runs the task itself, and no values are written ahead of their commit.
 
 use std::collections::VecDeque;
@@ -25,47 +25,51 @@ use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::error::StorageError;
 
 /// The number of I/O threads: one for each kind of work.
-pub(super) const THREADS: usize = 2;
+pub(super) const THREADS: usize = 3;
 
-/// A request to fsync the log, to do the periodic disk work, or both.
+/// What has started an fsync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Starter {
+    /// The inline committer, which is also woken for the result. The commit thread is woken in the other cases.
+    InlineCommitter,
+    /// The commit thread, or the caller in a store without threads.
+    CommitThread,
+    /// The timer of `everysec`.
+    Timer,
+}
+
+/// A request to fsync the log.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct IoTask {
-    /// The batch to fsync, whose commit id is the engine's latest write. `None` if no fsync is needed.
-    pub sync: Option<CommitId>,
+pub(super) struct FsyncTask {
+    /// The last batch that it covers. This id is already in the log.
+    pub commit_id: CommitId,
     pub begun: Instant,
-    /// Whether a group is waiting for this fsync. If so, the task skips the periodic work.
-    pub awaited: bool,
+    pub starter: Starter,
 }
 
-/// The result of an [`IoTask`].
-pub(super) struct IoDone {
-    pub io_task: IoTask,
-    pub synced: Result<(), StorageError>,
-}
-
-impl IoTask {
-    pub(super) fn run(self, shared: &Shared) -> IoDone {
-        let synced = self.sync.map_or(Ok(()), |_| shared.fsyncs.during(|| shared.engine.sync()));
-        if self.awaited {
-            return IoDone { io_task: self, synced };
-        }
-        if let Some(data_dir) = &shared.data_dir {
-            if let (Some(commit_id), Ok(())) = (self.sync, &synced)
-                && let Err(error) = data_dir.write_commit_id(commit_id)
-            {
-                tracing::warn!(%error, "could not write the commit id; will retry at the next fsync; check this \
-                    node's disk");
-            }
-            if let Err(error) = data_dir.sync_commit_id() {
-                tracing::warn!(%error, "could not fsync the commit id; will retry; check this node's disk");
-            }
-        }
-        IoDone { io_task: self, synced }
+impl FsyncTask {
+    pub(super) fn run(self, shared: &Shared) -> Result<(), StorageError> {
+        shared.fsyncs.during(|| shared.engine.sync().inspect(|()| save_commit_id(shared, self.commit_id)))
     }
 }
 
-/// Reclaims the space of replaced values and checks the free space. Runs once a second.
+/// Writes the id of a commit that this incarnation has fsynced to the commit id file. [`upkeep`] fsyncs the file later,
+/// which is safe because it may lag behind the engine.
+pub(super) fn save_commit_id(shared: &Shared, commit_id: CommitId) {
+    if let Some(data_dir) = &shared.data_dir
+        && let Err(error) = data_dir.write_commit_id(commit_id)
+    {
+        tracing::warn!(%error, "could not write the commit id; will retry at the next fsync; check this node's disk");
+    }
+}
+
+/// Fsyncs the commit id file, reclaims the space of replaced values and checks the free space. Runs once a second.
 pub(super) fn upkeep(shared: &Shared) {
+    if let Some(data_dir) = &shared.data_dir
+        && let Err(error) = data_dir.sync_commit_id()
+    {
+        tracing::warn!(%error, "could not fsync the commit id; will retry; check this node's disk");
+    }
     if let Err(error) = shared.engine.tidy() {
         tracing::warn!(%error, "could not reclaim the space of replaced values; will retry; check this node's disk");
     }
@@ -84,7 +88,8 @@ pub(super) fn write_blobs_ahead(shared: &Shared, submission: &Submission) {
 
 /// The next job of an I/O thread.
 pub(super) enum Next {
-    Io(IoTask),
+    Fsync(FsyncTask),
+    Upkeep,
     /// Write a submission's large values, then queue it.
     Blobs(Submission),
 }
@@ -99,14 +104,16 @@ pub(super) struct IoWorker {
     state: Mutex<State>,
     /// Signalled when work arrives.
     work_arrived: Condvar,
-    /// Signalled when a task finishes.
+    /// Signalled when an fsync finishes.
     ended: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    wanted: Option<IoTask>,
-    done: Option<IoDone>,
+    wanted: Option<FsyncTask>,
+    done: Option<Result<(), StorageError>>,
+    wants_upkeep: bool,
+    runs_upkeep: bool,
     blobs: VecDeque<Submission>,
     /// Whether a thread is writing blobs.
     writes_blobs: bool,
@@ -140,39 +147,32 @@ impl IoWorker {
         self.has_threads
     }
 
-    /// Submits a task. The previous task's result must have been received.
-    pub(super) fn submit(&self, shared: &Shared, io_task: IoTask) {
-        if self.has_threads {
-            self.state.lock().wanted = Some(io_task);
-            self.work_arrived.notify_one();
-        } else {
-            let done = io_task.run(shared);
-            if !io_task.awaited {
-                upkeep(shared);
-            }
-            self.state.lock().done = Some(done);
-        }
+    /// Hands an fsync to the threads. The previous one's result must have been taken.
+    pub(super) fn start_fsync(&self, task: FsyncTask) {
+        self.state.lock().wanted = Some(task);
+        self.work_arrived.notify_one();
     }
 
-    /// Whether [`IoWorker::wait`] would return immediately.
-    pub(super) fn is_done(&self) -> bool {
-        self.state.lock().done.is_some()
-    }
-
-    /// Takes the task's result, if it has finished.
-    pub(super) fn done(&self) -> Option<IoDone> {
-        self.state.lock().done.take()
-    }
-
-    /// Waits for the result of the last submitted task.
-    pub(super) fn wait(&self) -> IoDone {
+    /// Takes the fsync's result, if it has finished. With `waits`, it blocks until then.
+    pub(super) fn fsync_result(&self, waits: bool) -> Option<Result<(), StorageError>> {
         let mut state = self.state.lock();
-        loop {
-            if let Some(done) = state.done.take() {
-                return done;
-            }
+        while waits && state.done.is_none() {
             self.ended.wait(&mut state);
         }
+        state.done.take()
+    }
+
+    /// Starts the [`upkeep`], or repeats it after the one that is running.
+    pub(super) fn start_upkeep(&self, shared: &Shared) {
+        if !self.has_threads {
+            return upkeep(shared);
+        }
+        self.state.lock().wants_upkeep = true;
+        self.work_arrived.notify_one();
+    }
+
+    pub(super) fn upkeep_ended(&self) {
+        self.state.lock().runs_upkeep = false;
     }
 
     /// Keeps a submission that has large values, or that must wait behind such a submission. Returns any other
@@ -210,8 +210,8 @@ impl IoWorker {
     pub(super) fn next(&self) -> Option<Next> {
         let mut state = self.state.lock();
         loop {
-            if let Some(io_task) = state.wanted.take() {
-                return Some(Next::Io(io_task));
+            if let Some(task) = state.wanted.take() {
+                return Some(Next::Fsync(task));
             }
             if !state.writes_blobs
                 && let Some(submission) = state.blobs.pop_front()
@@ -222,12 +222,16 @@ impl IoWorker {
             if state.closed {
                 return None;
             }
+            if !state.runs_upkeep && std::mem::take(&mut state.wants_upkeep) {
+                state.runs_upkeep = true;
+                return Some(Next::Upkeep);
+            }
             self.work_arrived.wait(&mut state);
         }
     }
 
-    /// Publishes the result of a task.
-    pub(super) fn finish(&self, done: IoDone) {
+    /// Publishes the result of an fsync.
+    pub(super) fn finish(&self, done: Result<(), StorageError>) {
         self.state.lock().done = Some(done);
         self.ended.notify_all();
     }

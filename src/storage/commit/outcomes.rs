@@ -1,6 +1,6 @@
 //! Holds the outcomes of commits until they are delivered to the submitters.
 //!
-//! One thread at a time delivers them, in submission order, without holding any lock that a commit needs.
+//! One thread at a time delivers them, first in, first out, without holding any lock that a commit needs.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -28,7 +28,7 @@ impl Outcomes {
         self.waiting.lock().extend(outcomes);
     }
 
-    /// Delivers the queued outcomes in submission order. If another thread is already delivering, this returns at once,
+    /// Delivers the queued outcomes in order. If another thread is already delivering, this returns at once,
     /// because that thread checks the queue again before it stops.
     pub(super) fn deliver(&self) {
         while let Some(mut delivering) = self.delivering.try_lock() {

@@ -69,10 +69,7 @@ impl Recovery {
 
     /// Records that all batches up to this one are fsynced.
     pub(super) fn synced(&mut self, commit_id: CommitId) {
-        // Fsyncs can finish out of order.
-        if commit_id.number >= self.synced.number {
-            self.synced = commit_id;
-        }
+        self.synced = commit_id;
     }
 
     /// Records a failed commit. Writes are refused until the engine is reopened.

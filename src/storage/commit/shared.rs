@@ -48,7 +48,7 @@ pub(super) struct Shared {
     /// Whether the disk has [stalled](crate::dynamo::disk_watch).
     pub disk_stalled: AtomicBool,
     pub commits: IoGauge,
-    /// The fsyncs that the I/O worker runs.
+    /// The fsyncs of the log.
     pub fsyncs: IoGauge,
     /// Whether the engine has failed and has not been reopened yet.
     pub broken: AtomicBool,
@@ -116,6 +116,12 @@ impl Shared {
     /// Commits writes to the engine. The caller holds the group commit lock.
     pub(super) fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
         self.commits.during(|| self.engine.commit(writes, sync))
+    }
+
+    /// Returns the bytes of completed batches to the queue's capacity.
+    pub(super) fn dequeued(&self, bytes: u64) {
+        self.counters.queued_bytes.fetch_sub(bytes, Ordering::AcqRel);
+        self.room.notify_waiters();
     }
 
     /// Changes when commits are fsynced, from the next group on.

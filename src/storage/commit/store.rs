@@ -10,6 +10,7 @@
 //! - A `done` closure runs after its whole group is committed. These closures run one at a time, in submission order,
 //!   on the committing thread, so they must be cheap and must not wait for the store. With [`StoreSettings::inline`],
 //!   they run inside `submit`.
+//! - The closure of a batch that needs an fsync runs after that fsync. Later batches that need none do not wait for it.
 //! - Readers may see uncommitted changes, just as they may see a write on another replica that missed its quorum.
 //! - Submitters must await [`wait_for_capacity`](Store::wait_for_capacity) regularly, because that is what bounds the
 //!   queue.
@@ -409,7 +410,7 @@ impl Store {
         !self.shared.broken.load(Ordering::Relaxed) && !self.is_disk_stalled()
     }
 
-    /// The numbers of the unfinished commit and the unfinished background fsync, if any.
+    /// The numbers of the unfinished commit and the unfinished fsync, if any.
     pub fn unfinished_io(&self) -> [Option<u64>; 2] {
         [self.shared.commits.unfinished(), self.shared.fsyncs.unfinished()]
     }

@@ -16,6 +16,7 @@ use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::checksummed_file::{self, FileError};
 use crate::storage::damage_log;
@@ -27,7 +28,7 @@ const SLOT_BYTES: usize = 512;
 
 /// An open file of two slots with bodies of N bytes.
 pub(super) struct DoubleBufferedFile<const N: usize> {
-    file: File,
+    file: Arc<File>,
     path: PathBuf,
     name: &'static str,
     counter: u64,
@@ -93,20 +94,26 @@ impl<const N: usize> DoubleBufferedFile<N> {
 
     /// Makes the last body durable.
     pub(super) fn sync(&mut self) -> Result<(), FileError> {
+        self.begin_sync()?.map_or(Ok(()), |file| self.end_sync(file.sync_data()))
+    }
+
+    /// Returns the file if it needs an fsync. The caller runs that, and passes the result to
+    /// [`DoubleBufferedFile::end_sync`]. Writes may continue in between.
+    pub(super) fn begin_sync(&mut self) -> Result<Option<Arc<File>>, FileError> {
         if self.forgotten {
             self.write(self.body)?;
         }
-        if self.unsynced {
-            let synced = self.file.sync_data().inspect_err(|_| self.forgotten = true);
-            synced.map_err(|error| FileError::failed(&self.path, error))?;
-            self.unsynced = false;
-        }
-        Ok(())
+        Ok(std::mem::take(&mut self.unsynced).then(|| self.file.clone()))
+    }
+
+    pub(super) fn end_sync(&mut self, synced: std::io::Result<()>) -> Result<(), FileError> {
+        self.forgotten |= synced.is_err();
+        synced.map_err(|error| FileError::failed(&self.path, error))
     }
 }
 
-fn open_file(path: &Path) -> std::io::Result<File> {
-    OpenOptions::new().read(true).write(true).open(path)
+fn open_file(path: &Path) -> std::io::Result<Arc<File>> {
+    OpenOptions::new().read(true).write(true).open(path).map(Arc::new)
 }
 
 fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {

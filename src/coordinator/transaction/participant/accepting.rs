@@ -62,7 +62,7 @@ impl Participant {
             }
         }
         let promise = || encode(&state.vote_note(&group));
-        self.log(note_key(group.id, 0), note.unwrap_or_else(promise), group.needs_fsync, response, respond);
+        self.log(note_key(group.id, 0), note.unwrap_or_else(promise), state.needs_fsync(&group), response, respond);
     }
 
     /// Locks the written keys whose lock request has not arrived. A large group is never acknowledged early, so its keys

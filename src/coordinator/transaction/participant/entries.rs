@@ -74,7 +74,7 @@ impl Participant {
         let (next, outcome) =
             state.release((group, &ending), view.own().tag, self.replica.gc_watermark(), &mut &*self.ledger);
         if let Some(note) = outcome {
-            self.log(note_key(group.id, 0), encode(&note), group.needs_fsync, Response::Done, Box::new(drop));
+            self.log(note_key(group.id, 0), encode(&note), state.needs_fsync(group), Response::Done, Box::new(drop));
         }
         // Drafts carry this node's timestamps, so its watermark must not pass them before it has compared its copies
         // with the nodes that missed the writes.

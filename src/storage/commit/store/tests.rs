@@ -293,6 +293,63 @@ fn commits_continue_during_a_periodic_fsync_unless_it_hangs() {
     assert_eq!(engine.memory.crash(0), 0);
 }
 
+/// Submits two batches that need an fsync while fsyncs are blocked. The second is written during the first one's fsync.
+fn two_waiters(store: &Store) -> [Receiver<Result<Committed, StorageError>>; 2] {
+    ["first", "second"].map(|key| {
+        let (mut durable, mut plain) = (Batch::new(), Batch::new());
+        put(store, &mut durable, key, "1");
+        let waiter = submit(store, durable, true);
+        put(store, &mut plain, "plain", key);
+        assert!(!outcome_of(&submit(store, plain, false)).unwrap().durable);
+        assert!(waiter.try_recv().is_err());
+        waiter
+    })
+}
+
+#[test]
+fn only_batches_that_need_an_fsync_wait_and_none_relies_on_an_earlier_one() {
+    let engine = GatedEngine::new();
+    let store = store(engine.clone(), Fsync::No, false);
+    let held_up = engine.syncing.lock();
+    let waiters = two_waiters(&store);
+    drop(held_up);
+    assert!(waiters.iter().all(|waiter| outcome_of(waiter).unwrap().durable));
+    assert_eq!((store.stats().syncs, store.stats().queued_bytes, engine.memory.crash(0)), (2, 0, 0));
+}
+
+#[test]
+fn a_failed_fsync_also_fails_the_batches_that_were_written_during_it() {
+    let engine = GatedEngine::new();
+    let store = store(engine.clone(), Fsync::No, false);
+    let held_up = engine.syncing.lock();
+    let waiters = two_waiters(&store);
+    engine.memory.refuse_writes(true);
+    drop(held_up);
+    assert!(waiters.iter().all(|waiter| outcome_of(waiter).is_err_and(|error| error.is_in_doubt())));
+    assert_eq!((store.stats().sync_failures, store.stats().queued_bytes), (1, 0));
+}
+
+#[test]
+fn an_unhurried_batch_gets_its_fsync_from_an_idle_or_closing_store() {
+    let engine = GatedEngine::new();
+    let store = store(engine.clone(), Fsync::No, false);
+    let write = |value| {
+        let mut batch = Batch::unhurried();
+        put(&store, &mut batch, "a", value);
+        submit(&store, batch, true)
+    };
+    for value in ["1", "2"] {
+        // A slow fsync lengthens the next delay.
+        let (held_up, waiter) = (engine.syncing.lock(), write(value));
+        assert!(waiter.recv_timeout(Duration::from_millis(100)).is_err());
+        drop(held_up);
+        assert!(outcome_of(&waiter).unwrap().durable);
+    }
+    let last = write("3");
+    drop(store);
+    assert_eq!((outcome_of(&last).unwrap().durable, engine.memory.crash(0)), (true, 0));
+}
+
 #[test]
 fn callers_wait_while_the_queue_is_full() {
     let engine = GatedEngine::new();
