@@ -36,6 +36,7 @@ mod disk_tables;
 mod fjall_files;
 mod fjall_reset;
 mod table_errors;
+mod parallel_fsync;
 mod blobs;
 mod blob_edits;
 mod blob_stubs;
@@ -182,8 +183,7 @@ impl DiskEngine {
     /// Fsyncs log segments.
     fn force(&self, segments: &[Unsynced]) -> Result<(), StorageError> {
         self.state.check()?;
-        // Fsync the blobs first, so that a durable record never refers to a missing value.
-        let synced = self.state.doubt.force(|| self.state.blobs.sync().and_then(|()| wal::sync(segments)));
+        let synced = self.state.doubt.force(|| self.state.blobs.sync_with(|| wal::sync(segments)));
         synced.map_err(|error| self.state.fail(&error))
     }
 

@@ -242,6 +242,8 @@ pub enum Request {
     /// Asks for the write that a patch stands for. A node that lacks it responds [`Response::NoVote`], or
     /// [`Response::Abstained`] if it may have lost it.
     Expand(Write),
+    /// Like a [`Request::Lock`] that may wait, but without an fsync. The group asks for the lock again before it runs.
+    Reserve(GroupHeader, Vec<StorageKey>),
 }
 
 /// A proposal that a node accepts only if it can lock the keys, and has the copies that the group has read.

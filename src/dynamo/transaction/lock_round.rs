@@ -82,6 +82,8 @@ pub struct LockRound {
     pub fetched: Vec<(u16, usize, Bytes)>,
     /// Whether the round waits briefly for the remaining nodes once it has its majorities.
     pub awaits_stragglers: bool,
+    /// Whether the round only [reserves](Request::Reserve) the keys.
+    pub only_reserves: bool,
     me: u16,
     locking: Locking,
     placement: Placement,
@@ -150,6 +152,7 @@ impl LockRound {
         let keys = self.placement.share(node).iter().map(|at| self.wanted.keys()[*at as usize].clone()).collect();
         let may_wait = self.locking != Locking::Try;
         match self.fetches.get(&node) {
+            _ if self.only_reserves => Request::Reserve(header.clone(), keys),
             Some(positions) => Request::LockAndFetch(header.clone(), keys, may_wait, positions.clone()),
             None => Request::Lock(header.clone(), keys, may_wait),
         }

@@ -41,6 +41,7 @@ use quick_cache::sync::Cache;
 
 use super::blob_gc::{Blob, BlobGc, Gone, Named};
 use super::blob_stubs::{self, is_stub, needs_stub};
+use super::parallel_fsync;
 use crate::domain::object::record::{self, Record};
 use crate::domain::object::value::{BlobRef, BlobValue, Held};
 use crate::runtime::env::Instant;
@@ -350,19 +351,28 @@ impl Blobs {
 
     /// Fsyncs all blobs written so far.
     pub(super) fn sync(&self) -> io::Result<()> {
-        let _alone = self.syncing.lock();
-        let files = std::mem::take(&mut *self.unsynced.lock());
+        self.sync_with(|| Ok(()))
+    }
+
+    /// Like [`Blobs::sync`], and fsyncs the log at the same time. Their order does not matter: the kernel may write the
+    /// log first in any case, so a replay [checks](Blobs::has_all_of) the blobs of each record.
+    pub(super) fn sync_with(&self, sync_log: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        const THREADS: usize = 4;
+        let alone = self.syncing.lock();
+        let files = Vec::from_iter(std::mem::take(&mut *self.unsynced.lock()));
         if files.is_empty() {
-            return Ok(());
+            drop(alone);
+            return sync_log();
         }
         let sync = |number: &u64| match File::options().write(true).open(path(&self.folder, *number)) {
             // The file has been garbage-collected.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             file => file?.sync_data(),
         };
-        let synced = files.iter().try_for_each(sync);
         // Make the directory entries durable too.
-        let synced = synced.and_then(|()| File::open(&self.folder)?.sync_all());
+        let sync_folder = || File::open(&self.folder)?.sync_all();
+        let sync_files = || parallel_fsync::each(&files, THREADS, &sync);
+        let synced = parallel_fsync::both(sync_files, || parallel_fsync::both(sync_folder, sync_log));
         synced.inspect_err(|_| self.unsynced.lock().extend(files))
     }
 

@@ -10,6 +10,7 @@ use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Record, RequestId, Response, Write, encode};
 use crate::dynamo::paxos::Acceptor;
+use crate::dynamo::transaction::homes::majority;
 use crate::dynamo::transaction::voter::accepting::{Cast, Records, VoteRequest};
 use crate::dynamo::transaction::voter::notes::Note;
 use crate::runtime::offload;
@@ -32,9 +33,10 @@ impl Records for &SharedLedger {
 
 impl Participant {
     /// Votes as an acceptor or a witness. `replies_early` says that the writes may be acknowledged before they are
-    /// applied.
+    /// applied. The vote is logged in `batch`.
     pub(super) fn vote(
         &self,
+        batch: Batch,
         group: GroupHeader,
         ballot: Ballot,
         decision: Option<Decision>,
@@ -62,7 +64,22 @@ impl Participant {
             }
         }
         let promise = || encode(&state.vote_note(&group));
-        self.log(note_key(group.id, 0), note.unwrap_or_else(promise), state.needs_fsync(&group), response, respond);
+        self.log_in(
+            batch,
+            note_key(group.id, 0),
+            note.unwrap_or_else(promise),
+            state.needs_fsync(&group),
+            response,
+            respond,
+        );
+    }
+
+    /// Whether this node is the group's executor, and the other acceptors will probably decide without its vote.
+    pub(super) fn has_spare_vote(&self, group: &GroupHeader) -> bool {
+        let view = self.peers.glance();
+        let is_near = |at: &usize| *at != view.me && view.nodes[*at].is_in_service() && !view.is_distant(*at as u16);
+        let others = group.acceptors.iter().filter_map(|tag| view.index_of_tag(*tag)).filter(is_near);
+        group.id.executor == view.own().tag && others.count() >= majority(group.acceptors.len())
     }
 
     /// Locks the written keys whose lock request has not arrived. A large group is never acknowledged early, so its keys
@@ -97,7 +114,10 @@ impl Participant {
             self.finish_unlocking(id, response == Response::Done);
         }
         // The vote covers the writes until they are fsynced, so the next group's lock can share this fsync.
-        if sync && response == Response::Done { self.commit(Batch::new(), true).await } else { response }
+        if !sync || response != Response::Done {
+            return response;
+        }
+        self.commit(if unlocks { Batch::unhurried() } else { Batch::new() }, true).await
     }
 
     fn finish_unlocking(self: &Arc<Self>, id: GroupId, is_applied: bool) {

@@ -9,6 +9,7 @@ use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Conditional, Decision, GroupHeader, Response, Write, encode};
 use crate::dynamo::transaction::voter::granting::{Inspection, LockRequest, NotQueued};
 use crate::dynamo::transaction::voter::notes::Note;
+use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,6 +21,8 @@ pub(super) enum Purpose {
     /// It describes its copies, and adds the small ones at the `fetched` positions. With `compares`, it first
     /// catches up with the other home nodes.
     Report { fetched: Vec<u32>, compares: bool },
+    /// It describes its copies without an fsync. The group asks for the lock again before it relies on it.
+    Reserve,
     /// It accepts this proposal if the conditions are met.
     Accept(Box<Conditional>),
 }
@@ -93,6 +96,7 @@ impl Participant {
                     }
                     (participant.with_small_copies(copies, &keys, fetched), None)
                 }
+                Purpose::Reserve => (Response::Copies(participant.inspect(&keys).await), None),
                 Purpose::Accept(proposal) => {
                     if proposal.writes.iter().any(Write::is_patch)
                         && Box::pin(participant.stage(&group, &proposal.writes)).await != Response::Done
@@ -115,13 +119,13 @@ impl Participant {
             };
             held.keys.push(keys);
             held.memory.extend(memory);
-            let (key, sync) = (note_key(group.id, number), group.needs_fsync);
+            let (key, sync) = (note_key(group.id, number), group.needs_fsync && !matches!(purpose, Purpose::Reserve));
             let Purpose::Accept(proposal) = purpose else { return participant.log(key, note, sync, response, respond) };
             // The vote follows in the same log.
             participant.log(key, note, sync, response, Box::new(drop));
             drop(state);
             let decision = Some(Decision::Commit(proposal.writes));
-            participant.vote(group, Ballot::default(), decision, (true, &proposal.records), respond);
+            participant.vote(Batch::new(), group, Ballot::default(), decision, (true, &proposal.records), respond);
         });
     }
 

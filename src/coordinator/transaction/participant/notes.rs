@@ -32,7 +32,19 @@ pub(super) fn bar_key(executor: NodeTag) -> Bytes {
 impl Participant {
     /// Logs a note and then responds. The caller holds the state's lock, which keeps the log in order.
     pub(super) fn log(&self, key: Bytes, note: Vec<u8>, sync: bool, response: Response, respond: Respond) {
-        let mut batch = Batch::new();
+        self.log_in(Batch::new(), key, note, sync, response, respond);
+    }
+
+    /// Like [`Participant::log`], in a given batch.
+    pub(super) fn log_in(
+        &self,
+        mut batch: Batch,
+        key: Bytes,
+        note: Vec<u8>,
+        sync: bool,
+        response: Response,
+        respond: Respond,
+    ) {
         self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, Some(note.into()));
         self.replica.submit(batch, sync, |logged| respond(if logged.is_ok() { response } else { Response::Refused }));
     }

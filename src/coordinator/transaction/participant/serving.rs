@@ -6,6 +6,7 @@ use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, Request, Response};
 use crate::dynamo::transaction::voter::admission::{Admission, Condition};
+use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 
 impl Participant {
@@ -15,7 +16,7 @@ impl Participant {
             is_rebuilding: self.replica.is_rebuilding(),
             is_unsure: self.is_unsure(),
             is_cut_off: match request {
-                Request::Lock(_, keys, _) | Request::LockAndFetch(_, keys, ..) => {
+                Request::Lock(_, keys, _) | Request::LockAndFetch(_, keys, ..) | Request::Reserve(_, keys) => {
                     self.first_homes.cannot_call_homes(keys)
                 }
                 // All its keys have the same home nodes.
@@ -53,16 +54,29 @@ impl Participant {
             Request::LockAndFetch(group, keys, may_wait, fetched) => {
                 self.lock(group, keys, may_wait, Purpose::Report { fetched, compares }, respond)
             }
+            Request::Reserve(group, keys) => self.lock(group, keys, true, Purpose::Reserve, respond),
             Request::LockAndPropose(proposal) => {
                 let keys = proposal.bases.iter().map(|(key, _)| key.clone()).collect();
                 self.lock(proposal.group.clone(), keys, false, Purpose::Accept(proposal), respond)
             }
-            Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, (false, &[]), respond),
+            Request::Vote(group, ballot, decision) => {
+                self.vote(Batch::new(), group, ballot, decision, (false, &[]), respond)
+            }
             Request::Propose(group, writes) => {
-                self.vote(group, Ballot::default(), Some(Decision::Commit(writes)), (true, &[]), respond)
+                self.vote(Batch::new(), group, Ballot::default(), Some(Decision::Commit(writes)), (true, &[]), respond)
             }
             Request::ProposeRecorded(group, writes, replies_early, records) => {
-                self.vote(group, Ballot::default(), Some(Decision::Commit(writes)), (replies_early, &records), respond)
+                // The executor votes last, so its fsync would still be running when the next group asks for its locks.
+                let is_spare = group.needs_fsync && replies_early && self.has_spare_vote(&group);
+                let batch = if is_spare { Batch::unhurried() } else { Batch::new() };
+                self.vote(
+                    batch,
+                    group,
+                    Ballot::default(),
+                    Some(Decision::Commit(writes)),
+                    (replies_early, &records),
+                    respond,
+                )
             }
             Request::ApplyVote { id, positions, unlocks } => {
                 spawn_work(async move { respond(participant.apply_vote(id, &positions, unlocks).await) })

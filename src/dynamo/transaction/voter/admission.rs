@@ -77,7 +77,7 @@ impl<H> Voter<H> {
         let may_join = |group: &GroupHeader| disk == Disk::Writable || self.groups.contains_key(&group.id);
         let is_stalled = disk == Disk::Stalled;
         match request {
-            Request::Lock(group, keys, _) | Request::LockAndFetch(group, keys, ..) => {
+            Request::Lock(group, keys, _) | Request::LockAndFetch(group, keys, ..) | Request::Reserve(group, keys) => {
                 if abstains(group) {
                     Admission::FenceAndAbstain(group, keys)
                 } else if is_stalled || is_cut_off || !(may_join(group) || (disk == Disk::Full && is_needed(keys))) {

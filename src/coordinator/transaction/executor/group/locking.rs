@@ -10,6 +10,7 @@ use crate::dynamo::message::transaction::Response;
 use crate::dynamo::standing::Standing;
 use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::dynamo::transaction::lock_round::{Conditions, LockRound, Locking, NotLocked};
+use crate::peer::handshake::Level;
 use crate::runtime::offload;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -33,7 +34,16 @@ impl RunningGroup {
     pub(super) async fn lock_at_homes(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
         let mut round = self.plan_round(keys, locking);
         let silences = self.participant.first_homes.silences.load(Relaxed);
+        // Locking in order would wait for one node's fsync after another. Reserved keys can be locked at all nodes at once.
+        round.only_reserves = matches!(locking, Locking::InOrder(_))
+            && self.header.needs_fsync
+            && !offload::is_large(keys.len(), 0)
+            && self.participant.peers.membership.all_support(Level::V6);
         self.collect_grants(&mut round, locking.patience()).await?;
+        if round.only_reserves {
+            round = self.plan_round(keys, Locking::Within(locking.patience()));
+            self.collect_grants(&mut round, locking.patience()).await?;
+        }
         // A first home that has just fallen silent may have a draft in doubt, whose second offer is queued behind these
         // locks. Asking again lets that offer go first.
         let first_homes = &self.participant.first_homes;
