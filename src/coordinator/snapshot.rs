@@ -26,7 +26,7 @@ use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
 
 /// The number of reads of snapshots that a node runs at a time.
@@ -86,6 +86,8 @@ struct LocalSnapshot {
     pub layout: Box<Layout>,
     pub view: Arc<View>,
     pub renewed_at: Instant,
+    /// Set once the first read has detached the replica from the live store.
+    pub detached: Arc<OnceCell<()>>,
 }
 
 /// The snapshots that this node holds.

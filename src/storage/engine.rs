@@ -135,6 +135,9 @@ pub trait ObjectSnapshot: Send + Sync {
     /// Visits the entries of a non-empty range, like [`Engine::scan`].
     fn scan(&self, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
 
+    /// Copies the index of what it still shares with the memtables, so that later reads need none of their locks.
+    fn detach(&self) {}
+
     /// Reads a blob that one of its records refers to. Returns `None` if the blob is damaged.
     fn value(&self, _value: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         Ok(None)
@@ -219,6 +222,9 @@ pub trait Engine: Send + Sync + 'static {
     fn snapshot(&self) -> Result<Box<dyn ObjectSnapshot>, StorageError> {
         Err(StorageError::Read { why: "this storage engine has no snapshots".to_owned() })
     }
+
+    /// Calls [`ObjectSnapshot::detach`] if this engine reads from a snapshot.
+    fn detach_snapshot(&self) {}
 
     /// Reads a blob that a [`Record`](crate::domain::object::record::Record) refers to. Returns `None` if it is
     /// damaged, or deleted because the record was replaced.

@@ -81,6 +81,10 @@ impl Snapshots {
     ) -> Serving {
         boxed(async move {
             let Some(local) = self.get(id) else { return Response::Failed(Obstacle::Gone) };
+            // The reads have a low priority, so they must not take the locks of the live memtables.
+            let replica = local.replica.clone();
+            let detach = || async move { drop(spawn_blocking(move || replica.store().detach_snapshot()).await) };
+            local.detached.get_or_init(detach).await;
             let _place = self.reads.acquire().await;
             self.replica
                 .throttle
@@ -122,7 +126,13 @@ impl Snapshots {
         }
         let view = self.peers.view();
         let layout = Box::new(self.layout(&view, &replica));
-        let local = LocalSnapshot { replica, layout: layout.clone(), view, renewed_at: Instant::now() };
+        let local = LocalSnapshot {
+            replica,
+            layout: layout.clone(),
+            view,
+            renewed_at: Instant::now(),
+            detached: Arc::default(),
+        };
         self.held.lock().insert(id, local);
         spawn(self.watch(id, losses));
         Ok(layout)

@@ -25,6 +25,11 @@ impl Store {
         store.shared.announce_stop();
         Ok(store)
     }
+
+    /// [Detaches](ObjectSnapshot::detach) a store that [`Store::snapshot`] has returned. Takes tens of milliseconds.
+    pub fn detach_snapshot(&self) {
+        self.shared.engine.detach_snapshot();
+    }
 }
 
 /// An engine that has the objects of a snapshot, and no hints or metadata.
@@ -37,6 +42,10 @@ impl Engine for ReadOnlyEngine {
 
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         if space == Keyspace::Objects && to.is_none_or(|to| from < to) { self.0.scan(from, to, visit) } else { Ok(()) }
+    }
+
+    fn detach_snapshot(&self) {
+        self.0.detach();
     }
 
     fn value(&self, blob: &BlobValue) -> Result<Option<Bytes>, StorageError> {

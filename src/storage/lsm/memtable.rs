@@ -9,8 +9,9 @@
 //!   record must therefore be durable in the log before the older one's log segment is deleted (see `state::flush`).
 //! - [`Memtable::remember`] caches a record read from the SSTables only if nothing near that key has changed since
 //!   [`Memtable::look`] returned its token.
-//! - A [snapshot](Memtable::snapshot) is copy-on-write. A shard's unflushed entries are copied when the shard is next
-//!   changed, or when the snapshot first reads it. The copies share their records with the memtable.
+//! - A [snapshot](Memtable::snapshot) is copy-on-write. A write preserves only the entry that it replaces. The rest of
+//!   a shard's unflushed entries are copied by the next flush, or when the snapshot first reads the shard. The copies
+//!   share their records with the memtable.
 //!
 //! # Ordering
 //! The first ten bits of a key select its shard. As a shard fills up, the following bits split it into buckets. A
@@ -21,6 +22,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 
@@ -103,7 +105,6 @@ impl Memtable {
     }
 
     /// Locks a shard, and makes sure that every snapshot has its copy of it.
-    #[inline]
     fn unshared(&self, shard: usize) -> MutexGuard<'_, Buckets> {
         let mut buckets = self.shards[shard].0.lock();
         if buckets.is_shared {
@@ -117,8 +118,29 @@ impl Memtable {
         buckets.is_shared = false;
         let unflushed = || buckets.buckets.iter().flatten().filter(|entry| entry.table != CLEAN);
         for snapshot in self.snapshots.lock().iter().filter_map(Weak::upgrade) {
-            snapshot.0[shard].unsorted.lock().get_or_insert_with(|| unflushed().map(MemtableEntry::keyed).collect());
+            let mut unsorted = snapshot.0[shard].unsorted.lock();
+            if let Unsorted::Originals(originals) = &mut *unsorted {
+                let unchanged = unflushed().filter(|entry| !originals.contains_key(entry.key()));
+                let mut entries: Vec<KeyValue> = unchanged.map(MemtableEntry::keyed).collect();
+                entries.extend(originals.drain().filter_map(|(_, original)| original));
+                *unsorted = Unsorted::Copied(entries);
+            }
         }
+    }
+
+    /// Gives the entry that a write has replaced to the snapshots that have not copied its shard. Returns whether there
+    /// are any. The caller holds the shard's lock.
+    #[cold]
+    fn preserve(&self, shard: usize, key: &[u8], old: Option<&MemtableEntry>) -> bool {
+        let mut is_shared = false;
+        for snapshot in self.snapshots.lock().iter().filter_map(Weak::upgrade) {
+            if let Unsorted::Originals(originals) = &mut *snapshot.0[shard].unsorted.lock() {
+                is_shared = true;
+                let original = || old.filter(|old| old.table != CLEAN).map(MemtableEntry::keyed);
+                originals.entry(key.into()).or_insert_with(original);
+            }
+        }
+        is_shared
     }
 
     /// Returns a key's newest record (`None` if it is removed). On a miss, returns a token for [`Memtable::remember`].
@@ -182,8 +204,14 @@ impl Memtable {
             }
             let entry = MemtableEntry::new(keyed.clone(), table, true);
             added += entry.bytes();
-            let before = self.unshared(shard_of(entry.head)).put(entry);
+            let shard = shard_of(entry.head);
+            let mut buckets = self.shards[shard].0.lock();
+            let before = buckets.put(entry);
+            if buckets.is_shared {
+                buckets.is_shared = self.preserve(shard, keyed.key(), before.as_ref());
+            }
             // Free the old entry outside the lock.
+            drop(buckets);
             if let Some(old) = before {
                 if !old.is_whole() {
                     old.record().iter().for_each(|record| replaced(keyed, record));
@@ -333,15 +361,34 @@ impl Memtable {
 /// The entries that were unflushed at one moment, by shard.
 pub(super) struct MemtableSnapshot(Box<[ShardCopy]>);
 
-/// A snapshot's copy of one shard. A writer only copies the entries, and the first reader sorts them.
+/// A snapshot's copy of one shard. The first reader sorts the entries.
 #[derive(Default)]
 struct ShardCopy {
-    /// `None` until the shard is copied, and empty once the entries have moved to `sorted`.
-    unsorted: Mutex<Option<Vec<KeyValue>>>,
+    unsorted: Mutex<Unsorted>,
     sorted: OnceLock<Vec<KeyValue>>,
 }
 
+enum Unsorted {
+    /// The keys that have changed since the snapshot, each with the unflushed entry that it had, if any.
+    Originals(HashMap<Box<[u8]>, Option<KeyValue>>),
+    /// All entries, until they move to [`ShardCopy::sorted`].
+    Copied(Vec<KeyValue>),
+}
+
+impl Default for Unsorted {
+    fn default() -> Unsorted {
+        Unsorted::Originals(HashMap::default())
+    }
+}
+
 impl MemtableSnapshot {
+    /// Copies all shards, so that later reads take none of the locks of `source`.
+    pub(super) fn detach(&self, source: &Memtable) {
+        for shard in 0..self.0.len() {
+            self.entries_from(source, shard, &[]);
+        }
+    }
+
     /// Returns a key's record or tombstone. `source` is the memtable from which the snapshot was taken.
     pub(super) fn get(&self, source: &Memtable, key: &[u8]) -> Option<&KeyValue> {
         self.entries_from(source, shard_of(head(key)), key).first().filter(|entry| entry.key() == key)
@@ -362,7 +409,10 @@ impl MemtableSnapshot {
     fn entries_from(&self, source: &Memtable, shard: usize, from: &[u8]) -> &[KeyValue] {
         let entries = self.0[shard].sorted.get_or_init(|| {
             drop(source.unshared(shard));
-            let mut entries = self.0[shard].unsorted.lock().replace(Vec::new()).unwrap_or_default();
+            let mut entries = match &mut *self.0[shard].unsorted.lock() {
+                Unsorted::Copied(entries) => std::mem::take(entries),
+                Unsorted::Originals(_) => unreachable!("the shard has just been copied"),
+            };
             entries.sort_unstable_by(|one, other| one.key().cmp(other.key()));
             entries
         });
@@ -516,6 +566,25 @@ mod tests {
             let wanted: Vec<_> = changed.keys().filter(inside).map(|key| (key.clone(), model[key].clone())).collect();
             prop_assert_eq!(unflushed(&entries, &from, to.as_deref()), wanted);
         }
+    }
+
+    #[test]
+    fn writers_preserve_only_what_they_replace_and_a_detached_snapshot_takes_no_lock() {
+        let entries = Memtable::new(1 << 20, 0);
+        let key = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
+        (0..20_000).for_each(|number| apply(&entries, &key(number), Some(b"old")));
+        let (before, snapshot) = (unflushed(&entries, &[], None), entries.snapshot());
+        for record in [Some(&b"new"[..]), None] {
+            (19_500..20_500).for_each(|number| apply(&entries, &key(number), record));
+        }
+        let preserved = snapshot.0.iter().map(|copy| match &*copy.unsorted.lock() {
+            Unsorted::Originals(originals) => originals.len(),
+            Unsorted::Copied(entries) => entries.len(),
+        });
+        assert_eq!(preserved.sum::<usize>(), 1_000);
+        snapshot.detach(&entries);
+        let _locks: Vec<_> = entries.shards.iter().map(|Shard(buckets)| buckets.lock()).collect();
+        assert_eq!(snapshot.range(&entries, &[], None).map(pair).collect::<Vec<_>>(), before);
     }
 
     #[test]

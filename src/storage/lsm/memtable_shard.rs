@@ -36,7 +36,7 @@ pub(super) struct Buckets {
     hand: u32,
     /// The number of key bits, after the shard's, that select the bucket.
     pub(super) bits: u8,
-    /// Whether a snapshot needs a copy of the unflushed entries before they change.
+    /// Whether a snapshot has not copied this shard yet, and so needs the entries that are replaced.
     pub(super) is_shared: bool,
 }
 

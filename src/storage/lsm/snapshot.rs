@@ -57,6 +57,12 @@ impl ObjectSnapshot for DiskSnapshot {
         scan_entries(scan, |key| self.get(key), visit)
     }
 
+    fn detach(&self) {
+        if let Some(state) = self.state.upgrade() {
+            self.unflushed.detach(&state.memtable);
+        }
+    }
+
     fn value(&self, blob: &BlobValue) -> Result<Option<Bytes>, StorageError> {
         self.state()?.blobs.read(blob).map_err(|error| StorageError::Read { why: error.to_string() })
     }
