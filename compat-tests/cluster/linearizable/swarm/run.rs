@@ -144,7 +144,9 @@ impl<'a> Run<'a> {
             self.cluster.add(&seeds, &[]);
         }
         let (mut periods_ms, mut unisolated) = (Vec::new(), 0);
-        let (nodes, has_subscribers) = (self.addresses_except(None), self.scenario.setup.subscribers);
+        let nodes = self.addresses_except(None);
+        let find_tag = || self.cluster.key_where("feed", |homes| down.is_none_or(|node| !homes.contains(&node)));
+        let subscribed_tag = self.scenario.setup.subscribers.then(find_tag);
         let mut messages = Findings::default();
         let stalls = Stalls::during(&self.addresses_except(faulty), start, || {
             self.create_keys(number, victim, &affected);
@@ -177,8 +179,8 @@ impl<'a> Run<'a> {
                     wait_until_healed(cluster, down);
                 })
             };
-            if has_subscribers {
-                messages = subscribers::around(number, &nodes[..serving], faulty, suffer);
+            if let Some(tag) = &subscribed_tag {
+                messages = subscribers::around(number, tag, &nodes[..serving], faulty, suffer);
             } else {
                 suffer();
             }

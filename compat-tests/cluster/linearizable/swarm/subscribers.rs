@@ -15,8 +15,9 @@ const HEALTHY_WRITES: usize = 8;
 /// The pause between a client's writes during the fault, which leaves the CPU to the other clients.
 const PAUSE: Duration = Duration::from_millis(30);
 
-/// Runs `fault`, which has to heal the cluster too. The node `faulty` has no subscriber in the meantime.
-pub fn around(step: usize, nodes: &[SocketAddr], faulty: Option<usize>, fault: impl FnOnce()) -> Findings {
+/// Runs `fault`, which has to heal the cluster too. The node `faulty` has no subscriber in the meantime, and the
+/// keys have the hash tag `tag`, whose majority has to survive.
+pub fn around(step: usize, tag: &str, nodes: &[SocketAddr], faulty: Option<usize>, fault: impl FnOnce()) -> Findings {
     let check_healthy = |phase: &str| {
         let mut feed = Feed::start(&format!("{phase}-{step}"), nodes);
         feed.write_while(|write| write < HEALTHY_WRITES);
@@ -24,7 +25,7 @@ pub fn around(step: usize, nodes: &[SocketAddr], faulty: Option<usize>, fault: i
     };
     let before = check_healthy("before");
     let healthy: Vec<SocketAddr> = (0..nodes.len()).filter(|at| faulty != Some(*at)).map(|at| nodes[at]).collect();
-    let mut feed = Feed::start(&format!("during-{step}"), &healthy);
+    let mut feed = Feed::start(&format!("during-{step}{{{tag}}}"), &healthy);
     thread::scope(|scope| {
         // A panic in `fault` also drops this, so the writers always stop.
         let running = Arc::new(());
