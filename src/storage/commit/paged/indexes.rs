@@ -15,6 +15,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use indexmap::{IndexMap, IndexSet};
 use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The memory overhead of one cached key.
@@ -38,8 +39,11 @@ pub(in crate::storage::commit) const CHANGES_UNFIT: u8 = 64;
 /// A collection of up to this size can be indexed in a few milliseconds.
 pub(in crate::storage::commit) const QUICK_BYTES_MAX: usize = 256 << 10;
 
-/// The number of locks in [`Indexes::loading`], which is also the number of bits in [`Slots::filter`].
-const LANES: usize = u64::BITS as usize;
+/// The number of locks in [`Indexes::loading`].
+const LANES: usize = 64;
+
+/// The number of words in [`Slots::filter`].
+const FILTER_WORDS: usize = 256;
 
 /// How soon a key's index can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,8 +106,8 @@ impl Slot {
 
 /// The cache of indexes.
 pub(in crate::storage::commit) struct Indexes {
-    /// A copy of [`Slots::filter`] that is checked without the lock, because most keys have no slot.
-    filter: AtomicU64,
+    /// [`Slots::filter`], which is checked without the lock, because most keys have no slot.
+    filter: Arc<[AtomicU64]>,
     is_under_pressure: AtomicBool,
     slots: Mutex<Slots>,
     /// One lock per [`lane`]; see [`Indexes::turn_to_load`].
@@ -127,8 +131,8 @@ pub(in crate::storage::commit) struct Slots {
     evictions: u64,
     tickets: u64,
     /// A counting filter with the [`bit`] of every cached key set. `counts` holds the number of keys per bit.
-    filter: u64,
-    counts: HashMap<u64, usize>,
+    filter: Arc<[AtomicU64]>,
+    counts: HashMap<(usize, u64), usize>,
 }
 
 /// Chooses a lane by the last byte of the key's token, which is a hash.
@@ -136,8 +140,9 @@ fn lane(key: &[u8]) -> usize {
     usize::from(key.get(7).copied().unwrap_or_default()) % LANES
 }
 
-fn bit(key: &[u8]) -> u64 {
-    1 << lane(key)
+/// The word and the mask of a key's bit in the filter.
+fn bit(key: &[u8]) -> (usize, u64) {
+    (usize::from(key.get(6).copied().unwrap_or_default()) % FILTER_WORDS, 1 << lane(key))
 }
 
 impl Slots {
@@ -164,7 +169,8 @@ impl Slots {
         {
             self.remove(&other);
         }
-        self.filter |= bit(key);
+        let (word, mask) = bit(key);
+        self.filter[word].fetch_or(mask, Ordering::Release);
         *self.counts.entry(bit(key)).or_default() += 1;
         self.slots.insert(Bytes::copy_from_slice(key), (slot, true));
         None
@@ -254,7 +260,9 @@ impl Slots {
         let count = self.counts.entry(bit(key)).or_default();
         *count -= 1;
         if *count == 0 {
-            self.filter &= !bit(key);
+            let (word, mask) = bit(key);
+            self.filter[word].fetch_and(!mask, Ordering::Release);
+            self.counts.remove(&(word, mask));
         }
         Some(slot)
     }
@@ -263,9 +271,11 @@ impl Slots {
 impl Indexes {
     /// Creates an empty cache with a budget in bytes.
     pub(in crate::storage::commit) fn new(budget: u64) -> Indexes {
-        let slots = Slots { budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
+        let filter: Arc<[AtomicU64]> = (0..FILTER_WORDS).map(|_| AtomicU64::new(0)).collect();
+        let slots =
+            Slots { filter: filter.clone(), budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
         Indexes {
-            filter: AtomicU64::new(0),
+            filter,
             is_under_pressure: AtomicBool::new(false),
             slots: Mutex::new(slots),
             loading: [const { Mutex::new(()) }; LANES],
@@ -283,10 +293,7 @@ impl Indexes {
     }
 
     pub(in crate::storage::commit) fn change<T>(&self, change: impl FnOnce(&mut Slots) -> T) -> T {
-        let mut slots = self.slots.lock();
-        let answer = change(&mut slots);
-        self.filter.store(slots.filter, Ordering::Release);
-        answer
+        change(&mut self.slots.lock())
     }
 
     /// Whether dirty pages used too much of the budget when an index was last returned to the cache.
@@ -305,7 +312,8 @@ impl Indexes {
     }
 
     fn may_have(&self, key: &[u8]) -> bool {
-        self.filter.load(Ordering::Acquire) & bit(key) != 0
+        let (word, mask) = bit(key);
+        self.filter[word].load(Ordering::Acquire) & mask != 0
     }
 
     pub(in crate::storage::commit) fn has(&self, key: &[u8]) -> bool {
@@ -393,10 +401,9 @@ impl Indexes {
             return;
         }
         let index = self.change(|slots| {
-            let before = slots.remove(key);
-            match (paged_bytes, &before) {
-                (None, _) => None,
-                (Some(_), Some(Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
+            let before = match (paged_bytes, slots.get(key)) {
+                (None, _) => slots.remove(key),
+                (Some(_), Some(&Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
                 (Some(bytes), _) => slots.put(key, Slot::Known(bytes)),
             };
             // A smaller collection is split into pages when it is next used.
