@@ -77,7 +77,11 @@ pub fn read_patched_changes(bytes: &Bytes) -> Result<(Summary, Vec<PatchedDelta>
     }
     let mut changes = Vec::new();
     while reader.remaining() > 0 {
-        changes.push(PatchedDelta::read::<Bytes>(&mut reader, Hlc::default(), Object::into_held)?);
+        let delta = PatchedDelta::read(&mut reader, Hlc::default())?;
+        if delta.unpatched().apart().next().is_some() {
+            return Err(Damaged::Malformed("reference to another node's blob file"));
+        }
+        changes.push(delta);
     }
     Ok((before, changes))
 }

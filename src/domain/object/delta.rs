@@ -107,15 +107,11 @@ pub struct PatchedDelta {
 }
 
 impl PatchedDelta {
-    /// Reads a delta. `V` decides which forms of values it may have.
-    pub(super) fn read<V: Value>(
-        reader: &mut Reader<'_>,
-        actor_epoch: Hlc,
-        into_held: fn(Object<V>) -> Object<Held>,
-    ) -> Result<PatchedDelta, Damaged> {
+    /// Reads a delta.
+    pub(super) fn read(reader: &mut Reader<'_>, actor_epoch: Hlc) -> Result<PatchedDelta, Damaged> {
         let patches =
             if reader.take_marker(PATCHED) { Patches::decode(&reader.shared()?)? } else { Patches::default() };
-        let (removed, written) = (read_removed(reader)?, into_held(Object::decode(&reader.shared()?)?));
+        let (removed, written) = (read_removed(reader)?, Object::<Held>::decode(&reader.shared()?)?);
         if !patches.members().all(|member| written.context.covers(&member.dot)) {
             return Err(Damaged::Malformed("patch outside its context"));
         }
@@ -304,6 +300,8 @@ impl Object<Held> {
 #[derive(Clone, Debug)]
 pub struct Block {
     body: Vec<u8>,
+    /// The running checksum of the body, which is sealed again after every change.
+    checksum: crc32fast::Hasher,
 }
 
 impl Block {
@@ -312,13 +310,19 @@ impl Block {
         let mut body = Vec::new();
         put_u8(&mut body, VERSION);
         put_u64(&mut body, before);
-        Block { body }
+        Block::of(body)
+    }
+
+    fn of(body: Vec<u8>) -> Block {
+        let mut checksum = crc32fast::Hasher::new();
+        checksum.update(&body);
+        Block { body, checksum }
     }
 
     /// Reopens a stored block for appending. Returns `None` if it is damaged.
     pub fn resume(sealed: &[u8]) -> Option<Block> {
         let body = codec::unseal(sealed).ok().filter(|body| body.len() >= HEADER_BYTES && body[0] == VERSION)?;
-        Some(Block { body: body.to_vec() })
+        Some(Block::of(body.to_vec()))
     }
 
     /// Turns this into the empty block that follows it, and keeps the buffer. `sealed` is this block's stored form.
@@ -327,6 +331,7 @@ impl Block {
         self.body.shrink_to(super::paged_bytes_min());
         put_u8(&mut self.body, VERSION);
         put_u64(&mut self.body, hash(sealed));
+        *self = Block::of(std::mem::take(&mut self.body));
     }
 
     /// The [`hash`] of the preceding record or block.
@@ -336,8 +341,11 @@ impl Block {
 
     /// Adds a change that an index has just made, and returns the [cost](patch_cost) of its patches.
     pub fn push(&mut self, delta: &Delta) -> usize {
+        let start = self.body.len();
         put_u64(&mut self.body, delta.actor_epoch.0);
-        delta.encode_patched(&mut self.body)
+        let cost = delta.encode_patched(&mut self.body);
+        self.checksum.update(&self.body[start..]);
+        cost
     }
 
     /// How many bytes of deltas the block has.
@@ -355,7 +363,7 @@ impl Block {
         let mut sealed = Vec::with_capacity(head.len() + self.body.len() + 4);
         sealed.extend_from_slice(head);
         sealed.extend_from_slice(&self.body);
-        codec::seal_behind(&mut sealed, head.len());
+        put_u32(&mut sealed, self.checksum.clone().finalize());
         sealed
     }
 }
@@ -382,7 +390,7 @@ pub fn read_block(block: &Bytes) -> Result<Vec<PatchedDelta>, Damaged> {
     let mut deltas = Vec::new();
     while reader.remaining() > 0 {
         let actor_epoch = Hlc(reader.u64()?);
-        deltas.push(PatchedDelta::read(&mut reader, actor_epoch, |object| object)?);
+        deltas.push(PatchedDelta::read(&mut reader, actor_epoch)?);
     }
     Ok(deltas)
 }

@@ -4,6 +4,7 @@ use super::entry::{Entry, Key};
 use super::pager::Size;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
+use std::cmp::Ordering::{Equal, Greater, Less};
 use std::collections::VecDeque;
 
 /// A leaf with more than one entry is split when it exceeds this size.
@@ -70,6 +71,25 @@ impl<T: Entry> Leaf<T> {
     /// Returns a key's index, or its insertion point as the error.
     pub(super) fn search(&self, (number, name): Key<'_>, bounds: Bounds) -> Result<usize, usize> {
         let Leaf { numbers, entries, .. } = self;
+        let compare = |at: usize| numbers[at].cmp(&number).then_with(|| entries[at].name().cmp(name));
+        // Queues and streams grow at the tail and shrink at the head, which in a stream follows the header. Their
+        // numbers repeat or are far apart, which defeats interpolation.
+        if let (None, Some(last)) = (bounds.to, self.len().checked_sub(1)) {
+            match compare(last) {
+                Less => return Err(last + 1),
+                Equal => return Ok(last),
+                Greater => {}
+            }
+        }
+        if bounds.from.is_none_or(|from| from == number) {
+            for at in 0..self.len().min(2) {
+                match compare(at) {
+                    Less => {}
+                    Equal => return Ok(at),
+                    Greater => return Err(at),
+                }
+            }
+        }
         // Interpolation search: most numbers are evenly spread, so a guess and a few steps cost one cache miss instead
         // of the four of a binary search.
         let first = bounds.from.or_else(|| numbers.front().copied()).unwrap_or_default();
@@ -84,9 +104,9 @@ impl<T: Entry> Leaf<T> {
         while from < to {
             let middle = from.midpoint(to);
             match entries[middle].name().cmp(name) {
-                std::cmp::Ordering::Equal => return Ok(middle),
-                std::cmp::Ordering::Less => from = middle + 1,
-                std::cmp::Ordering::Greater => to = middle,
+                Equal => return Ok(middle),
+                Less => from = middle + 1,
+                Greater => to = middle,
             }
         }
         Err(from)
