@@ -17,7 +17,6 @@ use crate::dynamo::message::data::{
 };
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::deltas::IndexState;
-use std::cell::LazyCell;
 use std::sync::Arc;
 
 /// A write that was refused because it may predate data that this node has garbage-collected ([`Refusal::Old`]).
@@ -57,10 +56,125 @@ impl<'a> Terms<'a> {
     }
 }
 
+/// A frame that is being served. Each of its requests gets one response, in order.
+pub struct Serving<'a> {
+    replica: &'a Arc<Replica>,
+    are_puts: bool,
+    terms: Terms<'a>,
+    batch: Batch,
+    sync: bool,
+    responses: Vec<Response>,
+    old: Vec<OldCopy>,
+    /// Most frames of reads never need the time.
+    now_ms: Option<u64>,
+    read_bytes: u64,
+}
+
+impl<'a> Serving<'a> {
+    /// Starts a frame of about `count` requests. `are_puts` means that the sender has just made its writes.
+    pub fn new(replica: &'a Arc<Replica>, count: usize, are_puts: bool, terms: Terms<'a>) -> Serving<'a> {
+        let (batch, responses) = (Batch::new(), Vec::with_capacity(count));
+        Serving {
+            replica,
+            are_puts,
+            terms,
+            batch,
+            sync: false,
+            responses,
+            old: Vec::new(),
+            now_ms: None,
+            read_bytes: 0,
+        }
+    }
+
+    /// Adds the response to a request that is not run.
+    pub fn respond(&mut self, response: Response) {
+        self.responses.push(response);
+    }
+
+    /// Runs the write of a draft if it is [packed](Replica::accept_packed), this node holds its base, and `admit` agrees.
+    /// Otherwise it returns false and adds no response.
+    pub fn try_accept(&mut self, write: &Request, base: Digest, now_ms: u64, admit: &dyn Fn() -> bool) -> bool {
+        let Request::Write { key, object, sync, home: None, gc_watermark } = write else { return false };
+        let is_stored = self.replica.accept_packed(&mut self.batch, key, (object, *gc_watermark), base, now_ms, admit);
+        if is_stored {
+            self.sync |= *sync;
+            self.respond(Response::Applied { durable: false });
+        }
+        is_stored
+    }
+
+    /// Runs a request.
+    pub fn run(&mut self, request: &mut Request) {
+        let Serving { replica, are_puts, terms, .. } = *self;
+        if let Request::Write { key, object, .. } = request
+            && is_patch(object)
+        {
+            let Some(whole) = terms.takes_patches.then(|| replica.expand(key, object)).flatten() else {
+                return self.respond(Response::Refused(Refusal::Lacks));
+            };
+            *object = whole;
+        }
+        let request = &*request;
+        self.sync |= matches!(
+            request,
+            Request::Write { sync: true, .. }
+                | Request::WriteMetadata { sync: true, .. }
+                | Request::WriteChanges { sync: true, .. }
+        );
+        let mut now_ms = || *self.now_ms.get_or_insert_with(|| replica.clock.now_ms());
+        let response = match request {
+            // The coordinator treats this as a copy that exists but cannot be read, and never as an absent key.
+            Request::Read { .. } | Request::ReadSmall { .. } if self.read_bytes > terms.read_bytes_max => {
+                Response::Refused(Refusal::Rebuilding)
+            }
+            Request::Write { key, object, home: None, gc_watermark, .. }
+                if are_puts && replica.merge_packed(&mut self.batch, key, (object, *gc_watermark), now_ms()) =>
+            {
+                Response::Applied { durable: false }
+            }
+            _ => replica.serve_one(&mut self.batch, request, are_puts, terms),
+        };
+        if let (Response::Refused(Refusal::Old), Request::Write { key, object, sync, .. }) = (&response, request)
+            && let Ok(object) = Object::decode(object)
+        {
+            self.old.push(OldCopy {
+                at: self.responses.len(),
+                key: key.clone(),
+                object,
+                sync: *sync,
+                is_put: are_puts,
+            });
+        }
+        if let Response::Object(object) = &response {
+            self.read_bytes += object.decoded_bytes();
+        }
+        self.respond(response);
+    }
+
+    /// Commits the writes. `reply` then receives the responses and the old copies that still need checking. It runs on
+    /// the store's thread, or on the caller's if nothing was written.
+    pub fn commit(self, reply: impl FnOnce(Vec<Response>, Vec<OldCopy>) + Send + 'static) {
+        let Serving { replica, batch, sync, mut responses, old, .. } = self;
+        if batch.is_empty() && (!sync || replica.is_stalled()) {
+            return reply(responses, old);
+        }
+        replica.submit(batch, sync, move |result| {
+            for response in &mut responses {
+                if let Response::Applied { durable } = response {
+                    match &result {
+                        Ok(committed) => *durable = committed.durable,
+                        Err(error) => *response = Response::Refused(refusal("could not store copies", error)),
+                    }
+                }
+            }
+            reply(responses, old);
+        });
+    }
+}
+
 impl Replica {
-    /// Serves one frame. Once its writes are committed, `reply` receives the responses and the old copies that still
-    /// need checking. `reply` runs on the store's thread, or on the caller's if nothing was written. `are_puts` means
-    /// that the sender has just made these writes.
+    /// Runs all requests of a [frame](Serving), and [commits](Serving::commit) it.
     pub fn serve(
         self: &Arc<Self>,
         mut requests: Vec<Request>,
@@ -68,66 +182,9 @@ impl Replica {
         terms: Terms<'_>,
         reply: impl FnOnce(Vec<Response>, Vec<OldCopy>) + Send + 'static,
     ) {
-        let mut batch = Batch::new();
-        let mut sync = false;
-        let mut answers: Vec<Response> = Vec::with_capacity(requests.len());
-        let mut old = Vec::new();
-        let now_ms = LazyCell::new(|| self.clock.now_ms());
-        let mut read_bytes = 0;
-        for request in &mut requests {
-            if let Request::Write { key, object, .. } = request
-                && is_patch(object)
-            {
-                let Some(whole) = terms.takes_patches.then(|| self.expand(key, object)).flatten() else {
-                    answers.push(Response::Refused(Refusal::Lacks));
-                    continue;
-                };
-                *object = whole;
-            }
-            let request = &*request;
-            sync |= matches!(
-                request,
-                Request::Write { sync: true, .. }
-                    | Request::WriteMetadata { sync: true, .. }
-                    | Request::WriteChanges { sync: true, .. }
-            );
-            let answer = match request {
-                // The coordinator treats this as a copy that exists but cannot be read, and never as an absent key.
-                Request::Read { .. } | Request::ReadSmall { .. } if read_bytes > terms.read_bytes_max => {
-                    Response::Refused(Refusal::Rebuilding)
-                }
-                Request::Write { key, object, home: None, gc_watermark, .. }
-                    if are_puts && self.merge_packed(&mut batch, key, (object, *gc_watermark), *now_ms) =>
-                {
-                    Response::Applied { durable: false }
-                }
-                _ => self.serve_one(&mut batch, request, are_puts, terms),
-            };
-            if let (Response::Refused(Refusal::Old), Request::Write { key, object, sync, .. }) = (&answer, request)
-                && let Ok(object) = Object::decode(object)
-            {
-                old.push(OldCopy { at: answers.len(), key: key.clone(), object, sync: *sync, is_put: are_puts });
-            }
-            if let Response::Object(object) = &answer {
-                read_bytes += object.decoded_bytes();
-            }
-            answers.push(answer);
-        }
-        if batch.is_empty() && (!sync || self.is_stalled()) {
-            return reply(answers, old);
-        }
-        let done = move |result: Result<crate::storage::commit::store::Committed, _>| {
-            for answer in &mut answers {
-                if let Response::Applied { durable } = answer {
-                    match &result {
-                        Ok(committed) => *durable = committed.durable,
-                        Err(error) => *answer = Response::Refused(refusal("could not store copies", error)),
-                    }
-                }
-            }
-            reply(answers, old);
-        };
-        self.submit(batch, sync, done);
+        let mut serving = Serving::new(self, requests.len(), are_puts, terms);
+        requests.iter_mut().for_each(|request| serving.run(request));
+        serving.commit(reply);
     }
 
     /// Whether a request may need all members of a collection that is [slow](inline_collection_bytes_max) to process.

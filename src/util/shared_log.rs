@@ -31,6 +31,11 @@ impl<T: Clone> SharedLog<T> {
         self.items = Arc::new(Mutex::new(own));
     }
 
+    /// Whether the list has no items.
+    pub fn is_empty(&self) -> bool {
+        self.length == 0
+    }
+
     /// Returns the items.
     pub fn into_vec(self) -> Vec<T> {
         let length = self.length;

@@ -16,7 +16,7 @@ use crate::dynamo::message::transaction::{self, NewState, Record, Source};
 use crate::dynamo::quorum::draft::{Vote, is_superseded, may_accept};
 use crate::membership::view::View;
 use crate::peer::listener::Responder;
-use crate::replica::serve::Terms;
+use crate::replica::serve::{Serving, Terms};
 use crate::runtime::env::spawn;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::runtime::memory_budget::policy::Lane;
@@ -77,62 +77,67 @@ pub(super) fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + 
     requests.iter().filter_map(|request| if let Request::Read { key, .. } = request { Some(key) } else { None })
 }
 
-fn vote(coordinator: &Coordinator, requests: Vec<Request>, trailer: Trailer, responder: Responder) {
-    let Trailer { records, cutoffs } = trailer;
+fn vote(coordinator: &Coordinator, mut requests: Vec<Request>, trailer: Trailer, responder: Responder) {
+    let Trailer { mut records, cutoffs } = trailer;
     let (view, now_ms, count) = (coordinator.view(), coordinator.now_ms(), requests.len().div_ceil(2));
     let ignores_locks = is_broken(Mutation::DraftIgnoresLock) || is_broken(Mutation::PlainWriteIgnoresLock);
     // Holding the passes prevents transactions from locking these keys until the writes are visible.
     let frame_pass = coordinator.locks.try_pass(keys(&requests).filter(|_| !ignores_locks).map(StorageKey::token));
     let (mut key_passes, mut voting) = (Vec::new(), Vec::with_capacity(count));
     let (ledger, gc_watermark) = (coordinator.participant.ledger.clone(), coordinator.replica.gc_watermark());
-    let mut check = |key: &StorageKey, base: Digest, write: Option<&Request>, records: &[Record]| {
+    let expanded =
+        requests.iter().filter_map(Request::expanded_bytes).max().filter(|bytes| *bytes >= BUDGETED_BYTES_MIN);
+    let memory = expanded.map(|bytes| coordinator.memory.holder(Lane::Replica).try_overdraw(bytes as u64));
+    let terms = Terms { takes_patches: !matches!(memory, Some(None)), ..Terms::of(&view.policies) };
+    let mut serving = Serving::new(&coordinator.replica, count, true, terms);
+    let mut accept = |serving: &mut Serving<'_>,
+                      key: &StorageKey,
+                      base: Digest,
+                      write: Option<&mut Request>,
+                      records: &[Record]| {
         if frame_pass.is_none() {
             key_passes.push(coordinator.locks.try_pass(std::iter::once(key.token())).ok_or(Refusal::Locked)?);
         }
         if coordinator.participant.is_unsure() {
             return Err(Refusal::Rebuilding);
         }
-        if matches!(write, Some(Request::Write { object, .. }) if coordinator.replica.is_slow_to_merge(key, object)) {
+        if matches!(write.as_deref(), Some(Request::Write { object, .. }) if coordinator.replica.is_slow_to_merge(key, object))
+        {
             return Err(Refusal::Large);
         }
         voting.push(coordinator.locks.drafts.try_vote(key.token(), gc_watermark).ok_or(Refusal::Locked)?);
-        let is_current =
-            coordinator.replica.digest_as_home(key, now_ms)? == base || is_broken(Mutation::DraftBaseUnchecked);
-        if is_current { ledger.admit(records, None).map_err(|_| Refusal::Unwritable) } else { Err(Refusal::Ahead) }
-    };
-    // `None` stands for the response to the next of the writes.
-    let (mut votes, mut writes) = (Vec::with_capacity(count), Vec::with_capacity(count));
-    let mut requests = requests.into_iter().peekable();
-    while let Some(Request::Read { key, known }) = requests.next() {
-        let write = requests.next_if(|request| !matches!(request, Request::Read { .. }));
-        if cutoffs.get(votes.len()).is_some_and(|cutoff| cutoff.is_some_and(|at_ms| at_ms <= now_ms)) {
-            votes.push(Some(Response::Refused(Refusal::Old)));
-            continue;
+        let admit = || ledger.admit(records, None).is_ok();
+        if write.as_deref().is_some_and(|write| serving.try_accept(write, base, now_ms, &admit)) {
+            return Ok(());
         }
-        let own_records = records.get(votes.len()).map_or(&[][..], Vec::as_slice);
-        votes.push(match (check(&key, known, write.as_ref(), own_records), write) {
-            (Err(refusal), _) => Some(Response::Refused(refusal)),
-            (Ok(()), None) => Some(Response::Same),
-            (Ok(()), Some(write)) => {
-                writes.push(write);
-                None
-            }
-        });
-    }
-    let expanded = writes.iter().filter_map(Request::expanded_bytes).max().filter(|bytes| *bytes >= BUDGETED_BYTES_MIN);
-    let memory = expanded.map(|bytes| coordinator.memory.holder(Lane::Replica).try_overdraw(bytes as u64));
-    let terms = Terms { takes_patches: !matches!(memory, Some(None)), ..Terms::of(&view.policies) };
-    coordinator.replica.serve(writes, true, terms, move |stored, _| {
-        drop(memory);
-        let mut stored = stored.into_iter();
-        let mut next_write = |at: usize| {
-            let response = stored.next()?;
-            let has_run = (response != Response::Refused(Refusal::Storage))
-                .then_some(matches!(response, Response::Applied { .. }));
-            records.get(at).inspect(|records| ledger.end_draft(records, has_run));
-            Some(response)
+        if coordinator.replica.digest_as_home(key, now_ms)? != base && !is_broken(Mutation::DraftBaseUnchecked) {
+            return Err(Refusal::Ahead);
+        }
+        match write {
+            _ if !admit() => return Err(Refusal::Unwritable),
+            Some(write) => serving.run(write),
+            None => serving.respond(Response::Same),
+        }
+        Ok(())
+    };
+    for (at, draft) in requests.chunk_by_mut(|_, next| !matches!(next, Request::Read { .. })).enumerate() {
+        let [Request::Read { key, known }, write @ ..] = draft else { break };
+        let accepted = match cutoffs.get(at) {
+            Some(Some(at_ms)) if *at_ms <= now_ms => Err(Refusal::Old),
+            _ => accept(&mut serving, key, *known, write.first_mut(), records.get(at).map_or(&[], Vec::as_slice)),
         };
-        let votes: Vec<_> = (0..).zip(votes).filter_map(|(at, vote)| vote.or_else(|| next_write(at))).collect();
+        if let Err(refusal) = accepted {
+            serving.respond(Response::Refused(refusal));
+            // The ledger has not admitted these records, so this vote must not end them.
+            records.get_mut(at).into_iter().for_each(Vec::clear);
+        }
+    }
+    serving.commit(move |votes, _| {
+        drop(memory);
+        for (records, vote) in records.iter().zip(&votes) {
+            let is_known = !matches!(vote, Response::Refused(Refusal::Storage));
+            ledger.end_draft(records, is_known.then_some(matches!(vote, Response::Applied { .. })));
+        }
         responder.send(responses_body(&votes));
     });
 }

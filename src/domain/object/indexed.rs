@@ -651,6 +651,7 @@ mod gc;
 pub mod in_place;
 pub mod listing;
 pub mod pieces;
+mod planned;
 pub mod builder;
 pub mod root;
 mod rivals;

@@ -19,9 +19,11 @@ use super::{Object, Register, paged_bytes_min};
 use crate::domain::causality::{Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Kind, Member};
 use crate::domain::key::StorageKey;
+use crate::util::codec::diff::Copies;
 use crate::util::codec::{Reader, put_bytes, put_u8, put_u64};
 use bytes::Bytes;
 use smallvec::SmallVec;
+use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// An upper bound on the size of an object's fixed fields plus the extra fields of its first sibling.
@@ -30,6 +32,7 @@ const HEADER_BYTES: usize = 45;
 /// A view of an encoded object.
 #[derive(Clone, Copy, Debug)]
 pub struct Packed<'a> {
+    bytes: &'a [u8],
     entries: &'a [[u8; ENTRY_BYTES]],
     siblings: &'a [u8],
     count: usize,
@@ -177,6 +180,7 @@ impl<'a> Packed<'a> {
         let is_uniform = lifetime.map_or(count == 1, |lifetime| lifetime == register);
         let is_sound = reader.remaining() == 0 && entries.is_sorted_by(|one, next| entry(one).0 < entry(next).0);
         (is_uniform && is_sound).then_some(Packed {
+            bytes,
             entries,
             siblings,
             count,
@@ -186,6 +190,11 @@ impl<'a> Packed<'a> {
             digests,
             fields,
         })
+    }
+
+    /// The encoded object.
+    pub fn bytes(&self) -> &'a [u8] {
+        self.bytes
     }
 
     /// The collection type, or `None` for a string.
@@ -276,8 +285,9 @@ impl<'a> Packed<'a> {
     }
 
     /// Whether merging with `held` is certain to produce this object. Calls `unseen` with the timestamp and writer of
-    /// each sibling that `held` does not cover.
-    pub fn supersedes(&self, held: &Packed<'_>, mut unseen: impl FnMut(Hlc, NodeTag)) -> bool {
+    /// each sibling that `held` does not cover. `is_base` promises that this object is an edit of a copy with the siblings
+    /// of `held`, which therefore need not be compared.
+    pub fn supersedes(&self, held: &Packed<'_>, is_base: bool, mut unseen: impl FnMut(Hlc, NodeTag)) -> bool {
         let mut entries = self.entries.iter().map(entry);
         let is_seen = |(actor, hlc)| entries.any(|own| own.0 == actor && own.1 >= hlc);
         let shares_register = self.register == held.register;
@@ -285,7 +295,8 @@ impl<'a> Packed<'a> {
         let stays = |sibling: PackedSibling<'_>| {
             if held.covers(sibling.dot) {
                 return shares_register
-                    && kept.any(|kept| kept.dot == sibling.dot && kept.field_expiry <= sibling.field_expiry);
+                    && (is_base
+                        || kept.any(|kept| kept.dot == sibling.dot && kept.field_expiry <= sibling.field_expiry));
             }
             unseen(sibling.dot.hlc, sibling.writer);
             true
@@ -307,45 +318,66 @@ impl<'a> Packed<'a> {
 
     /// Appends this collection to `out`, with the written members replacing any siblings of the same names. The new
     /// timestamps must be above [`Packed::highest`], and `context` must be the object's context plus those timestamps.
+    /// The parts of the encoding that stay the same are added to `copies`.
     pub fn put_members(
         &self,
         key: &StorageKey,
         &PackedEdit { kind, puts, expiries }: &PackedEdit<'_>,
         context: &Context,
         out: &mut Vec<u8>,
+        mut copies: Option<&mut Copies>,
     ) -> Totals {
+        let start = out.len();
         put_header(out, Some(self.register), context, 0);
         let (header_end, mut count, mut digests) = (out.len(), 0u32, self.digests);
         let mut first_field_deadline = None;
-        let mut begin_member = |out: &mut Vec<u8>, origin, field_expiry: FieldExpiry| {
-            let register = (count == 0).then_some(self.register);
-            if field_expiry.is_set() {
-                begin_sibling(out, context, origin, NAMED | FIELD_EXPIRY, register);
-                field_expiry.encode(out);
-                first_field_deadline = earlier(first_field_deadline, field_expiry.deadline());
-            } else {
-                begin_sibling(out, context, origin, NAMED, register);
-            }
-            count += 1;
+        let begin_member = |out: &mut Vec<u8>, origin, field_expiry: FieldExpiry, is_first: bool| {
+            let bits = if field_expiry.is_set() { NAMED | FIELD_EXPIRY } else { NAMED };
+            begin_sibling(out, context, origin, bits, is_first.then_some(self.register));
+            field_expiry.encode(out);
         };
-        for old in self.siblings() {
+        let mut copy = |out: &mut Vec<u8>, run: Range<usize>| {
+            if let Some(copies) = &mut copies {
+                copies.push(run.clone(), out.len() - start);
+            }
+            out.extend_from_slice(&self.bytes[run]);
+        };
+        // A sibling refers to its actor by position, which a new actor may shift.
+        let has_same_actors = context.entries().len() == self.entries.len();
+        let mut end = self.bytes.len() - self.siblings.len();
+        // Neighbours whose encodings stay the same are copied together.
+        let (mut reader, mut run) = (Reader::new(self.siblings), end..end);
+        while let Some((old, register)) = read_sibling(&mut reader, self.entries, true) {
+            let from = std::mem::replace(&mut end, self.bytes.len() - reader.remaining());
             if puts.iter().any(|(_, member, _)| is_same_name(&member.name, old.name)) {
                 digests = digests.wrapping_sub(of_member(old.dot, self.register, old.field_expiry));
-            } else {
-                let mut field_expiry = old.field_expiry;
-                if let Some((_, new)) = expiries.iter().find(|(name, _)| is_same_name(name, old.name)) {
-                    digests =
-                        digests.wrapping_sub(field_expiry.digest(old.dot.hlc)).wrapping_add(new.digest(old.dot.hlc));
-                    field_expiry = *new;
-                }
-                begin_member(out, (old.dot, old.writer), field_expiry);
-                out.extend_from_slice(old.body);
+                copy(out, std::mem::replace(&mut run, end..end));
+                continue;
             }
+            // The timestamp of an actor's last write is only in the context, which may have advanced.
+            let is_last = Reader::new(&self.bytes[from..]).u32().is_ok_and(|bits| bits & LAST != 0);
+            let mut is_same = has_same_actors && !is_last && register.is_some() == (count == 0);
+            let mut field_expiry = old.field_expiry;
+            if let Some((_, new)) = expiries.iter().find(|(name, _)| is_same_name(name, old.name)) {
+                digests = digests.wrapping_sub(field_expiry.digest(old.dot.hlc)).wrapping_add(new.digest(old.dot.hlc));
+                (field_expiry, is_same) = (*new, false);
+            }
+            if is_same {
+                run.end = end;
+            } else {
+                copy(out, std::mem::replace(&mut run, end - old.body.len()..end));
+                begin_member(out, (old.dot, old.writer), field_expiry, count == 0);
+            }
+            first_field_deadline = earlier(first_field_deadline, field_expiry.deadline());
+            count += 1;
         }
+        copy(out, run);
         for (dot, Member { name, value }, deadline) in puts {
             let field_expiry = FieldExpiry::initial(dot.hlc, *deadline);
             digests = digests.wrapping_add(of_member(*dot, self.register, field_expiry));
-            begin_member(out, (*dot, dot.actor.node), field_expiry);
+            begin_member(out, (*dot, dot.actor.node), field_expiry, count == 0);
+            first_field_deadline = earlier(first_field_deadline, field_expiry.deadline());
+            count += 1;
             put_u8(out, kind as u8);
             put_bytes(out, name);
             put_bytes(out, value);

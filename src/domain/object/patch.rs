@@ -14,7 +14,8 @@
 
 use super::paged_bytes_min;
 use super::record::{is_large_collection, is_whole};
-use crate::util::codec::{Reader, diff, put_count, put_u8, put_u64};
+use crate::util::codec::diff::{self, Copies};
+use crate::util::codec::{Reader, put_count, put_u8, put_u64};
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -43,22 +44,42 @@ pub fn expanded_bytes(bytes: &[u8]) -> Option<usize> {
 
 /// The patch from one encoded object to another, or `None` if it would save little.
 pub fn between(old: &[u8], new: &[u8]) -> Option<Bytes> {
+    let mut patch = header(new);
+    diff::encode(old, new, &mut patch).then(|| patch.into())
+}
+
+/// The patch of a known edit. Returns `None` if so much is new that a [search](between) may find a far smaller one.
+pub fn of_edit(old: &[u8], new: &[u8], copies: &Copies) -> Option<Bytes> {
+    (new.len() - copies.bytes() < patched_bytes_min().min(new.len() / 2)).then(|| {
+        let mut patch = header(new);
+        copies.encode(old, new, &mut patch);
+        patch.into()
+    })
+}
+
+fn header(new: &[u8]) -> Vec<u8> {
     let mut patch = Vec::with_capacity(patched_bytes_min());
     put_u8(&mut patch, MARKER);
     put_count(&mut patch, new.len());
     put_u64(&mut patch, xxh3_64(new));
-    diff::encode(old, new, &mut patch).then(|| patch.into())
+    patch
 }
 
 /// The new object, or `None` if the patch was made from another object than `old`.
 pub fn apply(old: &[u8], patch: &[u8]) -> Option<Bytes> {
+    let mut new = Vec::new();
+    apply_into(old, patch, &mut new).map(|()| new.into())
+}
+
+/// Like [`apply`], but appends the new object to `out`. After a failure, `out` may end with part of it.
+pub fn apply_into(old: &[u8], patch: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut reader = Reader::new(patch.strip_prefix(&[MARKER])?);
     let (bytes, hash) = (reader.u32().ok()? as usize, reader.u64().ok()?);
     // The claimed length must not decide how much memory is allocated.
-    let bytes = bytes.min(2 * old.len() + patch.len());
-    let mut new = Vec::with_capacity(bytes);
-    diff::apply(old, reader.rest(), bytes, &mut new)?;
-    (xxh3_64(&new) == hash).then(|| new.into())
+    let (bytes, start) = (bytes.min(2 * old.len() + patch.len()), out.len());
+    out.reserve_exact(bytes);
+    diff::apply(old, reader.rest(), bytes, out)?;
+    (xxh3_64(&out[start..]) == hash).then_some(())
 }
 
 #[cfg(test)]

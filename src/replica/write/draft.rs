@@ -24,6 +24,7 @@ use crate::domain::object::changes::encode_changes;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
+use crate::domain::object::patch::is_worth_patching;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
@@ -38,6 +39,7 @@ use crate::replica::read_indexed::answer;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
+use crate::util::codec::diff::Copies;
 use bytes::Bytes;
 use paged::Paged;
 use size::Size;
@@ -58,8 +60,8 @@ pub(super) struct Draft {
 enum Form {
     /// The stored record, if there is one. No command has changed or decoded it.
     Untouched(Option<Bytes>),
-    /// The new record, which the fast paths have built.
-    Packed(KeyValue, PackedChange),
+    /// The new record, which the fast paths have built, and the ranges that its object shares with the stored one.
+    Packed(KeyValue, PackedChange, Copies),
     Decoded(Record),
     Paged(Box<Paged>),
 }
@@ -80,19 +82,32 @@ impl Draft {
     }
 
     /// Starts from the index of a paged collection, if it has a current one. Also returns the collection's digest.
-    pub fn of_index(replica: &Replica, key: &StorageKey, conflict: Conflict) -> Option<(Draft, Digest)> {
+    pub fn of_index(
+        replica: &Replica,
+        key: &StorageKey,
+        conflict: Conflict,
+        is_replicated: bool,
+    ) -> Option<(Draft, Digest)> {
         let (indexed, pages_read) = (replica.snapshot_indexed(key)?, replica.store.pages_read());
         let before = indexed.summary(key);
         let digest = before.digest;
-        let paged =
-            Paged { indexed, edits: Some((before, Default::default())), deltas_size: Size::default(), pages_read };
+        let paged = Paged {
+            indexed,
+            edits: Some((before, Default::default())),
+            may_plan: is_replicated,
+            planned: None,
+            deltas_size: Size::default(),
+            pages_read,
+        };
         Some((Draft { form: Form::Paged(Box::new(paged)), conflict, is_changed: false }, digest))
     }
 
-    /// Decodes the draft, unless it is already decoded or paged.
+    /// Prepares the draft for a command: decodes its record, or brings its index up to date.
     pub fn decode(&mut self, replica: &Replica, key: &StorageKey) -> Result<(), Failure> {
-        if matches!(self.form, Form::Untouched(_) | Form::Packed(..)) {
-            self.form = Form::Decoded(self.record(replica, key)?);
+        match &mut self.form {
+            Form::Untouched(_) | Form::Packed(..) => self.form = Form::Decoded(self.record(replica, key)?),
+            Form::Paged(paged) => paged.catch_up(),
+            Form::Decoded(_) => {}
         }
         Ok(())
     }
@@ -102,7 +117,7 @@ impl Draft {
         let decoded = match &self.form {
             Form::Untouched(None) => return Ok(Record::default()),
             Form::Untouched(Some(record)) => Record::decode(record),
-            Form::Packed(record, _) => Record::decode(&record.shared_value().unwrap_or_default()),
+            Form::Packed(record, ..) => Record::decode(&record.shared_value().unwrap_or_default()),
             Form::Decoded(record) => return Ok(record.clone()),
             Form::Paged(paged) => return paged.indexed.record().ok_or(Failure::Damaged),
         };
@@ -115,7 +130,8 @@ impl Draft {
     }
 
     /// Like [`Draft::record`], but does not copy a decoded draft.
-    pub fn into_record(self, replica: &Replica, key: &StorageKey) -> Result<Record, Failure> {
+    pub fn into_record(mut self, replica: &Replica, key: &StorageKey) -> Result<Record, Failure> {
+        self.decode(replica, key)?;
         if let Form::Decoded(record) = self.form { Ok(record) } else { self.record(replica, key) }
     }
 
@@ -124,9 +140,15 @@ impl Draft {
         if let Form::Decoded(record) = &self.form { Some(&record.object) } else { None }
     }
 
-    /// The new record, if only the fast paths have run.
-    pub fn packed(&self) -> Option<(&KeyValue, PackedChange)> {
-        if let Form::Packed(record, change) = &self.form { Some((record, *change)) } else { None }
+    /// Takes the new record out of the draft, if only the fast paths have run.
+    pub fn take_packed(&mut self) -> Option<(KeyValue, PackedChange, Copies)> {
+        match std::mem::replace(&mut self.form, Form::Untouched(None)) {
+            Form::Packed(record, change, copies) => Some((record, change, copies)),
+            other => {
+                self.form = other;
+                None
+            }
+        }
     }
 
     /// Sets the epoch of the actor under which a [decoded](Draft::decode) draft is written.
@@ -204,10 +226,10 @@ impl Draft {
     ) -> Option<Result<Outcome, NotStored>> {
         let (old, earlier) = match &self.form {
             Form::Untouched(record) => (record, None),
-            Form::Packed(record, change) => (&record.shared_value(), Some(*change)),
+            Form::Packed(record, change, _) => (&record.shared_value(), Some(*change)),
             Form::Decoded(_) | Form::Paged(_) => return None,
         };
-        let mut change = None;
+        let (mut change, mut copies) = (None, Copies::default());
         let note = |_: &KeyValue, made: PackedChange| {
             change = Some(PackedChange { after: made.after, ..earlier.unwrap_or(made) })
         };
@@ -215,12 +237,16 @@ impl Draft {
             OperationKind::Put(put) => replica.build_put(key, old.as_ref(), put, now_ms, note)?,
             OperationKind::Edit(edit) => {
                 let reading = Reading::own(replica.gc_watermark());
-                replica.build_edit(key, old.as_ref()?, &Change { edit, reading }, now_ms, note)?
+                let copies = is_worth_patching(old.as_ref()?).then_some(&mut copies);
+                replica.build_edit(key, old.as_ref()?, &Change { edit, reading }, now_ms, copies, note)?
             }
             _ => return None,
         };
         if let Some((record, change)) = record.zip(change) {
-            self.form = Form::Packed(record, change);
+            if let Form::Packed(.., earlier) = &self.form {
+                copies = earlier.then(&copies);
+            }
+            self.form = Form::Packed(record, change, copies);
         }
         Some(result.map(|mut stored| stored.take_outcome()))
     }
@@ -350,7 +376,7 @@ impl Draft {
     pub fn size(&self) -> Size {
         match &self.form {
             Form::Untouched(record) => Size::flat(record.as_ref().map_or(0, Bytes::len)),
-            Form::Packed(record, _) => Size::flat(record.value().map_or(0, <[u8]>::len)),
+            Form::Packed(record, ..) => Size::flat(record.value().map_or(0, <[u8]>::len)),
             Form::Decoded(Record { object, .. }) => {
                 let encoded = object.encoded_bytes();
                 Size { memory: encoded + size_of_val(&object.siblings[..]), encoded }
@@ -371,6 +397,8 @@ impl Draft {
             self.form = Form::Paged(Box::new(Paged {
                 indexed: Indexed::of_object(object, *actor_epoch)?,
                 edits: None,
+                may_plan: false,
+                planned: None,
                 pages_read: 0,
                 deltas_size: Size::default(),
             }));
@@ -382,9 +410,9 @@ impl Draft {
     /// delta too. Returns `None` if a stored value cannot be read.
     pub fn into_state(mut self, replica: &Replica, key: &StorageKey, base: Option<&Object<Held>>) -> Option<NewState> {
         if let Form::Paged(paged) = &mut self.form
-            && let Some((before, deltas)) = paged.edits.take()
+            && let Some((before, deltas)) = paged.take_changes()
         {
-            return Some(NewState::Changes(encode_changes(&before, &deltas.into_vec())));
+            return Some(NewState::Changes(encode_changes(&before, &deltas)));
         }
         let (conflict, record) = (self.conflict, self.into_record(replica, key).ok()?);
         if let Some(base) = base
@@ -406,18 +434,19 @@ impl Draft {
     /// Like [`Draft::into_state`], for replicas that can catch up with this node, and may therefore get patches.
     pub fn patched_state(&self, replica: &Replica, key: &StorageKey) -> Option<NewState> {
         if let Form::Paged(paged) = &self.form
-            && let Some((before, deltas)) = &paged.edits
+            && let Some((before, deltas)) = paged.changes()
         {
-            return Some(NewState::Changes(encode_for_replicas(before, &deltas.clone().into_vec())));
+            return Some(NewState::Changes(encode_for_replicas(before, &deltas)));
         }
         self.clone().into_state(replica, key, None)
     }
 
     /// Makes the draft visible, and adds it to a batch.
     pub fn store(mut self, replica: &Replica, batch: &mut Batch, key: &StorageKey, now_ms: u64) -> Result<(), Failure> {
-        if let Form::Paged(paged) = &mut self.form {
-            if paged.apply_edits(replica, batch, key, now_ms)? || !self.is_changed {
-                return Ok(());
+        if let Form::Paged(paged) = self.form {
+            match paged.apply_edits(replica, batch, key, now_ms)? {
+                Some(paged) if self.is_changed => self.form = Form::Paged(paged),
+                _ => return Ok(()),
             }
         } else if !self.is_changed {
             // The reply depends on the stored copy, so the batch has to wait until that is committed.

@@ -8,6 +8,7 @@
 //! | [`Replica::update_packed`] | `SET NX` and similar commands on such a key |
 //! | [`Replica::edit_packed`] | commands that write a few named members or their deadlines into a small collection |
 //! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
+//! | [`Replica::accept_packed`] | a draft whose base is the local copy, which is checked and stored with one lookup |
 //! | [`Replica::merge_deletion`] | an incoming tombstone that has seen all of the local copy |
 //!
 //! # Contract
@@ -31,7 +32,7 @@ use crate::domain::object::packed::{Packed, PackedEdit, Totals, put_string, stri
 use crate::domain::object::record::{self, Record, whole_behind};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held as StoredValue;
-use crate::domain::object::{Object, Sibling, paged_bytes_min};
+use crate::domain::object::{Object, Sibling, paged_bytes_min, patch};
 use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
@@ -40,6 +41,7 @@ use crate::replica::summary::slot_counter::KeyState;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
+use crate::util::codec::diff::Copies;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -207,10 +209,10 @@ impl Replica {
         change: &Change<'_>,
         now_ms: u64,
     ) -> Option<Written> {
-        self.build_edit(key, old, change, now_ms, |new, change| self.note_packed(key, new, change))
+        self.build_edit(key, old, change, now_ms, None, |new, change| self.note_packed(key, new, change))
     }
 
-    /// Builds the record of an edit, and passes it to `note`.
+    /// Builds the record of an edit, and passes it to `note`. `copies` receives the unchanged ranges of the object.
     #[inline]
     pub(super) fn build_edit(
         &self,
@@ -218,6 +220,7 @@ impl Replica {
         old: &Bytes,
         Change { edit, reading, .. }: &Change<'_>,
         now_ms: u64,
+        copies: Option<&mut Copies>,
         note: impl FnOnce(&KeyValue, PackedChange),
     ) -> Option<Written> {
         let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
@@ -262,7 +265,7 @@ impl Replica {
         let bytes = Some(held.bytes_with(&changes)).filter(|bytes| *bytes < 2 * paged_bytes_min())?;
         let mut totals = Totals::default();
         let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
-            totals = held.put_members(key, &changes, &context, out);
+            totals = held.put_members(key, &changes, &context, out, copies);
         });
         let new = KeyValue::new(new, key.as_bytes().len());
         note(&new, PackedChange::new(key, Some(&held), totals));
@@ -310,14 +313,43 @@ impl Replica {
         &self,
         batch: &mut Batch,
         key: &StorageKey,
-        (object, gc_watermark): (&[u8], Hlc),
+        copy: (&[u8], Hlc),
         now_ms: u64,
     ) -> bool {
+        self.store_packed(batch, key, copy, None, now_ms, &|| true)
+    }
+
+    /// Stores a draft, which is an object or a patch, if the local copy has the digest `base` and `admit` then agrees.
+    /// Returns whether it has. `admit` runs under the key's lock, when nothing else can refuse the draft any more.
+    pub(in crate::replica) fn accept_packed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (draft, gc_watermark): (&[u8], Hlc),
+        base: Digest,
+        now_ms: u64,
+        admit: &dyn Fn() -> bool,
+    ) -> bool {
+        patch::expanded_bytes(draft).unwrap_or(draft.len()) < BUDGETED_BYTES_MIN
+            && !self.is_incomplete(key)
+            && self.store_packed(batch, key, (draft, gc_watermark), Some(base), now_ms, admit)
+    }
+
+    /// Stores a copy as it was received. It may be a patch only if it has a `base`.
+    fn store_packed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (object, gc_watermark): (&[u8], Hlc),
+        base: Option<Digest>,
+        now_ms: u64,
+        admit: &dyn Fn() -> bool,
+    ) -> bool {
         self.trees.prefetch(key);
-        let flushed = self.flushes.version();
-        let Some(copy) = Packed::of(object).filter(|copy| self.is_packed_current(key, copy, now_ms)) else {
+        let (flushed, whole) = (self.flushes.version(), Packed::of(object));
+        if whole.is_none() && !(base.is_some() && patch::is_patch(object)) {
             return false;
-        };
+        }
         if !self.can_evaluate(gc_watermark) || self.has_index(key) || self.damaged_values.has(key) {
             return false;
         }
@@ -327,24 +359,36 @@ impl Replica {
                 None => None,
             };
             let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
+            let before = PackedChange::new(key, held, Totals::default());
+            if base.is_some_and(|base| base != before.digest_before) {
+                return None;
+            }
+            let mut patched = None;
+            let copy = match &whole {
+                Some(copy) => copy,
+                None => &record::packed_unchecked(patched.insert(self.patched(key, (kept, held?), object)?).value()?)?,
+            };
             let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[(Hlc, _); 2]>::new());
             let is_newer = match (held, copy.register()) {
-                (Some(held), _) => copy.supersedes(held, |hlc, writer| unseen.push((hlc, writer))),
+                (Some(held), _) => copy.supersedes(held, base.is_some(), |hlc, writer| unseen.push((hlc, writer))),
                 (None, (set, at)) => {
                     unseen.extend(copy.siblings().map(|sibling| (sibling.dot.hlc, sibling.writer)));
                     at.is_none() || set > settled
                 }
             };
-            if !is_newer || unseen.first()?.0 <= settled {
+            if !is_newer || unseen.first()?.0 <= settled || !self.is_packed_current(key, copy, now_ms) || !admit() {
                 return None;
             }
             self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|(_, writer)| *writer));
             for (hlc, writer) in unseen.iter().filter(|(_, writer)| *writer != self.tag) {
                 self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
-            let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
-            let new = KeyValue::new(new, key.as_bytes().len());
-            self.note_packed(key, &new, PackedChange::new(key, held, copy.totals(key)));
+            let change = PackedChange { after: copy.totals(key), ..before };
+            let new = patched.unwrap_or_else(|| {
+                let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
+                KeyValue::new(new, key.as_bytes().len())
+            });
+            self.note_packed(key, &new, change);
             Some(new)
         };
         batch.removing(false);
@@ -353,6 +397,16 @@ impl Replica {
         self.drop_flushed_since(flushed, batch, key);
         // The general path will hit the same error and report it.
         merged.unwrap_or(false)
+    }
+
+    /// The record that results from patching an object, with the given actor epoch.
+    fn patched(&self, key: &StorageKey, (epoch, old): (Option<Hlc>, &Packed<'_>), patch: &[u8]) -> Option<KeyValue> {
+        self.store.expect_edit(key.as_bytes());
+        let mut applied = None;
+        let new = whole_behind(key.as_bytes(), epoch, patch::expanded_bytes(patch)?, |out| {
+            applied = patch::apply_into(old.bytes(), patch, out);
+        });
+        applied.map(|()| KeyValue::new(new, key.as_bytes().len()))
     }
 
     /// Like [`Replica::merge_packed`], for a copy that is a single tombstone.

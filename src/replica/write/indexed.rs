@@ -73,6 +73,9 @@ struct IndexEdit<'a> {
     deltas: Vec<Delta>,
     /// The changes after `deltas` that have not been turned into a delta yet.
     unlogged: Unlogged,
+    /// Whether the last write may be [planned](Indexed::plan) instead of applied.
+    may_plan: bool,
+    planned: Option<Delta>,
     entry: Option<Entry>,
 }
 
@@ -81,6 +84,8 @@ pub(super) struct IndexChanges {
     /// The replies of the edit's commands.
     pub(super) replies: Vec<EncodedReply>,
     pub(super) deltas: Vec<Delta>,
+    /// One more delta, which the index does not contain yet.
+    pub(super) planned: Option<Delta>,
     /// The edit's first timestamp.
     first: Option<Hlc>,
     /// The counter entry that the edit added to last.
@@ -131,8 +136,8 @@ impl Replica {
             }
             self.expired.note_index(key, indexed, now_ms);
             let before = indexed.summary(key);
-            let IndexChanges { replies, deltas, first, entry } =
-                self.edit_index(indexed, &edit.work, now_ms).map_err(|why| stop = why).ok()?;
+            let IndexChanges { replies, deltas, first, entry, .. } =
+                self.edit_index(indexed, &edit.work, false, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
                 let changes = is_replicated.then(|| encode_for_replicas(&before, sent));
@@ -177,12 +182,30 @@ impl Replica {
     }
 
     /// Does work on an index. After an error, the index has to be discarded if it has [changed](Indexed::changes).
+    /// With `may_plan`, the write of a single command may only be [planned](Indexed::plan).
     #[inline]
-    pub(super) fn edit_index(&self, indexed: &mut Indexed, work: &Work, now_ms: u64) -> Result<IndexChanges, Stop> {
+    pub(super) fn edit_index(
+        &self,
+        indexed: &mut Indexed,
+        work: &Work,
+        may_plan: bool,
+        now_ms: u64,
+    ) -> Result<IndexChanges, Stop> {
         let evaluator = *self.evaluator.get().ok_or(Stop::NeedsAll)?;
-        let unlogged = Unlogged::with_capacity(if let Work::Run(requests) = work { requests.len() } else { 1 });
-        let mut editing =
-            IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
+        let commands = if let Work::Run(requests) = work { requests.len() } else { 1 };
+        let may_plan = may_plan && commands == 1;
+        let unlogged = if may_plan { Unlogged::default() } else { Unlogged::with_capacity(commands) };
+        let mut editing = IndexEdit {
+            replica: self,
+            indexed,
+            now_ms,
+            first: None,
+            deltas: Vec::new(),
+            unlogged,
+            may_plan,
+            planned: None,
+            entry: None,
+        };
         let replies: Result<Vec<EncodedReply>, Stop> = match work {
             Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
@@ -190,9 +213,9 @@ impl Replica {
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
             Work::Resolve { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
         };
-        let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
+        let IndexEdit { indexed, first, mut deltas, unlogged, planned, entry, .. } = editing;
         deltas.extend(indexed.delta_of(unlogged));
-        Ok(IndexChanges { replies: replies?, deltas, first, entry })
+        Ok(IndexChanges { replies: replies?, deltas, planned, first, entry })
     }
 
     /// Like [`Replica::merge_put`], but takes deltas instead of an object. [`Refusal::Lacks`] means that this node
@@ -394,8 +417,24 @@ impl IndexEdit<'_> {
                 self.write_piece(&writes[..1])?;
                 self.write(&writes[1..]).map_err(|stop| if matches!(stop, Stop::Full) { Stop::NeedsAll } else { stop })
             }
+            [write] if self.may_plan && self.plan(write)? => Ok(()),
             _ => self.write_piece(writes),
         }
+    }
+
+    /// Tries to [plan](Indexed::plan) the edit's last write, and returns whether it has.
+    fn plan(&mut self, write: &Write) -> Result<bool, Stop> {
+        if !self.size().has_room(write.bytes()) {
+            return Ok(false);
+        }
+        let (replica, actor, now_ms) = (self.replica, self.actor()?, self.now_ms);
+        let mut timestamp = |above: Hlc| replica.timestamp(now_ms, above).ok();
+        let mut editor = Editor { actor, writer: replica.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+        self.planned = self.indexed.plan(write, &mut editor);
+        if self.planned.is_some() {
+            self.indexed.set_actor_epoch(Some(actor.actor_epoch));
+        }
+        Ok(self.planned.is_some())
     }
 
     /// Whether changes have the same effect in pieces: none depends on another, and the collection never becomes empty.

@@ -11,6 +11,7 @@ use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
+use crate::domain::object::patch;
 use crate::domain::object::record::{
     Record, inline_collection_bytes_max, is_large_collection, is_slow_collection, is_whole, object_bytes, whole_bytes,
 };
@@ -23,6 +24,7 @@ use crate::replica::Replica;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
+use crate::util::codec::diff::Copies;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
@@ -98,7 +100,7 @@ pub struct Offer {
 
 /// What an offer stores. A small record comes with the data that updates the Merkle trees and key counters.
 enum Finished {
-    Packed(KeyValue, PackedChange),
+    Packed(KeyValue, PackedChange, Copies),
     /// The objects are those before and after the commands.
     Decoded(KeyValue, Box<[Object<Held>; 2]>),
     Paged(Box<Draft>),
@@ -144,7 +146,7 @@ impl Offer {
         }
         if replica.has_index(key) {
             let draft;
-            (draft, self.base) = Draft::of_index(replica, key, self.conflict)?;
+            (draft, self.base) = Draft::of_index(replica, key, self.conflict, true)?;
             return Some((draft, true));
         }
         self.record = replica.store.get_without_deltas(key.as_bytes()).ok()?;
@@ -168,11 +170,11 @@ impl Offer {
         Some(())
     }
 
-    fn finish_record(&mut self, replica: &Replica, key: &StorageKey, draft: Draft) -> Option<()> {
+    fn finish_record(&mut self, replica: &Replica, key: &StorageKey, mut draft: Draft) -> Option<()> {
         let whole = |record: &KeyValue| record.shared_value().map(|record| Offered::Object(object_bytes(&record)));
-        if let Some((new, change)) = draft.packed() {
-            (self.base, self.state) = (change.digest_before, whole(new));
-            self.result = Some(Finished::Packed(new.clone(), change));
+        if let Some((new, change, copies)) = draft.take_packed() {
+            (self.base, self.state) = (change.digest_before, whole(&new));
+            self.result = Some(Finished::Packed(new, change, copies));
         } else if draft.is_changed {
             let mut before = self.record.as_ref().map(Record::decode).transpose().ok()?.unwrap_or_default().object;
             let with_flushed = replica.flushes.drop_flushed_keeping(key.database(), &mut before);
@@ -196,10 +198,15 @@ impl Offer {
         Some(())
     }
 
-    /// A [patch](crate::domain::object::patch) that turns the base into the new state, if that is much smaller.
+    /// A [`patch`] that turns the base into the new state, if that is much smaller.
     pub fn patch(&self, replica: &Replica, key: &StorageKey) -> Option<Bytes> {
         let Offered::Object(object) = self.state.as_ref()? else { return None };
-        replica.patch(key, self.record.as_ref()?, object)
+        let base = self.record.as_ref()?;
+        let known = match &self.result {
+            Some(Finished::Packed(.., copies)) => patch::of_edit(&object_bytes(base), object, copies),
+            _ => None,
+        };
+        known.or_else(|| replica.patch(key, base, object))
     }
 
     /// The new state with all its values, for a node that may lack the base. Returns `None` if they cannot be read.
@@ -226,7 +233,7 @@ impl Offer {
         match self.result.take() {
             None => true,
             Some(Finished::Paged(draft)) => draft.store(replica, batch, key, now_ms).is_ok(),
-            Some(Finished::Packed(new, change)) => {
+            Some(Finished::Packed(new, change, _)) => {
                 self.replace(replica, batch, (key, &new), now_ms, || replica.note_packed(key, &new, change))
             }
             Some(Finished::Decoded(new, objects)) => {

@@ -69,7 +69,7 @@ impl Slot {
     ) -> Result<Slot, Failure> {
         let mut draft = if let Some(copy) = borrowed {
             Draft::of_object(decode_borrowed(replica, key, copy)?, conflict)
-        } else if let Some((draft, _)) = Draft::of_index(replica, key, conflict) {
+        } else if let Some((draft, _)) = Draft::of_index(replica, key, conflict, is_replicated) {
             draft
         } else {
             let stored = replica.store.get(key.as_bytes()).map_err(|error| Failure::Storage(error.to_string()))?;

@@ -17,6 +17,7 @@
 
 use super::varint;
 use memchr::memmem;
+use std::ops::Range;
 
 /// The minimum length of a match.
 const MATCH_BYTES_MIN: usize = 16;
@@ -50,9 +51,58 @@ impl Match {
     }
 }
 
+/// The ranges that an edit has copied from the old string, in their order in the new one. They yield a diff without a
+/// search.
+#[derive(Clone, Default)]
+pub struct Copies(Vec<Match>);
+
+impl Copies {
+    /// Records that a range of the old string was copied to the offset `new`.
+    pub fn push(&mut self, old: Range<usize>, new: usize) {
+        if old.len() >= MATCH_BYTES_MIN {
+            self.0.push(Match { old: old.start, new, length: old.len() });
+        }
+    }
+
+    /// The ranges that remain of the old string after this edit and the `next` one.
+    pub fn then(&self, next: &Copies) -> Copies {
+        let mut both = Copies::default();
+        for second in &next.0 {
+            let overlapping = &self.0[self.0.partition_point(|first| first.end() <= second.old)..];
+            for first in overlapping.iter().take_while(|first| first.new < second.old + second.length) {
+                let (from, to) = (first.new.max(second.old), first.end().min(second.old + second.length));
+                both.push(first.old + from - first.new..first.old + to - first.new, second.new + from - second.old);
+            }
+        }
+        both
+    }
+
+    /// The total length of the ranges.
+    pub fn bytes(&self) -> usize {
+        self.0.iter().map(|copy| copy.length).sum()
+    }
+
+    /// Appends the diff from `old` to `new`. It also copies the start of their headers, if that is the same.
+    pub fn encode(&self, old: &[u8], new: &[u8], out: &mut Vec<u8>) {
+        let header = &new[..self.0.first().map_or(0, |first| first.new)];
+        let mut end = 0;
+        for copy in Match::at((old, 0), (header, 0)).iter().chain(&self.0) {
+            put_step(out, &new[end..copy.new], copy);
+            end = copy.end();
+        }
+        if end < new.len() {
+            put_step(out, &new[end..], &Match::default());
+        }
+    }
+}
+
 /// Appends a diff from `old` to `new`. Returns false, and leaves `out` unchanged, if it would exceed half of `new`.
 pub fn encode(old: &[u8], new: &[u8], out: &mut Vec<u8>) -> bool {
     encode_with(old, new, out, |old_at, new_at| {
+        // After an append, too little of the old string remains for a match.
+        if old_at.min(new_at) + MATCH_BYTES_MIN > old.len() {
+            return None;
+        }
         let window = &old[old_at..old.len().min(old_at + WINDOW_BYTES)];
         // The last probe stays clear of a trailing checksum.
         let farthest = (new.len() - new_at).checked_sub(MATCH_BYTES_MIN + 2 * WORD_BYTES)?;
@@ -113,11 +163,15 @@ fn encode_with(old: &[u8], new: &[u8], out: &mut Vec<u8>, find: impl Fn(usize, u
             return false;
         }
         last = Match { old: found.old - back, new: found.new - back, length: found.length + back };
-        varint::put_bytes(out, literal);
-        varint::put_length(out, last.old);
-        varint::put_length(out, last.length);
+        put_step(out, literal, &last);
     }
     true
+}
+
+fn put_step(out: &mut Vec<u8>, literal: &[u8], copy: &Match) {
+    varint::put_bytes(out, literal);
+    varint::put_length(out, copy.old);
+    varint::put_length(out, copy.length);
 }
 
 /// Appends the new string to `out`. Returns `None` if the diff does not fit `old`, or yields more than `bytes_max`.
@@ -232,6 +286,26 @@ mod tests {
             if encode_in_place(&old, &new, &mut diff) {
                 prop_assert_eq!((apply_in_place(&mut applied, &diff), &applied), (Some(()), &new));
             }
+        }
+
+        #[test]
+        fn the_copies_of_consecutive_edits_yield_a_diff(
+            old in vec(any::<u8>(), 600),
+            edits in vec((0usize..300, 0usize..60, vec(any::<u8>(), 0..40)), 1..5),
+        ) {
+            let (mut new, mut all) = (old.clone(), Copies::default());
+            all.push(0..old.len(), 0);
+            for (at, removed, added) in edits {
+                let mut copies = Copies::default();
+                copies.push(0..at, 0);
+                copies.push(at + removed..new.len(), at + added.len());
+                new.splice(at..at + removed, added);
+                all = all.then(&copies);
+            }
+            let (mut diff, mut applied) = (Vec::new(), Vec::new());
+            all.encode(&old, &new, &mut diff);
+            apply(&old, &diff, new.len(), &mut applied);
+            prop_assert!(applied == new && diff.len() < 300);
         }
 
         #[test]

@@ -8,10 +8,10 @@
 
 use super::Indexed;
 use super::entry::IndexEntry;
-use crate::domain::causality::{Dot, Hlc};
+use crate::domain::causality::{Dot, Hlc, NodeTag};
 use crate::domain::collection::{Change, Kind, Member, Write};
 use crate::domain::object::delta::{Delta, Removed};
-use crate::domain::object::edit::{Editor, MIDDLE, NotEdited, step};
+use crate::domain::object::edit::{Editor, MIDDLE, NotEdited, STEP_BYTES, step};
 use crate::domain::object::field_expiry::FieldExpiry;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
@@ -87,6 +87,12 @@ fn is_ordered_mix(changes: &[Change]) -> bool {
     matches!(changes.first(), Some(Change::Put(_))) && changes.is_sorted_by(|one, next| name(one) < name(next))
 }
 
+/// The name of the element that a push adds.
+#[inline]
+pub(super) fn pushed_name(push: &Change, dot: Dot, writer: NodeTag) -> [u8; STEP_BYTES] {
+    step(if matches!(push, Change::PushHead(_)) { MIDDLE - dot.hlc.0 } else { MIDDLE + dot.hlc.0 }, writer)
+}
+
 impl Indexed {
     /// Applies a simple write in place. It must consist of puts, pushes and deadlines, of removals, or of a stream's mix of both.
     /// It must name no member with rivals, and be a single put or leave at least one member untouched. For any other
@@ -100,19 +106,7 @@ impl Indexed {
     ) -> Result<bool, NotEdited> {
         let Write::Change(kind, changes) = write else { return Ok(false) };
         let removes = write.frees_space();
-        let may_remove = removes || is_ordered_mix(changes);
-        let is_simple = |change: &Change| match change {
-            Change::Put(member) => !self.has_rival(&member.name),
-            Change::PutExpiring(Member { name, .. }, _) | Change::Expire(name, _) => {
-                self.kind == Kind::Hash && !self.has_rival(name)
-            }
-            Change::Remove(name) => may_remove && !self.has_rival(name),
-            Change::PushHead(_) | Change::PushTail(_) => true,
-            Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) | Change::RemoveExpired(_) => false,
-        };
-        let available = if removes { self.live_len(editor.now_ms) } else { self.len() };
-        let keeps_key = changes.len() < available || matches!(changes[..], [Change::Put(_)]);
-        if *kind != self.kind || !keeps_key || !changes.iter().all(is_simple) {
+        if *kind != self.kind || !self.are_simple(changes, removes, editor.now_ms) {
             return Ok(false);
         }
         let (length, now_ms, mut deadlines_set) = (self.len(), editor.now_ms, None);
@@ -140,8 +134,7 @@ impl Indexed {
                 }
                 Change::PushHead(value) | Change::PushTail(value) => {
                     let dot = self.begin_write(editor, unlogged)?;
-                    let is_head = matches!(change, Change::PushHead(_));
-                    let name = step(if is_head { MIDDLE - dot.hlc.0 } else { MIDDLE + dot.hlc.0 }, editor.writer);
+                    let name = pushed_name(change, dot, editor.writer);
                     self.write_member(&name, IndexEntry::new(dot, editor.writer, self.newest, &name, value), unlogged)
                 }
                 Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) | Change::RemoveExpired(_) => None,
@@ -154,6 +147,24 @@ impl Indexed {
             self.put_tombstone(Sibling::new(dot, editor.writer, None, None));
         }
         Ok(true)
+    }
+
+    /// Whether changes can be [applied in place](Indexed::edit_in_place). `removes` says that all are removals.
+    #[inline]
+    pub(super) fn are_simple(&self, changes: &[Change], removes: bool, now_ms: u64) -> bool {
+        let may_remove = removes || is_ordered_mix(changes);
+        let is_simple = |change: &Change| match change {
+            Change::Put(member) => !self.has_rival(&member.name),
+            Change::PutExpiring(Member { name, .. }, _) | Change::Expire(name, _) => {
+                self.kind == Kind::Hash && !self.has_rival(name)
+            }
+            Change::Remove(name) => may_remove && !self.has_rival(name),
+            Change::PushHead(_) | Change::PushTail(_) => true,
+            Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) | Change::RemoveExpired(_) => false,
+        };
+        let available = if removes { self.live_len(now_ms) } else { self.len() };
+        let keeps_key = changes.len() < available || matches!(changes, [Change::Put(_)]);
+        keeps_key && changes.iter().all(is_simple)
     }
 
     /// Allocates a new dot and removes the tombstones, which it supersedes.

@@ -73,6 +73,38 @@ fn write(kind: Kind, names: &[Bytes], step: &Step) -> Write {
 
 proptest! {
     #[test]
+    fn a_planned_delta_matches_an_edit_in_place(
+        kind in proptest::sample::select(&[Kind::List, Kind::Hash, Kind::SortedSet][..]),
+        steps in steps(),
+    ) {
+        let put = |at| match kind {
+            Kind::List => Change::PushTail(bytes(at)),
+            _ => Change::Put(Member { name: bytes(at), value: bytes(at) }),
+        };
+        let (key, mut object) = (StorageKey::new(0, b"key").unwrap(), Object::default());
+        edit(&mut object, &Write::Change(kind, (0..200).map(put).collect()));
+        let mut planned = Indexed::of_object(&object, Some(ACTOR.actor_epoch)).unwrap();
+        let (mut edited, mut timestamp) = (planned.clone(), |above: Hlc| Some(Hlc(above.0 + 1)));
+        let mut editor =
+            Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+        let sorted = |mut delta: Delta| {
+            delta.removed.sort_by_key(|one| one.dot);
+            delta
+        };
+        for step in &steps {
+            let (write, mut unlogged) = (write(kind, &names(&edited), step), Unlogged::default());
+            prop_assert!(edited.edit_in_place(&write, &mut editor, &mut unlogged).unwrap());
+            let delta = planned.plan(&write, &mut editor);
+            delta.iter().for_each(|delta| planned.apply_planned(delta));
+            prop_assert_eq!(delta.map(sorted), edited.delta_of(unlogged).map(sorted));
+            prop_assert_eq!(planned.summary(&key), edited.summary(&key));
+        }
+        prop_assert_eq!(planned.record(), edited.record());
+        let twice = Write::Change(kind, vec![Change::Put(Member { name: bytes(1), value: bytes(1) }); 2]);
+        prop_assert_eq!(planned.plan(&twice, &mut editor), None);
+    }
+
+    #[test]
     fn indexed_edits_match_edits_of_the_whole_object(is_list: bool, first in 1u8..20, steps in steps()) {
         let kind = if is_list { Kind::List } else { Kind::Hash };
         let put = |at| if is_list { Change::PushTail(bytes(at)) } else { Change::Put(Member { name: bytes(at), value: bytes(at) }) };

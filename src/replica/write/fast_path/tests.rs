@@ -186,6 +186,14 @@ fn a_fast_path_edit_writes_the_same_bytes_as_the_general_path() {
             let fast = twins.fast.edit_packed(&key, &twins.record(&key)?, &change, now_ms)?;
             let general = twins.general.edit_decoded(&key, twins.record(&key), change, (Siblings, true), now_ms);
             assert_eq!(format!("{fast:?}"), format!("{general:?}"));
+            // The second edit adds no actor, so it copies most members without encoding them again.
+            if let Some(record) = fast.1.and_then(|new| new.shared_value()) {
+                let change = Change { edit, reading: Reading::own(Hlc(1)) };
+                twins.fast.clock.raise(twins.general.clock.last());
+                let fast = twins.fast.edit_packed(&key, &record, &change, now_ms)?;
+                let general = twins.general.edit_decoded(&key, Some(record), change, (Siblings, true), now_ms);
+                assert_eq!(format!("{fast:?}"), format!("{general:?}"));
+            }
             Some(())
         };
         states.iter().flat_map(|state| batches.map(|lines| (state, lines))).filter_map(compare).count()
@@ -226,6 +234,39 @@ fn a_copy_is_stored_as_received_only_if_a_merge_has_the_same_result() {
         };
         states.iter().flat_map(|held| states.iter().map(move |copy| (held, copy))).map(compare).sum()
     });
+}
+
+#[test]
+fn a_draft_is_accepted_only_on_its_base_and_has_the_result_of_a_merge() {
+    let (writer, patched) = (replica_behind(), Cell::new(0));
+    on_histories(|twins, states| {
+        writer.evaluator.get_or_init(|| *twins.fast.evaluator.get().unwrap());
+        let compare = |(state, line): (&Object, &'static str)| {
+            // A long field makes a patch worthwhile.
+            let (mut home, field) = (Home::new(9), Member { name: "long".into(), value: vec![7; 600].into() });
+            home.take(state, 20);
+            home.edit(&[], &Write::Change(Kind::Hash, vec![collection::Change::Put(field)]), 20);
+            let (key, mut copies, now_ms) = (twins.holding(&home.object), Copies::default(), wall_ms());
+            let edit = &Edit { work: Work::Run(vec![request(line)]), seen: None, is_atomic: false };
+            let (old, change) = (twins.record(&key)?, Change { edit, reading: Reading::own(Hlc(1)) });
+            let new = writer.build_edit(&key, &old, &change, now_ms, Some(&mut copies), |_, _| ())?.0.ok()?.object?;
+            let (patch, base) = (patch::of_edit(&record::object_bytes(&old), &new, &copies), home.object.digest(&key));
+            let draft = (&patch.as_ref().unwrap_or(&new)[..], Hlc(1));
+            let accept = |base, admit: &dyn Fn() -> bool| {
+                twins.fast.accept_packed(&mut Batch::new(), &key, draft, base, now_ms, admit)
+            };
+            assert!(!accept(Digest(1), &|| panic!("the base differs")) && !accept(base, &|| false));
+            assert_eq!(twins.record(&key), Some(old));
+            accept(base, &|| true).then_some(())?;
+            twins.general.merge_encoded(&mut Batch::new(), &key, &new, (Hlc(1), true), Siblings, None).unwrap();
+            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            patched.set(patched.get() + usize::from(patch.is_some()));
+            Some(())
+        };
+        let lines = ["set k a 2", "setex k b 3 c 4", "set k long 5"];
+        states.iter().flat_map(|state| lines.map(|line| (state, line))).filter_map(compare).count()
+    });
+    assert!(patched.get() > 100, "only {} patches were accepted", patched.get());
 }
 
 #[test]

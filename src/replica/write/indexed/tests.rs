@@ -8,11 +8,12 @@ use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::sum::Sum;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Response;
-use crate::dynamo::message::operation::OperationKind;
+use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{key, replica};
 use crate::replica::write::edit;
 use crate::replica::write::increment::Reading;
+use crate::replica::write::offer::{Budget, Offer, Offered};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -168,4 +169,25 @@ fn another_home_node_applies_deltas_in_order_and_reaches_the_same_state() {
     assert_eq!(reader.read(&key()).unwrap(), writer.read(&key()).unwrap());
     assert_eq!(sum(&reader), sum(&writer));
     assert_eq!(writer.compare(&key(), &known(&reader)), Response::Same);
+}
+
+#[test]
+fn an_offer_stores_and_sends_its_planned_delta_after_all_earlier_ones() {
+    let [writer, voter] = [replica(), replica()];
+    writer.set_evaluator(EVALUATOR);
+    (0..600).for_each(|number| drop(run(&writer, &format!("push {number}"))));
+    let batch = &mut Batch::new();
+    voter.merge(batch, &key(), writer.read(&key()).unwrap(), Hlc(1), Conflict::Siblings, None).unwrap();
+    for (lines, length) in [(&["push a"][..], "601"), (&["pop", "pop", "pop"], "598"), (&["push b", "length"], "599")] {
+        let step = |line: &&str| (Operation::new(key(), Edit::kind(Work::Run(vec![request(line)]))), None);
+        let mut steps: Vec<_> = lines.iter().map(step).collect();
+        let steps = steps.iter_mut().map(|(operation, outcome)| (&*operation, outcome));
+        let budget = &mut Budget { bytes: 1 << 20, allows_large: false };
+        let mut offer = Offer::build(&writer, (&key(), Conflict::Siblings), steps, budget, wall_ms()).unwrap();
+        let Some(Offered::Changes(changes)) = &offer.state else { panic!("a paged list is sent as deltas") };
+        voter.merge_changes(batch, &key(), changes, Hlc(1), None).unwrap();
+        assert!(offer.store(&writer, &mut Batch::new(), &key(), wall_ms()));
+        assert_eq!(run(&writer, "length").0, length);
+        assert_eq!(voter.read(&key()).unwrap(), writer.read(&key()).unwrap());
+    }
 }
