@@ -213,7 +213,7 @@ impl Link {
         if state.unheard_since.is_none() {
             state.unheard_since = Some(now);
         }
-        if !std::mem::replace(&mut state.sweeping, true) {
+        if timeout < 2 * connection::IDLE_SWEEP && !std::mem::replace(&mut state.sweeping, true) {
             self.sweep.notify_one();
         }
         Ok(())

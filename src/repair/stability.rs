@@ -45,6 +45,9 @@ pub const GC_WATERMARK_FILE: &str = "floor";
 
 /// How often the state machine takes a step. Outside a round, this is rounded up to the grid of [`ticks`].
 const STEP_EVERY: Duration = Duration::from_millis(50);
+/// The time between steps once the watermark has not risen for [`QUIET_CYCLES`]. Even idle steps send messages.
+const QUIET_STEP_EVERY: Duration = Duration::from_millis(300);
+const QUIET_CYCLES: u32 = 2;
 /// After this many cycles without a higher cluster watermark, garbage collection counts as stalled.
 const STALL_CYCLES: u32 = 5;
 /// For this many cycles, a node counts as unable after it has said so.
@@ -285,11 +288,13 @@ pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, d
         cycle: cycle(1),
     };
     loop {
+        let is_quiet = driver.raised.elapsed() >= QUIET_CYCLES * driver.cycle;
+        let period = if is_quiet { QUIET_STEP_EVERY } else { STEP_EVERY };
         // Joins and ring changes wait for a round.
         if driver.stability.status().in_round {
             sleep(STEP_EVERY).await
         } else {
-            ticks::pause(STEP_EVERY).await
+            ticks::pause(period).await
         }
         driver.step();
         driver.save_watermark().await;

@@ -7,12 +7,17 @@ use crate::peer::frame::{FrameError, FrameReader, Kind};
 use crate::peer::outbox::Outbox;
 use crate::peer::settings::PeerStats;
 use crate::peer::stream::{Reader, Writer};
+use crate::runtime::ticks;
 use bytes::{Bytes, BytesMut};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+
+/// How often the sweep wakes by itself. A call with a much longer timeout, such as a heartbeat, need not wake it.
+pub(super) const IDLE_SWEEP: Duration = Duration::from_secs(1);
 
 impl Link {
     /// Runs the connection until it ends.
@@ -126,7 +131,11 @@ impl Link {
                 return Err(Ending::Silent);
             }
             if !sweeping && silent_since.is_none() {
-                self.sweep.notified().await;
+                tokio::select! {
+                    biased;
+                    () = self.sweep.notified() => {}
+                    () = ticks::pause(IDLE_SWEEP) => {}
+                }
             }
         }
     }
