@@ -49,6 +49,9 @@ mod round_trip;
 /// The upper limit on a call's timeout.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// How often the sweep wakes by itself. A call with a much longer timeout, such as a heartbeat, need not wake it.
+const IDLE_SWEEP: Duration = Duration::from_secs(1);
+
 /// The throughput that even a slow network and disk achieve (16 MB/s).
 const BYTES_PER_MS_MIN: u64 = 16 << 10;
 
@@ -213,7 +216,7 @@ impl Link {
         if state.unheard_since.is_none() {
             state.unheard_since = Some(now);
         }
-        if timeout < 2 * connection::IDLE_SWEEP && !std::mem::replace(&mut state.sweeping, true) {
+        if timeout < 2 * IDLE_SWEEP && !std::mem::replace(&mut state.sweeping, true) {
             self.sweep.notify_one();
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! One connection of a link, from handshake to close: sends requests, delivers responses, and times out overdue
 //! requests.
 
-use super::{CallError, Done, Link, end};
+use super::{CallError, Done, IDLE_SWEEP, Link, end};
 use crate::peer::frame::PROGRESS_INTERVAL;
 use crate::peer::frame::{FrameError, FrameReader, Kind};
 use crate::peer::outbox::Outbox;
@@ -12,12 +12,8 @@ use bytes::{Bytes, BytesMut};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-
-/// How often the sweep wakes by itself. A call with a much longer timeout, such as a heartbeat, need not wake it.
-pub(super) const IDLE_SWEEP: Duration = Duration::from_secs(1);
 
 impl Link {
     /// Runs the connection until it ends.
