@@ -20,7 +20,7 @@
 //!   peer behind a narrow link.
 //! - A node that cannot call its peers reports itself as unavailable (`one_way`).
 //! - Each node measures only durations on its own clock. The timeout grows with a link's round trip, and a probe
-//!   carries the duration of its lease, so a node never skips a peer that still relies on one.
+//!   carries the duration of its lease, so a node never skips a responding peer that still relies on one.
 
 mod executor;
 mod one_way;
@@ -151,7 +151,7 @@ struct Peer {
     unanswered_for: Duration,
     is_silent: bool,
     /// Set when a write ran out of time while it waited for this peer's lease. Later writes skip the peer instead of
-    /// waiting too, until it grants or requests a lease.
+    /// waiting too, until it grants or requests a lease. Also set while the peer can call this node but cannot be called.
     is_overruled: bool,
     /// Set when this node writes without the peer's lease, and cleared when it accepts the peer's next probe.
     was_skipped: bool,
@@ -500,8 +500,9 @@ impl Leases {
         }
         let oldest = self.running.keys().next().copied();
         let peer = self.peer(from, now);
-        (peer.waited, peer.is_overruled) = (Duration::ZERO, false);
-        peer.promised = Duration::from_millis(probe.lease_ms);
+        // A peer that sends probes but answers none never counts as silent, and would block its keys until its link breaks.
+        (peer.waited, peer.is_overruled) = (Duration::ZERO, peer.unanswered_for >= 2 * lease);
+        peer.promised = lease;
         let has_reached = |generation| oldest.is_none_or(|oldest| oldest >= generation);
         let grants_unmoved_keys = has_reached(peer.needs_generation);
         let is_granted = grants_unmoved_keys && is_same_ring && has_reached(peer.ring_generation);

@@ -110,6 +110,25 @@ fn a_node_that_cannot_call_its_peers_gives_up_its_keys_and_locks() {
 }
 
 #[test]
+fn a_node_that_cannot_be_called_does_not_block_the_transactions_on_its_keys() {
+    let cluster = Cluster::start_linked(3, &[], 2);
+    let homes = cluster.homes(0, 0, "k");
+    let [mut faulty, mut healthy] = [0, 1].map(|rank| cluster.connect(homes[rank]));
+    healthy.done("XADD {k}stream * f v");
+    faulty.done("INCR {k}count");
+    cluster.links().cut_dialled(&homes[1..], &homes[..1]);
+    let disconnects = || cluster.nodes[homes[1]].log().matches("the peer has sent nothing for too long").count();
+    std::thread::scope(|scope| {
+        let adding = scope.spawn(|| healthy.done("XADD {k}stream * f v"));
+        // These writes keep the faulty node renewing its leases.
+        while !adding.is_finished() {
+            faulty.run("INCR {k}count");
+        }
+    });
+    assert_eq!(disconnects(), 0, "the transaction has waited until the link was closed");
+}
+
+#[test]
 fn a_narrow_link_does_not_pace_a_quorum_of_the_other_nodes() {
     // Timeouts would end the waiting too, by making the node count as down.
     let cluster = Cluster::start_linked(3, &[("request-timeout-ms", "60000"), ("suspicion-timeout-ms", "60000")], 0);
