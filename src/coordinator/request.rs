@@ -18,6 +18,7 @@ pub(super) mod overdue;
 pub mod hedge_timer;
 pub(super) mod placement;
 mod route;
+mod remote_writes;
 mod reservation;
 mod rounds;
 pub mod read_budget;

@@ -4,6 +4,7 @@
 //! that all N home nodes have acknowledged counts as N−1.
 
 use super::in_flight_batch::InFlightBatch;
+use super::remote_writes::RemoteWrites;
 use crate::dynamo::message::publish::Published;
 use crate::dynamo::transaction::receipt::Receipt;
 use crate::runtime::env::wall_ms;
@@ -39,11 +40,28 @@ pub struct Relayed {
     pub messages: Vec<Published>,
 }
 
+/// Writes that may get more acknowledgements.
+#[derive(Clone)]
+enum Open {
+    Batch(Arc<InFlightBatch>),
+    Remote(Arc<RemoteWrites>),
+}
+
+impl Open {
+    /// See [`InFlightBatch::acknowledged`].
+    fn acknowledged(&self) -> (Option<usize>, bool) {
+        match self {
+            Open::Batch(in_flight) => in_flight.acknowledged(),
+            Open::Remote(writes) => (writes.acknowledged(), writes.is_settled()),
+        }
+    }
+}
+
 #[derive(Default)]
 struct Log {
     /// The lowest number of acknowledgements among the writes that have finished since the last WAIT.
     least: Option<usize>,
-    open: VecDeque<Arc<InFlightBatch>>,
+    open: VecDeque<Open>,
     /// The transactions that were acknowledged before they were applied, by executor.
     receipts: Vec<Receipt>,
     /// The writes that WAITAOF has to cover, or `None` before the first write.
@@ -89,9 +107,13 @@ impl Log {
         }
     }
 
-    /// The open batches with writes that were forwarded to another coordinator.
-    fn away(&self) -> Vec<Arc<InFlightBatch>> {
-        self.open.iter().filter(|in_flight| in_flight.has_forwarded_writes()).cloned().collect()
+    /// The open writes about which the home nodes have to be asked.
+    fn away(&self) -> Vec<Arc<RemoteWrites>> {
+        let unsettled = |open: &Open| match open {
+            Open::Remote(writes) if !writes.is_settled() => Some(writes.clone()),
+            _ => None,
+        };
+        self.open.iter().filter_map(unsettled).collect()
     }
 
     /// The fewest acknowledgements among the open batches and the finished writes that `finished` selects.
@@ -109,7 +131,7 @@ impl AckLog {
             (log.least, log.open.clone())
         };
         least.into_iter().for_each(|least| self.note_ended(least));
-        open.into_iter().for_each(|in_flight| self.note(in_flight));
+        open.into_iter().for_each(|open| self.note_open(open));
         group.receipts().into_iter().for_each(|receipt| self.note_receipt(receipt));
     }
 
@@ -168,7 +190,18 @@ impl AckLog {
 
     /// Remembers a batch that wrote something.
     pub(in crate::coordinator) fn note(&self, in_flight: Arc<InFlightBatch>) {
-        let (acknowledged, settled) = in_flight.acknowledged();
+        if let Some(writes) = in_flight.take_remote_writes() {
+            self.note_remote(writes);
+        }
+        self.note_open(Open::Batch(in_flight));
+    }
+
+    pub(super) fn note_remote(&self, writes: RemoteWrites) {
+        self.note_open(Open::Remote(Arc::new(writes)));
+    }
+
+    fn note_open(&self, open: Open) {
+        let (acknowledged, settled) = open.acknowledged();
         if acknowledged.is_none() {
             return;
         }
@@ -177,8 +210,10 @@ impl AckLog {
         if settled {
             log.fold(acknowledged);
         } else {
-            in_flight.notify(self.wake.clone());
-            log.open.push_back(in_flight);
+            if let Open::Batch(in_flight) = &open {
+                in_flight.notify(self.wake.clone());
+            }
+            log.open.push_back(open);
         }
         log.prune();
     }
@@ -256,8 +291,8 @@ impl AckLog {
     }
 }
 
-async fn confirm(away: &[Arc<InFlightBatch>]) {
-    for in_flight in away {
-        in_flight.confirm_forwarded().await;
+async fn confirm(away: &[Arc<RemoteWrites>]) {
+    for writes in away {
+        writes.confirm().await;
     }
 }

@@ -16,6 +16,7 @@ use super::op::{Ended, Op, OpState};
 use super::outbound::{Outbound, UNPLACED};
 use super::placement::Forwarding;
 use super::read_budget::ReadBudget;
+use super::remote_writes::RemoteWrites;
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
 use crate::coordinator::ledger::Ticket;
@@ -317,22 +318,12 @@ impl InFlightBatch {
         (least, state.ops.iter().all(Op::is_settled))
     }
 
-    /// Whether the batch has forwarded writes that may have reached more replicas than their coordinator reported.
-    pub fn has_forwarded_writes(&self) -> bool {
-        self.state.lock().ops.iter().any(|op| op.forwarded_write().is_some())
-    }
-
-    /// Checks which home nodes have received the forwarded writes by now.
-    pub async fn confirm_forwarded(&self) {
-        let writes: Vec<_> = {
-            let state = self.state.lock();
-            let away = |(at, op): (usize, &Op)| op.forwarded_write().map(|(key, evidence)| (at, key, evidence));
-            state.ops.iter().enumerate().filter_map(away).collect()
-        };
-        for (at, key, evidence) in writes {
-            let (holders, homes) = self.coordinator.holders(&key, &evidence).await;
-            self.state.lock().ops[at].confirmed(holders, homes);
-        }
+    /// Takes the writes that may have reached more replicas than this batch will learn.
+    pub(super) fn take_remote_writes(&self) -> Option<RemoteWrites> {
+        let ops = &mut self.state.lock().ops;
+        let mut writes = SmallVec::with_capacity(ops.len());
+        writes.extend(ops.iter_mut().filter_map(Op::take_remote_write));
+        (!writes.is_empty()).then(|| RemoteWrites { coordinator: self.coordinator.clone(), writes })
     }
 
     fn ctx(&self) -> Ctx<'_> {

@@ -10,6 +10,7 @@ use super::evidence::Evidence;
 use super::outbound::Outbound;
 use super::placement::policy;
 use super::read_op::ReadOp;
+use super::remote_writes::RemoteWrite;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
@@ -269,22 +270,11 @@ impl Op {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if operation.kind.needs_first_home())
     }
 
-    /// The key and the evidence of a write that another coordinator ran.
-    pub fn forwarded_write(&self) -> Option<(StorageKey, Evidence)> {
-        match &self.state {
-            OpState::Forwarded { written: Some(evidence), .. } => Some((self.key.clone(), evidence.clone())),
-            _ => None,
-        }
-    }
-
-    /// Records how many of the home nodes have a write that another coordinator ran.
-    pub fn confirmed(&mut self, holders: u8, homes: u8) {
-        if let OpState::Forwarded { w, written, .. } = &mut self.state {
-            *w = (*w).max(holders);
-            if holders >= homes {
-                *written = None;
-            }
-        }
+    /// Takes a finished write that another coordinator or a draft has run. The operation no longer counts for WAIT.
+    pub fn take_remote_write(&mut self) -> Option<RemoteWrite> {
+        let OpState::Forwarded { written, w, .. } = &mut self.state else { return None };
+        let evidence = written.take().filter(|_| *w > 0)?;
+        Some(RemoteWrite::new(self.key.clone(), evidence, std::mem::take(w)))
     }
 
     /// How many replicas other than the coordinator have acknowledged the write; `None` for a read.

@@ -145,7 +145,7 @@ impl<'a> Rounds<'a> {
             Started::Going(in_flight) => {
                 in_flight.ended().await;
                 let ended = in_flight.take();
-                caller.acks().inspect(|acks| acks.note(in_flight));
+                caller.acks().filter(|_| !only_reads).inspect(|acks| acks.note(in_flight));
                 ended
             }
         };
