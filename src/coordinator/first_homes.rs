@@ -9,6 +9,7 @@
 
 mod executor;
 mod rivals;
+mod routing_table;
 
 use super::request::placement::{has_learners, homes, policy, unrelated_outages};
 use crate::domain::causality::{NodeId, NodeTag};
@@ -27,6 +28,7 @@ use crate::runtime::env::{random_u64, spawn};
 use crate::util::codec::body::Body;
 use parking_lot::Mutex;
 use rivals::rivals;
+use routing_table::RoutingTable;
 use smallvec::SmallVec;
 use std::pin::pin;
 use std::sync::Arc;
@@ -63,6 +65,7 @@ pub struct FirstHomes {
 
 struct State {
     leases: Leases,
+    table: RoutingTable,
     configuration: Arc<Configuration>,
     /// The digest of `configuration`.
     ring: u64,
@@ -95,6 +98,12 @@ impl Drop for TakeoverGuard {
 }
 
 impl Assignment {
+    /// Assigns a key unless it has a first home already, and returns whether `node` is this node.
+    fn add(&mut self, key: &StorageKey, node: NodeTag) -> bool {
+        self.keys.entry((key.token(), key.database())).or_insert(node);
+        Some(node) == self.me
+    }
+
     /// The first home of a key. Returns `None` if the batch needs none for this key, or if no home node responds.
     pub fn of(&self, key: &StorageKey, view: &View) -> Option<u16> {
         Some(view.index_of_tag(*self.keys.get(&(key.token(), key.database()))?)? as u16)
@@ -116,6 +125,7 @@ impl FirstHomes {
         leases.set_ring_voted(view.version > 0);
         let state = State {
             leases,
+            table: RoutingTable::default(),
             configuration: view.configuration.clone(),
             ring: view.configuration.digest(),
             abstains: false,
@@ -178,9 +188,20 @@ impl FirstHomes {
         let home = |at| home(&view, at, avoid);
         let (mut assignment, mut is_complete, mut writes_here) =
             (Assignment { me: Some(view.own().tag), ..Assignment::default() }, true, false);
+        let generation = state.leases.generation();
+        state.table.refresh(&view, generation, now);
+        let uses_table = avoid.is_empty() && view.other.is_none();
+        assignment.keys.reserve(operations.len());
         for operation in operations.iter().filter(|operation| operation.kind.needs_first_home()) {
             let (key, policy) = (&operation.key, policy(&view, operation));
             if !policy.quorums_overlap() {
+                continue;
+            }
+            let listed = <[u16; 3]>::try_from(view.ring.homes(view.ring.partitions().of(key.token()), policy.n.into()))
+                .ok()
+                .filter(|_| uses_table && policy.uses_majorities() && !has_learners(&view, key, policy));
+            if let Some(node) = listed.and_then(|homes| state.table.get(homes)) {
+                writes_here |= assignment.add(key, node);
                 continue;
             }
             let mut homes: SmallVec<[Home; 5]> = homes(&view, key, policy.n).map(home).collect();
@@ -197,8 +218,8 @@ impl FirstHomes {
             }
             match state.leases.choose(&homes, others.as_deref(), now, cannot_wait) {
                 Choice::At(node) => {
-                    assignment.keys.entry((key.token(), key.database())).or_insert(node);
-                    writes_here |= node == view.own().tag;
+                    listed.inspect(|homes| state.table.insert(*homes, node));
+                    writes_here |= assignment.add(key, node);
                 }
                 Choice::Anywhere => {}
                 Choice::Wait => is_complete = false,

@@ -428,6 +428,11 @@ impl Leases {
         std::mem::take(&mut self.taken_over)
     }
 
+    /// The current generation.
+    pub fn generation(&self) -> Generation {
+        self.generation
+    }
+
     /// Records that writes start here. Call it before anything else changes what [`Leases::choose`] has returned.
     pub fn enter(&mut self) -> Generation {
         *self.running.entry(self.generation).or_default() += 1;

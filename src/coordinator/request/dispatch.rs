@@ -33,7 +33,6 @@ use crate::replica::write::apply::OtherCopies;
 use crate::replica::write::{NotStored, Stored};
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
-use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -74,8 +73,8 @@ pub struct Dispatch<'a> {
     unleased: bool,
     /// Whether the current write may still be forwarded to another coordinator.
     may_leave: bool,
-    /// The node to which each key's write was forwarded. Later operations on that key follow it, in order.
-    forwarded_to: HashMap<Token, u16>,
+    /// The node to which each write without a first home was forwarded. Later operations on its key follow it.
+    forwarded_to: foldhash::HashMap<Token, u16>,
     /// Whether the current read needs the whole collection, however large it is.
     reads_whole: bool,
     /// Whether the key of the current operation has just been read by a `SET`.
@@ -140,7 +139,7 @@ impl<'a> Dispatch<'a> {
             slow: None,
             unleased: false,
             may_leave: false,
-            forwarded_to: HashMap::new(),
+            forwarded_to: Default::default(),
             reads_whole: false,
             is_current: false,
             is_unchecked: false,
@@ -198,7 +197,7 @@ impl<'a> Dispatch<'a> {
             .then(|| ordered_write::majority_facts(coordinator, view, &operation, policy)),
             first_home,
             is_current: self.is_current,
-            followed: if is_clients { self.followed(&operation, avoid) } else { None },
+            followed: if is_clients && first_home.is_none() { self.followed(&operation, avoid) } else { None },
             uses_index,
             is_quiet: uses_index && operation.kind.is_read() && replica.is_quiet(key, self.now_ms),
             is_unable: has_failed || replica.is_incomplete(key) || !replica.takes(&operation.kind),
@@ -221,7 +220,9 @@ impl<'a> Dispatch<'a> {
             match planned {
                 Plan::Forward(node) => {
                     coordinator.last_coordinators.note(key.token(), self.ctx.tag(node), self.now_ms);
-                    self.forwarded_to.insert(key.token(), node);
+                    if first_home.is_none() {
+                        self.forwarded_to.insert(key.token(), node);
+                    }
                 }
                 _ => coordinator.last_coordinators.forget(key.token(), self.now_ms),
             }

@@ -135,10 +135,10 @@ impl Proposal {
         now_ms: u64,
     ) -> Option<Proposal> {
         let (replica, key) = (&*coordinator.replica, operations[0].operation.key.clone());
-        let (mut strictest, mut effect) = (policy(view, &operations[0].operation), Effect::None);
-        for Queued { operation, .. } in &operations {
-            strictest.w = strictest.w.max(policy(view, operation).w);
-            strictest.dw = strictest.dw.max(policy(view, operation).dw);
+        let (mut strictest, mut effect) = (policy(view, &operations[0].operation), effect_of(&operations[0].operation));
+        for Queued { operation, .. } in &operations[1..] {
+            let Policy { w, dw, .. } = policy(view, operation);
+            (strictest.w, strictest.dw) = (strictest.w.max(w), strictest.dw.max(dw));
             effect = effect.max(effect_of(operation));
         }
         let steps = operations.iter_mut().map(|queued| (&queued.operation, &mut queued.outcome));

@@ -85,7 +85,8 @@ impl Round {
             (Vec::with_capacity(count), Outbound::default(), Replies::default());
         for queue in keys {
             let n = policy(&view, &queue.operations[0].operation).n;
-            let nodes = || homes(&view, queue.key(), n);
+            let all: SmallVec<[u16; 4]> = homes(&view, queue.key(), n).collect();
+            let nodes = || all.iter().copied();
             let is_home = nodes().any(|node| usize::from(node) == view.me);
             let mut contact =
                 |node: u16| *voters[usize::from(node)].get_or_insert_with(|| contact(coordinator, &view, node));
@@ -111,11 +112,9 @@ impl Round {
                             && reachable.count() >= policy.w.into()))
             };
             let can_record = |Queued { ticket, .. }: &Queued| {
-                ticket.iter().all(|ticket| {
-                    ticket.may_be_recorded_at(
-                        std::iter::once_with(nodes).flatten().map(|node| view.nodes[usize::from(node)].tag),
-                    )
-                })
+                ticket
+                    .iter()
+                    .all(|ticket| ticket.may_be_recorded_at(nodes().map(|node| view.nodes[usize::from(node)].tag)))
             };
             if !is_home
                 || budget.bytes == 0
