@@ -28,6 +28,9 @@ const FENCES_MAX: usize = 1024;
 /// The approximate memory that a record takes in addition to its reply.
 const RECORD_BYTES: usize = 160;
 
+/// A stream keeps the memory of this many records after a backlog.
+const CAPACITY_KEPT: usize = 512;
+
 /// The group in which a request runs, or `None` for a draft. A request can make several attempts, one at a time.
 pub type Attempt = Option<GroupId>;
 
@@ -37,8 +40,8 @@ pub type Absent = Vec<NodeTag>;
 /// One node's records and fences.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Ledger {
-    /// The attempts that have not failed, by stream and then by number.
-    streams: BTreeMap<u64, BTreeMap<(u64, Attempt), Entry>>,
+    /// The attempts that have not failed, by stream.
+    streams: BTreeMap<u64, Entries>,
     /// The requests of the groups that have not ended.
     groups: BTreeMap<GroupId, Vec<RequestId>>,
     /// The highest fenced number of each stream.
@@ -50,9 +53,28 @@ pub struct Ledger {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Entry {
+    number: u64,
+    attempt: Attempt,
     reply: Option<Bytes>,
     is_pending: bool,
     bytes: usize,
+}
+
+/// The entries of one stream, sorted by number and attempt. They arrive nearly in order and leave from the front, so a
+/// queue is cheaper than a tree.
+type Entries = VecDeque<Entry>;
+
+/// The position of an entry, or else the position at which it belongs.
+fn find(entries: &Entries, number: u64, attempt: Attempt) -> Result<usize, usize> {
+    let Some(behind) = entries.back().and_then(|last| last.number.checked_sub(number)) else {
+        return Err(entries.len());
+    };
+    // The numbers are usually consecutive.
+    let guess = (entries.len() - 1).saturating_sub(behind as usize);
+    if (entries[guess].number, entries[guess].attempt) == (number, attempt) {
+        return Ok(guess);
+    }
+    entries.binary_search_by_key(&(number, attempt), |entry| (entry.number, entry.attempt))
 }
 
 impl Ledger {
@@ -63,16 +85,21 @@ impl Ledger {
         }
         for Record { id, reply } in records {
             let stream = self.streams.entry(id.stream).or_default();
-            while let Some(old) = stream.first_entry().filter(|first| first.key().0 < id.floor) {
-                self.bytes -= old.remove().bytes;
+            while stream.front().is_some_and(|first| first.number < id.floor) {
+                self.bytes -= stream.pop_front().map_or(0, |old| old.bytes);
             }
-            stream.entry((id.number, attempt)).or_insert_with(|| {
+            if stream.capacity() > CAPACITY_KEPT.max(4 * stream.len()) {
+                stream.shrink_to(2 * stream.len());
+            }
+            if let Err(at) = find(stream, id.number, attempt) {
                 let bytes = RECORD_BYTES + reply.as_ref().map_or(0, Bytes::len);
                 self.bytes += bytes;
-                Entry { reply: reply.clone(), is_pending: true, bytes }
-            });
+                stream.insert(at, Entry { number: id.number, attempt, reply: reply.clone(), is_pending: true, bytes });
+            }
         }
-        self.groups.extend(attempt.map(|group| (group, records.iter().map(|record| record.id).collect())));
+        if let Some(group) = attempt {
+            self.groups.insert(group, records.iter().map(|record| record.id).collect());
+        }
         Ok(())
     }
 
@@ -90,18 +117,18 @@ impl Ledger {
 
     fn end(&mut self, id: RequestId, attempt: Attempt, has_run: Option<bool>) {
         let Some(stream) = self.streams.get_mut(&id.stream) else { return };
-        let Some(entry) = stream.get_mut(&(id.number, attempt)).filter(|entry| entry.is_pending) else { return };
-        entry.is_pending = false;
+        let Some(at) = find(stream, id.number, attempt).ok().filter(|at| stream[*at].is_pending) else { return };
+        stream[at].is_pending = false;
         match has_run {
             Some(true) => {}
-            Some(false) => self.bytes -= stream.remove(&(id.number, attempt)).map_or(0, |entry| entry.bytes),
-            None => entry.reply = None,
+            Some(false) => self.bytes -= stream.remove(at).map_or(0, |entry| entry.bytes),
+            None => stream[at].reply = None,
         }
     }
 
     /// Whether a record shows that a group was committed. This visits all records.
     pub fn is_committed(&self, group: GroupId) -> bool {
-        self.streams.values().flatten().any(|((_, attempt), entry)| *attempt == Some(group) && !entry.is_pending)
+        self.streams.values().flatten().any(|entry| entry.attempt == Some(group) && !entry.is_pending)
     }
 
     /// Whether a request may no longer take effect through this node.
@@ -132,9 +159,9 @@ impl Ledger {
     /// The fates of the recorded requests from the floor of `last` up to its number.
     pub fn fates(&self, last: RequestId) -> Vec<(u64, Fate)> {
         let mut fates = BTreeMap::new();
-        for ((number, _), entry) in self.streams.get(&last.stream).into_iter().flatten() {
-            if (last.floor..=last.number).contains(number) {
-                let fate = fates.entry(*number).or_insert(Fate::Pending);
+        for entry in self.streams.get(&last.stream).into_iter().flatten() {
+            if (last.floor..=last.number).contains(&entry.number) {
+                let fate = fates.entry(entry.number).or_insert(Fate::Pending);
                 if !entry.is_pending {
                     *fate = entry.reply.clone().map_or(Fate::Unknown, Fate::Ran);
                 }
@@ -189,6 +216,18 @@ mod tests {
         (1..100).for_each(|number| ledger.admit(&record(number, number - 1), None).unwrap());
         assert_eq!(ledger.fates(record(99, 0)[0].id), [(98, Fate::Pending), (99, Fate::Pending)]);
         assert_eq!(ledger.bytes(), 2 * (RECORD_BYTES + 5));
+    }
+
+    #[test]
+    fn records_may_arrive_out_of_order_with_gaps_and_twice() {
+        let mut ledger = Ledger::default();
+        [5, 9, 2, 8, 5, 9].into_iter().for_each(|number| ledger.admit(&record(number, 0), None).unwrap());
+        for (number, has_run) in [(5, Some(true)), (7, Some(false)), (8, Some(false)), (2, None)] {
+            ledger.end_draft(&record(number, 0), has_run);
+        }
+        let fates = [(2, Fate::Unknown), (5, Fate::Ran("reply".into())), (9, Fate::Pending)];
+        assert_eq!(ledger.fates(record(9, 0)[0].id), fates);
+        assert_eq!(ledger.bytes(), 3 * (RECORD_BYTES + 5));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value_patch::ValuePatch;
+use crate::util::codec::small_bytes;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -114,7 +115,13 @@ pub struct Record {
     /// The request.
     pub id: RequestId,
     /// Its encoded reply, unless that cannot be kept.
+    #[serde(deserialize_with = "read_reply")]
     pub reply: Option<Bytes>,
+}
+
+/// Decodes a reply into a form that the ledger can share without another allocation.
+fn read_reply<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Bytes>, D::Error> {
+    Ok(Option::<&[u8]>::deserialize(deserializer)?.map(small_bytes::in_size_class))
 }
 
 /// The outcome of a group.

@@ -35,7 +35,7 @@ pub fn build(guess: usize, make: impl FnOnce(&mut Vec<u8>)) -> Bytes {
 }
 
 /// Returns a copy of the bytes, in a size class if there is one for them.
-fn in_size_class(bytes: &[u8]) -> Bytes {
+pub fn in_size_class(bytes: &[u8]) -> Bytes {
     /// Each size, plus the header, exactly fills one of the allocator's size classes.
     macro_rules! by_size_class {
         ($($buffer:literal),*) => {
