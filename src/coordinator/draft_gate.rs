@@ -41,6 +41,8 @@ struct State {
     abandoned: HashMap<Token, Hlc>,
     /// The keys that get no draft before the given time.
     suspended: HashMap<Token, Instant>,
+    /// The keys that are suspended if a replica differs again before the given time.
+    differing: HashMap<Token, Instant>,
     is_shut: bool,
 }
 
@@ -146,6 +148,16 @@ impl DraftGate {
             state.suspended.clear();
         }
         state.suspended.insert(key, until);
+    }
+
+    /// Records that a replica's copy was not a draft's base, and returns whether that has just happened before. The
+    /// replica gets the draft as an ordinary write, which is enough unless the next draft overtakes it.
+    pub fn differs_again(&self, key: Token, now: Instant, round_trip: Duration) -> bool {
+        let differing = &mut self.0.lock().differing;
+        if differing.len() >= SUSPENDED_MAX {
+            differing.clear();
+        }
+        differing.insert(key, now + SUSPENSION + 4 * round_trip).is_some_and(|until| now < until)
     }
 
     /// Refuses all new drafts, because the node is stopping.

@@ -60,6 +60,7 @@ impl Coordinator {
             at,
             operation,
             outcome: None,
+            is_unassigned: false,
         });
         self.draft_queue.0.lock().waiting.extend(queued);
         self.schedule_drafts();

@@ -14,7 +14,7 @@ use super::remote_writes::RemoteWrite;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::replica::write::Stored;
 use crate::storage::error::StorageError;
@@ -31,6 +31,8 @@ pub enum Ended {
     Unleased(Box<Operation>),
     /// The operation could not run on a draft. Plan it again without one.
     Declined(Box<Operation>),
+    /// The leases changed while the operation waited for a draft. Nothing was done.
+    Unassigned(Box<Operation>),
     /// Nothing was done, because the operation needs something that its batch cannot provide.
     Needs(Box<Operation>, Need),
     /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too
@@ -343,10 +345,10 @@ impl Op {
     }
 
     /// Takes the outcome from a draft, or the operation itself if it was declined.
-    pub fn drafted(&mut self, result: Result<Outcome, Operation>, ctx: &Ctx<'_>) {
+    pub fn drafted(&mut self, result: Ended, ctx: &Ctx<'_>) {
         let OpState::Drafting { w } = std::mem::replace(&mut self.state, OpState::Over) else { return };
         match result {
-            Ok(outcome) => {
+            Ended::Outcome(outcome) => {
                 // WAIT learns about further replicas as it does for a forwarded write.
                 if w > 0
                     && let written @ Some(_) = Evidence::of(&outcome)
@@ -355,9 +357,7 @@ impl Op {
                 }
                 self.conclude(ctx.take_in_outcome(outcome, w == 0));
             }
-            // The scheduler sends the steps separately.
-            Err(Operation { kind: OperationKind::Sequence(_), .. }) => self.conclude(Outcome::Raced),
-            Err(operation) => (self.ended, self.decided) = (Some(Ended::Declined(Box::new(operation))), true),
+            declined => (self.ended, self.decided) = (Some(declined), true),
         }
     }
 

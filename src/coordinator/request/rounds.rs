@@ -44,6 +44,7 @@ pub struct Rounds<'a> {
     not_writing: SmallVec<[NodeTag; 4]>,
     /// Whether the previous round has declined to run an operation on a draft.
     was_declined: bool,
+    is_first: bool,
     /// What the operations of the previous round need, by their positions in that round's list of those not started.
     needs: Vec<(usize, Need)>,
     /// When this node asked for the claim that covers the next round.
@@ -69,6 +70,7 @@ impl<'a> Rounds<'a> {
             avoid,
             not_writing,
             was_declined: false,
+            is_first: true,
             needs: Vec::new(),
             claimed: None,
         }
@@ -185,7 +187,12 @@ impl<'a> Rounds<'a> {
                     not_started.push((at, *operation));
                     Outcome::Failed(failure)
                 }
-                Ended::Declined(operation) => {
+                // The write gets one more chance of a draft. If the leases keep changing, a transaction needs none.
+                Ended::Unassigned(operation) if self.is_first => {
+                    not_started.push((at, *operation));
+                    Outcome::Failed(Failure::Busy)
+                }
+                Ended::Declined(operation) | Ended::Unassigned(operation) => {
                     self.was_declined = true;
                     self.caller.read_budget.inspect(|read_budget| read_budget.claim_again());
                     not_started.push((at, *operation));
@@ -252,6 +259,7 @@ impl<'a> Rounds<'a> {
     /// returned if the operation never starts.
     pub async fn plan_again(&mut self, (mut outcomes, mut not_started, mut waits): Written) -> (Vec<Outcome>, Waits) {
         let (coordinator, started, mut placings) = (self.coordinator, Instant::now(), 0);
+        self.is_first = false;
         while self.meet_needs(&mut not_started, &mut outcomes, started).await {
             let any_has = |cause: Failure| {
                 not_started

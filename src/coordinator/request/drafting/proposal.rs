@@ -5,13 +5,14 @@ use crate::coordinator::draft_gate::OpenKey;
 use crate::coordinator::ledger::{Ticket, record};
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
+use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::placement::{keeps_its_homes, policy};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Generation;
-use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::Record;
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use crate::membership::view::View;
@@ -34,6 +35,20 @@ pub struct Queued {
     pub operation: Operation,
     /// The operation's outcome on the draft; `None` if it has not run or is declined.
     pub outcome: Option<Outcome>,
+    /// Whether it is declined only because the leases have changed while it was queued.
+    pub is_unassigned: bool,
+}
+
+impl Queued {
+    fn end(self) -> Ended {
+        match self.outcome {
+            Some(outcome) => Ended::Outcome(outcome),
+            // The scheduler sends the steps separately.
+            None if matches!(self.operation.kind, OperationKind::Sequence(_)) => Ended::Outcome(Outcome::Raced),
+            None if self.is_unassigned => Ended::Unassigned(Box::new(self.operation)),
+            None => Ended::Declined(Box::new(self.operation)),
+        }
+    }
 }
 
 /// The operations of one key, in order.
@@ -77,9 +92,7 @@ impl Replies {
         while let Some(batch) = rest.peek().map(|queued| queued.batch.clone()) {
             let own = std::iter::from_fn(|| rest.next_if(|queued| Weak::ptr_eq(&queued.batch, &batch)));
             match batch.upgrade() {
-                Some(batch) => {
-                    batch.drafted(own.map(|queued| (queued.at, queued.outcome.ok_or(queued.operation))), causes)
-                }
+                Some(batch) => batch.drafted(own.map(|queued| (queued.at, queued.end())), causes),
                 // The connection has closed, but what it wrote remains in effect.
                 None => own.for_each(drop),
             }

@@ -71,10 +71,11 @@ impl Round {
         let started = coordinator.replica.clock.last();
         let newest = keys.iter().flat_map(|key| &key.operations).filter_map(|queued| queued.generation).max();
         let turn = newest.and_then(|generation| coordinator.first_homes.resume(generation));
-        let may_run = |Queued { generation, operation, .. }: &Queued| {
-            (operation.kind.is_read() || (turn.is_some() && *generation == newest))
-                && fits_draft(&view, operation)
-                && coordinator.replica.takes(&operation.kind)
+        let is_assigned = |Queued { generation, operation, .. }: &Queued| {
+            operation.kind.is_read() || (turn.is_some() && *generation == newest)
+        };
+        let may_run = |Queued { operation, .. }: &Queued| {
+            fits_draft(&view, operation) && coordinator.replica.takes(&operation.kind)
         };
         let mut voters: SmallVec<[Option<Contact>; 16]> = smallvec![None; view.nodes.len()];
         // A command such as `GETSET` returns one large value and stores another.
@@ -84,6 +85,10 @@ impl Round {
         let (mut proposals, mut outbound, mut declined) =
             (Vec::with_capacity(count), Outbound::default(), Replies::default());
         for queue in keys {
+            if !queue.operations.iter().all(is_assigned) {
+                declined.decline(queue.operations.into_iter().map(|queued| Queued { is_unassigned: true, ..queued }));
+                continue;
+            }
             let n = policy(&view, &queue.operations[0].operation).n;
             let all: SmallVec<[u16; 4]> = homes(&view, queue.key(), n).collect();
             let nodes = || all.iter().copied();
@@ -201,7 +206,12 @@ impl Round {
                 Some(Response::Refused(Refusal::Storage)) => Vote::Unknown,
                 Some(refusal) => {
                     self.coordinator.stats.drafts_refused.fetch_add(1, Relaxed);
-                    self.coordinator.suspend_drafts(proposal.key.token());
+                    let key = proposal.key.token();
+                    if refusal != Response::Refused(Refusal::Ahead)
+                        || self.coordinator.locks.drafts.differs_again(key, now, now - self.sent)
+                    {
+                        self.coordinator.suspend_drafts(key);
+                    }
                     match refusal {
                         Response::Refused(Refusal::Ahead | Refusal::Locked | Refusal::Lacks) => Vote::Deferred,
                         Response::Behind(watermark) => {

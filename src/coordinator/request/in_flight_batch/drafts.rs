@@ -5,10 +5,10 @@ use super::{InFlightBatch, MEMBERS_COST, State};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::dispatch::{Dispatch, Unreplicated};
+use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
 use crate::dynamo::first_home::Generation;
-use crate::dynamo::message::operation::{Operation, Outcome};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use bytes::Bytes;
@@ -33,10 +33,10 @@ impl InFlightBatch {
         self.ctx().sent(object)
     }
 
-    /// Takes the outcomes of operations that were queued for a draft. An `Err` holds an operation that was declined.
+    /// Takes the outcomes of operations that were queued for a draft.
     pub(in crate::coordinator::request) fn drafted(
         &self,
-        results: impl Iterator<Item = (u32, Result<Outcome, Operation>)>,
+        results: impl Iterator<Item = (u32, Ended)>,
         causes: &[Cause],
     ) {
         let mut state = self.state.lock();
