@@ -103,6 +103,7 @@ use request::large_write_limiter::LargeWriteLimiter;
 use request::last_coordinators::LastCoordinators;
 use request::overdue::Overdue;
 use request::read_budget::ReadBudget;
+use request::shared_batch::SharedBatches;
 use scan::local_keys::LocalKeys;
 use scan::local_scans::LocalScans;
 use snapshot::{Snapshot, Snapshots};
@@ -178,6 +179,7 @@ pub struct Coordinator {
     pub first_homes: Arc<FirstHomes>,
     /// The requests that this node has forwarded.
     pub forwards: Arc<Forwards>,
+    shared_batches: SharedBatches,
     busy_keys: BusyKeys,
     draft_queue: DraftQueue,
     /// The keys that transactions hold.
@@ -235,6 +237,7 @@ impl Coordinator {
         };
         Arc::new_cyclic(|own| Coordinator {
             first_homes,
+            shared_batches: SharedBatches::default(),
             busy_keys: BusyKeys::default(),
             draft_queue: DraftQueue::default(),
             locks: participant.locks.clone(),

@@ -15,6 +15,7 @@ mod overwrites;
 mod pipelines;
 mod pops;
 mod second_faults;
+mod shared_batches;
 mod transactions;
 
 use crate::harness::cluster::Cluster;

@@ -3,6 +3,7 @@
 use super::ledger::Ticket;
 use super::pubsub::{PubSub, Received};
 use super::request::acks::AckLog;
+use super::request::shared_batch::Backoff;
 use super::snapshot::Snapshot;
 use super::transaction::open::Open;
 use crate::dynamo::message::publish::{MessageId, Published, Sender};
@@ -18,6 +19,8 @@ use tokio::sync::oneshot;
 pub struct CallerState {
     /// Which replicas have acknowledged the connection's writes.
     pub acks: AckLog,
+    /// Keeps the connection's reads out of shared batches while they find large or locked values.
+    pub(super) shared_reads: Backoff,
     transaction: Mutex<Option<Arc<Open>>>,
     /// Lets plain commands avoid locking `transaction`.
     has_transaction: AtomicBool,

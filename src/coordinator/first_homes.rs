@@ -109,6 +109,11 @@ impl Assignment {
         Some(view.index_of_tag(*self.keys.get(&(key.token(), key.database()))?)? as u16)
     }
 
+    /// Whether all these operations have a first home.
+    pub fn covers(&self, operations: &[Operation]) -> bool {
+        operations.iter().all(|Operation { key, .. }| self.keys.contains_key(&(key.token(), key.database())))
+    }
+
     /// The operations that are not assigned to a first home on another node.
     pub fn running_here<'a>(&'a self, operations: &'a [Operation]) -> impl Iterator<Item = &'a Operation> + Clone {
         operations.iter().filter(|Operation { key, .. }| {

@@ -13,6 +13,7 @@ use crate::domain::causality::NodeTag;
 use crate::dynamo::ledger::{Absent, conclude};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::{Fate, IN_DOUBT, Report, Request, put_trailer};
+use crate::dynamo::message::forward::EarlyOutcomes;
 use crate::dynamo::message::transaction::{RequestId, decode};
 use crate::membership::view::Node;
 use crate::peer::handshake::Level;
@@ -86,11 +87,17 @@ struct Waiting {
     doubtful_response: Option<Bytes>,
     /// Weak, because the callback refers to the coordinator. The call owns it, and then a task if the call has failed.
     done: Weak<Done>,
+    early: Option<OnEarlyOutcomes>,
     /// Ends that task when it is dropped.
     _keeper: Option<oneshot::Sender<()>>,
 }
 
-type Done = Mutex<Option<Box<dyn FnOnce(Forwarded) + Send>>>;
+/// Receives the outcomes that a target sends ahead of its response. It must not keep the coordinator alive.
+pub(super) type OnEarlyOutcomes = Arc<dyn Fn(EarlyOutcomes) + Send + Sync>;
+
+type OnEnd = Box<dyn FnOnce(Forwarded) + Send>;
+
+type Done = Mutex<Option<OnEnd>>;
 
 /// The nodes' responses to a fence, each with the time since which it is complete.
 type Reports = Vec<(NodeTag, Option<(Instant, Report)>)>;
@@ -140,10 +147,22 @@ impl Forwards {
     pub(super) fn send(
         self: &Arc<Self>,
         link: &Link,
+        request: (Body, usize, Effects),
+        absent: Absent,
+        time: Duration,
+        done: OnEnd,
+    ) -> RequestId {
+        self.send_with(link, request, absent, time, (None, done))
+    }
+
+    /// Like [`Forwards::send`], for a frame whose requests may end one by one.
+    pub(super) fn send_with(
+        self: &Arc<Self>,
+        link: &Link,
         (mut body, count, effects): (Body, usize, Effects),
         mut absent: Absent,
         time: Duration,
-        done: Box<dyn FnOnce(Forwarded) + Send>,
+        (early, done): (Option<OnEarlyOutcomes>, OnEnd),
     ) -> RequestId {
         if !absent.is_empty() && !self.peers.membership.all_support(Level::V6) {
             absent.clear();
@@ -166,6 +185,7 @@ impl Forwards {
                     failed: None,
                     doubtful_response: None,
                     done: Arc::downgrade(&done),
+                    early,
                     _keeper: None,
                 },
             );
@@ -214,6 +234,17 @@ impl Forwards {
             Ok(body) if !body.is_empty() => waiting.finish(Forwarded::Answered(doubtful_response.unwrap_or(body))),
             Err(CallError::Late | CallError::Lost) if waiting.effects != Effects::None => waiting.end(Fate::Unknown),
             _ => waiting.end(Fate::NotRun),
+        }
+    }
+
+    /// Passes on the outcomes that a target has sent ahead of its response, unless the forward has ended.
+    pub(super) fn take_early(&self, target: NodeTag, outcomes: EarlyOutcomes) {
+        let streams = self.streams.lock();
+        let stream = streams.get(&target).filter(|stream| stream.id == outcomes.id.stream);
+        let early = stream.and_then(|stream| stream.waiting.get(&outcomes.id.number)?.early.clone());
+        drop(streams);
+        if let Some(early) = early {
+            early(outcomes);
         }
     }
 

@@ -61,9 +61,14 @@ impl Ticket {
         self.is_in_doubt.store(true, Relaxed);
     }
 
+    /// Whether [`Ticket::set_in_doubt`] was called.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.is_in_doubt.load(Relaxed)
+    }
+
     /// Marks a response if the origin should ask the other nodes about the request.
     pub(super) fn mark(&self, response: &mut Vec<u8>, peers: &Peers) {
-        if self.is_in_doubt.load(Relaxed) && !response.is_empty() && peers.membership.all_support(Level::V6) {
+        if self.is_in_doubt() && !response.is_empty() && peers.membership.all_support(Level::V6) {
             response.insert(0, IN_DOUBT);
         }
     }

@@ -29,7 +29,7 @@ use crate::repair::{pieces, rebuild, reconcile};
 use crate::runtime::env::{boxed, spawn};
 use crate::util::codec::Damaged;
 use bytes::Bytes;
-use copies::{replicate, replicate_when_unlocked};
+use copies::{read_without_waiting, replicate, replicate_when_unlocked};
 use drafts::Trailer;
 use std::sync::{Arc, OnceLock};
 use tokio::time::timeout;
@@ -58,6 +58,10 @@ impl Service for PeerService {
             [CONTROL, ..] => control(coordinator, from, &body, Box::new(drop)),
             [DATA, kind, rest @ ..] if *kind == RequestKind::Transaction as u8 => {
                 decode(rest).into_iter().for_each(|notice| coordinator.participant.serve(notice, Box::new(drop)));
+            }
+            [DATA, kind, ..] if *kind == RequestKind::EarlyOutcomes as u8 => {
+                let early = forward::EarlyOutcomes::read(body.slice(2..));
+                warn_if_unreadable(from, early.map(|early| coordinator.forwards.take_early(from.tag(), early)));
             }
             [DATA, kind, name @ ..] if *kind == RequestKind::DeliveryLogged as u8 => {
                 coordinator.deliveries.confirm_handover(name)
@@ -101,7 +105,13 @@ fn not_yet(body: &Bytes, answer: Responder) {
     let rest = body.slice(2..);
     let refusals = |count| data::responses_body(&vec![data::Response::Refused(data::Refusal::Rebuilding); count]);
     match RequestKind::from_byte(*question) {
-        Some(RequestKind::Replicate | RequestKind::Put | RequestKind::PutLocked | RequestKind::ReadOnly) => {
+        Some(
+            RequestKind::Replicate
+            | RequestKind::Put
+            | RequestKind::PutLocked
+            | RequestKind::ReadOnly
+            | RequestKind::SharedRead,
+        ) => {
             if let Ok(requests) = read_requests(&rest) {
                 answer.send(refusals(requests.len()));
             }
@@ -118,7 +128,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
         }
         // These requests have no response that declines them.
         Some(RequestKind::Exchange | RequestKind::Durable | RequestKind::Publish | RequestKind::Subscriptions) => {}
-        Some(RequestKind::DeliveryLogged | RequestKind::Detour) | None => {}
+        Some(RequestKind::DeliveryLogged | RequestKind::Detour | RequestKind::EarlyOutcomes) | None => {}
         Some(_) => answer.send(Vec::new()),
     }
 }
@@ -161,6 +171,12 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         Kind::Replicate | Kind::PutLocked => replicate(&node, read_requests(&body)?, kind == Kind::PutLocked, answer),
         Kind::Forward | Kind::ForwardLocked => {
             run_forwarded(node, forward::read_request(&body)?, kind == Kind::ForwardLocked, ticket, answer)
+        }
+        Kind::SharedRead => read_without_waiting(&node, read_requests(&body)?, answer),
+        Kind::SharedForward => {
+            node.write_gate.note_writer(from.tag());
+            let ticket = Ticket::take(from.tag(), &mut body)?;
+            run_shared(node, forward::read_request(&body)?, ticket, answer)
         }
         Kind::Transaction => transactions::serve(node, body, answer),
         Kind::Execute => node.routing.serve(body, ticket, answer),
@@ -258,7 +274,7 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
 /// Coordinates operations for another node.
 fn run_forwarded(
     coordinator: Arc<Coordinator>,
-    operations: Vec<Operation>,
+    mut operations: Vec<Operation>,
     holds_locks: bool,
     ticket: Option<Arc<Ticket>>,
     mut answer: Responder,
@@ -267,10 +283,23 @@ fn run_forwarded(
     let epoch = coordinator.replica.in_flight.enter();
     spawn(async move {
         let _epoch = epoch;
+        coordinator.receive(&mut operations);
         let outcomes =
-            answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks, ticket.clone()))).await;
+            answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks, ticket.as_ref()))).await;
         let mut response = forward::answer_body(&outcomes);
         ticket.inspect(|ticket| ticket.mark(&mut response, &coordinator.peers));
+        answer.send(response);
+    });
+}
+
+/// Like [`run_forwarded`], for the writes of several connections.
+fn run_shared(coordinator: Arc<Coordinator>, operations: Vec<Operation>, ticket: Arc<Ticket>, mut answer: Responder) {
+    let epoch = coordinator.replica.in_flight.enter();
+    spawn(async move {
+        let _epoch = epoch;
+        let outcomes = answer.with_progress(std::pin::pin!(coordinator.run_shared_here(operations, &ticket))).await;
+        let mut response = forward::answer_body(&outcomes);
+        ticket.mark(&mut response, &coordinator.peers);
         answer.send(response);
     });
 }

@@ -4,7 +4,8 @@
 //! (`in_flight_batch`) holds an [`op`] with a quorum machine for each operation. `dispatch` starts each operation as
 //! [`plan`] decides, `fast_path` serves those that need no quorum, and [`combine`] merges the writes of several
 //! connections to one key. `hedge_timer` and `overdue` handle the operations that take too long. Most writes run in one
-//! round trip, through [`drafting`], and most others as an `ordered_write`.
+//! round trip, through [`drafting`], and most others as an `ordered_write`. Single commands of different
+//! connections take their first round in a `shared_batch`.
 
 pub mod acks;
 pub(super) mod catch_up;
@@ -21,6 +22,7 @@ mod route;
 mod remote_writes;
 mod reservation;
 mod rounds;
+pub(super) mod shared_batch;
 pub mod read_budget;
 pub(super) mod in_flight_batch;
 pub(super) mod ctx;

@@ -12,6 +12,8 @@ pub struct CoordinatorStats {
     pub puts: StripedCounter,
     /// Operations that ran on a draft, in one round trip.
     pub drafted: StripedCounter,
+    /// Operations that shared a batch with those of other connections.
+    pub shared: StripedCounter,
     /// Votes against the drafts of this node.
     pub drafts_refused: AtomicU64,
     /// Plain writes that got no draft and were run as transactions.

@@ -3,6 +3,7 @@
 use super::stale_copy::check_stale_copies;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::placement;
+use crate::coordinator::transaction::locks::Pass;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::data;
@@ -23,11 +24,6 @@ pub fn replicate_when_unlocked(
     only_reads: bool,
     mut answer: Responder,
 ) {
-    let waits = |request: &&data::Request| {
-        matches!(request, data::Request::Read { .. } | data::Request::Compare { .. })
-            && !is_broken(Mutation::PlainReadIgnoresLock)
-            && !is_broken(Mutation::PlainWriteIgnoresLock)
-    };
     let keys = || requests.iter().filter(waits).map(data::Request::key);
     if let Some(_pass) = coordinator.try_pass(keys().map(StorageKey::token), || only_reads) {
         return replicate(&coordinator, requests, true, answer);
@@ -41,22 +37,54 @@ pub fn replicate_when_unlocked(
         match answer.with_progress(admitted).await {
             Ok(_pass) => replicate(&coordinator, requests, true, answer),
             // Only the locked keys fail. The frame may also carry writes of other keys.
-            Err(_) => {
-                let (mut passes, mut locked, mut unlocked) = (Vec::new(), Vec::new(), Vec::new());
-                for (at, request) in requests.into_iter().enumerate() {
-                    let key = waits(&&request).then(|| request.key().token());
-                    match coordinator.try_pass(key.into_iter(), || only_reads) {
-                        Some(pass) => {
-                            passes.push(pass);
-                            unlocked.push(request);
-                        }
-                        None => locked.push(at),
-                    }
-                }
-                replicate_except(&coordinator, unlocked, locked, true, answer);
-            }
+            Err(_) => replicate_admitted(&coordinator, requests, answer, |request| {
+                try_pass(&coordinator, request, only_reads)
+            }),
         }
     });
+}
+
+/// Serves the reads of several connections. Those that would delay the others are refused, and come again alone.
+pub fn read_without_waiting(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, answer: Responder) {
+    let is_slow = |request: &data::Request| coordinator.replica.is_slow(request);
+    let keys = requests.iter().filter(waits).map(|request| request.key().token());
+    match coordinator.try_pass(keys, || true) {
+        Some(_pass) if !requests.iter().any(is_slow) => replicate(coordinator, requests, true, answer),
+        _ => replicate_admitted(coordinator, requests, answer, |request| {
+            try_pass(coordinator, request, true).filter(|_| !is_slow(request))
+        }),
+    }
+}
+
+/// Whether a request has to wait for a transaction that holds its key.
+fn waits(request: &&data::Request) -> bool {
+    matches!(request, data::Request::Read { .. } | data::Request::Compare { .. })
+        && !is_broken(Mutation::PlainReadIgnoresLock)
+        && !is_broken(Mutation::PlainWriteIgnoresLock)
+}
+
+fn try_pass<'a>(coordinator: &'a Coordinator, request: &data::Request, only_reads: bool) -> Option<Pass<'a>> {
+    coordinator.try_pass(waits(&request).then(|| request.key().token()).into_iter(), || only_reads)
+}
+
+/// Serves the requests that get a pass, and refuses the others as locked.
+fn replicate_admitted<'a>(
+    coordinator: &Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    answer: Responder,
+    admit: impl Fn(&data::Request) -> Option<Pass<'a>>,
+) {
+    let (mut passes, mut locked, mut unlocked) = (Vec::new(), Vec::new(), Vec::new());
+    for (at, request) in requests.into_iter().enumerate() {
+        match admit(&request) {
+            Some(pass) => {
+                passes.push(pass);
+                unlocked.push(request);
+            }
+            None => locked.push(at),
+        }
+    }
+    replicate_except(coordinator, unlocked, locked, true, answer);
 }
 
 pub fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Responder) {

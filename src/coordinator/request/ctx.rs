@@ -28,6 +28,8 @@ pub struct Ctx<'a> {
     pub read_budget: Option<&'a Arc<ReadBudget>>,
     /// Whether reads that begin now may end as [`Outcome::Packed`].
     pub takes_packed: bool,
+    /// Whether the batch is [shared](super::shared_batch). Its reads are deferred unless their values are small.
+    pub is_shared: bool,
 }
 
 impl Ctx<'_> {
@@ -174,7 +176,7 @@ impl Ctx<'_> {
 
     /// Whether the budget allows requesting a large value from another node.
     pub fn expects_long(&self) -> bool {
-        self.read_budget.is_none_or(|read_budget| read_budget.expects_long())
+        !self.is_shared && self.read_budget.is_none_or(|read_budget| read_budget.expects_long())
     }
 
     /// Charges an object from another node to the budget.

@@ -101,6 +101,8 @@ pub struct Routes {
     pub may_lock: bool,
     /// Whether they were forwarded, and have to be claimed before they take any other route.
     pub needs_records: bool,
+    /// See [`Ctx::is_shared`].
+    pub is_shared: bool,
 }
 
 /// A draft that this node has stored, but some other home node has not.

@@ -100,6 +100,10 @@ impl Coordinator {
         let coordinator = self.clone();
         spawn(async move {
             yield_to_ready().await;
+            // Writes that are about to start would otherwise need a second round.
+            if coordinator.shared_batches.has_writes() {
+                yield_to_ready().await;
+            }
             let mut keys = coordinator.open_drafts();
             // A command on a very large collection may take long, and must not delay the other keys.
             let is_large =

@@ -43,7 +43,7 @@ pub fn read(
         return None;
     }
     let view = coordinator.glance();
-    let ctx = Ctx { coordinator, view: &view, read_budget, takes_packed };
+    let ctx = Ctx { coordinator, view: &view, read_budget, takes_packed, is_shared: false };
     let was_over = ctx.is_over();
     // The vector is allocated here because `collect` would not know the final length.
     let mut shown = Vec::with_capacity(operations.len());

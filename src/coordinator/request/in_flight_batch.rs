@@ -9,6 +9,7 @@ mod continuing;
 mod drafts;
 mod forwarding;
 mod sending;
+pub(super) mod shared;
 
 use super::ctx::Ctx;
 use super::dispatch::{Dispatch, Followers, Routes};
@@ -57,6 +58,8 @@ pub struct InFlightBatch {
     pub(super) ticket: Option<Arc<Ticket>>,
     /// Whether all the batch's operations are reads, which wait only for transactions that have voted.
     only_reads: bool,
+    /// See [`Ctx::is_shared`].
+    is_shared: bool,
     /// Whether the batch reads a whole collection or writes a value that is too large to handle on a link's task, where
     /// other responses would wait behind it.
     reads_long: bool,
@@ -82,6 +85,8 @@ struct State {
     ops: Vec<Op>,
     operations: usize,
     undecided: usize,
+    /// In a shared batch, the positions of the operations that have not left it.
+    members: Vec<u32>,
     waiter: Option<oneshot::Sender<()>>,
     waited: WaitLog,
     turn: Option<TakeoverGuard>,
@@ -109,7 +114,16 @@ impl State {
     }
 
     fn is_finished(&self) -> bool {
-        self.undecided == 0 && self.repairs == 0
+        (self.undecided == 0 && self.repairs == 0) || self.members.iter().any(|at| self.may_leave(*at))
+    }
+
+    /// The position of the entry that ends an operation.
+    fn continuation(&self, mut at: usize) -> usize {
+        // A write that turns out to need all of a large collection is continued twice.
+        while let Some(next) = self.ops[at].continued_at() {
+            at = next as usize;
+        }
+        at
     }
 }
 
@@ -133,6 +147,7 @@ impl InFlightBatch {
             view: &view,
             read_budget: caller.read_budget,
             takes_packed: caller.takes_packed,
+            is_shared: routes.is_shared,
         });
         dispatch.routes = routes;
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
@@ -164,7 +179,7 @@ impl InFlightBatch {
             ops.push(op);
             longest = longest.max(if before > 0 { before } else { coordinator.replica.paged_bytes(ops[at].key()) });
         }
-        if dispatch.needs_no_io() && ops.iter().all(Op::is_decided) {
+        if !routes.is_shared && dispatch.needs_no_io() && ops.iter().all(Op::is_decided) {
             return Started::Over(ops.iter_mut().map(Op::take).collect());
         }
         let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
@@ -181,6 +196,9 @@ impl InFlightBatch {
         let generation = first_homes.turn.as_ref().map(|turn| turn.generation);
         let mut state = State { followers, turn: first_homes.turn, ..State::new(ops) };
         state.settle();
+        if routes.is_shared {
+            state.members.extend(0..count as u32);
+        }
         let in_flight = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
             may_leave: forwarding == Forwarding::Once && !avoid.contains(&view.own().tag),
@@ -191,6 +209,7 @@ impl InFlightBatch {
             holds_locks: caller.holds_locks,
             ticket: caller.ticket.cloned(),
             only_reads,
+            is_shared: routes.is_shared,
             reads_long,
             read_budget: caller.read_budget.cloned(),
             epoch: Arc::downgrade(&epoch),
@@ -207,7 +226,7 @@ impl InFlightBatch {
         Started::Going(in_flight)
     }
 
-    /// Waits until every operation is decided.
+    /// Waits until every operation is decided, or until one may leave a shared batch.
     pub async fn ended(self: &Arc<Self>) {
         if let Some(finished) = self.finished() {
             let _awaited = self.coordinator.overdue.watch_batch(self);
@@ -297,16 +316,12 @@ impl InFlightBatch {
     /// How each operation ended, and what was waited for. Call once, after [`InFlightBatch::ended`].
     pub fn take(&self) -> (Vec<Ended>, Waits) {
         let mut state = self.state.lock();
-        let state = &mut *state;
+        let operations = state.operations;
         let ended = |at: usize| {
-            let mut last = at;
-            // A write that turns out to need all of a large collection is continued twice.
-            while let Some(next) = state.ops[last].continued_at() {
-                last = next as usize;
-            }
+            let last = state.continuation(at);
             state.ops[last].take()
         };
-        let all_ended = (0..state.operations).map(ended).collect();
+        let all_ended = (0..operations).map(ended).collect();
         (all_ended, state.waited.waits(self.sent.get().copied()))
     }
 
@@ -332,6 +347,7 @@ impl InFlightBatch {
             view: &self.view,
             read_budget: self.read_budget.as_ref(),
             takes_packed: false,
+            is_shared: self.is_shared,
         }
     }
 
@@ -341,12 +357,14 @@ impl InFlightBatch {
         let mut outbound = Outbound::default();
         let waiter = {
             let mut state = self.state.lock();
-            let undecided = state.undecided;
+            let (undecided, mut repaired) = (state.undecided, 0);
             for at in ops {
                 let op = &mut state.ops[*at as usize];
                 let before = op.is_decided();
                 step(op, &ctx, &mut outbound, *at);
                 op.decide(&ctx, &mut outbound);
+                let earlier = std::mem::replace(&mut repaired, outbound.repaired_copies());
+                op.has_repaired |= repaired > earlier;
                 state.undecided -= usize::from(!before && op.is_decided());
                 // The continuation replaces the original operation in the count of undecided operations.
                 let next = state.ops.len() as u32;

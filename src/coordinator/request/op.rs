@@ -58,6 +58,8 @@ pub struct Op {
     pub state: OpState,
     ended: Option<Ended>,
     decided: bool,
+    /// Whether the operation has sent a read repair, which its reply has to wait for.
+    pub has_repaired: bool,
     /// How many more times its write may get a new timestamp.
     timestamps_left: u8,
     /// How many more catch-ups the operation may wait for.
@@ -140,6 +142,7 @@ impl Op {
             state,
             ended: None,
             decided: false,
+            has_repaired: false,
             timestamps_left: TIMESTAMPS_MAX,
             catch_ups_left: CATCH_UPS_MAX,
             starts_over: false,

@@ -107,6 +107,11 @@ impl Outbound {
             && self.catch_ups.is_empty()
     }
 
+    /// The number of copies that are to be repaired.
+    pub fn repaired_copies(&self) -> usize {
+        self.repairs.iter().map(|(_, requests)| requests.count()).sum::<usize>() + self.own_repairs.len()
+    }
+
     /// Whether a peer gets a frame.
     pub fn has_frame(&self, node: u16) -> bool {
         self.frames.iter().any(|(to, _)| *to == node)

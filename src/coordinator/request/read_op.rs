@@ -381,6 +381,10 @@ impl<V: ReadValue> ReadOp<V> {
             self.machine.answered(key, me, digest, None);
             return get::Asks::new();
         }
+        if ctx.is_shared && self.purpose.only_reads() {
+            self.is_deferred = true;
+            return get::Asks::new();
+        }
         match V::read_here(&ctx.coordinator.replica, key) {
             Ok(object) => {
                 // A read for a write is not charged, because it is not returned to the client.

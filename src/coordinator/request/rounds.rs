@@ -77,7 +77,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Runs one round. Also returns the operations that have to be planned again, with their positions.
-    pub async fn run_round(&mut self, operations: Vec<Operation>) -> Written {
+    pub async fn run_round(&mut self, mut operations: Vec<Operation>) -> Written {
         let Rounds { coordinator, caller, .. } = *self;
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
         if !only_reads {
@@ -92,6 +92,18 @@ impl<'a> Rounds<'a> {
             };
             if let Some(written) = written {
                 return written;
+            }
+        }
+        if self.is_first
+            && self.forwarding == Some(Forwarding::Once)
+            && let Some(member) = coordinator.join_shared_batch(&mut operations, caller)
+        {
+            match member.ended(coordinator, caller).await {
+                Ok((ended, waits)) => return self.collect([ended], waits),
+                Err(operation) => operations.push(operation),
+            }
+            if only_reads {
+                self.deadline = self.deadline.max(Instant::now() + coordinator.request_timeout());
             }
         }
         let (forwarding, mut first_homes) = match self.forwarding {
@@ -130,8 +142,12 @@ impl<'a> Rounds<'a> {
             && coordinator.can_draft(&operations);
         // An old claim does not show that the origin is still waiting.
         let is_claimed = self.claimed.take().is_some_and(|asked| asked.elapsed() < coordinator.request_timeout());
-        let routes =
-            Routes { may_draft, may_lock: !caller.holds_locks, needs_records: caller.ticket.is_some() && !is_claimed };
+        let routes = Routes {
+            may_draft,
+            may_lock: !caller.holds_locks,
+            needs_records: caller.ticket.is_some() && !is_claimed,
+            is_shared: false,
+        };
         let started = InFlightBatch::start(
             coordinator,
             operations,
@@ -155,10 +171,11 @@ impl<'a> Rounds<'a> {
     }
 
     /// Separates the outcomes from the operations that have not started, and records why they have not.
-    fn collect(&mut self, all_ended: Vec<Ended>, waits: Waits) -> Written {
-        let mut outcomes = Vec::with_capacity(all_ended.len());
+    pub fn collect(&mut self, all_ended: impl IntoIterator<Item = Ended>, waits: Waits) -> Written {
+        let all_ended = all_ended.into_iter();
+        let mut outcomes = Vec::with_capacity(all_ended.size_hint().0);
         let mut not_started = Vec::new();
-        for (at, ended) in all_ended.into_iter().enumerate() {
+        for (at, ended) in all_ended.enumerate() {
             outcomes.push(match ended {
                 Ended::Outcome(outcome) => outcome,
                 Ended::NotStarted(operation, node) => {

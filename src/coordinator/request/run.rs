@@ -165,7 +165,7 @@ impl Coordinator {
         route(operations, facts, &self.glance())
     }
 
-    fn is_heavy(&self, operations: &[Operation]) -> bool {
+    pub(super) fn is_heavy(&self, operations: &[Operation]) -> bool {
         operations.iter().any(|operation| self.replica.is_heavy(&operation.key, &operation.kind))
     }
 
@@ -222,18 +222,22 @@ impl Coordinator {
         (outcomes, Times { begun, ended, waits: Waits { turn_us, ..waits } })
     }
 
-    /// Runs operations that another node forwarded.
-    pub(in crate::coordinator) async fn run_here(
-        self: &Arc<Self>,
-        mut operations: Vec<Operation>,
-        holds_locks: bool,
-        ticket: Option<Arc<Ticket>>,
-    ) -> Vec<Outcome> {
-        (0..).zip(&mut operations).for_each(|(at, operation)| operation.local.position = at);
+    /// Fills in what forwarded operations do not carry, and counts them.
+    pub(in crate::coordinator) fn receive(&self, operations: &mut [Operation]) {
+        (0..).zip(&mut *operations).for_each(|(at, operation)| operation.local.position = at);
         let requests =
             operations.iter_mut().flat_map(Operation::steps_mut).flat_map(|operation| operation.kind.requests());
         requests.for_each(|request| self.replica.find_access_pattern(request));
         self.stats.forwarded_in.fetch_add(operations.len() as u64, Ordering::Relaxed);
+    }
+
+    /// Runs operations that this node has [received](Coordinator::receive).
+    pub(in crate::coordinator) async fn run_here(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+        holds_locks: bool,
+        ticket: Option<&Arc<Ticket>>,
+    ) -> Vec<Outcome> {
         let holder = self.memory.holder(Lane::Forwarded);
         let written = reserved_bytes(self, &operations);
         // Waiting here could deadlock with other forwarded batches, so the sender waits instead.
@@ -242,8 +246,7 @@ impl Coordinator {
         }
         let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
         let read_budget = ReadBudget::new(holder);
-        let caller =
-            Caller { read_budget: Some(&read_budget), holds_locks, ticket: ticket.as_ref(), ..Caller::default() };
+        let caller = Caller { read_budget: Some(&read_budget), holds_locks, ticket, ..Caller::default() };
         let (route, deadline) =
             (self.route(&operations, caller, Forwarding::Never), Instant::now() + self.peers.time_for(written));
         let (mut outcomes, _) = self.execute(route, operations, caller, (Forwarding::Never, deadline)).await;

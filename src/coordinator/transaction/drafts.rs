@@ -35,7 +35,7 @@ impl Coordinator {
         for lease in 1..=LEASES_MAX {
             self.replica.clock.leased().await;
             let view = self.glance();
-            let ctx = Ctx { coordinator: self, view: &view, read_budget, takes_packed: false };
+            let ctx = Ctx { coordinator: self, view: &view, read_budget, takes_packed: false, is_shared: false };
             for operation in &operations[outcomes.len()..] {
                 let outcome = if operation.kind.is_read() {
                     self.stats.gets.add(1);

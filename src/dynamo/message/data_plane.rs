@@ -67,6 +67,12 @@ pub enum RequestKind {
     PutLocked = 18,
     /// Like [`RequestKind::Put`], from a batch that only reads.
     ReadOnly = 24,
+    /// Like [`RequestKind::ReadOnly`], for several connections. A read that would have to wait is refused as locked.
+    SharedRead = 80,
+    /// Like [`RequestKind::TaggedForward`], for writes of several connections that must not wait for each other.
+    SharedForward = 81,
+    /// [Some outcomes](super::forward::EarlyOutcomes) of such a forward. It has no response.
+    EarlyOutcomes = 82,
     /// A list of key hashes. The response lists their [access scores](crate::dynamo::eviction::accesses).
     Accesses = 19,
     /// A request about a snapshot: [`super::snapshot`].
@@ -84,7 +90,7 @@ pub enum RequestKind {
     RenewingDraft = 38,
 }
 
-const ALL: [RequestKind; 35] = [
+const ALL: &[RequestKind] = &[
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -113,6 +119,9 @@ const ALL: [RequestKind; 35] = [
     RequestKind::ForwardLocked,
     RequestKind::PutLocked,
     RequestKind::ReadOnly,
+    RequestKind::SharedRead,
+    RequestKind::SharedForward,
+    RequestKind::EarlyOutcomes,
     RequestKind::Accesses,
     RequestKind::Snapshot,
     RequestKind::Failover,
@@ -125,6 +134,6 @@ const ALL: [RequestKind; 35] = [
 impl RequestKind {
     /// Reads the second byte.
     pub fn from_byte(byte: u8) -> Option<RequestKind> {
-        ALL.into_iter().find(|request| *request as u8 == byte)
+        ALL.iter().copied().find(|request| *request as u8 == byte)
     }
 }

@@ -35,7 +35,9 @@
 
 use super::data::read_key;
 use super::data_plane::{DATA, RequestKind};
+use super::failover::{put_trailer, take_trailer};
 use super::operation::{Basis, Counted, Edit, EditResult, Edited, Failure, Operation, OperationKind, Outcome, Put};
+use super::transaction::RequestId;
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Query, Request};
 use crate::domain::object::Object;
@@ -137,6 +139,33 @@ pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
         }
     }
     out
+}
+
+/// Some outcomes of a [`RequestKind::SharedForward`] whose other writes are still running. They are encoded like a
+/// response, with the other fields as its trailer.
+#[derive(Debug)]
+pub struct EarlyOutcomes {
+    /// The ID of the forward.
+    pub id: RequestId,
+    /// The position of each outcome's operation in the forward.
+    pub positions: Vec<u32>,
+    /// The outcomes.
+    pub outcomes: Vec<Outcome>,
+}
+
+impl EarlyOutcomes {
+    /// Encodes the message.
+    pub fn body(&self) -> Body {
+        let mut body = Body::from([&[DATA, 0][..], &answer_body(&self.outcomes)].concat());
+        put_trailer(&mut body, RequestKind::EarlyOutcomes, &(self.id, &self.positions));
+        body.unordered()
+    }
+
+    /// Decodes a body without its first two bytes.
+    pub fn read(mut body: Bytes) -> Result<EarlyOutcomes, Damaged> {
+        let (id, positions): (RequestId, Vec<u32>) = take_trailer(&mut body)?;
+        Ok(EarlyOutcomes { id, outcomes: read_answer(&body, positions.len())?, positions })
+    }
 }
 
 fn put_failure(out: &mut Vec<u8>, failure: &Failure) {
@@ -501,6 +530,11 @@ mod tests {
         let body = Bytes::from(answer_body(&outcomes));
         assert_eq!(format!("{:?}", read_answer(&body, 7).unwrap()), format!("{outcomes:?}"));
         assert!(read_answer(&body, 3).is_err());
+
+        let early =
+            EarlyOutcomes { id: RequestId { stream: 1, number: 9, floor: 4 }, positions: (2..9).collect(), outcomes };
+        let read = EarlyOutcomes::read(early.body().into_bytes().slice(2..)).unwrap();
+        assert_eq!(format!("{read:?}"), format!("{early:?}"));
     }
 
     proptest! {
@@ -509,6 +543,7 @@ mod tests {
             let body = Bytes::from(bytes);
             let _ = read_request(&body);
             let _ = read_answer(&body, 2);
+            let _ = EarlyOutcomes::read(body);
         }
     }
 }

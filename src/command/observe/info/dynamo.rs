@@ -109,6 +109,8 @@ section! {
         => counter("dynamis_lock_waits_total", "Times a request waited for a transaction."),
     "lock_timeouts": server.coordinator.locks.timeouts.load(Relaxed)
         => counter("dynamis_lock_timeouts_total", "Times such a wait timed out."),
+    "shared_operations": stats.shared.sum()
+        => counter("dynamis_shared_operations_total", "Operations that shared a batch with other connections."),
     "drafted_operations": stats.drafted.sum()
         => counter("dynamis_drafted_operations_total", "Operations that this first home ran in one round trip."),
     "drafts_refused": stats.drafts_refused.load(Relaxed)

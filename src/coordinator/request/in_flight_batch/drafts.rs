@@ -64,7 +64,8 @@ impl InFlightBatch {
         let epoch = Arc::new(epoch);
         let longest = writes.iter().map(|write| coordinator.replica.paged_bytes(&write.key)).max().unwrap_or(0);
         let bytes = MEMBERS_COST as usize * longest + writes.iter().map(|write| write.state.bytes()).sum::<usize>();
-        let mut dispatch = Dispatch::new(Ctx { coordinator, view, read_budget: None, takes_packed: false });
+        let mut dispatch =
+            Dispatch::new(Ctx { coordinator, view, read_budget: None, takes_packed: false, is_shared: false });
         let ops = (0..).zip(writes).map(|(at, write)| dispatch.replicate(at, write, gc_watermark)).collect();
         let batch = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
@@ -76,6 +77,7 @@ impl InFlightBatch {
             holds_locks: false,
             ticket: None,
             only_reads: false,
+            is_shared: false,
             reads_long: false,
             read_budget: None,
             epoch: Arc::downgrade(&epoch),

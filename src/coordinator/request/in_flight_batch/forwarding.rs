@@ -2,14 +2,14 @@
 //! [ledger](crate::dynamo::ledger).
 
 use super::InFlightBatch;
-use crate::coordinator::forwards::{Effects, Forwarded};
+use crate::coordinator::forwards::{Effects, Forwarded, OnEarlyOutcomes};
 use crate::coordinator::request::op::{Op, OpState};
 use crate::coordinator::request::placement::{policy, reaches, unrelated_outages};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::Fate;
-use crate::dynamo::message::forward;
+use crate::dynamo::message::forward::{self, EarlyOutcomes};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::runtime::env::spawn;
 use std::sync::Arc;
@@ -23,6 +23,11 @@ fn forwarded(op: &Op) -> Option<&Operation> {
 impl InFlightBatch {
     /// Forwards the operations at some positions.
     pub(super) fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
+        let is_shared = self.is_shared && ops.len() > 1;
+        // A forwarded read may be large. While a node is lost, each write names the nodes that its own key can do without.
+        if is_shared && (self.only_reads || !unrelated_outages(&self.view, []).is_empty()) {
+            return ops.into_iter().for_each(|at| self.forward(node, vec![at]));
+        }
         self.coordinator.stats.forwarded.fetch_add(ops.len() as u64, Ordering::Relaxed);
         let (mut body, effects, absent) = {
             let state = self.state.lock();
@@ -35,7 +40,7 @@ impl InFlightBatch {
                     && !self.holds_locks
             };
             let effects = if operations().any(is_recorded) {
-                Effects::Recorded(RequestKind::TaggedForward)
+                Effects::Recorded(if is_shared { RequestKind::SharedForward } else { RequestKind::TaggedForward })
             } else if operations().all(|one| one.kind.is_read() && policy(&self.view, one).tolerates_a_failure()) {
                 Effects::None
             } else {
@@ -48,23 +53,48 @@ impl InFlightBatch {
             body.end()[1] = RequestKind::ForwardLocked as u8;
         }
         let (in_flight, epoch, count) = (self.clone(), self.epoch.upgrade(), ops.len());
+        let early = is_shared.then(|| self.on_early_outcomes(node, ops.clone()));
         let done = move |result| match result {
             Forwarded::Answered(body) => {
                 in_flight.view.nodes[usize::from(node)].health.answered();
                 in_flight.take_outcomes(node, &ops, forward::read_answer(&body, count).unwrap_or_default());
             }
-            Forwarded::Lost(fates, holders) => drop(spawn(async move {
-                let (_epoch, outcomes) = (epoch, in_flight.recover_outcomes(&ops, fates, &holders).await);
-                in_flight.take_outcomes(node, &ops, outcomes);
-            })),
+            Forwarded::Lost(fates, holders) => {
+                // The writes of different connections must not fail together.
+                let together = if is_shared { 1 } else { count };
+                for (ops, fates) in ops.chunks(together).zip(fates.chunks(together)) {
+                    let (in_flight, epoch, holders) = (in_flight.clone(), epoch.clone(), holders.clone());
+                    let (ops, fates) = (ops.to_vec(), fates.to_vec());
+                    spawn(async move {
+                        let (_epoch, outcomes) = (epoch, in_flight.recover_outcomes(&ops, fates, &holders).await);
+                        in_flight.take_outcomes(node, &ops, outcomes);
+                    });
+                }
+            }
         };
         let time = self.deadline().saturating_duration_since(Instant::now());
         match &self.view.nodes[usize::from(node)].link {
             Some(link) => {
-                _ = self.coordinator.forwards.send(link, (body, count, effects), absent, time, Box::new(done))
+                _ = self.coordinator.forwards.send_with(
+                    link,
+                    (body, count, effects),
+                    absent,
+                    time,
+                    (early, Box::new(done)),
+                )
             }
             None => done(Forwarded::Lost(vec![Fate::NotRun; count], Vec::new())),
         }
+    }
+
+    fn on_early_outcomes(self: &Arc<Self>, node: u16, ops: Vec<u32>) -> OnEarlyOutcomes {
+        let in_flight = Arc::downgrade(self);
+        Arc::new(move |EarlyOutcomes { positions, outcomes, .. }| {
+            let ops: Option<Vec<u32>> = positions.iter().map(|at| ops.get(*at as usize).copied()).collect();
+            if let (Some(in_flight), Some(ops)) = (in_flight.upgrade(), ops) {
+                in_flight.take_outcomes(node, &ops, outcomes);
+            }
+        })
     }
 
     /// The outcomes of a forward that got no response. A write that has run may be on only one node, so it is first
@@ -91,6 +121,7 @@ impl InFlightBatch {
     fn take_outcomes(self: &Arc<Self>, node: u16, ops: &[u32], outcomes: Vec<Outcome>) {
         let (tag, mut outcomes) = (self.ctx().tag(node), outcomes.into_iter());
         self.event(ops, Cause::Peer(tag, None), |op, ctx, _, _| match outcomes.next() {
+            _ if op.is_decided() => {}
             None | Some(Outcome::Failed(Failure::ForwardLost)) => op.unforwarded(tag, true),
             Some(Outcome::Failed(Failure::NotHome | Failure::ClockSpent | Failure::Storage(_))) => {
                 op.unforwarded(tag, false)

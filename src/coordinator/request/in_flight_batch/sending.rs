@@ -77,6 +77,8 @@ impl InFlightBatch {
             };
             let kind = if self.holds_locks {
                 RequestKind::PutLocked
+            } else if self.only_reads && self.is_shared {
+                RequestKind::SharedRead
             } else if self.only_reads {
                 RequestKind::ReadOnly
             } else {
