@@ -46,7 +46,7 @@ const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 /// An [unhurried](super::batch::Batch::unhurried) batch delays its fsync by half the duration of the last one, but at
 /// most by this.
-const SYNC_DELAY_MAX: Duration = Duration::from_millis(50);
+const SYNC_DELAY_MAX: Duration = Duration::from_millis(200);
 
 /// The state of group commit.
 pub(super) struct GroupCommit {
