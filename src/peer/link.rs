@@ -27,7 +27,6 @@ use crate::domain::causality::NodeId;
 use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
 use crate::util::simulated::is_simulated;
-use bulk::BulkLink;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use round_trip::RoundTrip;
@@ -127,6 +126,15 @@ impl State {
         let call = self.pending.remove(&id)?;
         self.pending_bytes -= call.bytes;
         Some(call.done)
+    }
+}
+
+/// Keeps a link's [second connection](bulk) open until it is dropped.
+struct BulkLink(Arc<Link>);
+
+impl Drop for BulkLink {
+    fn drop(&mut self) {
+        self.0.stop();
     }
 }
 

@@ -3,7 +3,7 @@
 //! No frame can overtake the bytes in a socket's buffers, so on a shared connection each page would delay the responses
 //! to clients' requests. The second connection is opened on demand, and closed when it is idle or the first one breaks.
 
-use super::{CallError, Link};
+use super::{BulkLink, CallError, Link};
 use crate::peer::handshake::Level;
 use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
@@ -14,15 +14,6 @@ use tokio::time::sleep;
 
 /// The connection is closed once a whole period of this length has passed without a call.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
-
-/// Keeps the connection open until it is dropped.
-pub(super) struct BulkLink(pub(super) Arc<Link>);
-
-impl Drop for BulkLink {
-    fn drop(&mut self) {
-        self.0.stop();
-    }
-}
 
 impl Link {
     /// Like [`Link::ask`], for a request with a large response. The request must store nothing, because it is not
