@@ -21,7 +21,6 @@ use super::op::Ended;
 use super::placement::{Forwarding, policy};
 use super::plan::fits_draft;
 use super::remote_writes::RemoteWrites;
-use super::reservation::reserved_bytes;
 use super::waits::Waits;
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::{Caller, Coordinator};
@@ -175,7 +174,7 @@ impl Coordinator {
             }
             OperationKind::Put(_) | OperationKind::Increment(_) => true,
             OperationKind::Edit(edit) => match &edit.work {
-                Work::Run(_) => !is_large(reserved_bytes(self, std::slice::from_ref(operation))),
+                Work::Run(_) => !is_large(self.replica.rebuilt_bytes(&operation.key, kind)),
                 Work::Update(requests) => requests.iter().all(|one| !one.needs_value && !one.returns_value),
                 _ => false,
             },
