@@ -85,7 +85,8 @@ fn a_locked_key_delays_no_other_write_of_its_frame() {
     let (mut clients, mut script) = (Clients::new(&cluster, 2), cluster.connect(1));
     clients.share(|at| format!("SET {} old", keys[at]));
 
-    script.send(&["EVAL", "redis.call('GET', KEYS[1]) while true do end", "1", &keys[0]]).expect("the node is up");
+    // A script that declares its key would run before it takes the locks of the other nodes.
+    script.send(&["EVAL", "redis.call('GET', ARGV[1]) while true do end", "0", &keys[0]]).expect("the node is up");
     wait::until("the script holds its key", 10, || cluster.info(2, "transaction_groups_open") > 0);
     clients.send(|at| format!("SET {} new", keys[at]));
     assert_eq!(clients.connections[1].receive().expect("a reply").text(), "OK");
