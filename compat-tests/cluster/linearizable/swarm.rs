@@ -15,6 +15,7 @@
 //! | `SWARM_SUBSCRIBERS=1` | gives every seed [`subscribers`]; 0 gives none any |
 //! | `LINEARIZABLE_FAULTY_WRITES=0` | sends only reads to the faulty node, so that no write should be in doubt |
 
+mod crowd;
 mod routes;
 mod run;
 mod scenario;

@@ -16,7 +16,7 @@ type IsAllowed = fn(&Scenario) -> bool;
 const ROUTES: &[(&str, IsAllowed)] = &[
     ("drafted_operations", |_| true),
     ("drafts_refused", |_| true),
-    ("shared_operations", |_| true),
+    ("shared_operations", Scenario::has_crowd),
     ("forwarded", |_| true),
     ("first_home_takeovers", |_| true),
     ("route_transaction_writes", |_| true),

@@ -1,5 +1,6 @@
 //! Runs one scenario on a cluster, and judges each of its steps.
 
+use super::crowd::{self, Complaints};
 use super::routes::{Counters, Routes, UNISOLATED};
 use super::scenario::{Event, Scenario, Step};
 use super::stalls::Stalls;
@@ -147,12 +148,14 @@ impl<'a> Run<'a> {
         let nodes = self.addresses_except(None);
         let find_tag = || self.cluster.key_where("feed", |homes| down.is_none_or(|node| !homes.contains(&node)));
         let subscribed_tag = self.scenario.setup.subscribers.then(find_tag);
-        let mut messages = Findings::default();
+        let (mut messages, mut complaints) = (Findings::default(), Complaints::default());
+        let crowded = (0..serving).filter(|at| self.scenario.has_crowd() && faulty != Some(*at));
+        let crowded = Vec::from_iter(crowded.map(|at| nodes[at]));
         let stalls = Stalls::during(&self.addresses_except(faulty), start, || {
             self.create_keys(number, victim, &affected);
             self.clients.set_faulty(faulty);
             let Run { cluster, clients, random, disk, .. } = &mut *self;
-            let mut suffer = || {
+            let suffer = || {
                 clients.run_steadily_during(|| {
                     let backup = begin(event, cluster, peer);
                     for strike in 0..fault.strikes() {
@@ -182,7 +185,7 @@ impl<'a> Run<'a> {
             if let Some(tag) = &subscribed_tag {
                 messages = subscribers::around(number, tag, &nodes[..serving], faulty, suffer);
             } else {
-                suffer();
+                complaints = crowd::during(number, &crowded, suffer);
             }
         });
         if matches!(event, Some(Event::Join | Event::Leave)) {
@@ -190,7 +193,7 @@ impl<'a> Run<'a> {
         }
         let may_be_unisolated = event == Some(Event::LostMajority) || stalls.has_outage();
         let title = format!("{step} at {affected:?} during {periods_ms:?} of {} ms", start.elapsed().as_millis());
-        self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated }, messages);
+        self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated }, (messages, complaints));
         self.clients.set_faulty(None);
     }
 
@@ -236,16 +239,17 @@ impl<'a> Run<'a> {
             &format!("after repair at {} ms", self.clients.start().elapsed().as_millis()),
             &stalls,
             0,
-            Findings::default(),
+            Default::default(),
         );
     }
 
     /// Checks the latest step. `unisolated` counts the transactions that gave up their isolation without a reason.
-    fn judge(&mut self, title: &str, stalls: &Stalls, unisolated: u64, messages: Findings) {
+    fn judge(&mut self, title: &str, stalls: &Stalls, unisolated: u64, (messages, crowd): (Findings, Complaints)) {
         let mut report = self.clients.report();
         stalls.excuse(&mut report);
         // Only fallback nodes let a key accept writes without its majority.
-        if stalls.has_outage() && self.cluster.nodes.len() > 3 {
+        let may_be_split = stalls.has_outage() && self.cluster.nodes.len() > 3;
+        if may_be_split {
             report.undecided.append(&mut report.violations);
         }
         let describe = |key: &str| format!("{key} (home nodes {:?})", self.homes[key]);
@@ -255,7 +259,9 @@ impl<'a> Run<'a> {
                 .then(|| format!("{unisolated} transactions ran unisolated, although every key had a majority")),
         );
         findings.extend(messages.repeated);
+        findings.extend(crowd.wrong.into_iter().filter(|_| !may_be_split));
         if stalls.is_empty() {
+            findings.extend(crowd.errors);
             findings.extend(messages.disordered);
         } else {
             messages.disordered.iter().for_each(|finding| println!("excused by a stall: {finding}"));

@@ -156,6 +156,11 @@ impl Scenario {
         self.kinds().any(|kind| kind.name == name)
     }
 
+    /// Whether a [crowd](super::crowd) runs. Its keys lie anywhere, so they need a cluster with only one fault.
+    pub fn has_crowd(&self) -> bool {
+        self.seed % 2 == 1 && !self.setup.subscribers && self.setup.down.is_none() && !self.kinds().any(Kind::is_huge)
+    }
+
     pub fn has_event(&self, event: Event) -> bool {
         self.steps.iter().any(|step| step.event == Some(event))
     }
