@@ -23,6 +23,10 @@ const CLIENTS: usize = 10;
 /// The longest that a request may take at a healthy node. It includes the wait for the other clients of its key.
 const PAUSE_MAX: Duration = Duration::from_millis(2_000);
 
+/// An overloaded node that responds within `first-home-timeout-ms` is not replaced. Each round of a transaction can then
+/// meet one of its pauses, so a queue of transactions can last until the overload ends.
+const OVERLOAD_PAUSE_MAX: Duration = Duration::from_millis(3_200);
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Failure {
     Kill,
@@ -77,7 +81,8 @@ fn survives(seed: u64, failure: Failure) -> Result<Duration, String> {
     let mut nodes = run.preference_list(&tag);
     nodes[..3].rotate_left(usize::from(random.random_bool(0.25)));
     let excused = Vec::from_iter((failure != Failure::BrokenLink).then_some(nodes[0]));
-    let rules = Rules { tag, excused, pause_max: PAUSE_MAX, ..Rules::default() };
+    let pause_max = if failure == Failure::Overload { OVERLOAD_PAUSE_MAX } else { PAUSE_MAX };
+    let rules = Rules { tag, excused, pause_max, ..Rules::default() };
     let load = Load::start(&mut run, rules, (0..count_of_nodes).cycle().take(CLIENTS).collect(), seed);
     run.pass(random.random_range(1_000..1_200))?;
     inflict(&mut run, failure, &nodes, &mut random)?;

@@ -187,12 +187,14 @@ fn batches_that_wait_forever_keep_no_other_client_waiting() {
 /// Messages for a subscriber on a paused node fill one link of node 0.
 #[test]
 fn a_backlog_on_one_link_delays_only_the_writes_that_use_it() {
-    const FLOOD: &str = "for _ = 1, 64 do redis.call('PUBLISH', 'news', ARGV[1]) end";
     let cluster = Cluster::start(4, &[("suspicion-timeout-ms", "60000"), ("request-timeout-ms", "60000")]);
     let elsewhere = cluster.key_where("key", |homes| homes[0] == 0 && !homes.contains(&3));
     let shared = cluster.key_where("key", |homes| homes[0] == 0 && homes.contains(&3));
     let (mut client, mut delayed, mut subscriber) = (cluster.connect(0), cluster.connect(0), cluster.connect(3));
-    subscriber.done("SUBSCRIBE news");
+    // No client waits for these events, so they can fill the link.
+    client.done("CONFIG SET notify-keyspace-events Em");
+    subscriber.done("SUBSCRIBE __keyevent@0__:keymiss");
+    let miss = format!("GET {{{elsewhere}}}{}", "x".repeat(30_000));
     let has_backlog = || info(&cluster, 0, "links_bytes") > 9 << 20;
     // The link is closed after five seconds of silence, so an attempt counts only if its backlog has lasted.
     wait::until("the backlog outlasts the requests", 90, || {
@@ -200,7 +202,7 @@ fn a_backlog_on_one_link_delays_only_the_writes_that_use_it() {
         client.done(&format!("DEL {shared}"));
         cluster.nodes[3].freeze();
         for _ in (0..20).take_while(|_| !has_backlog()) {
-            assert!(!client.ask(&["EVAL", FLOOD, "1", &elsewhere, &"x".repeat(30_000)]).is_error());
+            assert!(!client.run_lines([miss.as_str(); 64]).iter().any(|reply| reply.is_error()));
         }
         delayed.send(&["DYN.SET", &shared, "value"]).unwrap();
         (0..10).for_each(|_| drop(client.done(&format!("INCR {elsewhere}"))));

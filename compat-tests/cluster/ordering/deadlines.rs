@@ -148,17 +148,25 @@ fn a_read_that_spans_the_deadline_does_not_miss_a_renewed_session() {
 
 #[test]
 fn a_read_that_is_pipelined_with_a_write_does_not_miss_a_renewed_session() {
-    let cluster = Cluster::start_linked(3, &[("first-home-timeout-ms", "5000"), ("request-timeout-ms", "5000")], 0);
+    let cluster = Cluster::start_linked(
+        3,
+        &[("first-home-timeout-ms", "5000"), ("request-timeout-ms", "5000"), ("suspicion-timeout-ms", "60000")],
+        0,
+    );
     let homes = cluster.homes(0, 0, "k");
-    let (mut client, deadline_ms) = (cluster.connect(homes[2]), now_ms() + 2000);
-    client.done(&format!("SET k v PXAT {deadline_ms}"));
-    sleep_until(deadline_ms - 1400);
-    cluster.links().cut_one_way(&homes[..1], &homes[2..]);
-    client.send_lines(&["APPEND k v", "GET k", "EXPIRE k 600"]);
-    sleep_until(deadline_ms + 20);
-    heal(&cluster);
-    let [_, read, renewed] = [(); 3].map(|()| client.receive().expect("the node replies"));
-    assert!(!fits(&read, "nil") || renewed.integer() == 0, "GET found nothing, and EXPIRE then found the session");
+    let mut client = cluster.connect(homes[2]);
+    wait::until("a renewal arrives in time", 30, || {
+        let deadline_ms = now_ms() + 2000;
+        client.done(&format!("SET k v PXAT {deadline_ms}"));
+        client.done("WAIT 2 100");
+        cluster.links().cut_one_way(&homes[..1], &homes[2..]);
+        client.send_lines(&["APPEND k v", "GET k", "EXPIRE k 600"]);
+        sleep_until(deadline_ms + 20);
+        heal(&cluster);
+        let [_, read, renewed] = [(); 3].map(|()| client.receive().expect("the node replies"));
+        assert!(!fits(&read, "nil") || renewed.integer() == 0, "GET found nothing, and EXPIRE then found the session");
+        renewed.integer() == 1
+    });
 }
 
 fn delete_expired(connection: &mut Connection, group: &str) {

@@ -125,6 +125,8 @@ fn a_node_that_cannot_be_called_does_not_block_the_transactions_on_its_keys() {
             faulty.run("INCR {k}count");
         }
     });
+    // A link ends its calls just before it logs the reason.
+    std::thread::sleep(std::time::Duration::from_millis(200));
     assert_eq!(disconnects(), 0, "the transaction has waited until the link was closed");
 }
 
