@@ -187,7 +187,8 @@ fn batches_that_wait_forever_keep_no_other_client_waiting() {
 /// Messages for a subscriber on a paused node fill one link of node 0.
 #[test]
 fn a_backlog_on_one_link_delays_only_the_writes_that_use_it() {
-    let cluster = Cluster::start(4, &[("suspicion-timeout-ms", "60000"), ("request-timeout-ms", "60000")]);
+    // With a lower W, writes would soon skip the frozen node.
+    let cluster = Cluster::start(4, &[("w", "3"), ("suspicion-timeout-ms", "60000"), ("request-timeout-ms", "60000")]);
     let elsewhere = cluster.key_where("key", |homes| homes[0] == 0 && !homes.contains(&3));
     let shared = cluster.key_where("key", |homes| homes[0] == 0 && homes.contains(&3));
     let (mut client, mut delayed, mut subscriber) = (cluster.connect(0), cluster.connect(0), cluster.connect(3));

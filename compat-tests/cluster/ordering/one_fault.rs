@@ -114,12 +114,13 @@ fn a_node_that_cannot_be_called_does_not_block_the_transactions_on_its_keys() {
     let cluster = Cluster::start_linked(3, &[], 2);
     let homes = cluster.homes(0, 0, "k");
     let [mut faulty, mut healthy] = [0, 1].map(|rank| cluster.connect(homes[rank]));
-    healthy.done("XADD {k}stream * f v");
+    healthy.done("INCR {k}other");
     faulty.done("INCR {k}count");
     cluster.links().cut_dialled(&homes[1..], &homes[..1]);
     let disconnects = || cluster.nodes[homes[1]].log().matches("the peer has sent nothing for too long").count();
     std::thread::scope(|scope| {
-        let adding = scope.spawn(|| healthy.done("XADD {k}stream * f v"));
+        // Without declared keys, the script runs on its client's node, and needs a round for its locks.
+        let adding = scope.spawn(|| healthy.done("EVAL \"return redis.call('INCR', ARGV[1])\" 0 {k}other"));
         // These writes keep the faulty node renewing its leases.
         while !adding.is_finished() {
             faulty.run("INCR {k}count");
