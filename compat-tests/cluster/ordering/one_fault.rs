@@ -117,7 +117,7 @@ fn a_node_that_cannot_be_called_does_not_block_the_transactions_on_its_keys() {
     healthy.done("INCR {k}other");
     faulty.done("INCR {k}count");
     cluster.links().cut_dialled(&homes[1..], &homes[..1]);
-    let disconnects = || cluster.nodes[homes[1]].log().matches("the peer has sent nothing for too long").count();
+    let started = std::time::Instant::now();
     std::thread::scope(|scope| {
         // Without declared keys, the script runs on its client's node, and needs a round for its locks.
         let adding = scope.spawn(|| healthy.done("EVAL \"return redis.call('INCR', ARGV[1])\" 0 {k}other"));
@@ -126,9 +126,8 @@ fn a_node_that_cannot_be_called_does_not_block_the_transactions_on_its_keys() {
             faulty.run("INCR {k}count");
         }
     });
-    // A link ends its calls just before it logs the reason.
-    std::thread::sleep(std::time::Duration::from_millis(200));
-    assert_eq!(disconnects(), 0, "the transaction has waited until the link was closed");
+    // The node is skipped after 400 ms. Waiting until it counts as unreachable would take ten times as long.
+    assert!(started.elapsed().as_secs() < 3, "the transaction took {:?}", started.elapsed());
 }
 
 #[test]
