@@ -190,7 +190,8 @@ fn check_throughput(run: &mut Run, command: &str, warm_up: u64) -> Result<(), St
     let mut counts = counts.take();
     counts.sort_unstable();
     println!("{command}: {counts:?}");
-    let is_fair = 4 * counts[0] >= 3 * counts[29];
+    // The six clients of the executor save a round trip, and a lucky one can join extra groups. Their median counts.
+    let is_fair = 4 * counts[0] >= 3 * counts[26];
     let is_fast = counts.iter().sum::<u64>() >= 6 * ROUND_TRIPS;
     (is_fair && is_fast).then_some(()).ok_or(format!("{command}: {counts:?} commands in {ROUND_TRIPS} round trips"))
 }
