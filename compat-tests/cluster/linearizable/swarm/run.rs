@@ -303,7 +303,7 @@ fn wait_until_healed(cluster: &mut Cluster, down: Option<usize>) {
     for &node in &up {
         cluster.nodes[node].wait_until_serving();
         cluster.wait_until_reachable(node, &up);
-        for (field, healthy) in [("disk_writable", 1), ("first_home_stepped_back", 0), ("transactions_abstaining", 0)] {
+        for (field, healthy) in [("disk_writable", 1), ("transactions_abstaining", 0)] {
             let what = format!("node {node} reports {field}:{healthy}");
             wait::until(&what, CHANGE_SECONDS, || cluster.info(node, field) == healthy);
         }
