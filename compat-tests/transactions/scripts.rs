@@ -189,7 +189,8 @@ fn a_script_that_is_stopped_changes_and_publishes_nothing() {
 
 #[test]
 fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
-    let cluster = Cluster::start(3, &[("slowlog-log-slower-than", "50000")]);
+    // A takeover would start the script again on another node, where one SCRIPT KILL could miss it.
+    let cluster = Cluster::start(3, &[("slowlog-log-slower-than", "50000"), ("first-home-timeout-ms", "60000")]);
     let (mut slow, mut other) = (cluster.connect(0), cluster.connect(1));
     assert!(other.run("SCRIPT KILL").error().starts_with("NOTBUSY "));
     slow.send(&["EVAL", "redis.call('SET', KEYS[1], 'new') while true do end", "1", "held"]).unwrap();
