@@ -56,12 +56,15 @@ fn assert_undeclared_keys_share_commits(nodes: usize, script: &str) {
     const RUNS: usize = 15;
     let cluster = Cluster::start_linked(nodes, &[], 2);
     let mut counts: Vec<i64> = Vec::new();
-    let mut run_clients = || {
+    let mut run_clients = |attempts: usize| {
         scope(|scope| {
             let clients: [_; CLIENTS] = std::array::from_fn(|client| {
                 let mut connection = cluster.connect(client % nodes);
                 let run = move |at: usize| {
-                    connection.ask(&["EVAL", script, "0", "news", &format!("{client}-{at}")]).integer()
+                    let mut replies = (0..attempts)
+                        .map(|_| connection.ask(&["EVAL", script, "0", "news", &format!("{client}-{at}")]));
+                    let is_busy = |reply: &Value| reply.is_error() && reply.error().starts_with("BUSY ");
+                    replies.find(|reply| !is_busy(reply)).expect("the script gets its keys").integer()
                 };
                 scope.spawn(move || (0..RUNS).map(run).collect::<Vec<i64>>())
             });
@@ -69,8 +72,8 @@ fn assert_undeclared_keys_share_commits(nodes: usize, script: &str) {
         });
         ["transaction_groups", "transactions_aborted"].map(|field| info::total(&cluster, field) as usize)
     };
-    // The nodes learn the keys during the first half.
-    let (before, after) = (run_clients(), run_clients());
+    // The nodes learn the keys during the first half. Until then the scripts compete, and one may wait too long.
+    let (before, after) = (run_clients(3), run_clients(1));
     let (groups, aborts, scripts) = (after[0] - before[0], after[1] - before[1], CLIENTS * RUNS);
     assert!(groups < scripts / 2 && aborts < scripts / 3, "{scripts} scripts, {groups} groups, {aborts} aborts");
     counts.sort_unstable();
