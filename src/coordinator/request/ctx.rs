@@ -61,7 +61,7 @@ impl Ctx<'_> {
         self.read_local_at(key, kind, None, None)
     }
 
-    /// Whether this node's copy of a key has a value in a blob file, or this node has no copy to go by.
+    /// Whether this node stores the key's value in a blob file, or has no copy and so cannot know its size.
     pub fn may_be_large_string(&self, key: &StorageKey) -> bool {
         self.unpaged_copy(key).is_some_and(|copy| matches!(copy, Copied::Held(_)) || copy.is_empty())
     }
