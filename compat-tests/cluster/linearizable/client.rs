@@ -8,6 +8,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Instant;
 
 /// Runs the commands in `ARGV`, each of which is preceded by its number of arguments. After the first command, the
@@ -34,6 +35,8 @@ pub struct Errand {
     pub sequence: Sequence,
     pub keys: [String; 2],
     pub nodes: Vec<SocketAddr>,
+    /// The nodes that the client may use.
+    pub allowed: Range<usize>,
     /// If this node is down, the client uses the next healthy one.
     pub preferred: usize,
     pub faulty: Option<usize>,
@@ -80,9 +83,10 @@ impl Client {
     /// Sends a sequence. Refused actions and aborted transactions are left out of the result, so the check fails if one
     /// of them has had an effect.
     pub fn send(&mut self, errand: Errand) -> Vec<Operation> {
-        let Errand { number, sequence, keys, nodes, preferred, faulty, excuse } = errand;
-        let mut candidates =
-            (preferred..nodes.len()).chain(0..preferred).filter(|node| *node == preferred || faulty != Some(*node));
+        let Errand { number, sequence, keys, nodes, allowed, preferred, faulty, excuse } = errand;
+        let mut candidates = (preferred..nodes.len())
+            .chain(0..preferred)
+            .filter(|node| *node == preferred || allowed.contains(node) && faulty != Some(*node));
         let connect = |node: usize| Some((node, self.take_connection(node, nodes[node])?));
         let (node, mut connection) = candidates.find_map(connect).expect("some node is up");
         let (mut operations, earlier_failures) = (Vec::<Operation>::new(), self.failures.len());

@@ -18,6 +18,7 @@ use crate::harness::random::Random;
 use crate::harness::reference::Reference;
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::{Arc, Barrier};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -40,6 +41,16 @@ pub enum Promise {
     Order,
     /// Every request gets a reply. A key has lost its majority, so its writes may be concurrent.
     Replies,
+}
+
+/// The numbers of all nodes, including those that join later.
+pub const ALL_NODES: Range<usize> = 0..usize::MAX;
+
+/// The keys of a new pair, and the nodes through which clients use them.
+pub struct Placement {
+    pub keys: [String; 2],
+    pub promise: Promise,
+    pub nodes: Range<usize>,
 }
 
 /// A number from the environment. The default is 1.
@@ -76,25 +87,21 @@ impl Clients {
         mut first_key: impl FnMut(&str) -> String,
     ) -> Clients {
         let mut clients = Clients::without_keys(&kinds, nodes, team_size, variable("LINEARIZABLE_SEED"));
-        clients.use_new_keys(kinds, &Mix::default(), |name| {
-            ([first_key(&format!("{name}:a")), format!("{name}:b")], Promise::Availability)
+        clients.use_new_keys(kinds, &Mix::default(), |Kind { name, .. }| {
+            let keys = [first_key(&format!("{name}:a")), format!("{name}:b")];
+            Placement { keys, promise: Promise::Availability, nodes: ALL_NODES }
         });
         clients
     }
 
     /// Creates a pair of keys of each kind whose model is installed. Later rounds use only these pairs. `place`
-    /// chooses the keys, given the name of the kind.
-    pub fn use_new_keys(
-        &mut self,
-        mut kinds: Vec<Kind>,
-        mix: &Mix,
-        mut place: impl FnMut(&str) -> ([String; 2], Promise),
-    ) {
+    /// chooses the keys.
+    pub fn use_new_keys(&mut self, mut kinds: Vec<Kind>, mix: &Mix, mut place: impl FnMut(&Kind) -> Placement) {
         kinds.retain(|kind| self.models.contains_key(&kind.model));
         self.teams.iter_mut().for_each(|team| team.retired = team.pairs.len());
         for (at, kind) in kinds.into_iter().enumerate() {
             let model = self.models.get_mut(&kind.model).expect("the model is running");
-            let (keys, promise) = place(&kind.name);
+            let Placement { keys, promise, nodes } = place(&kind);
             let (team, dump) = (&mut self.teams[at % TEAMS], model.dump_after(&kind.fill));
             let excuse = match promise {
                 Promise::Availability => kind.is_huge().then_some(Excuse::HugeCollection),
@@ -104,7 +111,14 @@ impl Clients {
             let mix = Mix { blocking: mix.blocking && excuse.is_none(), ..mix.clone() };
             let checker = Checker::new(keys.clone(), kind.bytes);
             let workload = Workload::new(keys, kind, mix, dump, Random::new(self.seeds.next()));
-            team.pairs.push(Pair { workload, checker, sequences: 0, excuse, is_checked: promise != Promise::Replies });
+            team.pairs.push(Pair {
+                workload,
+                checker,
+                nodes,
+                sequences: 0,
+                excuse,
+                is_checked: promise != Promise::Replies,
+            });
             team.send(team.pairs.len() - 1, |workload, _| vec![workload.create()]);
         }
     }
@@ -114,9 +128,9 @@ impl Clients {
         self.start
     }
 
-    /// Announces that a node is down in addition to the faulty one.
-    pub fn expect_outage(&mut self) {
-        self.teams.iter_mut().for_each(|team| team.has_outage = true);
+    /// Announces whether a node is down or unreachable in addition to the faulty one.
+    pub fn set_outage(&mut self, has_outage: bool) {
+        self.teams.iter_mut().for_each(|team| team.has_outage = has_outage);
     }
 
     /// Names the node whose clients may hang or get errors.
@@ -147,9 +161,13 @@ impl Clients {
         self.teams[0].send_and_inspect(0, Workload::round_with_slow_script);
     }
 
-    /// Reads every pair that was ever used, with all clients of its team. All faults must have ended.
+    /// Reads every pair that was ever used, with all clients of its team and through any node. The cluster must have
+    /// converged.
     pub fn inspect_all(&mut self) {
-        self.teams.iter_mut().flat_map(|team| &mut team.pairs).for_each(|pair| pair.excuse = None);
+        self.teams
+            .iter_mut()
+            .flat_map(|team| &mut team.pairs)
+            .for_each(|pair| (pair.excuse, pair.nodes) = (None, ALL_NODES));
         let draw = |workload: &mut Workload, clients: usize| (0..clients).map(|_| workload.inspect()).collect();
         thread::scope(|scope| {
             for team in &mut self.teams {
@@ -234,6 +252,7 @@ impl Clients {
 struct Pair {
     workload: Workload,
     checker: Checker,
+    nodes: Range<usize>,
     sequences: usize,
     /// Why any command on these keys may fail.
     excuse: Option<Excuse>,
@@ -368,14 +387,15 @@ impl Team {
 
     /// Chooses a node. A faulty node gets only sequences that the checker could handle if their replies were lost.
     fn errand(&mut self, pair: usize, sequence: Sequence, faulty_percent: usize) -> Errand {
-        let Pair { workload, checker, sequences, excuse, .. } = &mut self.pairs[pair];
+        let Pair { workload, checker, nodes: allowed, sequences, excuse, .. } = &mut self.pairs[pair];
         let may_write = checker.in_doubt().count() < IN_DOUBT_MAX && variable("LINEARIZABLE_FAULTY_WRITES") > 0;
         let may_fail = sequence
             .actions
             .iter()
             .all(|action| action.is_read() || may_write && !action.is_random() && !action.may_be_put_back());
-        let healthy: Vec<usize> = (0..self.nodes.len()).filter(|node| self.faulty != Some(*node)).collect();
-        let preferred = match self.faulty {
+        let healthy: Vec<usize> =
+            (0..self.nodes.len()).filter(|node| allowed.contains(node) && self.faulty != Some(*node)).collect();
+        let preferred = match self.faulty.filter(|node| allowed.contains(node)) {
             Some(node) if may_fail && self.at_faulty_node.is_none() && workload.random.below(100) < faulty_percent => {
                 node
             }
@@ -386,8 +406,8 @@ impl Team {
         let excuse = excuse
             .or(workload.kind.has_large_reply(&sequence).then_some(Excuse::LargeReply))
             .or((self.has_outage && sequence.actions.iter().any(is_undeclared)).then_some(Excuse::UndeclaredKeys));
-        let (keys, nodes) = (workload.keys.clone(), self.nodes.clone());
-        Errand { number: *sequences, sequence, keys, nodes, preferred, faulty: self.faulty, excuse }
+        let (keys, nodes, allowed) = (workload.keys.clone(), self.nodes.clone(), allowed.clone());
+        Errand { number: *sequences, sequence, keys, nodes, allowed, preferred, faulty: self.faulty, excuse }
     }
 
     fn finish(&mut self, Busy { pair, thread }: Busy) {

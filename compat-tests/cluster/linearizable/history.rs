@@ -68,7 +68,7 @@ pub fn is_blocking(line: &str) -> bool {
 pub enum Excuse {
     /// The client's own node is faulty.
     FaultyNode,
-    /// The home nodes of the pair suffer two faults at once.
+    /// The home nodes of the pair suffer two faults at once, or one that their kind of database does not hide.
     TwoFaults,
     /// A healthy node did not respond in time either, as happens on a busy machine.
     Stall,

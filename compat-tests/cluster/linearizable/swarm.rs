@@ -13,12 +13,15 @@
 //! | `SWARM_FAULTS=kill,overload` | replaces the drawn faults |
 //! | `SWARM_KINDS=json,counter` | replaces the drawn kinds of keys |
 //! | `SWARM_SUBSCRIBERS=1` | gives every seed [`subscribers`]; 0 gives none any |
+//! | `SWARM_REGIONS=local,exact` | gives every seed [`regions`], and databases of one of these kinds |
 //! | `LINEARIZABLE_FAULTY_WRITES=0` | sends only reads to the faulty node, so that no write should be in doubt |
 
 mod crowd;
+mod regions;
 mod routes;
 mod run;
 mod scenario;
+mod shared_keys;
 mod stalls;
 mod subscribers;
 
@@ -61,6 +64,11 @@ fn every_fault_has_a_fixed_seed() {
 #[test]
 fn full_disk() {
     run_all(std::iter::once(Scenario::full_disk()));
+}
+
+#[test]
+fn every_kind_of_database() {
+    run_all(std::iter::once(Scenario::every_kind_of_database()));
 }
 
 #[test]

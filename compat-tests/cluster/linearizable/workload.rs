@@ -26,6 +26,8 @@ pub struct Mix {
     pub watches: bool,
     pub blocking: bool,
     pub any_type_writes: bool,
+    /// Whether one command may use several keys.
+    pub several_keys: bool,
     /// Whether some rounds race with an expiry. This needs correct clocks.
     pub deadlines: bool,
     pub transactions: Vec<Form>,
@@ -42,6 +44,7 @@ impl Default for Mix {
             watches: true,
             blocking: true,
             any_type_writes: true,
+            several_keys: true,
             deadlines: false,
             transactions: vec![Form::Multi, script(true), script(false)],
             transaction_percent: 15,
@@ -185,7 +188,9 @@ impl Workload {
             _ => (Form::Write, &self.writes[..]),
         };
         let template = *self.random.pick(templates);
-        if is_blocking(template) && !self.mix.blocking { self.template() } else { (form, template) }
+        let has_several_keys = ["$other", "$absent", "MOVE "].iter().any(|word| template.contains(word));
+        let is_left_out = is_blocking(template) && !self.mix.blocking || has_several_keys && !self.mix.several_keys;
+        if is_left_out { self.template() } else { (form, template) }
     }
 
     /// Prefers the first key, so that more commands conflict.

@@ -20,6 +20,13 @@ pub struct Complaints {
     pub errors: Vec<String>,
 }
 
+impl Complaints {
+    pub fn add(&mut self, Complaints { wrong, errors }: Complaints) {
+        self.wrong.extend(wrong);
+        self.errors.extend(errors);
+    }
+}
+
 struct Client {
     connection: Connection,
     key: String,
@@ -59,10 +66,7 @@ pub fn during(step: usize, nodes: &[SocketAddr], work: impl FnOnce()) -> Complai
         work();
         drop(running);
         let mut all = Complaints::default();
-        for Complaints { wrong, errors } in threads.into_iter().map(|one| one.join().expect("no client panics")) {
-            all.wrong.extend(wrong);
-            all.errors.extend(errors);
-        }
+        threads.into_iter().for_each(|thread| all.add(thread.join().expect("no client panics")));
         all
     })
 }

@@ -16,7 +16,7 @@ type IsAllowed = fn(&Scenario) -> bool;
 const ROUTES: &[(&str, IsAllowed)] = &[
     ("drafted_operations", |_| true),
     ("drafts_refused", |_| true),
-    ("shared_operations", Scenario::has_crowd),
+    ("shared_operations", |scenario| scenario.has_crowd() && scenario.setup.regions.is_none()),
     ("forwarded", |_| true),
     ("first_home_takeovers", |_| true),
     ("route_transaction_writes", |_| true),
@@ -33,7 +33,7 @@ const ROUTES: &[(&str, IsAllowed)] = &[
     (UNISOLATED, |scenario| scenario.has_event(Event::LostMajority)),
     ("hedged_reads", |_| true),
     ("read_repairs", |_| true),
-    ("hints_placed", |scenario| scenario.setup.nodes > 3),
+    ("hints_placed", |scenario| scenario.setup.nodes > 3 && scenario.setup.regions.is_none()),
 ];
 
 /// The value of each counter, by process ID, because a restart resets it.

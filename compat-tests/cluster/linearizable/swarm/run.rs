@@ -1,11 +1,13 @@
 //! Runs one scenario on a cluster, and judges each of its steps.
 
 use super::crowd::{self, Complaints};
+use super::regions::{DatabaseKind, Regions};
 use super::routes::{Counters, Routes, UNISOLATED};
 use super::scenario::{Event, Scenario, Step};
+use super::shared_keys::SharedKeys;
 use super::stalls::Stalls;
 use super::subscribers;
-use crate::cluster::linearizable::clients::{Clients, Promise};
+use crate::cluster::linearizable::clients::{ALL_NODES, Clients, Placement, Promise};
 use crate::cluster::linearizable::faults::Fault;
 use crate::cluster::linearizable::{CLIENTS, delay_links, skew_clocks};
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
@@ -18,8 +20,8 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::process::{Child, Stdio};
-use std::thread;
+use std::process::Stdio;
+use std::thread::{self, JoinHandle};
 use std::time::UNIX_EPOCH;
 
 /// The node whose disk can hang.
@@ -69,6 +71,7 @@ struct Run<'a> {
     _slow_disk: Option<BadDisk>,
     scenario: &'a Scenario,
     clients: Clients,
+    shared_keys: SharedKeys,
     random: Random,
     /// The home nodes that each key had when it was created.
     homes: HashMap<String, Vec<usize>>,
@@ -92,7 +95,13 @@ impl<'a> Run<'a> {
         if setup.wrong_clocks {
             skew_clocks(&mut cluster);
         }
+        if let Some(regions) = &setup.regions {
+            cluster.nodes.iter_mut().enumerate().for_each(|(at, node)| node.set("zone", &regions.zone(at)));
+        }
         cluster.start_and_settle();
+        if let Some(regions) = &setup.regions {
+            cluster = regions.establish(cluster);
+        }
         if setup.subscribers {
             cluster.connect(0).done("CONFIG SET notify-keyspace-events KA");
         }
@@ -100,11 +109,13 @@ impl<'a> Run<'a> {
             disk.slow(milliseconds);
         }
         delay_links(&cluster, &setup.distances_ms);
+        if let Some(regions) = &setup.regions {
+            regions.delay_links(&cluster);
+        }
         let kinds: Vec<_> = scenario.kinds().cloned().collect();
-        let mut clients = Clients::without_keys(&kinds, Vec::new(), CLIENTS, scenario.seed);
+        let clients = Clients::without_keys(&kinds, Vec::new(), CLIENTS, scenario.seed);
         if let Some(down) = setup.down {
             cluster.nodes[down].kill9();
-            clients.expect_outage();
             wait_until_healed(&mut cluster, setup.down);
         }
         let began = UNIX_EPOCH.elapsed().expect("it is after 1970") - clients.start().elapsed();
@@ -116,6 +127,7 @@ impl<'a> Run<'a> {
             _slow_disk: slow_disk,
             scenario,
             clients,
+            shared_keys: SharedKeys::default(),
             random,
             homes,
             tags: HashMap::new(),
@@ -127,12 +139,11 @@ impl<'a> Run<'a> {
     fn suffer(&mut self, number: usize, step: Step, routes: &mut Routes) {
         let (Step { fault, event }, down, start) = (step, self.scenario.setup.down, self.clients.start());
         let serving = self.cluster.nodes.len() - usize::from(down.is_some() || event == Some(Event::Leave));
-        let victim = match fault {
-            Fault::HungDisk if self.disk.is_none() => return,
-            Fault::HungDisk => NODE_WITH_DISK,
-            _ => self.random.below(serving),
-        };
-        let peer = (victim + 1 + self.random.below(serving - 1)) % serving;
+        let fault = if fault == Fault::HungDisk && self.disk.is_none() { Fault::Nothing } else { fault };
+        let terms = self.scenario.terms(number);
+        let cut = terms.filter(|terms| terms.is_cut).map(|terms| terms.regions);
+        let [victim, peer] = self.draw_victim_and_peer(fault, serving, cut);
+        self.clients.set_outage(down.is_some() || cut.is_some() && fault != Fault::Nothing);
         let affected = match fault {
             Fault::Nothing => vec![],
             Fault::BrokenLink => vec![victim, peer],
@@ -142,38 +153,52 @@ impl<'a> Run<'a> {
         self.clients.use_nodes(&self.cluster.nodes[..serving]);
         if event == Some(Event::Join) {
             let seeds = self.cluster.nodes[peer].bus.to_string();
-            self.cluster.add(&seeds, &[]);
+            let node = self.cluster.add(&seeds, &[]);
+            if let Some(terms) = terms {
+                node.set("zone", &terms.regions.zone(serving));
+            }
         }
         let (mut periods_ms, mut unisolated) = (Vec::new(), 0);
         let nodes = self.addresses_except(None);
         let find_tag = || self.cluster.key_where("feed", |homes| down.is_none_or(|node| !homes.contains(&node)));
-        let subscribed_tag = self.scenario.setup.subscribers.then(find_tag);
+        let is_regional = terms.is_some_and(|terms| terms.has(DatabaseKind::Regional));
+        let subscribed_tag = (self.scenario.setup.subscribers && !is_regional).then(find_tag);
+        // Each region has its own order of messages.
+        let subscribed = &nodes[..terms.map_or(serving, |terms| terms.regions.sizes[0])];
+        let has_crowd = self.scenario.has_crowd() && terms.is_none_or(|terms| terms.promise() == Promise::Availability);
         let (mut messages, mut complaints) = (Findings::default(), Complaints::default());
-        let crowded = (0..serving).filter(|at| self.scenario.has_crowd() && faulty != Some(*at));
+        let crowded = (0..serving).filter(|at| has_crowd && faulty != Some(*at));
         let crowded = Vec::from_iter(crowded.map(|at| nodes[at]));
         let stalls = Stalls::during(&self.addresses_except(faulty), start, || {
             self.create_keys(number, victim, &affected);
             self.clients.set_faulty(faulty);
-            let Run { cluster, clients, random, disk, .. } = &mut *self;
-            let suffer = || {
+            let Run { cluster, clients, shared_keys, random, disk, .. } = &mut *self;
+            let mut suffer = || {
                 clients.run_steadily_during(|| {
-                    let backup = begin(event, cluster, peer);
+                    let background = begin(event, cluster, peer);
+                    if let Some(regions) = cut {
+                        thread::sleep(random.milliseconds(100..600));
+                        regions.set_cut(cluster, victim, true);
+                        // The fault may strike before or after the nodes have noticed the cut.
+                        thread::sleep(random.milliseconds(0..4000));
+                    }
                     for strike in 0..fault.strikes() {
                         // Between two strikes, the victim has time to become the first home node again.
                         thread::sleep(random.milliseconds(if strike == 0 { 3..300 } else { 500..1200 }));
                         let (before, began_ms) = (Counters::read(cluster), start.elapsed().as_millis());
                         fault.inflict(cluster, [victim, peer], disk.as_ref(), random);
+                        if let Some(regions) = cut {
+                            // The end of the fault has healed all links of the victim.
+                            regions.set_cut(cluster, victim, strike + 1 < fault.strikes());
+                        }
                         periods_ms.push(began_ms..start.elapsed().as_millis());
                         let counted = Counters::read(cluster).since(&before);
                         let healthy = (0..serving).filter(|node| faulty != Some(*node));
                         unisolated += healthy.map(|node| counted.of(&cluster.nodes[node], UNISOLATED)).sum::<u64>();
                         routes.add(&counted);
                     }
-                    if let Some(mut backup) = backup {
-                        // The fault may degrade or fail the backup. Only its effect on the clients is judged.
-                        wait::found("the backup ends", CHANGE_SECONDS, || {
-                            backup.try_wait().expect("a child can be polled")
-                        });
+                    if let Some(thread) = background {
+                        thread.join().expect("the event ends");
                     }
                     if event == Some(Event::Leave) {
                         cluster.nodes[serving].wait_until_ended();
@@ -182,19 +207,35 @@ impl<'a> Run<'a> {
                     wait_until_healed(cluster, down);
                 })
             };
+            let suffer = || match terms {
+                Some(terms) => complaints = shared_keys.during(terms, &nodes[..serving], faulty, start, suffer),
+                None => suffer(),
+            };
             if let Some(tag) = &subscribed_tag {
-                messages = subscribers::around(number, tag, &nodes[..serving], faulty, suffer);
+                messages = subscribers::around(number, tag, subscribed, faulty, suffer);
             } else {
-                complaints = crowd::during(number, &crowded, suffer);
+                let of_crowd = crowd::during(number, &crowded, suffer);
+                complaints.add(of_crowd);
             }
         });
-        if matches!(event, Some(Event::Join | Event::Leave)) {
+        if matches!(event, Some(Event::Join | Event::Leave | Event::NewKind(_))) {
             self.tags.clear();
         }
-        let may_be_unisolated = event == Some(Event::LostMajority) || stalls.has_outage();
+        let may_be_unisolated =
+            event == Some(Event::LostMajority) || is_regional && cut.is_some() || stalls.has_outage();
         let title = format!("{step} at {affected:?} during {periods_ms:?} of {} ms", start.elapsed().as_millis());
         self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated }, (messages, complaints));
         self.clients.set_faulty(None);
+    }
+
+    /// Chooses among the first `serving` nodes. `cut` has the regions if the victim's is to be cut off.
+    fn draw_victim_and_peer(&mut self, fault: Fault, serving: usize, cut: Option<&Regions>) -> [usize; 2] {
+        let victim = match (fault, cut) {
+            (Fault::HungDisk, _) => NODE_WITH_DISK,
+            (Fault::Nothing, _) | (_, None) => self.random.below(serving),
+            (_, Some(regions)) => return regions.draw_neighbours(serving, &mut self.random),
+        };
+        [victim, (victim + 1 + self.random.below(serving - 1)) % serving]
     }
 
     fn addresses_except(&self, faulty: Option<usize>) -> Vec<SocketAddr> {
@@ -202,10 +243,17 @@ impl<'a> Run<'a> {
         nodes.filter(|(at, _)| faulty != Some(*at)).map(|(_, node)| node.address).collect()
     }
 
-    /// Gives each team a pair whose first key is stored on the victim, usually as its first home node.
+    /// Gives each team a pair whose first key is stored on the victim, usually as its region's first home node.
     fn create_keys(&mut self, step: usize, victim: usize, affected: &[usize]) {
         let may_lose_majority = self.scenario.steps[step].event == Some(Event::LostMajority);
-        self.clients.use_new_keys(self.scenario.kinds_of_step(step), &self.scenario.mix, |name| {
+        let (terms, mut mix) = (self.scenario.terms(step), self.scenario.mix.clone());
+        if let Some(terms) = terms {
+            terms.restrict(&mut mix);
+        }
+        let is_near = |node: &&usize| terms.is_none_or(|terms| terms.regions.of(**node) == terms.regions.of(victim));
+        self.clients.use_new_keys(self.scenario.kinds_of_step(step), &mix, |kind| {
+            let (name, nodes) =
+                (&kind.name, terms.map_or(ALL_NODES, |terms| terms.draw_nodes(kind, victim, &mut self.random)));
             let (places, shares_slot) = (*self.random.pick(&[1, 1, 3]), self.random.one_in(3));
             // A broken link rarely takes a majority by chance, so half of the pairs search for such home nodes.
             let attempts_to_lose = if may_lose_majority && self.random.one_in(2) { 300 } else { 0 };
@@ -216,12 +264,13 @@ impl<'a> Run<'a> {
                     self.tags.entry(tag).or_insert_with(|| self.cluster.homes(0, 0, &tag.to_string())).clone()
                 });
                 let keys = [format!("{name}:a{{{}}}", tags[0]), format!("{name}:b{{{}}}", tags[1])];
-                let has_victim = homes[0][..places].contains(&victim);
-                let promise = promise(&homes, affected, self.scenario.setup.down);
+                let has_victim = homes[0].iter().filter(is_near).take(places).any(|node| *node == victim);
+                let promise =
+                    terms.map_or_else(|| promise(&homes, affected, self.scenario.setup.down), |terms| terms.promise());
                 self.homes.extend(keys.clone().into_iter().zip(homes));
                 let is_wanted =
                     if promise == Promise::Replies { may_lose_majority } else { attempt >= attempts_to_lose };
-                (has_victim && is_wanted).then_some((keys, promise))
+                (has_victim && is_wanted).then(|| Placement { keys, promise, nodes: nodes.clone() })
             };
             (0..5000).find_map(place).expect("some pair keeps its majorities")
         });
@@ -235,11 +284,12 @@ impl<'a> Run<'a> {
         });
         self.clients.use_nodes(&self.cluster.nodes);
         let stalls = Stalls::during(&self.addresses_except(None), self.clients.start(), || self.clients.inspect_all());
+        let complaints = self.scenario.setup.regions.as_ref().map(|_| self.shared_keys.check(&self.cluster));
         self.judge(
             &format!("after repair at {} ms", self.clients.start().elapsed().as_millis()),
             &stalls,
             0,
-            Default::default(),
+            (Findings::default(), complaints.unwrap_or_default()),
         );
     }
 
@@ -278,18 +328,25 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Starts an event, and returns the process of a backup. The backup reads from the node `source`.
-fn begin(event: Option<Event>, cluster: &mut Cluster, source: usize) -> Option<Child> {
+/// Starts an event, and returns the thread that runs it, if it needs one. That thread uses the node `source`.
+fn begin(event: Option<Event>, cluster: &mut Cluster, source: usize) -> Option<JoinHandle<()>> {
     let last = cluster.nodes.len() - 1;
     match event? {
         Event::Join => cluster.nodes[last].start(),
         Event::Leave => drop(cluster.connect(last).done("DYN.LEAVE")),
-        Event::LostMajority => {}
+        Event::LostMajority | Event::RegionCut => {}
+        Event::NewKind(kind) => {
+            let node = cluster.nodes[source].address;
+            return Some(thread::spawn(move || kind.apply(node)));
+        }
         Event::Backup => {
             let (mut command, node) = (node::command(None), &cluster.nodes[source]);
             command.args(["backup", "create"]).arg(node.dir.with_extension("backups"));
             command.args(["--from", &format!("redis://{}", node.address), "--timeout", "1"]);
-            return Some(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the backup starts"));
+            let mut backup = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the backup starts");
+            // The fault may degrade or fail the backup. Only its effect on the clients is judged.
+            let has_ended = move || backup.try_wait().expect("a child can be polled").is_some();
+            return Some(thread::spawn(|| wait::until("the backup ends", 2 * CHANGE_SECONDS, has_ended)));
         }
     }
     None

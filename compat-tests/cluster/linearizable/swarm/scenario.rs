@@ -1,5 +1,6 @@
 //! Draws the settings of a seed. A new dimension needs a field here, and its effect in [`super::run`].
 
+use super::regions::{DatabaseKind, Regions, Terms};
 use crate::cluster::linearizable::clients::TEAMS;
 use crate::cluster::linearizable::commands::Kind;
 use crate::cluster::linearizable::faults::{FAULTS, Fault};
@@ -10,6 +11,9 @@ use std::fmt;
 
 /// The first steps of consecutive seeds take the faults in turn, so that a few seeds cover them all.
 const ROTATING_STEPS: usize = 3;
+
+/// The multiples of this number have regions. It shares no factor with the periods of the other dimensions.
+const REGIONS_PERIOD: u64 = 7;
 
 /// Returns the numbers that an environment variable lists, if it is set.
 pub fn numbers(variable: &str) -> Option<Vec<u64>> {
@@ -41,6 +45,10 @@ pub enum Event {
     Backup,
     /// Some keys may have both the victim and the node that is down as home nodes.
     LostMajority,
+    /// The victim's region is cut off from the others.
+    RegionCut,
+    /// The databases change to this kind.
+    NewKind(DatabaseKind),
 }
 
 #[derive(Clone, Copy)]
@@ -64,6 +72,28 @@ pub struct Setup {
     pub fsync_ms: Option<u64>,
     /// Whether keyspace events are enabled and have subscribers.
     pub subscribers: bool,
+    pub regions: Option<Regions>,
+}
+
+impl Setup {
+    /// The cluster of the scenarios that are not drawn.
+    const FIXED: Setup = Setup {
+        nodes: 3,
+        down: None,
+        io_threads: 1,
+        distances_ms: DISTANCES_MS,
+        wrong_clocks: true,
+        appendfsync: "everysec",
+        fsync_ms: None,
+        subscribers: false,
+        regions: None,
+    };
+
+    fn with_regions(self, regions: Regions) -> Setup {
+        // The nodes of one region are close to each other.
+        let distances_ms = self.distances_ms.map(|ms| ms.div_ceil(5));
+        Setup { nodes: regions.sizes.iter().sum(), down: None, distances_ms, regions: Some(regions), ..self }
+    }
 }
 
 pub struct Scenario {
@@ -85,6 +115,7 @@ impl Scenario {
             watches: random.one_in(2),
             blocking: !random.one_in(3),
             any_type_writes: random.one_in(2),
+            several_keys: true,
             deadlines: random.one_in(3),
             transactions: random.subset(Mix::default().transactions, forms),
             transaction_percent: *random.pick(&[0, 0, 15, 15, 50, 100]),
@@ -97,7 +128,7 @@ impl Scenario {
             _ => ("everysec", None),
         };
         let farthest_ms = *random.pick(&[0, 5, 15, 25]);
-        let setup = Setup {
+        let mut setup = Setup {
             nodes,
             down,
             io_threads: *random.pick(&[1, 1, 2, 4]),
@@ -107,9 +138,17 @@ impl Scenario {
             appendfsync,
             fsync_ms,
             subscribers: numbers("SWARM_SUBSCRIBERS").map_or(seed.is_multiple_of(4), |chosen| chosen[0] > 0),
+            regions: None,
         };
+        let database_kinds = chosen("SWARM_REGIONS", &DatabaseKind::ALL, |kind| kind.name());
+        if database_kinds.is_some() || seed.is_multiple_of(REGIONS_PERIOD) {
+            setup = setup.with_regions(Regions::draw(database_kinds.as_deref().unwrap_or(&DatabaseKind::ALL), random));
+        }
         let (mut drawn, costly) = draw_kinds(random);
-        let steps = draw_steps(seed, &setup, random);
+        let mut steps = draw_steps(seed, &setup, random);
+        if let Some(regions) = &setup.regions {
+            add_region_events(&mut steps, regions, random);
+        }
         if steps.iter().any(|step| step.event == Some(Event::LostMajority)) {
             drawn.extend(kinds().into_iter().find(|kind| kind.name == "counter"));
         }
@@ -118,21 +157,34 @@ impl Scenario {
 
     /// One of three disks fills up again and again. A read of a paged collection is the most likely to need that disk.
     pub fn full_disk() -> Scenario {
-        let setup = Setup {
-            nodes: 3,
-            down: None,
-            io_threads: 1,
-            distances_ms: DISTANCES_MS,
-            wrong_clocks: true,
-            appendfsync: "everysec",
-            fsync_ms: None,
-            subscribers: false,
-        };
         let (paged, others): (Vec<Kind>, Vec<Kind>) =
             kinds().into_iter().partition(|kind| kind.name.starts_with("large"));
         let kinds = paged.into_iter().cycle().zip(others).flat_map(<[Kind; 2]>::from).collect();
         let steps = vec![Step { fault: Fault::FullDisk, event: None }; step_count(2)];
-        Scenario { seed: 0, setup, mix: Mix::default(), steps, kinds, costly: None }
+        Scenario { seed: 0, setup: Setup::FIXED, mix: Mix::default(), steps, kinds, costly: None }
+    }
+
+    /// Two regions are cut apart under each kind of database, and the kind changes under load in between.
+    pub fn every_kind_of_database() -> Scenario {
+        let setup =
+            Setup::FIXED.with_regions(Regions { sizes: &[3, 2], round_trip_ms: 30, kind: DatabaseKind::Regional });
+        let steps = [
+            (Fault::Nothing, Event::RegionCut),
+            (Fault::Nothing, Event::NewKind(DatabaseKind::Local)),
+            (Fault::Kill, Event::RegionCut),
+            (Fault::Nothing, Event::NewKind(DatabaseKind::Exact)),
+            (Fault::Nothing, Event::RegionCut),
+        ];
+        let steps = steps.map(|(fault, event)| Step { fault, event: Some(event) }).into();
+        Scenario { seed: 0, setup, mix: Mix::default(), steps, kinds: kinds(), costly: None }
+    }
+
+    /// Returns `None` if the cluster has no regions.
+    pub fn terms(&self, step: usize) -> Option<Terms<'_>> {
+        let (regions, Step { fault, event }) = (self.setup.regions.as_ref()?, self.steps[step]);
+        let next = |kind, step: &Step| if let Some(Event::NewKind(new)) = step.event { new } else { kind };
+        let kinds = [step, step + 1].map(|done| self.steps[..done].iter().fold(regions.kind, next));
+        Some(Terms { regions, kinds, is_cut: event == Some(Event::RegionCut), has_fault: fault != Fault::Nothing })
     }
 
     pub fn kinds(&self) -> impl Iterator<Item = &Kind> {
@@ -203,6 +255,25 @@ fn draw_steps(seed: u64, setup: &Setup, random: &mut Random) -> Vec<Step> {
         Step { fault, event }
     };
     (0..step_count(ROTATING_STEPS + 1)).map(draw).collect()
+}
+
+/// Of every four steps, the first is a cut between regions, the third adds a cut to its fault, and the last may change the
+/// kind.
+fn add_region_events(steps: &mut [Step], regions: &Regions, random: &mut Random) {
+    let mut kind = regions.kind;
+    for (number, step) in steps.iter_mut().enumerate() {
+        match number % 4 {
+            0 => *step = Step { fault: Fault::Nothing, event: Some(Event::RegionCut) },
+            // In a cut, a region of two nodes needs both.
+            2 if regions.sizes[0] >= 3 => step.event = Some(Event::RegionCut),
+            3 if random.one_in(2) => {
+                kind = *random.pick(&Vec::from_iter(DatabaseKind::ALL.into_iter().filter(|other| *other != kind)));
+                step.event = Some(Event::NewKind(kind));
+            }
+            _ if step.event == Some(Event::Leave) && regions.sizes.ends_with(&[2]) => step.event = Some(Event::Join),
+            _ => {}
+        }
+    }
 }
 
 impl fmt::Display for Step {
