@@ -1,5 +1,7 @@
 //! Regions with real processes. The simulation checks the timing, and `linearizable` the histories of exact databases.
 
+mod local;
+
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS, free_port};
 use crate::harness::regions::{NAMES, World};
 use crate::harness::resp::{Connection, Value};
@@ -126,7 +128,11 @@ fn replace_each_region(sizes: &[usize], round_trip_ms: u64) {
     let mut writer = world.cluster.connect(0);
     writer.done("SELECT 1");
     writer.done("SET session kept");
-    assert!(writer.done("WAIT 2 10000").integer() >= 2, "another region confirms the write");
+    let local_copies = sizes[0] as i64;
+    assert!(
+        writer.done(&format!("WAIT {local_copies} 10000")).integer() >= local_copies,
+        "another region confirms the write"
+    );
     for (doomed, name) in NAMES.iter().enumerate().take(sizes.len()) {
         let survivor = world.regions[(doomed + 1) % sizes.len()][0];
         let mut operator = world.cluster.connect(survivor);
@@ -254,7 +260,7 @@ fn a_layout_that_cannot_keep_its_promise_is_refused() {
     let mut operator = cluster.connect(0);
     operator.done("DYN.REGIONS eu us asia");
     let policy = operator.done("DYN.DATABASE 1");
-    assert_eq!((policy.field("kind").text().as_str(), policy.field("n").integer()), ("regional", 6));
+    assert_eq!((policy.field("kind").text().as_str(), policy.field("n").integer()), ("regional", 4));
     refuses(&cluster, "DYN.REGIONS NONE", "a regional database needs two regions");
     cluster.set_policy(0, 1, "KIND exact");
     operator.done("DYN.REGIONS NONE");

@@ -4,6 +4,7 @@ use crate::harness::clients::{
     folder, node, node_with, older_python, php, python, redis_benchmark, redis_cli, ruby, rust,
 };
 use crate::harness::cluster::Cluster;
+use crate::harness::regions::World;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
@@ -297,6 +298,34 @@ fn python_caches_and_session_stores_work() {
     let mut cluster = Cluster::start(3, &[]);
     let addresses = addresses(&cluster);
     through_a_death(&python_here(), "applications.py", &with(&[], &addresses[..2]), &mut cluster, 2);
+}
+
+/// Django's sessions and cache, and the rate limiters of `limits`, work unchanged in both regions of a local database:
+/// while the link works, while it is cut, and after each region has also lost a node. Their counts then add up.
+#[test]
+fn python_sessions_and_rate_limits_work_in_both_regions_through_a_cut() {
+    let mut world = World::start(&[3, 3], |_| {});
+    world.cluster.set_policy(0, 0, "KIND local");
+    world.set_round_trip(70);
+    let addresses = addresses(&world.cluster);
+    let arguments = [with(&["eu", "us"], &addresses[..2]), with(&["us", "eu"], &addresses[3..5])];
+    let mut scripts = arguments.map(|words| Script::start(&python_here(), "regions.py", &words));
+    scripts.iter_mut().for_each(Script::wait_until_ready);
+    let mut serve = || {
+        scripts.iter_mut().for_each(Script::resume);
+        scripts.iter_mut().for_each(Script::wait_until_ready);
+    };
+    world.converge();
+    serve();
+    world.set_cut(1, true);
+    serve();
+    world.regions.iter().for_each(|nodes| world.cluster.nodes[nodes[2]].kill9());
+    serve();
+    world.set_cut(1, false);
+    world.cluster.start_and_settle();
+    world.converge();
+    scripts.iter_mut().for_each(Script::resume);
+    scripts.into_iter().for_each(Script::finish_successfully);
 }
 
 /// keyv and connect-redis work unchanged, before and after another node fails.
