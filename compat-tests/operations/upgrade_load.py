@@ -8,13 +8,14 @@ import itertools
 import random
 import threading
 import time
+from collections.abc import Callable
 
 from operations.client import Refused
 from operations.lab import wait_until
 from operations.nodes import Node
 
 TRANSFER = "return{redis.call('DECRBY',KEYS[1],ARGV[1]),redis.call('INCRBY',KEYS[2],ARGV[1])}"
-TAKE_TICKET = "EVAL redis.call('SET',KEYS[1],(redis.call('GET',KEYS[1])or(0))+1)return(redis.call('GET',KEYS[1])) 1 tickets"
+TAKE_TICKET = "EVAL redis.call('SET',KEYS[1],(redis.call('GET',KEYS[1])or(0))+1)return(redis.call('GET',KEYS[1])) 1"
 YEAR_2100 = 4_102_444_800
 ENTRIES = [["1-0", ["f", "x"]], ["2-0", ["f", "y"]]]
 
@@ -121,10 +122,11 @@ def send(node: Node, commands: str):
 class MixedLoad(threading.Thread):
     """One client. The caller removes a node from `serving` before it stops that node."""
 
-    def __init__(self, name: str, serving: list[Node]):
+    def __init__(self, name: str, serving: list[Node], ticket_key: str = "tickets"):
         super().__init__(name=name, daemon=True)
         self.serving, self.prefixes = serving, (f"{name}:{number}:" for number in itertools.count())
         self.completed: list[tuple[str, str]] = []
+        self.ticket_key = ticket_key
         self.tickets: list[int] = []
         self.abandoned: list[str] = []
         self.is_over, self.has_failed = False, True
@@ -134,7 +136,7 @@ class MixedLoad(threading.Thread):
         while not self.is_over:
             try:
                 self.play(next(kinds), TEMPORARY)
-                self.tickets.append(int(self.call(TAKE_TICKET, TEMPORARY)))
+                self.tickets.append(int(self.call(f"{TAKE_TICKET} {self.ticket_key}", TEMPORARY)))
             except Abandoned as error:
                 self.abandoned.append(str(error))
             # Leave CPU time for the ring changes.
@@ -180,16 +182,19 @@ def verify_sequences(completed: list[tuple[str, str]], node: Node) -> None:
         assert reply == expected, f"{kind} at {prefix} reads {reply!r} on port {node.port} instead of {expected!r}"
 
 
-def verify(loads: list[MixedLoad], nodes: list[Node]) -> None:
+def verify(loads: list[MixedLoad], nodes: list[Node], converge: Callable[[], None] = lambda: None) -> None:
     """Checks the upgraded cluster after the loads have stopped. No error is tolerated any more."""
     for load in loads:
         assert not load.has_failed, f"{load.name} failed or did not stop"
         for kind in SEQUENCES:
             load.play(kind, ())
+    converge()
+    for load in loads:
         for node in nodes:
             verify_sequences(load.completed, node)
     tickets = [ticket for load in loads for ticket in load.tickets]
     abandoned = sum(len(load.abandoned) for load in loads)
     assert len(set(tickets)) == len(tickets), "two scripts took the same ticket"
-    assert max(tickets) <= int(send(nodes[0], "GET tickets")) <= len(tickets) + abandoned, "a script was lost or ran twice"
+    last_ticket = int(send(nodes[0], f"GET {loads[0].ticket_key}"))
+    assert max(tickets) <= last_ticket <= len(tickets) + abandoned, "a script was lost or ran twice"
     print(f"mixed load: {sum(len(load.completed) for load in loads)} sequences verified, {abandoned} permitted errors")

@@ -74,7 +74,7 @@ def announce(result: Result) -> None:
 
 
 def summarize(results: list[Result], seconds: float, suggests_repeat: bool) -> None:
-    row = "{:14} {:14} {:>6}  {}".format
+    row = "{:15} {:14} {:>6}  {}".format
     say("", row("step", "result", "time", "command"))
     say(*(row(result.step.name, result.verdict, clock(result.seconds), result.step.command) for result in results))
     say(row("total", "", clock(seconds), "").rstrip(), "")
