@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! benches/faults/run [--keys 200000] [--million 1000000] [--seconds 10] [--runs 3] [--times 20]
-//!                    [--only kill,wipe,cut,difference,repair,takeover,regions,redis-benchmark]
+//!                    [--only kill,wipe,cut,difference,repair,takeover,regions,kinds,redis-benchmark] [--record]
 //! ```
 //!
 //! The benchmark runs three nodes of a release build (N=3, R=W=2), each in its own network namespace. Clients of every
@@ -23,13 +23,20 @@
 //! changed while the third node is down. The row shows how long anti-entropy takes to repair that node, and how many
 //! bytes the exchanges of all nodes transfer in that time.
 //!
-//! Further tables show what the clients of healthy nodes notice: see [`repair`], [`takeover`], [`regions`] and
-//! [`redis_benchmark`].
+//! Further tables show what the clients of healthy nodes notice: see [`repair`], [`takeover`], [`regions`],
+//! [`regions::kinds`] and [`redis_benchmark`].
 
 #[path = "../../compat-tests/harness/mod.rs"]
 #[expect(dead_code, reason = "shared with the tests, `cargo test --test compat`, which use the rest of it")]
 mod harness;
 mod clients;
+#[path = "../tail/machine.rs"]
+mod machine;
+#[path = "../tail/statistics/marked.rs"]
+#[allow(unused_imports, reason = "its tests are built as a separate program")]
+mod marked;
+#[path = "../tail/page.rs"]
+mod page;
 mod redis_benchmark;
 mod regions;
 mod repair;
@@ -91,6 +98,13 @@ fn main() {
     if wanted(&matches, "regions") {
         regions::measure(Duration::from_secs(seconds), number("runs"));
     }
+    if wanted(&matches, "kinds") {
+        let text = machine::about() + "\n\n" + &regions::kinds::measure(Duration::from_secs(seconds), number("runs"));
+        println!("{text}");
+        if matches.get_flag("record") {
+            page::record(&[text], "benches/faults --only kinds").expect("the tables can be recorded");
+        }
+    }
     if wanted(&matches, "redis-benchmark") && !redis_benchmark::always_finishes(number("times")) {
         std::process::exit(1);
     }
@@ -103,12 +117,18 @@ fn command() -> Command {
     Command::new("faults").about("Measures what faults cost").args([
         Arg::new("measure").long("measure").action(ArgAction::SetTrue).help("Does it"),
         Arg::new("bench").long("bench").action(ArgAction::SetTrue).hide(true),
+        Arg::new("record")
+            .long("record")
+            .action(ArgAction::SetTrue)
+            .help("Puts the kinds tables into docs/measurements.md"),
         number("keys", "200000").help("Keys that are there before the fault"),
         number("million", "1000000").help("Keys of the difference row, and fields of the repair table"),
         number("seconds", "10").help("How long the node is away; cut off: three times that"),
-        number("runs", "3").help("Runs for each row of the takeover and regions tables"),
+        number("runs", "3").help("Runs for each row of the takeover, regions and kinds tables"),
         number("times", "20").help("Runs of redis-benchmark, which alternate between a kill and a pause"),
-        Arg::new("only").long("only").default_value("kill,wipe,cut,difference,repair,takeover,regions,redis-benchmark"),
+        Arg::new("only")
+            .long("only")
+            .default_value("kill,wipe,cut,difference,repair,takeover,regions,kinds,redis-benchmark"),
     ])
 }
 

@@ -5,6 +5,8 @@
 //! between the regions carries 200 kB/s. That row is compared with the same load on a free link. A write is *visible* once
 //! a client that polls in the other region reads it; the time includes the write itself.
 
+pub mod kinds;
+
 use crate::harness::random::Random;
 use crate::harness::regions::World;
 use crate::harness::resp::Connection;

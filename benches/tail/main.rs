@@ -27,6 +27,7 @@ mod generator;
 #[expect(dead_code, reason = "the tests use more of it")]
 mod harness;
 mod machine;
+mod page;
 #[expect(dead_code, unused_imports, reason = "its tests are built as a separate program")]
 mod statistics;
 #[path = "../load/replies.rs"]
@@ -64,7 +65,6 @@ const TOP_SECONDS: f64 = 4.0;
 const DISK_MEBIBYTES: u64 = 4096;
 /// The smallest default cache size. It keeps memtables small enough to fill during a phase.
 const CACHE_BYTES: &str = "64mb";
-const PAGE: &str = "docs/measurements.md";
 
 /// The size of a run.
 struct Extent {
@@ -142,7 +142,7 @@ fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
         );
         let lines = [vec![method, String::new()], versus::measure(*runs, &Extent { keys, ..extent })?].concat();
         if matches.get_flag("record") {
-            write_page(&lines, "benches/tail --versus")?;
+            page::record(&lines, "benches/tail --versus")?;
         }
         return Ok(lines);
     }
@@ -158,7 +158,7 @@ fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
     lines.push(String::new());
     lines.extend(table::lines(rate, &found));
     if matches.get_flag("record") {
-        write_page(&lines, "benches/tail")?;
+        page::record(&lines, "benches/tail")?;
     }
     Ok(lines)
 }
@@ -232,12 +232,4 @@ fn paragraph(about: &str, extent: &Extent, top: Option<u64>, rate: u64, played: 
         generator::CONNECTIONS,
         played.facts.join(" "),
     )
-}
-
-fn write_page(lines: &[String], name: &str) -> Result<(), String> {
-    let text = std::fs::read_to_string(PAGE).map_err(|error| format!("{PAGE} cannot be read: {error}"))?;
-    let (begin, end) = (format!("<!-- {name} -->"), format!("<!-- end of {name} -->"));
-    let new = marked::replaced(&text, &begin, &end, lines)
-        .ok_or_else(|| format!("{PAGE} lacks the marks {begin} and {end}; it was not changed"))?;
-    std::fs::write(PAGE, new).map_err(|error| format!("{PAGE} cannot be written: {error}"))
 }

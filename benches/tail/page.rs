@@ -1,0 +1,14 @@
+//! Publishes the results of a benchmark.
+
+use crate::marked;
+
+const PAGE: &str = "docs/measurements.md";
+
+/// Replaces the part of the page between the markers with this name.
+pub fn record(lines: &[String], name: &str) -> Result<(), String> {
+    let text = std::fs::read_to_string(PAGE).map_err(|error| format!("{PAGE} cannot be read: {error}"))?;
+    let (begin, end) = (format!("<!-- {name} -->"), format!("<!-- end of {name} -->"));
+    let new = marked::replaced(&text, &begin, &end, lines)
+        .ok_or_else(|| format!("{PAGE} lacks the marks {begin} and {end}; it was not changed"))?;
+    std::fs::write(PAGE, new).map_err(|error| format!("{PAGE} cannot be written: {error}"))
+}
