@@ -352,9 +352,21 @@ impl Membership {
             self.commands.send(Command::NeedsVote { w, done }).await.map_err(|_| stopped())?;
             is_voted = moves.await.map_err(|_| stopped())?;
             if is_voted {
-                self.change_quorums(index, quorums).await?;
+                self.change_quorums(RingRequest::Quorums, index, quorums).await?;
             }
         }
+        self.save_policy(index, policy, is_voted).await
+    }
+
+    /// Like [`Membership::set_policy`], but with the [quorums of a kind](Membership::quorums_of).
+    pub async fn set_kind(&self, index: u8, quorums: Quorums, policy: Policy) -> Result<(), NotDone> {
+        self.change_quorums(RingRequest::Kind, index, quorums).await?;
+        self.save_policy(index, policy, true).await
+    }
+
+    /// Saves the options that need no vote. `is_voted` says that the quorums have been changed already.
+    async fn save_policy(&self, index: u8, policy: Policy, is_voted: bool) -> Result<(), NotDone> {
+        let stopped = || NotDone::NothingChanged("the node is stopping; nothing changed".to_owned());
         let (done, outcome) = oneshot::channel();
         let unknown =
             || NotDone::NotEverywhere("the node is stopping, and may or may not have saved the change".to_owned());

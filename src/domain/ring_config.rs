@@ -16,6 +16,7 @@
 
 mod quorums;
 mod encoding;
+pub mod kinds;
 pub mod plan;
 pub mod regions;
 pub mod desired_state;
@@ -209,6 +210,7 @@ impl MemberList {
         if desired_state.has_named_regions() {
             list.regions = desired_state.regions.wanted.clone();
         }
+        list.quorums = list.quorums.map(|quorums| quorums.fitted_to(&list));
         list
     }
 

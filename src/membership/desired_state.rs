@@ -18,6 +18,7 @@ use crate::domain::ring_config::{Configuration, Phase, Quorums};
 use crate::dynamo::gossip::loss::Loss;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::control::{Control, PlaceRequest, Refusal};
+use crate::peer::handshake::Level;
 use crate::runtime::env::spawn;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,21 +39,44 @@ impl Membership {
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Membership {
-    /// Changes a database's N, R and W by a vote. Returns once they are in effect.
-    pub(super) async fn change_quorums(&self, index: u8, quorums: Quorums) -> Result<(), NotDone> {
+    /// Changes a database's N, R and W by a vote, with the `request` for them. Returns once they are in effect.
+    pub(super) async fn change_quorums(
+        &self,
+        request: fn(u8, Quorums) -> RingRequest,
+        index: u8,
+        quorums: Quorums,
+    ) -> Result<(), NotDone> {
         let late = "N, R and W are saved and will change, but are not in effect yet; DYN.RING shows what the change is \
              waiting for; the other options were not set, so repeat the command once the ring is stable";
-        let holds = |list: &MemberList| list.quorums.get(usize::from(index)) == Some(&quorums);
-        self.complete_change(RingRequest::Quorums(index, quorums), holds, late).await
+        let holds = |list: &MemberList| list.quorums.get(usize::from(index)) == Some(&quorums.fitted_to(list));
+        self.complete_change(request(index, quorums), holds, late).await
+    }
+
+    /// The quorums that a database of this kind gets, or the reason why the cluster cannot have one.
+    pub fn quorums_of(&self, kind: DatabaseKind) -> Result<Quorums, String> {
+        let view = self.view();
+        let list = view.configuration.target();
+        if list.regions.0.len() < 2 {
+            return Err("KIND needs at least two regions; name them with DYN.REGIONS".to_owned());
+        }
+        let quorums = match (kind, self.node_below(Level::V6)) {
+            (DatabaseKind::Local, Some(node)) => {
+                return Err(format!("KIND local needs release 0.6 on every node; upgrade or start {node}"));
+            }
+            (DatabaseKind::Regional, Some(_)) => Quorums::two_in_each(&list.regions),
+            _ => kind.quorums(list),
+        };
+        list.broken_promises_of(kind, quorums.n).first().map_or(Ok(quorums), |broken| Err(broken.to_string()))
     }
 
     /// Names the regions. Returns once the data has moved accordingly.
-    pub async fn set_regions(&self, regions: Regions) -> Result<(), NotDone> {
+    pub async fn set_regions(&self, regions: Regions, force: bool) -> Result<(), NotDone> {
         let late = "the regions are saved and will change, but are not in effect yet; DYN.RING shows the progress";
-        self.complete_change(RingRequest::Regions(regions.clone()), |list| list.regions == regions, late).await
+        let request = RingRequest::Regions { regions: regions.clone(), force };
+        self.complete_change(request, |list| list.regions == regions, late).await
     }
 
-    /// Requests a change, and waits for a stable ring in which it `holds`. `late` is the error after a timeout.
+    /// Requests a change, and waits until it `holds` in every ring. `late` is the error after a timeout.
     async fn complete_change(
         &self,
         request: RingRequest,
@@ -61,7 +85,7 @@ impl Membership {
     ) -> Result<(), NotDone> {
         self.requested_change(request).await.map_err(NotDone::NothingChanged)?;
         let mut versions = self.versions();
-        let is_done = |known: &Configuration| known.phase == Phase::Stable && holds(&known.ring);
+        let is_done = |known: &Configuration| holds(&known.ring) && known.other.iter().all(&holds);
         let done = async { while !is_done(&self.view().configuration) && versions.changed().await.is_ok() {} };
         timeout(CHANGE_TIMEOUT, done).await.map_err(|_| NotDone::NotEverywhere(late.to_owned()))
     }
@@ -99,6 +123,7 @@ impl Driver {
             return Ok(());
         }
         self.validate(&state, &request)?;
+        check_promises(&state, self.me.id, &request)?;
         let forced = match &request {
             RingRequest::Forget { ids, force: true } => ids.clone(),
             _ => BTreeSet::new(),
@@ -138,7 +163,7 @@ impl Driver {
             self.is_weighed = true;
             return;
         }
-        match self.requested_change(RingRequest::Weigh { zone: zone.clone(), weight }).await {
+        match self.requested_change(RingRequest::Weigh { zone: zone.clone(), weight, force: true }).await {
             Ok(()) => {
                 tracing::info!(
                     ?zone,
@@ -208,11 +233,11 @@ impl Driver {
             return Ok(());
         }
         match request {
-            RingRequest::Leave(id) if !is_member(id) => impossible(format!("{id} is not a member")),
-            RingRequest::Leave(id) if is_down(id) => impossible(format!(
+            RingRequest::Leave { id, .. } if !is_member(id) => impossible(format!("{id} is not a member")),
+            RingRequest::Leave { id, .. } if is_down(id) => impossible(format!(
                 "{id} is down and cannot hand over its data; if it is permanently dead, CLUSTER FORGET it"
             )),
-            RingRequest::Leave(id) => {
+            RingRequest::Leave { id, .. } => {
                 let mut desired_state = state.desired_state.clone();
                 desired_state.place(*id, RequestedPosition::None);
                 let target =
@@ -246,7 +271,10 @@ impl Driver {
             RingRequest::Weigh { zone: Some(zone), .. } => {
                 state.desired_state.regions.wanted.check_zone(zone).or_else(impossible)
             }
-            RingRequest::Regions(regions) => check_regions(state, regions).or_else(impossible),
+            RingRequest::Regions { regions, .. } => check_regions(state, regions).or_else(impossible),
+            RingRequest::Quorums(index, _) if state.requested_list().quorums[usize::from(*index)].is_local() => {
+                impossible("a local database chooses its own N, R and W; to set them, first give it another KIND")
+            }
             RingRequest::Cancel if configuration.phase == Phase::Switched => {
                 impossible("reads already use the new ring; request the reverse change once this one has finished")
             }
@@ -288,21 +316,42 @@ impl Driver {
     }
 }
 
-/// Refuses regions that would leave a node out, or break the promise of a database.
+/// Refuses regions that would leave a node out, or that are too few for the kind of a database.
 fn check_regions(state: &ClusterState, regions: &Regions) -> Result<(), String> {
     regions.check()?;
-    let before = state.requested_list();
-    let after = MemberList { regions: regions.clone(), ..before.clone() };
-    after.taken().try_for_each(|position| regions.check_zone(&position.zone))?;
-    for (index, quorums) in (0..).zip(before.quorums) {
-        let Some(kind) = DatabaseKind::of(&quorums.put_into(state.policy(index))) else { continue };
-        if kind == DatabaseKind::Regional && before.regions.0.len() > 1 && regions.0.len() < 2 {
-            return Err(
-                "a regional database needs two regions; first run DYN.DATABASE index KIND exact for each".into()
-            );
-        }
-        kind.check(&after.region_sizes())?;
+    let list = state.requested_list();
+    list.taken().try_for_each(|position| regions.check_zone(&position.zone))?;
+    let mut kinds = (0..).zip(list.quorums).filter_map(|(index, of)| DatabaseKind::of(of, state.policy(index)));
+    match kinds.find(|kind| kind.has_local_quorums()) {
+        Some(kind) if list.regions.0.len() > 1 && regions.0.len() < 2 => Err(format!(
+            "a {} database needs two regions; first run DYN.DATABASE index KIND exact for each",
+            kind.word()
+        )),
+        _ => Ok(()),
     }
+}
+
+/// Refuses a request that would break a promise of a database's kind, unless it is forced. A promise that is already
+/// broken does not count, so that a layout can be repaired step by step.
+fn check_promises(state: &ClusterState, me: NodeId, request: &RingRequest) -> Result<(), Refusal> {
+    let (force, how) = match request {
+        RingRequest::Leave { force, .. } => (force, "run DYN.LEAVE with FORCE"),
+        RingRequest::Forget { force, .. } => (force, "run CLUSTER FORGET with FORCE"),
+        RingRequest::Regions { force, .. } => (force, "run DYN.REGIONS with FORCE"),
+        RingRequest::Weigh { force, .. } => (force, "restart the node with its new zone"),
+        _ => return Ok(()),
+    };
+    let (configuration, mut requested) = (state.configuration(), state.desired_state.clone());
+    apply(&mut requested, &configuration, me, request.clone());
+    let [before, after] = [&state.desired_state, &requested].map(|desired_state| {
+        let removed = &configuration.removed | &desired_state.deaths(&configuration);
+        configuration.ring.with(desired_state, &removed, None).broken_promises(|database| state.policy(database))
+    });
+    let Some((_, broken)) = after.iter().find(|broken| !before.contains(broken)) else { return Ok(()) };
+    if !force {
+        return impossible(format!("the new ring would break a promise: {broken}; to proceed anyway, {how}"));
+    }
+    tracing::warn!("the requested ring breaks a promise: {broken}");
     Ok(())
 }
 
@@ -320,7 +369,7 @@ fn place_wanted(desired_state: &DesiredState, configuration: &Configuration, id:
 /// Records a request in the desired state.
 pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configuration, me: NodeId, request: RingRequest) {
     match request {
-        RingRequest::Leave(id) => desired_state.place(id, RequestedPosition::None),
+        RingRequest::Leave { id, .. } => desired_state.place(id, RequestedPosition::None),
         RingRequest::Forget { ids, .. } => {
             ids.into_iter().for_each(|id| desired_state.place(id, RequestedPosition::Dead))
         }
@@ -329,18 +378,21 @@ pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configurat
             let (zone, weight) = known.unwrap_or((String::new(), 1));
             desired_state.place(me, RequestedPosition::InsteadOf { dead, zone, weight });
         }
-        RingRequest::Weigh { zone, weight } => {
+        RingRequest::Weigh { zone, weight, .. } => {
             let (known_zone, known_weight) =
                 place_wanted(desired_state, configuration, me).unwrap_or((String::new(), 1));
             let (zone, weight) = (zone.unwrap_or(known_zone), weight.unwrap_or(known_weight));
             desired_state.place(me, RequestedPosition::Own { zone, weight });
         }
-        RingRequest::Quorums(index, quorums) => desired_state.quorums(index, quorums),
-        RingRequest::Regions(regions) => {
+        RingRequest::Quorums(index, quorums) | RingRequest::Kind(index, quorums) => {
+            desired_state.quorums(index, quorums)
+        }
+        RingRequest::Regions { regions, .. } => {
             let before = configuration.ring.with(desired_state, &configuration.removed, None);
             for (index, quorums) in (0..).zip(before.quorums) {
-                if before.regions.0.len() > 1 && quorums == DatabaseKind::Regional.quorums(&before.regions) {
-                    desired_state.quorums(index, DatabaseKind::Regional.quorums(&regions));
+                // Release 0.5 stored no kind, so its regional databases are known only by their quorums.
+                if before.regions.0.len() > 1 && quorums == Quorums::two_in_each(&before.regions) {
+                    desired_state.quorums(index, Quorums::two_in_each(&regions));
                 }
             }
             desired_state.regions(regions);

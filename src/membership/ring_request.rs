@@ -9,13 +9,18 @@ use std::collections::BTreeSet;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RingRequest {
     /// The node hands over its data and leaves the cluster.
-    Leave(NodeId),
+    Leave {
+        /// The node.
+        id: NodeId,
+        /// Whether to proceed even if that breaks the promise of a database's kind.
+        force: bool,
+    },
     /// Declares unreachable nodes permanently dead. With `force`, they do not count as voters, and any loss of data is
     /// accepted. Without that, no vote could pass once half of the nodes are gone.
     Forget {
         /// The dead nodes.
         ids: BTreeSet<NodeId>,
-        /// Whether to proceed even without a majority, or if data is lost.
+        /// Whether to proceed even without a majority, if data is lost, or if that breaks the promise of a kind.
         force: bool,
     },
     /// This node takes the place of a dead member.
@@ -26,11 +31,20 @@ pub enum RingRequest {
         zone: Option<String>,
         /// The node's share of the partitions, relative to the other nodes' weights.
         weight: Option<u32>,
+        /// Whether to proceed even if that breaks the promise of a database's kind.
+        force: bool,
     },
-    /// Sets N, R and W of a stored database.
+    /// Sets N, R and W of a stored database, which then no longer follow its kind. A local database refuses that.
     Quorums(u8, Quorums),
-    /// Names the regions. Regional databases keep two copies for each.
-    Regions(Regions),
+    /// Gives a stored database the quorums of a kind.
+    Kind(u8, Quorums),
+    /// Names the regions.
+    Regions {
+        /// The names.
+        regions: Regions,
+        /// Whether to proceed even if that breaks the promise of a database's kind.
+        force: bool,
+    },
     /// Doubles the number of partitions.
     Split,
     /// Cancels all requested changes that have not taken effect.

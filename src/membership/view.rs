@@ -11,6 +11,7 @@ use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{DATABASES, Partition, Partitions};
 use crate::domain::policy::Policy;
 use crate::domain::ring::Ring;
+use crate::domain::ring_config::regions::DatabaseKind;
 use crate::domain::ring_config::{Configuration, MemberList, Phase, Quorums, RingPosition};
 use crate::dynamo::gossip::state::{ClusterState, Member, address};
 use crate::dynamo::gossip::swaps::Places;
@@ -258,6 +259,12 @@ impl View {
         !self.configuration.ring.regions.is_empty()
     }
 
+    /// The kind of a stored database in the ring that serves reads.
+    pub fn kind(&self, database: u8) -> Option<DatabaseKind> {
+        let at = usize::from(database);
+        DatabaseKind::of(self.configuration.ring.quorums[at], self.configured[at]).filter(|_| self.has_regions())
+    }
+
     /// Whether each region has its own quorums under this policy.
     #[inline]
     pub fn is_regional(&self, policy: Policy) -> bool {
@@ -376,7 +383,7 @@ impl View {
         let ids: Vec<NodeId> = (1..=5).map(|n| NodeId([n; 20])).collect();
         let position =
             |id: &NodeId| RingPosition { joined: 1, id: *id, left: None, node: *id, zone: String::new(), weight: 1 };
-        let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
+        let quorums = [Quorums { n: 3, r: 2, w: 2, kind: None }; 16];
         let list = MemberList {
             positions: ids.iter().map(position).collect(),
             splits: Vec::new(),

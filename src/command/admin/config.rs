@@ -79,7 +79,8 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Ok(after) if names(&arguments[2..], "zone") || names(&arguments[2..], "weight") => {
             let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
             let zone = Some(after.zone).filter(|_| names(&pairs, "zone"));
-            let request = RingRequest::Weigh { zone, weight: Some(after.weight).filter(|_| names(&pairs, "weight")) };
+            let weight = Some(after.weight).filter(|_| names(&pairs, "weight"));
+            let request = RingRequest::Weigh { zone, weight, force: false };
             Step::Wait(Box::pin(async move {
                 if let Err(why) = server.coordinator.membership().requested_change(request).await {
                     let names = pairs.iter().step_by(2).map(|name| text(name).to_lowercase());

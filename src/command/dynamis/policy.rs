@@ -10,10 +10,10 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::best_effort::register_name;
 use crate::domain::key::DATABASES;
 use crate::domain::policy::{Conflict, Policy};
-use crate::domain::ring_config::MemberList;
+use crate::domain::ring_config;
 use crate::domain::ring_config::regions::DatabaseKind;
 use crate::dynamo::gossip::registers::Registers;
-use crate::membership::NotDone;
+use crate::membership::{Membership, NotDone};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -83,7 +83,7 @@ impl Quorums {
     }
 }
 
-/// `DYN.DATABASE index [KIND regional|exact] [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]
+/// `DYN.DATABASE index [KIND local|regional|exact] [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]
 /// [BEST-EFFORT auto|yes|no]`: shows a database's policy, or sets it for the whole cluster.
 pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let index = match index(&arguments[1]) {
@@ -95,23 +95,23 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if arguments.len() == 2 {
         let mut reply = shown(&policy, coordinator.best_effort(stored));
         if let (Reply::Map(fields), true) = (&mut reply, view.has_regions()) {
-            fields.push((
-                Reply::text("kind"),
-                Reply::text(DatabaseKind::of(&policy).map_or("other", DatabaseKind::word)),
-            ));
+            fields.push((Reply::text("kind"), Reply::text(view.kind(stored).map_or("other", DatabaseKind::word))));
         }
         return Step::Reply(reply);
     }
     let changed = match &arguments[2..] {
-        [name, kind, rest @ ..] if is(name, "KIND") => of_kind(policy, kind, rest, view.configuration.target()),
-        options => changed(policy, options),
+        [name, kind, rest @ ..] if is(name, "KIND") => of_kind(policy, kind, rest, coordinator.membership()),
+        options => changed(policy, options).map(|(policy, best_effort)| (None, policy, best_effort)),
     };
-    let (policy, best_effort) = match changed {
+    let (kind_quorums, policy, best_effort) = match changed {
         Ok(changed) => changed,
         Err(reply) => return Step::Reply(reply),
     };
     Step::Wait(Box::pin(async move {
-        let mut result = coordinator.membership().set_policy(stored, policy).await;
+        let mut result = match kind_quorums {
+            Some(quorums) => coordinator.membership().set_kind(stored, quorums, policy).await,
+            None => coordinator.membership().set_policy(stored, policy).await,
+        };
         if let Some(setting) = best_effort.filter(|_| !matches!(result, Err(NotDone::NothingChanged(_)))) {
             let (text, now_ms, me) =
                 (Some(setting.word().to_owned()), coordinator.now_ms(), coordinator.view().own().tag);
@@ -177,23 +177,19 @@ fn shown(policy: &Policy, best_effort: BestEffort) -> Reply {
     ])
 }
 
+/// The quorums of the kind that was named, if any, and the new settings.
+type Change = (Option<ring_config::Quorums>, Policy, Option<BestEffort>);
+
 /// Gives a policy a kind, and then applies the other options.
-fn of_kind(
-    policy: Policy,
-    kind: &[u8],
-    options: &[Bytes],
-    list: &MemberList,
-) -> Result<(Policy, Option<BestEffort>), Reply> {
-    let kind = one_of(kind, [DatabaseKind::Regional, DatabaseKind::Exact].map(|kind| (kind.word(), kind)))?;
+fn of_kind(policy: Policy, kind: &[u8], options: &[Bytes], membership: &Membership) -> Result<Change, Reply> {
+    let kind = one_of(kind, DatabaseKind::ALL.map(|kind| (kind.word(), kind)))?;
     let refusal = |why: &str| Reply::error(format!("ERR {why}; nothing was changed"));
-    if list.regions.0.len() < 2 {
-        return Err(refusal("KIND needs at least two regions; name them with DYN.REGIONS"));
-    }
-    kind.check(&list.region_sizes()).map_err(|why| refusal(&why))?;
+    let quorums = membership.quorums_of(kind).map_err(|why| refusal(&why))?;
     if options.iter().step_by(2).any(|name| !is(name, "DW") && !is(name, "CONFLICT")) {
         return Err(refusal("KIND can be combined only with DW and CONFLICT, because it chooses the other options"));
     }
-    Ok((changed(kind.put_into(policy, &list.regions), options)?.0, Some(BestEffort::Auto)))
+    let policy = Policy { sloppy: kind.has_local_quorums(), ..quorums.put_into(policy) };
+    Ok((Some(quorums), changed(policy, options)?.0, Some(BestEffort::Auto)))
 }
 
 fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<(Policy, Option<BestEffort>), Reply> {

@@ -1,7 +1,8 @@
 //! `DYN.REGIONS`: names the regions, and reports on each of them as this node sees it.
 
 use crate::command::CommandContext;
-use crate::command::arguments::is;
+use crate::command::arguments::{is, syntax_error};
+use crate::command::dynamis::ring::split_force;
 use crate::command::step::Step;
 use crate::coordinator::Coordinator;
 use crate::domain::ring_config::regions::Regions;
@@ -70,16 +71,18 @@ pub fn shown(coordinator: &Coordinator) -> Reply {
     Reply::Array(report(coordinator).into_iter().map(row).collect())
 }
 
-/// `DYN.REGIONS [name [name ...] | NONE]`.
+/// `DYN.REGIONS [name [name ...] [FORCE] | NONE]`.
 pub fn regions(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let names = match &arguments[1..] {
+    let (names, force) = split_force(&arguments[1..]);
+    let names = match names {
+        [] if force => return Step::Reply(syntax_error()),
         [] => return Step::Reply(shown(&context.server.coordinator)),
         [word] if is(word, "NONE") => Vec::new(),
         names => names.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect(),
     };
     let membership = context.server.coordinator.membership().clone();
     Step::Wait(Box::pin(async move {
-        let line = match membership.set_regions(Regions(names)).await {
+        let line = match membership.set_regions(Regions(names), force).await {
             Ok(()) => return Reply::Ok,
             Err(NotDone::NothingChanged(why)) => format!("ERR {why}"),
             Err(NotDone::NotEverywhere(why)) => format!("NOQUORUM {why}"),

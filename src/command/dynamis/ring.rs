@@ -61,13 +61,23 @@ pub fn known_id(context: &CommandContext, argument: &[u8]) -> Result<NodeId, Rep
     }
 }
 
-/// `DYN.LEAVE [node-id]`: makes the given node, or this one, hand off its data and then stop.
+/// Removes a final `FORCE` from some arguments, and returns whether there was one.
+pub(super) fn split_force(arguments: &[Bytes]) -> (&[Bytes], bool) {
+    match arguments {
+        [rest @ .., last] if is(last, "FORCE") => (rest, true),
+        _ => (arguments, false),
+    }
+}
+
+/// `DYN.LEAVE [node-id] [FORCE]`: makes the given node, or this one, hand off its data and then stop. `FORCE` works
+/// even if that breaks the promise of a database's kind.
 pub fn leave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let id = match arguments.get(1) {
+    let (arguments, force) = split_force(&arguments[1..]);
+    let id = match arguments.first() {
         None => Ok(context.server.coordinator.view().own().id),
         Some(argument) => known_id(context, argument),
     };
-    id.map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Leave(id)))
+    id.map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Leave { id, force }))
 }
 
 /// `CLUSTER FORGET node-id [node-id ...] | ZONE name | REGION name [FORCE]`: declares nodes permanently dead. `FORCE`
@@ -253,8 +263,7 @@ pub fn plan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
     let replica = context.server.coordinator.replica().clone();
     let copies = policy::in_force(context, database).n;
-    let configured = policy::configured(context, database);
-    let work = move || plan_reply(&view, &desired_state, database, (copies, configured.n), &replica);
+    let work = move || plan_reply(&view, &desired_state, database, copies, &replica);
     Step::Wait(Box::pin(async move {
         crate::runtime::env::spawn_blocking(work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
     }))
@@ -301,7 +310,7 @@ fn parse_planned_change(
         [argument, value] if is(argument, "N") => {
             let n = u8::try_from(integer(value)?).ok().filter(|n| (1..=16).contains(n));
             let n = n.ok_or_else(|| Reply::error("ERR n must be between 1 and 16"))?;
-            (0..DATABASES).for_each(|index| desired_state.quorums(index, Quorums { n, r: 1, w: 1 }));
+            (0..DATABASES).for_each(|index| desired_state.quorums(index, Quorums { n, r: 1, w: 1, kind: None }));
         }
         [argument] if is(argument, "SPLIT") => desired_state.splits(view.configuration.target().splits.len() as u8 + 1),
         _ => return Err(syntax_error()),
@@ -309,13 +318,7 @@ fn parse_planned_change(
     Ok(())
 }
 
-fn plan_reply(
-    view: &View,
-    desired_state: &DesiredState,
-    database: u8,
-    (copies, configured): (u8, u8),
-    replica: &Replica,
-) -> Reply {
+fn plan_reply(view: &View, desired_state: &DesiredState, database: u8, copies: u8, replica: &Replica) -> Reply {
     let now: &MemberList = view.configuration.target();
     let mut after = now.with(desired_state, &view.configuration.removed, None);
     after.even_out(now);
@@ -328,8 +331,7 @@ fn plan_reply(
     let finest = after.partitions(view.founded);
     let ring = |list: &MemberList| list.ring(view.founded, &nodes).refined(finest);
     let (before, later) = (ring(now), ring(&after));
-    let wanted = desired_state.quorums.get(&database).map_or(configured, |requested_change| requested_change.wanted.n);
-    let later_copies = usize::from(wanted).min(later.width());
+    let later_copies = usize::from(after.quorums[usize::from(database)].n).min(later.width());
     let plan = Plan::between((&before, copies.into()), (&later, later_copies));
     let size = Sizes::of(replica, finest);
     let name = |at: u16| match view.index_of(&nodes[usize::from(at)]) {

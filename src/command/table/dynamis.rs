@@ -126,7 +126,9 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Gets or sets a database's policy, on all nodes.")
         .takes_arguments(&[
             integer("index"),
-            one_of("kind", &[token("regional", "REGIONAL"), token("exact", "EXACT")]).after("KIND").optional(),
+            one_of("kind", &[token("local", "LOCAL"), token("regional", "REGIONAL"), token("exact", "EXACT")])
+                .after("KIND")
+                .optional(),
             integer("n").after("N").optional(),
             R,
             W,
@@ -145,13 +147,16 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Returns the home nodes of each partition."),
     command("dyn.leave", -1, CHANGES, Group::Dynamis)
         .help(SINCE, "Makes a node (by default this one) hand over its data and stop.")
-        .takes_arguments(&[string("node-id").optional()]),
+        .takes_arguments(&[string("node-id").optional(), token("force", "FORCE").optional()]),
     command("dyn.replace", 2, CHANGES, Group::Dynamis)
         .help(SINCE, "Replaces a dead node with this new node.")
         .takes_arguments(&[string("dead-node-id")]),
     command("dyn.regions", -1, ADMIN, Group::Dynamis)
         .help(SINCE, "Names the cluster's regions, or shows the round trip to each and how far it is behind.")
-        .takes_arguments(&[one_of("regions", &[string("name").multiple(), token("none", "NONE")]).optional()]),
+        .takes_arguments(&[
+            one_of("regions", &[string("name").multiple(), token("none", "NONE")]).optional(),
+            token("force", "FORCE").optional(),
+        ]),
     command("dyn.split", -1, CHANGES, Group::Dynamis).help(SINCE, "Doubles the number of partitions."),
     command("dyn.cancel", -1, CHANGES, Group::Dynamis)
         .help(SINCE, "Cancels the ring changes that reads do not use yet."),

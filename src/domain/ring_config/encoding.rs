@@ -4,14 +4,35 @@
 //! Otherwise a marker that release 0.4 never writes announces the additional fields. For a list, it is an empty sequence
 //! of positions, and for a desired state an impossible number of splits. This relies on postcard, which does not store
 //! the length of a tuple.
+//!
+//! The kind of a database takes the two highest bits of its N, so [`Quorums`] without one are encoded as in release 0.5.
 
 use super::desired_state::{DesiredState, RequestedChange};
-use super::{MemberList, RingPosition};
+use super::regions::DatabaseKind;
+use super::{MemberList, Quorums, RingPosition};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
 const REGIONS_FOLLOW: RequestedChange<u8> = RequestedChange { generation: 0, wanted: u8::MAX };
+
+/// The kinds, in the order of their codes.
+const KINDS: [Option<DatabaseKind>; 4] =
+    [None, Some(DatabaseKind::Regional), Some(DatabaseKind::Exact), Some(DatabaseKind::Local)];
+const KIND_SHIFT: u8 = 6;
+
+impl From<Quorums> for [u8; 3] {
+    fn from(Quorums { n, r, w, kind }: Quorums) -> [u8; 3] {
+        let code = KINDS.iter().position(|known| *known == kind).unwrap_or_default() as u8;
+        [(code << KIND_SHIFT) | n, r, w]
+    }
+}
+
+impl From<[u8; 3]> for Quorums {
+    fn from([first, r, w]: [u8; 3]) -> Quorums {
+        Quorums { n: first % (1 << KIND_SHIFT), r, w, kind: KINDS[usize::from(first >> KIND_SHIFT)] }
+    }
+}
 
 impl Serialize for MemberList {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

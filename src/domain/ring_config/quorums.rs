@@ -1,10 +1,12 @@
 //! The quorum sizes of a database. They change together with the ring.
 
+use super::regions::DatabaseKind;
 use crate::domain::policy::Policy;
 use serde::{Deserialize, Serialize};
 
 /// N, R and W of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "[u8; 3]", into = "[u8; 3]")]
 pub struct Quorums {
     /// The number of replicas.
     pub n: u8,
@@ -12,12 +14,19 @@ pub struct Quorums {
     pub r: u8,
     /// The write quorum.
     pub w: u8,
+    /// The [kind](super::kinds) from which the sizes are derived. Release 0.5 refuses a list that has one.
+    pub kind: Option<DatabaseKind>,
 }
 
 impl Quorums {
     /// The quorum sizes of a policy.
     pub fn of(policy: &Policy) -> Quorums {
-        Quorums { n: policy.n, r: policy.r, w: policy.w }
+        Quorums { n: policy.n, r: policy.r, w: policy.w, kind: None }
+    }
+
+    /// Whether each region runs its own transactions.
+    pub fn is_local(self) -> bool {
+        self.kind == Some(DatabaseKind::Local)
     }
 
     /// Returns `policy` with these quorum sizes, and with DW capped at W.

@@ -4,16 +4,14 @@
 //! - A node belongs to the longest name that is a prefix of its zone, so it needs no setting of its own.
 //! - The regions [take turns](crate::domain::ring::Ring::interleaved) in each preference list, in the order of their
 //!   names. A region may have no nodes.
-//! - A [`DatabaseKind`] is only a name for a policy. Nothing stores it.
 
-use super::Quorums;
-use crate::domain::policy::{COPIES_MAX, Policy};
+use crate::domain::policy::COPIES_MAX;
 use serde::{Deserialize, Serialize};
 
-/// The number of copies that a regional database keeps in each region.
-const LOCAL_COPIES: u8 = 2;
+/// R and W of every kind, and so the fewest copies with which a region can serve alone.
+pub(super) const LOCAL_QUORUM: u8 = 2;
 
-const REGIONS_MAX: usize = (COPIES_MAX / LOCAL_COPIES) as usize;
+const REGIONS_MAX: usize = (COPIES_MAX / LOCAL_QUORUM) as usize;
 const NAME_BYTES_MAX: usize = 64;
 
 /// The names of a cluster's regions, in order. Most clusters have none.
@@ -61,53 +59,13 @@ impl Regions {
     }
 }
 
-/// The two ways to spread a database over regions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The ways to spread a database over regions. [`super::kinds`] derives their quorums.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DatabaseKind {
-    /// Each region has its own quorums, and the regions merge their writes afterwards.
+    /// Each region has its own quorums, and the regions merge their writes afterwards. Transactions span all regions.
     Regional,
     /// All regions share one majority.
     Exact,
-}
-
-impl DatabaseKind {
-    /// The kind whose promises a policy keeps in a cluster with regions.
-    pub fn of(policy: &Policy) -> Option<DatabaseKind> {
-        let is_exact = policy.uses_majorities() && !policy.sloppy;
-        policy.within_region().map(|_| DatabaseKind::Regional).or(is_exact.then_some(DatabaseKind::Exact))
-    }
-
-    /// The name that operators use.
-    pub fn word(self) -> &'static str {
-        match self {
-            DatabaseKind::Regional => "regional",
-            DatabaseKind::Exact => "exact",
-        }
-    }
-
-    /// N, R and W of this kind.
-    pub fn quorums(self, regions: &Regions) -> Quorums {
-        let n = if self == DatabaseKind::Regional { LOCAL_COPIES * regions.0.len() as u8 } else { 3 };
-        Quorums { n, r: 2, w: 2 }
-    }
-
-    /// Changes a policy to this kind.
-    pub fn put_into(self, policy: Policy, regions: &Regions) -> Policy {
-        Policy { sloppy: self == DatabaseKind::Regional, ..self.quorums(regions).put_into(policy) }
-    }
-
-    /// Refuses a layout in which this kind cannot keep its promise. `sizes` has the regions with nodes, in order.
-    pub fn check(self, sizes: &[(&str, usize)]) -> Result<(), String> {
-        match (self, sizes, sizes.iter().find(|(_, nodes)| *nodes < usize::from(LOCAL_COPIES))) {
-            (DatabaseKind::Regional, _, Some((name, _))) => Err(format!(
-                "a regional database needs two nodes in each region for a local quorum, but {name} has one; add a node \
-                 there"
-            )),
-            (DatabaseKind::Exact, [(name, 1), _], _) => Err(format!(
-                "with two regions, an exact database needs two nodes in the first for a local quorum, but {name} has \
-                 one; add a node there, or name the other region first"
-            )),
-            _ => Ok(()),
-        }
-    }
+    /// Like [`DatabaseKind::Regional`], but each region also runs its own transactions.
+    Local,
 }

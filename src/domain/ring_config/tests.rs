@@ -24,7 +24,7 @@ fn list(nodes: std::ops::Range<u8>) -> MemberList {
     MemberList {
         positions: nodes.map(position).collect(),
         splits: Vec::new(),
-        quorums: [Quorums { n: 3, r: 2, w: 2 }; 16],
+        quorums: [Quorums { n: 3, r: 2, w: 2, kind: None }; 16],
         is_even: false,
         regions: Default::default(),
     }
@@ -53,7 +53,7 @@ fn requesting_the_current_state_changes_nothing() {
     let list = list(0..4);
     let mut desired_state = DesiredState::default();
     (0..4).for_each(|n| desired_state.place(id(n), own(1)));
-    desired_state.quorums(3, Quorums { n: 3, r: 2, w: 2 });
+    desired_state.quorums(3, Quorums { n: 3, r: 2, w: 2, kind: None });
     assert_eq!(list.with(&desired_state, &BTreeSet::new(), None), list);
 }
 
@@ -108,7 +108,7 @@ fn cancel_resets_the_desired_state_to_the_current_ring() {
     let mut desired_state = DesiredState::default();
     desired_state.place(id(1), RequestedPosition::None);
     desired_state.place(id(7), own(1));
-    desired_state.quorums(0, Quorums { n: 1, r: 1, w: 1 });
+    desired_state.quorums(0, Quorums { n: 1, r: 1, w: 1, kind: None });
     desired_state.splits(1);
     assert_ne!(configuration.ring.with(&desired_state, &BTreeSet::new(), None), configuration.ring);
     desired_state.cancel(&configuration);
@@ -128,7 +128,7 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
         members.into_iter().for_each(|(n, wanted)| desired_state.place(id(n), wanted));
         (0..splits).for_each(|n| desired_state.splits(n + 1));
         if let Some((index, n)) = quorums {
-            desired_state.quorums(index, Quorums { n, r: 1, w: n });
+            desired_state.quorums(index, Quorums { n, r: 1, w: n, kind: None });
         }
         desired_state
     })
@@ -209,5 +209,59 @@ fn regions_change_the_encodings_only_once_they_are_named() {
     let before = desired.clone();
     desired.regions(list.regions.clone());
     let all = (before, desired, list);
+    assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&all).unwrap()), Ok(all));
+}
+
+/// Regions of these sizes, in which database 0 is local.
+fn with_local_database(sizes: &[usize]) -> MemberList {
+    let names = &["a", "b", "c", "d", "e", "f", "g", "h"][..sizes.len()];
+    let zones = names.iter().zip(sizes).flat_map(|(name, size)| std::iter::repeat_n(*name, *size));
+    let mut list = in_regions(&Vec::from_iter(zones), names);
+    list.quorums[0] = regions::DatabaseKind::Local.quorums(&list);
+    list
+}
+
+#[test]
+fn a_kind_keeps_three_copies_in_each_region_that_has_room() {
+    let layouts: [(&[usize], &[usize]); 7] = [
+        (&[2, 2], &[2, 2]),
+        (&[3, 2], &[3, 2]),
+        (&[2, 5], &[2, 3]),
+        (&[4, 2, 3], &[3, 2, 3]),
+        (&[0, 5], &[0, 3]),
+        (&[3; 6], &[3, 3, 3, 3, 2, 2]),
+        (&[3; 8], &[2; 8]),
+    ];
+    for (sizes, copies) in layouts {
+        let list = with_local_database(sizes);
+        let nodes = Vec::from_iter(list.nodes());
+        let ring = list.ring(Partitions::new(16).unwrap(), &nodes);
+        for homes in (0..16).map(|partition| ring.homes(Partition(partition), list.quorums[0].n.into())) {
+            let zones = homes.iter().map(|at| &list.position_of(&nodes[usize::from(*at)]).unwrap().zone);
+            let found = list.regions.0.iter().map(|name| zones.clone().filter(|zone| *zone == name).count());
+            assert_eq!(Vec::from_iter(found), copies, "{sizes:?}");
+        }
+        assert_eq!((list.check(), list.broken_promises(|_| Policy::default())), (Ok(()), Vec::new()));
+    }
+}
+
+#[test]
+fn only_a_stored_kind_follows_the_nodes() {
+    let mut list = with_local_database(&[3, 3]);
+    list.quorums[1] = Quorums::two_in_each(&list.regions);
+    for (gone, n, broken) in [(0, 6, 0), (1, 5, 0), (2, 4, 2), (3, 3, 0)] {
+        let after = list.with(&DesiredState::default(), &(0..gone).map(id).collect(), None);
+        assert_eq!((after.quorums[0].n, after.quorums[0].is_local(), after.quorums[1].n), (n, true, 4));
+        assert_eq!(after.broken_promises(|_| Policy::default()).len(), broken);
+    }
+    let too_few_copies = with_local_database(&[2, 2, 2]).broken_promises_of(regions::DatabaseKind::Regional, 4);
+    assert_eq!(too_few_copies.len(), 2);
+}
+
+#[test]
+fn quorums_without_a_kind_are_encoded_as_in_release_0_5() {
+    let plain = Quorums { n: 16, r: 2, w: 3, kind: None };
+    assert_eq!(postcard::to_allocvec(&plain).unwrap(), [16, 2, 3]);
+    let all = (plain, regions::DatabaseKind::ALL.map(|kind| Quorums { kind: Some(kind), ..plain }));
     assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&all).unwrap()), Ok(all));
 }

@@ -8,9 +8,10 @@
 //! - No acknowledged write is lost, N nodes remain, and the node is not the last of its zone. With
 //!   `auto-forget-below-n`, a zone may disappear, and N − 1 nodes are enough if that lowers neither R, W nor the
 //!   majority of any database. That setting does not apply to a cluster with regions.
+//! - No database whose N follows its kind loses a copy.
 //! - Every node has room for the partitions that it gains.
 //!
-//! The removal itself is an ordinary [ring change](super::change).
+//! The removal itself is an ordinary [ring change](super::change), which is refused if it breaks a kind's promise.
 
 use super::loss::Loss;
 use crate::domain::causality::NodeId;
@@ -60,6 +61,9 @@ pub enum Obstacle {
     /// Fewer than N nodes would remain.
     #[error("fewer than N = {0} nodes would remain")]
     TooFewNodes(usize),
+    /// A region would keep fewer copies.
+    #[error("its region has no other node that could take over its copies")]
+    FewerCopies,
     /// A zone would disappear.
     #[error("it is the last node of zone {0:?}")]
     LastOfZone(String),
@@ -94,6 +98,9 @@ pub fn check(
         return Err(Obstacle::Loss(loss));
     }
     let after = configuration.target().with(&DesiredState::default(), &removed, None);
+    if after.quorums != configuration.target().quorums {
+        return Err(Obstacle::FewerCopies);
+    }
     let n = after.quorums.iter().map(|quorums| usize::from(quorums.n)).max().unwrap_or_default();
     let (left, below_n) = (after.taken().count(), below_n && after.regions.0.len() < 2);
     let keeps = |of: &Quorums| left >= usize::from(of.r.max(of.w)) && left / 2 >= usize::from(of.n) / 2;
@@ -122,7 +129,7 @@ pub fn check(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::ring_config::Quorums;
+    use crate::domain::ring_config::regions::{DatabaseKind, Regions};
     use crate::dynamo::gossip::state::tests::state_of;
 
     fn id(n: u8) -> NodeId {
@@ -171,7 +178,7 @@ mod tests {
 
     #[test]
     fn enough_copies_nodes_zones_and_space_must_remain() {
-        let weak = checked("----", |known, _| known.ring.quorums[7] = Quorums { n: 3, r: 1, w: 1 });
+        let weak = checked("----", |known, _| known.ring.quorums[7] = Quorums { n: 3, r: 1, w: 1, kind: None });
         assert!(matches!(weak, Err(Obstacle::Loss(_))), "{weak:?}");
         assert_eq!(checked("---", |_, _| ()), Err(Obstacle::TooFewNodes(3)));
         assert_eq!(checked("abbcc", |_, _| ()), Err(Obstacle::LastOfZone("a".to_owned())));
@@ -181,8 +188,20 @@ mod tests {
     }
 
     #[test]
+    fn a_region_keeps_its_copies() {
+        let local = |known: &mut Configuration, _: &mut Reports| {
+            known.ring.regions = Regions(vec!["a".to_owned(), "b".to_owned()]);
+            known.ring.quorums[7] = DatabaseKind::Local.quorums(&known.ring);
+        };
+        assert_eq!(checked("aaaabbb", local), Ok(()));
+        assert_eq!(checked("aaabbbb", local), Err(Obstacle::FewerCopies));
+    }
+
+    #[test]
     fn fewer_than_n_nodes_may_remain_only_if_no_quorum_shrinks() {
-        let with = |zones, n, r, w| checked_with(true, zones, |known, _| known.ring.quorums[7] = Quorums { n, r, w });
+        let with = |zones, n, r, w| {
+            checked_with(true, zones, |known, _| known.ring.quorums[7] = Quorums { n, r, w, kind: None })
+        };
         assert_eq!(with("abc", 3, 2, 2), Ok(()));
         assert_eq!(with("-----", 5, 3, 3), Ok(()));
         assert_eq!(with("---", 3, 1, 3), Err(Obstacle::TooFewNodes(3)));

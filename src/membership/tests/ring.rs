@@ -105,7 +105,7 @@ async fn a_new_node_joins_a_cluster_with_data_and_serves_once_all_nodes_know_it(
 async fn two_concurrent_joins_and_a_leave_all_complete() {
     let test_nodes = three_with_data().await;
     let (four, five) = tokio::join!(newcomer(4, &test_nodes[0]), newcomer(5, &test_nodes[2]));
-    test_nodes[1].membership.requested_change(RingRequest::Leave(test_nodes[0].id)).await.unwrap();
+    test_nodes[1].membership.requested_change(RingRequest::Leave { id: test_nodes[0].id, force: false }).await.unwrap();
     timeout(SOON * 2, test_nodes[0].membership.gone()).await.expect("the leaving node learns of its removal");
     settled(&[&test_nodes[1], &test_nodes[2], &four, &five], 4).await;
     let refused = timeout(SOON, async {
@@ -184,9 +184,12 @@ async fn quorums_and_weights_change_by_a_vote() {
     })
     .await;
     let view = test_nodes[0].membership.view();
-    assert_eq!((view.configuration.ring.quorums[7], view.phase), (Quorums { n: 3, r: 1, w: 3 }, Phase::Stable));
+    assert_eq!(
+        (view.configuration.ring.quorums[7], view.phase),
+        (Quorums { n: 3, r: 1, w: 3, kind: None }, Phase::Stable)
+    );
     // An omitted field keeps its previously requested value.
-    let weigh = |zone: Option<&str>, weight| RingRequest::Weigh { zone: zone.map(str::to_owned), weight };
+    let weigh = |zone: Option<&str>, weight| RingRequest::Weigh { zone: zone.map(str::to_owned), weight, force: false };
     test_nodes[0].membership.requested_change(weigh(Some("attic"), None)).await.unwrap();
     test_nodes[0].membership.requested_change(weigh(None, Some(3))).await.unwrap();
     until("the new weight is in effect", || {
