@@ -3,7 +3,7 @@
 //! The key space is divided into *partitions*, which are separate from the partitions of the ring. Each has its own
 //! list of sorted runs, newest first. Flushing a memtable adds one run to every partition that it touches, and those
 //! runs share one file. Compaction merges the runs of one partition at a time. A merge is therefore never larger than a
-//! partition, however much the store holds, and the next merge can start in any partition.
+//! partition. The number of partitions is limited, so they grow with the data, and a long merge lets shorter ones run.
 //!
 //! # Modules
 //! - [`table`]: one SSTable, in fjall's format.

@@ -10,11 +10,9 @@ use std::time::Duration;
 /// The number of full memtables at which throttling starts.
 pub(super) const DELAYED_FROM: usize = 2;
 
-/// The allowed write rate as a percentage of the flush rate, with [`DELAYED_FROM`] full memtables and with more.
-const PERCENT: [u64; 2] = [100, 40];
-
-/// The longest pause.
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The allowed write rate as a percentage of the flush rate, and the longest pause, with [`DELAYED_FROM`] full memtables
+/// and with more. A small memtable holds only a few commits, whose pauses together have to last for most of a flush.
+const STEPS: [(u64, Duration); 2] = [(100, Duration::from_millis(50)), (40, Duration::from_millis(150))];
 
 /// The state of write throttling. All times are relative to one fixed instant.
 #[derive(Debug)]
@@ -50,12 +48,12 @@ impl WriteDelay {
         let Some(step) = full_tables.checked_sub(DELAYED_FROM).filter(|_| !self.took.is_zero()) else {
             return Duration::ZERO;
         };
-        let percent = PERCENT[step.min(PERCENT.len() - 1)];
+        let (percent, pause_max) = STEPS[step.min(STEPS.len() - 1)];
         // If the running flush has already taken longer than the estimate, use its duration so far.
         let took = self.begun.map_or(self.took, |begun| self.took.max(now.saturating_sub(begun)));
         let worth_us = took.as_micros() * u128::from(bytes) * 100 / u128::from(self.table_bytes.max(1) * percent);
-        let pause = self.next.saturating_sub(now).min(PAUSE_MAX);
-        self.next = now + pause + Duration::from_micros(worth_us as u64).min(PAUSE_MAX);
+        let pause = self.next.saturating_sub(now).min(pause_max);
+        self.next = now + pause + Duration::from_micros(worth_us as u64).min(pause_max);
         pause
     }
 }
@@ -100,6 +98,15 @@ mod tests {
         pace.begin(MS(3000));
         pace.flush_finished(MS(3640));
         assert_eq!(second(&mut pace, MS(4000)).as_micros(), 17_500);
+    }
+
+    #[test]
+    fn the_last_small_memtable_lasts_for_a_slow_flush() {
+        let mut pace = WriteDelay::new(4 * MIB);
+        pace.begin(MS(0));
+        pace.flush_finished(MS(1000));
+        let filled = (0..8).fold(MS(1000), |now, _| now + pace.pause(MIB / 2, FULL_TABLES_MAX, now));
+        assert!(filled >= MS(2000), "{filled:?}");
     }
 
     /// Offers commits of half a MiB at 400 MiB/s, while flushes run at 100 MiB/s.

@@ -7,17 +7,19 @@
 //! - If the disk has too little space for a merge's largest possible output, the partition is split until one part
 //!   fits, so a nearly full disk slows compaction down. If a part cannot be split further, the thread merges as many of
 //!   its newest runs as fit.
+//! - Between two steps of a merge, the thread may run a much shorter [interim merge](policy::choose_interim), which can be
+//!   suspended in the same way. No partition is split until all of them have ended.
 //! - While paused by an operator, the thread merges only partitions with enough runs that writes would soon stall. The
 //!   rate limit does not apply to those partitions either.
 //! - A full compaction visits each partition once, even during a pause. If a partition's merge fails, it continues with
 //!   the next partition. It is requested when much of the data is garbage, so it tries a merge even if the input would
 //!   not fit on the disk, and splits the partition only if the output turns out too large.
-//! - When the [`Compactor`] is dropped, a merge in progress is abandoned within a thousand entries.
+//! - When the [`Compactor`] is dropped, a merge in progress is abandoned within one step.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -27,7 +29,7 @@ use parking_lot::MutexGuard;
 use super::merge::Merge;
 use super::policy::{self, RunSize};
 use super::table::{Entries, Tier};
-use super::tree::{RUNS_PAUSED_MAX, RunWriter, SsTables};
+use super::tree::{RunWriter, SsTables};
 use super::version::{Partition, Run, Version};
 
 /// The initial and maximum delay before a failed merge is retried.
@@ -51,8 +53,11 @@ const RUN_TABLES: u64 = 16;
 /// Tables grow only to this size, because a nearly full disk must still have room to rewrite one.
 const GROWN_TABLE_BYTES_MAX: u64 = 64 << 20;
 
-/// The number of entries between checks for whether a merge must stop.
-const ENTRIES_PER_CHECK: u64 = 1000;
+/// A merge reads at most about this much in one step. It then reports its progress, and checks whether to continue.
+const STEP_BYTES: u64 = 256 << 10;
+
+/// An interim merge reads at most `1 / INTERIM_SHARE` of the suspended merge's input, so few are open at once.
+const INTERIM_SHARE: u64 = 8;
 
 /// How often a throttled merge checks whether to continue or stop.
 const NAP: Duration = Duration::from_millis(20);
@@ -68,7 +73,7 @@ pub(in crate::storage) struct Compactor {
 
 impl Compactor {
     pub(in crate::storage) fn start(tree: Arc<SsTables>, free_bytes: FreeBytes) -> std::io::Result<Compactor> {
-        let mut worker = Worker { tree: tree.clone(), free_bytes, failed: HashMap::new() };
+        let mut worker = Worker { tree: tree.clone(), free_bytes, failed: HashMap::new(), open: Vec::new() };
         let thread = std::thread::Builder::new().name("compact".into()).spawn(move || worker.run())?;
         Ok(Compactor { tree, thread: Some(thread) })
     }
@@ -88,6 +93,8 @@ impl Drop for Compactor {
 enum Job {
     /// Merge the newest runs of a partition.
     Merge { partition: usize, runs: usize },
+    /// Merge the newest runs of a partition while a longer merge is suspended. They are known to fit on the disk.
+    Interim { partition: usize, runs: usize },
     /// Merge all runs of a partition, as part of a full compaction.
     Sweep { partition: usize },
     /// Cut a partition in two.
@@ -109,11 +116,21 @@ enum Failed {
     Interrupted,
 }
 
+/// A merge that has started and not ended.
+struct OpenMerge {
+    partition: usize,
+    /// The number of runs that the partition had at the start. An interim merge may take only newer ones.
+    runs: usize,
+    unread_bytes: u64,
+}
+
 struct Worker {
     tree: Arc<SsTables>,
     free_bytes: FreeBytes,
     /// The retry time and current backoff of each partition whose merge failed, by its first key.
     failed: HashMap<Bytes, (Instant, Duration)>,
+    /// The suspended merges, followed by the running one.
+    open: Vec<OpenMerge>,
 }
 
 impl Worker {
@@ -156,15 +173,12 @@ impl Worker {
     fn choose(&self, version: &Version) -> Option<Job> {
         let now = Instant::now();
         let is_paused = self.tree.is_paused.load(Ordering::Relaxed);
-        let rests = |partition: &Partition| {
-            (is_paused && partition.runs.len() <= RUNS_PAUSED_MAX) || self.has_failed(partition, now)
-        };
         let mut due: Vec<(usize, usize, usize)> = Vec::new();
         for (at, partition) in version.partitions.iter().enumerate() {
             let sizes: Vec<RunSize> = partition.runs.iter().map(|run| run.size).collect();
             due.extend(policy::choose(&partition.from, &sizes).map(|runs| (sizes.len(), at, runs)));
         }
-        let able = due.iter().filter(|(_, at, _)| !rests(&version.partitions[*at])).max();
+        let able = due.iter().filter(|(_, at, _)| self.may_merge(&version.partitions[*at], now)).max();
         if let Some(&(_, partition, runs)) = able {
             return Some(Job::Merge { partition, runs });
         }
@@ -179,6 +193,39 @@ impl Worker {
         largest.map(|(partition, _)| Job::Split { partition }).or_else(sweep)
     }
 
+    /// Chooses an interim merge of at most `bytes_max` bytes, preferring the partition with the most runs.
+    fn choose_interim(&self, version: &Version, bytes_max: u64) -> Option<Job> {
+        let now = Instant::now();
+        let is_due = |partition: &Partition| partition.runs.len() > policy::RUNS_MAX && self.may_merge(partition, now);
+        let due = version.partitions.iter().enumerate().filter(|(_, partition)| is_due(partition));
+        let merges = due.filter_map(|(at, partition)| {
+            let taken = self.open.iter().rfind(|merge| merge.partition == at).map_or(0, |merge| merge.runs);
+            let idle: Vec<RunSize> =
+                partition.runs[..partition.runs.len() - taken].iter().map(|run| run.size).collect();
+            Some((partition.runs.len(), at, policy::choose_interim(&idle, bytes_max)?))
+        });
+        merges.max().map(|(_, partition, runs)| Job::Interim { partition, runs })
+    }
+
+    /// Suspends the running merge, which has read `read_bytes` of about `bytes`, for one interim merge if any is due.
+    fn run_interim(&mut self, bytes: u64, read_bytes: u64) {
+        self.open.last_mut().expect("a merge is running").unread_bytes = bytes.saturating_sub(read_bytes);
+        let reserved = SPARE_BYTES + self.open.iter().map(|merge| merge.unread_bytes).sum::<u64>();
+        let room = (self.free_bytes)().map_or(u64::MAX, |free| free.saturating_sub(reserved));
+        let version = self.tree.current();
+        if let Some(job) = self.choose_interim(&version, room.min(bytes / INTERIM_SHARE)) {
+            self.work(&version, job);
+            drop(version);
+            self.tree.remove_obsolete();
+        }
+    }
+
+    /// Whether neither an operator's pause nor a recent failure keeps the partition from being merged.
+    fn may_merge(&self, partition: &Partition, now: Instant) -> bool {
+        let is_paused = self.tree.is_paused.load(Ordering::Relaxed) && partition.runs.len() <= policy::RUNS_URGENT;
+        !is_paused && !self.has_failed(partition, now)
+    }
+
     /// Whether the partition is backing off after a failed merge or split.
     fn has_failed(&self, partition: &Partition, now: Instant) -> bool {
         self.failed.get(&partition.from).is_some_and(|(at, _)| *at > now)
@@ -189,6 +236,7 @@ impl Worker {
             Job::Sweep { partition } => (partition, self.sweep(version, partition)),
             Job::Split { partition } => (partition, self.split(version, partition)),
             Job::Merge { partition, runs } => (partition, self.merge(version, partition, runs)),
+            Job::Interim { partition, runs } => (partition, self.rewrite(version, partition, runs, u64::MAX)),
         };
         let from = &version.partitions[partition].from;
         match done {
@@ -220,7 +268,7 @@ impl Worker {
     }
 
     /// Merges all runs of a partition and moves the full compaction on, or splits the partition for another attempt.
-    fn sweep(&self, version: &Version, at: usize) -> Result<(), Failed> {
+    fn sweep(&mut self, version: &Version, at: usize) -> Result<(), Failed> {
         let (partition, to) = (&version.partitions[at], version.end_of(at));
         let (count, can_split) = (partition.runs.len(), partition.split(to).is_some());
         // A large output would push the free space below the minimum, and writes would be refused meanwhile.
@@ -238,7 +286,7 @@ impl Worker {
         done
     }
 
-    fn merge(&self, version: &Version, at: usize, count: usize) -> Result<(), Failed> {
+    fn merge(&mut self, version: &Version, at: usize, count: usize) -> Result<(), Failed> {
         let (partition, to) = (&version.partitions[at], version.end_of(at));
         let free = (self.free_bytes)().map(|free| free.saturating_sub(SPARE_BYTES));
         let bytes = |count: usize| partition.runs[..count].iter().map(|run| run.size.bytes).sum::<u64>();
@@ -251,41 +299,56 @@ impl Worker {
     }
 
     /// Replaces the newest `count` runs of a partition with one run of at most `bytes_max` bytes.
-    fn rewrite(&self, version: &Version, at: usize, count: usize, bytes_max: u64) -> Result<(), Failed> {
-        let write = || self.write_run(version, at, count, bytes_max);
-        catch_unwind(AssertUnwindSafe(write)).unwrap_or(Err(Failed::Panicked))
+    fn rewrite(&mut self, version: &Version, at: usize, count: usize, bytes_max: u64) -> Result<(), Failed> {
+        self.open.push(OpenMerge { partition: at, runs: version.partitions[at].runs.len(), unread_bytes: 0 });
+        let written = catch_unwind(AssertUnwindSafe(|| self.write_run(version, at, count, bytes_max)));
+        self.open.pop();
+        written.unwrap_or(Err(Failed::Panicked))
     }
 
-    fn write_run(&self, version: &Version, at: usize, count: usize, bytes_max: u64) -> Result<(), Failed> {
-        let (partition, to) = (&version.partitions[at], version.end_of(at));
+    /// Reads the part of a run that is in the partition `at`, and adds the size of each entry to `read_bytes`.
+    fn read_run(&self, version: &Version, at: usize, run: &Run, read_bytes: Arc<AtomicU64>) -> Entries {
+        let (from, to) = (version.partitions[at].from.clone(), version.end_of(at).map(Bytes::copy_from_slice));
+        let (tree, tables) = (self.tree.clone(), run.between(&from, to.as_deref()).to_vec());
+        // A run can have hundreds of tables, so each is opened only when the merge reaches it.
+        let entries = tables.into_iter().flat_map(move |table| {
+            let read = tree.folder.read_for_merge(&table, &from, to.as_deref());
+            read.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
+        });
+        Box::new(entries.inspect(move |entry| {
+            if let Ok((key, value)) = entry {
+                let bytes = key.len() + value.as_ref().map_or(0, |value| value.bytes().len());
+                read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+            }
+        }))
+    }
+
+    fn write_run(&mut self, version: &Version, at: usize, count: usize, bytes_max: u64) -> Result<(), Failed> {
+        let (tree, partition) = (self.tree.clone(), &version.partitions[at]);
         let runs = &partition.runs[..count];
         let is_oldest = count == partition.runs.len();
-        // A run can have hundreds of tables, so each is opened only when the merge reaches it.
-        let entries = |run: &Run| -> Entries {
-            let tables = run.between(&partition.from, to).to_vec();
-            let (tree, from, to) = (self.tree.clone(), partition.from.clone(), to.map(Bytes::copy_from_slice));
-            Box::new(tables.into_iter().flat_map(move |table| {
-                let read = tree.folder.read_for_merge(&table, &from, to.as_deref());
-                read.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
-            }))
-        };
-        let merge = Merge::new(runs.iter().map(entries).collect());
+        // Progress is measured by the input, because a merge of overwritten or deleted keys writes little.
+        let read_in_step = Arc::new(AtomicU64::new(0));
+        let merge = Merge::new(runs.iter().map(|run| self.read_run(version, at, run, read_in_step.clone())).collect());
         let bytes: u64 = runs.iter().map(|run| run.size.bytes).sum();
         let tier = if bytes < partition.bytes() / SMALL_SHARE { Tier::Small } else { Tier::Large };
         let table_bytes = (bytes.min(bytes_max) / RUN_TABLES).min(GROWN_TABLE_BYTES_MAX);
-        let mut writer = RunWriter::new(&self.tree, table_bytes.max(self.tree.settings.table_bytes), tier);
+        let mut writer = RunWriter::new(&tree, table_bytes.max(tree.settings.table_bytes), tier);
         let mut size = RunSize::default();
-        let (mut looked, mut counted_bytes) = (Instant::now(), 0);
+        let (mut step_began, mut counted_bytes, mut read_bytes) = (Instant::now(), 0, 0);
         for entry in merge {
             let (key, value) = entry?;
-            if size.entries.is_multiple_of(ENTRIES_PER_CHECK) && size.bytes > counted_bytes {
+            if read_in_step.load(Ordering::Relaxed) >= STEP_BYTES.min(tree.settings.table_bytes) {
+                let read = read_in_step.swap(0, Ordering::Relaxed);
                 let written = size.bytes - std::mem::replace(&mut counted_bytes, size.bytes);
-                self.tree.counters.written_bytes.fetch_add(written, Ordering::Relaxed);
-                self.throttle(looked, written);
-                looked = Instant::now();
-            }
-            if size.entries.is_multiple_of(ENTRIES_PER_CHECK) && self.must_stop() {
-                return Err(Failed::Interrupted);
+                tree.counters.note_merged(read, written);
+                self.throttle(step_began, written);
+                if self.must_stop() {
+                    return Err(Failed::Interrupted);
+                }
+                read_bytes += read;
+                self.run_interim(bytes, read_bytes);
+                step_began = Instant::now();
             }
             if value.is_none() && is_oldest {
                 continue;
@@ -298,10 +361,10 @@ impl Worker {
         }
         let tables = writer.finish()?;
         let merged = (!tables.is_empty()).then(|| Run { tables: tables.clone().into(), size });
-        let exchanged = self.tree.exchange(|now| now.with_merged(&partition.from, runs, merged));
-        exchanged.inspect_err(|_| self.tree.doubt(tables))?;
-        self.tree.counters.merges.fetch_add(1, Ordering::Relaxed);
-        self.tree.counters.written_bytes.fetch_add(size.bytes - counted_bytes, Ordering::Relaxed);
+        let exchanged = tree.exchange(|now| now.with_merged(&partition.from, runs, merged));
+        exchanged.inspect_err(|_| tree.doubt(tables))?;
+        tree.counters.merges.fetch_add(1, Ordering::Relaxed);
+        tree.counters.note_merged(read_in_step.load(Ordering::Relaxed), size.bytes - counted_bytes);
         Ok(())
     }
 
@@ -335,7 +398,7 @@ mod tests {
         let tree = Arc::new(SsTables::create(folder.path(), settings, &[]).unwrap());
         let now = Instant::now();
         let failed = HashMap::from([(Bytes::new(), (now, PAUSES.0)), (Bytes::from("b"), (now + PAUSES.0, PAUSES.0))]);
-        Worker { tree, free_bytes: Box::new(|| None), failed }.rest();
+        Worker { tree, free_bytes: Box::new(|| None), failed, open: Vec::new() }.rest();
         assert!(now.elapsed() >= PAUSES.0);
     }
 }

@@ -1,9 +1,12 @@
 //! The tiered compaction policy: a pure function that chooses which runs of a partition to merge next.
 //!
-//! A read searches at most [`RUNS_MAX`] runs. When there are more, the newest are merged, together with each older run
+//! A read should search at most [`RUNS_MAX`] runs. With more, the newest are merged, together with each older run
 //! that is clearly smaller than their combined size. Run sizes therefore grow in steps, and a byte is rewritten only
 //! after the data has more than doubled. With random keys, each byte is rewritten about twice, in addition to the log
 //! and the first run. Leveled compaction with a size ratio of ten would rewrite it ten times.
+//!
+//! The largest merges grow with the data, and can outlast thousands of flushes. Two rules keep writes flowing meanwhile:
+//! [interim merges](choose_interim) combine the new runs, and flushes [keep pace](owed_bytes) with compaction.
 //!
 //! # Contract
 //! - Nothing is merged while there are at most [`runs_max`] runs and few tombstones.
@@ -12,6 +15,18 @@
 
 /// The maximum number of runs that a partition can have without being merged.
 pub(super) const RUNS_MAX: usize = 20;
+
+/// A partition with more runs than this slows flushes down. It is merged at full speed, even if compaction is paused.
+pub(super) const RUNS_URGENT: usize = 3 * RUNS_MAX / 2;
+
+/// For each this many runs beyond [`RUNS_URGENT`], compaction has to read one more byte per flushed byte.
+const RUNS_PER_OWED_BYTE: u64 = 3;
+
+/// Flushes stop while a partition has this many runs, because a merge needs a file descriptor for each.
+const RUNS_STOPPED: usize = 5 * RUNS_MAX;
+
+/// An interim merge reads at least this many times the bytes of its largest run, so that no byte is rewritten often.
+const INTERIM_GROWTH: u64 = 4;
 
 /// Each partition's limit is up to this many runs below [`RUNS_MAX`].
 const STAGGER_RUNS: usize = 5;
@@ -65,6 +80,28 @@ pub(super) fn choose(from: &[u8], runs: &[RunSize]) -> Option<usize> {
         return Some(runs.len());
     }
     (runs.len() > runs_max(from)).then(|| grown(runs))
+}
+
+/// Returns how many of the newest runs to merge while a longer merge waits. `idle` lists the runs that are newer than
+/// the input of any unfinished merge, and the chosen ones have at most `bytes_max` bytes.
+pub(super) fn choose_interim(idle: &[RunSize], bytes_max: u64) -> Option<usize> {
+    let (mut bytes, mut largest, mut chosen) = (0, 1, None);
+    for (at, run) in idle.iter().enumerate() {
+        (bytes, largest) = (bytes + run.bytes, run.bytes.max(largest));
+        if (INTERIM_GROWTH * largest..=bytes_max).contains(&bytes) {
+            chosen = Some(at + 1);
+        }
+    }
+    chosen
+}
+
+/// Returns how many bytes compaction has to read between a flush of `flushed_bytes` and the next one, if a partition has
+/// this many runs. The amount rises gradually, so writes settle at the rate that compaction can sustain.
+pub(super) fn owed_bytes(runs: usize, flushed_bytes: u64) -> u64 {
+    if runs >= RUNS_STOPPED {
+        return u64::MAX;
+    }
+    flushed_bytes * runs.saturating_sub(RUNS_URGENT) as u64 / RUNS_PER_OWED_BYTE
 }
 
 /// Counts the newest runs up to the first older run that is not clearly smaller than their sum. Without that margin,
@@ -121,6 +158,19 @@ mod tests {
         assert_eq!(choose(&[removing, run(100)]), Some(2));
         assert_eq!(choose(&[removing, run(101 * 4)]), None);
         assert_eq!(choose(&[removing]), Some(1), "a single run is rewritten to drop its tombstones");
+    }
+
+    #[test]
+    fn an_interim_merge_takes_enough_similar_runs_within_its_size_limit() {
+        let runs = [[run(1); 8].as_slice(), &[run(50)]].concat();
+        assert_eq!([3, 7, 1000].map(|bytes_max| choose_interim(&runs, bytes_max)), [None, Some(7), Some(8)]);
+        assert_eq!(choose_interim(&runs[5..], 1000), None);
+        assert_eq!(choose_interim(&[1, 1, 8, 8, 8, 8].map(run), 1000), Some(6), "new runs do not hide older ones");
+    }
+
+    #[test]
+    fn flushes_wait_for_more_compaction_as_runs_pile_up() {
+        assert_eq!([0, 30, 31, 60, 100].map(|runs| owed_bytes(runs, 300)), [0, 0, 100, 3000, u64::MAX]);
     }
 
     /// Returns the expected size after merging runs whose keys are drawn at random from `universe`.

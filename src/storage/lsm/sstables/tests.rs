@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use proptest::prelude::*;
 
 use super::{Compactor, Settings, SsTables};
@@ -219,7 +220,7 @@ fn paused_compaction_runs_only_urgent_merges() {
     let (tree, mut model) = (create(folder.path()), Model::new());
     tree.steer(true, 1 << 40);
     let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
-    let urgent = super::tree::RUNS_PAUSED_MAX as u32;
+    let urgent = super::policy::RUNS_URGENT as u32;
     (0..urgent).for_each(|round| ingest(&tree, &mut model, &numbered(round, 50, Some(50))));
     let Background { compactions, runs_most, compaction_backlog_bytes, .. } = tree.background();
     assert_eq!((compactions, runs_most, compaction_backlog_bytes > 0), (0, u64::from(urgent), true));
@@ -229,6 +230,46 @@ fn paused_compaction_runs_only_urgent_merges() {
     tree.steer(false, 0);
     wait_until("the rest is merged", || tree.background().compaction_backlog_bytes == 0);
     assert_eq!(listing(&tree, &[], None), model.into_iter().collect::<Vec<_>>());
+}
+
+/// The merge is as large as 2,100 flushes, like the largest of a node that stores a hundred times its memory.
+#[test]
+fn flushes_continue_at_a_steady_pace_during_a_long_merge() {
+    const FLUSHES: usize = 400;
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let tree = SsTables::create(folder.path(), Settings { table_bytes: 1 << 20, ..TINY }, &[]).unwrap();
+    (0..21).for_each(|run| ingest(&tree, &mut model, &numbered(run * 1000, 1000, Some(16))));
+    drop(tree);
+    // A step of a merge now reads as much as one flush writes.
+    let settings = Settings { table_bytes: 200, partitions_max: 1, ..TINY };
+    let tree = Arc::new(SsTables::open(folder.path(), settings).unwrap().unwrap());
+    // The model, the number of steps, and the step and the number of runs at each flush.
+    let state = Arc::new(Mutex::new((model, 0, Vec::<(u32, u64)>::new())));
+    // Each step asks for the free space. Flushing from that call makes the order of events the same in every run.
+    let flush_if_allowed = {
+        let (tree, state) = (tree.clone(), state.clone());
+        move || {
+            let (model, steps, flushes) = &mut *state.lock();
+            *steps += 1;
+            if flushes.len() < FLUSHES && !tree.is_behind() {
+                let first = flushes.len() as u32 * 50;
+                let mut batch = numbered(first, 10, Some(15));
+                batch.extend(numbered(first + 10, 1, None));
+                ingest(&tree, model, &batch);
+                flushes.push((*steps, tree.background().runs_most));
+            }
+            None
+        }
+    };
+    let compactor = Compactor::start(tree.clone(), Box::new(flush_if_allowed)).unwrap();
+    wait_until("compaction catches up", || tree.background().compaction_backlog_bytes == 0);
+    drop(compactor);
+    let (model, _, flushes) = std::mem::take(&mut *state.lock());
+    let longest_wait = flushes.windows(2).map(|pair| pair[1].0 - pair[0].0).max().unwrap();
+    let most_runs = flushes.iter().map(|(_, runs)| *runs).max().unwrap();
+    assert_eq!(flushes.len(), FLUSHES);
+    assert!((2..=10).contains(&longest_wait) && most_runs <= 60, "{longest_wait} steps, {most_runs} runs");
+    assert!(listing(&tree, &[], None).into_iter().eq(model));
 }
 
 #[test]

@@ -21,12 +21,6 @@ use crate::storage::engine::Background;
 use crate::storage::error::{OpenError, StorageError};
 use crate::storage::lsm::table_errors::read_error;
 
-/// Flushes wait for compaction while a partition has more runs than this.
-const RUNS_BEHIND: usize = RUNS_PAUSED_MAX + policy::RUNS_MAX;
-
-/// A partition with more runs than this is merged at full speed, even if compaction is paused.
-pub(super) const RUNS_PAUSED_MAX: usize = 3 * policy::RUNS_MAX / 2;
-
 /// The size limits of a tree.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::storage) struct Settings {
@@ -75,8 +69,19 @@ pub(in crate::storage) struct SsTables {
 pub(super) struct Counters {
     pub(super) merges: AtomicU64,
     pub(super) failures: AtomicU64,
-    pub(super) written_bytes: AtomicU64,
+    written_bytes: AtomicU64,
     ingested_bytes: AtomicU64,
+    last_ingested_bytes: AtomicU64,
+    /// The bytes that merges have read since the last ingestion began.
+    read_since_ingestion: AtomicU64,
+}
+
+impl Counters {
+    /// Counts the bytes that a step of a merge has read and written.
+    pub(super) fn note_merged(&self, read: u64, written: u64) {
+        self.read_since_ingestion.fetch_add(read, Ordering::Relaxed);
+        self.written_bytes.fetch_add(written, Ordering::Relaxed);
+    }
 }
 
 impl SsTables {
@@ -157,6 +162,7 @@ impl SsTables {
         entries: impl Iterator<Item = E>,
         read: impl Fn(&E) -> (&[u8], Option<&[u8]>),
     ) -> Result<(), StorageError> {
+        self.counters.read_since_ingestion.store(0, Ordering::Relaxed);
         // If partitions are split meanwhile, these sizes are only estimates. Reads are not affected.
         let seen = self.current();
         let mut shares = vec![RunSize::default(); seen.partitions.len()];
@@ -180,6 +186,7 @@ impl SsTables {
         });
         added.inspect_err(|_| self.doubt(tables))?;
         self.counters.ingested_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.counters.last_ingested_bytes.store(bytes, Ordering::Relaxed);
         Ok(())
     }
 
@@ -225,16 +232,14 @@ impl SsTables {
         left
     }
 
-    /// Whether flushes should wait for compaction. Flushes never wait for a partition whose merges fail. Reads of that
-    /// partition only get slower.
+    /// Whether the next flush should [wait for compaction](policy::owed_bytes). Flushes never wait for a partition whose
+    /// merges fail. Reads of that partition only get slower.
     pub(in crate::storage) fn is_behind(&self) -> bool {
-        let version = self.current.load();
-        if version.most_runs() <= RUNS_BEHIND {
-            return false;
-        }
-        let stuck = self.stuck.lock();
+        let (version, stuck) = (self.current.load(), self.stuck.lock());
         let waited_for = version.partitions.iter().filter(|partition| !stuck.contains(&partition.from));
-        waited_for.map(|partition| partition.runs.len()).max().is_some_and(|most| most > RUNS_BEHIND)
+        let runs = waited_for.map(|partition| partition.runs.len()).max().unwrap_or_default();
+        let owed = policy::owed_bytes(runs, self.counters.last_ingested_bytes.load(Ordering::Relaxed));
+        self.counters.read_since_ingestion.load(Ordering::Relaxed) < owed
     }
 
     /// Returns the disk space that the tables use.
@@ -264,7 +269,7 @@ impl SsTables {
 
     /// Whether a partition has enough runs to override an operator's pause or rate limit.
     pub(super) fn is_urgent(&self) -> bool {
-        self.current.load().most_runs() > RUNS_PAUSED_MAX
+        self.current.load().most_runs() > policy::RUNS_URGENT
     }
 
     /// Returns the statistics and the backlog of compaction.
