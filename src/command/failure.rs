@@ -180,7 +180,11 @@ fn known(failure: &Failure) -> String {
         Failure::ContextFromFuture => "the context is more than a day ahead of this node's clock".to_owned(),
         Failure::ClockSpent => "this node could not renew its clock lease".to_owned(),
         Failure::Damaged => "this node's record of the key is damaged and no other replica could repair it".to_owned(),
-        Failure::Storage(reason) => format!("this node's storage refuses writes ({})", one_line(reason)),
+        Failure::Storage(reason) => {
+            // The reply states the outcome itself, which may differ for a command that writes in several steps.
+            let reason = one_line(reason).replace(&format!("; {NOTHING_CHANGED}"), "");
+            format!("this node's storage refuses writes ({reason})")
+        }
         Failure::NotHome => "the node this request was forwarded to has only just started".to_owned(),
         Failure::NotInteger => "the value is not an integer or out of range".to_owned(),
         Failure::Overflow => "the number would not fit in 64 bits".to_owned(),
@@ -254,6 +258,7 @@ fn one_line(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::error::StorageError;
 
     const UNSURE: Failure = Failure::WriteUnsure { acknowledged: 1, needed: 2 };
     const TOO_FEW: Failure = Failure::NoReplicas { reachable: 1, needed: 2 };
@@ -269,6 +274,8 @@ mod tests {
             Failure::ClockSpent,
             Failure::Damaged,
             Failure::Storage("disk full\r\nreally".to_owned()),
+            Failure::Storage(StorageError::Stalled { waited_ms: 1000 }.to_string()),
+            Failure::InPart(Box::new(Failure::Storage(StorageError::Poisoned.to_string()))),
             Failure::ContextFull { limit: 4096 },
             Failure::NotHome,
             Failure::KeyTooLong,
@@ -310,7 +317,11 @@ mod tests {
         for failure in every_failure() {
             let written = text(reply(failure.clone()));
             assert_eq!(written.starts_with("NOQUORUM "), in_doubt(&failure).is_some(), "{written}");
-            assert_eq!(written.contains(NOTHING_CHANGED), in_doubt(&failure).is_none(), "{written}");
+            assert_eq!(
+                written.matches(NOTHING_CHANGED).count(),
+                usize::from(in_doubt(&failure).is_none()),
+                "{written}"
+            );
             let read = text(reply_to_read(failure));
             assert!(!read.contains("NOQUORUM") && read.contains(NOTHING_CHANGED), "{read}");
             assert!(!read.contains("write may") && !read.contains("writing"), "{read}");
