@@ -8,6 +8,12 @@
 //! The [voter](crate::model_node), the count of a draft's votes, the ledger, the test of a second offer and the origin's
 //! conclusion are the server's own code.
 //!
+//! # Messages that need no step
+//! - An early outcome of a shared batch is a copy of one final outcome in the response. The origin uses whichever comes
+//!   first: that copy, the response or its conclusion. [`TRUE_CONCLUSION`] and [`RETRIED_ONCE`] hold in every state, so
+//!   the three cannot disagree about whether the write has run.
+//! - `Request::Reserve` only delays other writers. The executor discards its responses, and then locks the keys as usual.
+//!
 //! # Assumption
 //! A draft is not logged, so a node that restarts or abandons an open draft loses its own vote. The model keeps that node
 //! cut off until the other two agree on the draft, and have ended the writes that they began without it. The server relies
