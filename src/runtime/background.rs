@@ -26,13 +26,12 @@ const WORKERS: usize = 4;
 static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let mut builder = Builder::new_multi_thread();
     builder.worker_threads(WORKERS).thread_name("background").enable_all();
-    // If this fails, the work merely competes with the clients.
-    #[cfg(target_os = "linux")]
-    builder.on_thread_start(|| _ = rustix::process::nice(10));
+    builder.on_thread_start(lower_priority);
     builder.build().ok()
 });
 
 thread_local! {
+    static HAS_LOW_PRIORITY: Cell<bool> = const { Cell::new(false) };
     /// Whether the [`movable`] task that this thread is polling has asked to be moved; `None` outside such a task.
     static WANTS_TO_MOVE: Cell<Option<bool>> = const { Cell::new(None) };
     /// The CPU time of the moved task that this thread is polling, since its last call of [`take_cpu_time`].
@@ -46,6 +45,20 @@ pub enum Priority {
     Normal,
     /// For work on immutable data.
     Low,
+}
+
+/// Lowers the priority of the calling thread for good.
+pub fn lower_priority() {
+    HAS_LOW_PRIORITY.set(true);
+    // If this fails, the thread merely competes with the clients.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::nice(10);
+}
+
+/// Whether the calling thread has [lowered its priority](lower_priority).
+#[inline]
+pub fn has_low_priority() -> bool {
+    HAS_LOW_PRIORITY.get()
 }
 
 fn runtime() -> Option<&'static Runtime> {
@@ -112,7 +125,7 @@ pub async fn move_task() {
             WANTS_TO_MOVE.set(Some(true));
             yield_to_ready().await;
         }
-        Some(runtime) if tokio::runtime::Handle::current().id() == runtime.handle().id() => {}
+        Some(_) if has_low_priority() => {}
         _ => offload::begin_if(true).await,
     }
 }

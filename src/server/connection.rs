@@ -274,9 +274,16 @@ impl Connection {
         }
         let mut was_blocked = false;
         loop {
-            let mut permit = self.server.concurrency_limit.try_admit(self.requests.len());
+            // A backup's batches are long and throttled, and use no serving thread. Clients must not queue behind them.
+            let is_limited = !background::has_low_priority();
+            let mut permit =
+                if is_limited { self.server.concurrency_limit.try_admit(self.requests.len()) } else { None };
             // A single node has no peers to starve, and no calls that could time out.
-            if permit.is_none() && !self.server.coordinator.is_single_node() && self.requests.iter().any(uses_peers) {
+            if permit.is_none()
+                && is_limited
+                && !self.server.coordinator.is_single_node()
+                && self.requests.iter().any(uses_peers)
+            {
                 tokio::select! {
                     biased;
                     () = self.session.client.killed() => return Err(Ended::Asked),

@@ -58,6 +58,27 @@ fn later_writes_flushes_swaps_and_a_restart_do_not_change_a_snapshot() {
     }
 }
 
+#[test]
+fn bulk_reads_of_a_snapshot_take_no_permits_from_clients() {
+    let cluster = Cluster::start(3, &[]);
+    let mut creator = cluster.connect(0);
+    fill(&mut creator, 1000);
+    let (id, dumps) = (create(&mut creator), ["DYN.DUMP filler:1"; 1000]);
+    let mut readers = [0; 8].map(|node| cluster.connect(node));
+    for reader in &mut readers {
+        reader.done(&format!("DYN.SNAPSHOT USE {id}"));
+        // The first large read moves the connection to the background threads.
+        reader.done("DYN.SCAN 0 COUNT 4096");
+        reader.run_lines(dumps);
+    }
+    readers.iter_mut().for_each(|reader| reader.send_lines(&dumps));
+    for reader in &mut readers {
+        creator.done("GET filler:1");
+        assert!(dumps.iter().all(|_| reader.receive().unwrap().items().len() == 2));
+    }
+    assert_eq!(info::number(&cluster, 0, "batches_delayed"), 0);
+}
+
 /// The keys that a connection's snapshot has.
 fn names(connection: &mut Connection) -> Vec<String> {
     contents(connection).into_iter().map(|(name, _)| name).collect()

@@ -9,6 +9,7 @@ use super::{plan, settings};
 use crate::cli::arguments;
 use crate::cli::cluster::Cluster;
 use crate::cli::progress::{Progress, Summary, notice, seconds};
+use crate::runtime::background;
 use crate::runtime::env::wall_ms;
 use clap::ArgMatches;
 use indicatif::HumanBytes;
@@ -244,6 +245,8 @@ fn read_parts(
         for number in 0..THREADS {
             let (mut cluster, shared) = (cluster.duplicate(number), &shared);
             scope.spawn(move || {
+                // A node may run on the same machine.
+                background::lower_priority();
                 let next = || state_ref.lock().unread.pop();
                 if let Err(error) =
                     std::iter::from_fn(next).try_for_each(|part| part::back_up(shared, &mut cluster, part))

@@ -26,7 +26,7 @@ impl Store {
         Ok(store)
     }
 
-    /// [Detaches](ObjectSnapshot::detach) a store that [`Store::snapshot`] has returned. Takes tens of milliseconds.
+    /// [Detaches](ObjectSnapshot::detach) a store that [`Store::snapshot`] has returned. May take a few seconds.
     pub fn detach_snapshot(&self) {
         self.shared.engine.detach_snapshot();
     }

@@ -20,6 +20,7 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::HashMap;
@@ -44,6 +45,10 @@ const RECORD_BYTES_AHEAD: usize = 1536;
 
 /// The reference count of a [small buffer](crate::util::codec::small_bytes) is at most this far before its data.
 const COUNT_BYTES: usize = 16;
+
+/// [Detaching](MemtableSnapshot::detach) a snapshot pauses after this many entries, which take about a quarter of the pause.
+const DETACH_SLICE_ENTRIES: usize = 512;
+const DETACH_PAUSE: Duration = Duration::from_millis(1);
 
 /// The unflushed and cached records of objects.
 pub(super) struct Memtable {
@@ -382,10 +387,16 @@ impl Default for Unsorted {
 }
 
 impl MemtableSnapshot {
-    /// Copies all shards, so that later reads take none of the locks of `source`.
+    /// Copies all shards, so that later reads take none of the locks of `source`. It works in short slices, because it
+    /// runs at the priority of the serving threads, and on all nodes at once. The pauses add at most about a second.
     pub(super) fn detach(&self, source: &Memtable) {
+        let mut copied = 0;
         for shard in 0..self.0.len() {
-            self.entries_from(source, shard, &[]);
+            copied += self.entries_from(source, shard, &[]).len();
+            if copied >= DETACH_SLICE_ENTRIES {
+                copied = 0;
+                std::thread::sleep(DETACH_PAUSE);
+            }
         }
     }
 
