@@ -38,7 +38,11 @@ impl DatabaseKind {
         for database in ["0", "1"] {
             wait::until(&format!("database {database} is {}", self.name()), 2 * CHANGE_SECONDS, || {
                 let command = ["DYN.DATABASE", database, "KIND", self.name()];
-                Connection::open(node).and_then(|mut open| open.try_ask(&command)).is_ok_and(|reply| !reply.is_error())
+                let Ok(reply) = Connection::open(node).and_then(|mut open| open.try_ask(&command)) else {
+                    return false;
+                };
+                assert!(!reply.is_error() || reply.error().starts_with("NOQUORUM "), "{command:?}: {reply}");
+                !reply.is_error()
             });
         }
     }

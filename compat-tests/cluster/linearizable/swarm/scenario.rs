@@ -167,7 +167,7 @@ impl Scenario {
     /// Two regions are cut apart under each kind of database, and the kind changes under load in between.
     pub fn every_kind_of_database() -> Scenario {
         let setup =
-            Setup::FIXED.with_regions(Regions { sizes: &[3, 2], round_trip_ms: 30, kind: DatabaseKind::Regional });
+            Setup::FIXED.with_regions(Regions { sizes: &[3, 2], round_trip_ms: 15, kind: DatabaseKind::Regional });
         let steps = [
             (Fault::Nothing, Event::RegionCut),
             (Fault::Nothing, Event::NewKind(DatabaseKind::Local)),
