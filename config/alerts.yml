@@ -108,6 +108,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Another region may lack writes that {{ $labels.instance }} acknowledged more than a minute ago; DYN.REGIONS there shows each region's lag and round trip"
+      - alert: DynamisRegionWithoutQuorum
+        expr: dynamis_regions_broken_promises > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reports that a region has too few nodes or copies for a database's kind; add a node where DYN.REGIONS shows only one, or choose the KIND again"
       - alert: DynamisClientsNotReading
         expr: dynamis_clients_not_reading > 0 or increase(dynamis_slow_clients_disconnected_total[5m]) > 0
         for: 1m

@@ -44,6 +44,7 @@ pub mod contact;
 pub mod announced_address;
 pub mod change;
 pub mod desired_state;
+mod coverage;
 pub mod healing;
 pub mod meeting;
 

@@ -1,5 +1,6 @@
 //! Regions with real processes. The simulation checks the timing, and `linearizable` the histories of exact databases.
 
+mod layouts;
 mod local;
 
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS, free_port};

@@ -25,6 +25,9 @@ const LAYOUTS: [Layout; 4] = [(&[2, 2], 250), (&[3, 2], 70), (&[2, 2, 2], 70), (
 /// A local command takes less than the shortest of those round trips, including its client's own link.
 const LOCAL_MAX: Duration = Duration::from_millis(69);
 
+/// Stands for the kind of a regional database from release 0.5, which has two copies in each of two regions.
+const TWO_COPIES: &str = "N 4";
+
 struct World {
     run: Run,
     /// The nodes of each region.
@@ -52,7 +55,8 @@ impl World {
         }
         world.run.pass(1_000)?;
         world.ask(0, &format!("DYN.REGIONS {}", NAMES[..sizes.len()].join(" ")))?;
-        world.ask(0, &format!("DYN.DATABASE 0 KIND {kind}"))?;
+        let options = if kind == TWO_COPIES { kind.to_owned() } else { format!("KIND {kind}") };
+        world.ask(0, &format!("DYN.DATABASE 0 {options}"))?;
         world.delay_links();
         world.run.pass(4_000)?;
         Ok(world)
@@ -225,16 +229,26 @@ fn a_region_is_destroyed_under_transactions_forgotten_and_added_again() {
     });
 }
 
-/// One of the two local home nodes of most keys fails, or a link of it.
+/// One of the local home nodes of most keys fails, or a link of it.
 fn survives(seed: u64, failure: Failure, kind: &str, is_shared: bool) -> Result<Duration, String> {
     let (mut random, mut world) = (StdRng::seed_from_u64(seed), World::new(LAYOUTS[1], kind, None, seed)?);
     let (mut nodes, region) = (world.run.preference_list(TAG), world.regions[0].clone());
+    // The first region's voters come first.
     nodes.swap(1, 2);
+    if !["exact", TWO_COPIES].contains(&kind) {
+        nodes.swap(2, 4);
+    }
     nodes.swap(0, usize::from(random.random_bool(0.5)));
     // If the other region writes the key too, a write that was forwarded to a failing node can end in doubt.
     let excused = if is_shared { world.nodes() } else { vec![nodes[0]] };
     let pause_max = Duration::from_secs(4);
-    let rules = Rules { excused, pause_max, is_plain: kind == "regional", must_merge: is_shared, ..Rules::default() };
+    let rules = Rules {
+        excused,
+        pause_max,
+        is_plain: ["regional", TWO_COPIES].contains(&kind),
+        must_merge: is_shared,
+        ..Rules::default()
+    };
     let clients = if kind == "exact" { world.nodes() } else { region.repeat(3) };
     let mut loads = vec![world.load(&clients, rules.clone())];
     if is_shared {
@@ -255,15 +269,17 @@ fn one_fault_is_invisible_in_an_exact_database() {
 #[test]
 fn one_fault_is_invisible_for_the_keys_that_one_region_writes() {
     check_seeds(7, |seed, failure| survives(seed, failure, "regional", false));
+    check_seeds(7, |seed, failure| survives(seed, failure, TWO_COPIES, false));
 }
 
 /// The returning node reaches the distant voter before its neighbour, which still takes it for lost.
 #[test]
 fn a_node_that_reconnects_link_by_link_repeats_no_reply() {
-    check(&[39, 46], |seed| survives(seed, Failure::NoSending, "regional", false).map(drop));
+    check(&[39, 46], |seed| survives(seed, Failure::NoSending, TWO_COPIES, false).map(drop));
 }
 
 #[test]
 fn one_fault_keeps_the_order_of_the_keys_that_both_regions_write() {
     check_seeds(7, |seed, failure| survives(seed, failure, "regional", true));
+    check_seeds(7, |seed, failure| survives(seed, failure, TWO_COPIES, true));
 }

@@ -23,6 +23,7 @@ mod merge;
 mod settings;
 mod part;
 mod plan;
+mod policies;
 pub(super) mod prune;
 pub(super) mod create;
 pub(super) mod restore;

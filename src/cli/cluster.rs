@@ -5,6 +5,7 @@ use super::connection::{Connection, Endpoint, Shapes, is_permanent};
 use super::pace::Pace;
 use super::progress::notice;
 use crate::domain::key::DATABASES;
+use crate::dynamo::snapshot::Coverage;
 use crate::resp::reply::Reply;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -56,6 +57,7 @@ impl RetryBudget {
 /// The snapshot that a backup reads.
 struct Snapshot {
     id: String,
+    coverage: Coverage,
     /// Why the snapshot can no longer be read. New connections then read the live data.
     loss: OnceLock<String>,
 }
@@ -87,6 +89,11 @@ pub struct Cluster {
 
 fn refused(line: String) -> io::Error {
     io::Error::new(if is_transient(&line) { ErrorKind::Other } else { ErrorKind::PermissionDenied }, line)
+}
+
+fn snapshot_command<'a>(arguments: &[&'a str], coverage: Coverage) -> Vec<&'a str> {
+    let option = (coverage == Coverage::Partial).then_some("PARTIAL");
+    ["DYN.SNAPSHOT"].iter().chain(arguments).copied().chain(option).collect()
 }
 
 fn explain_refused_snapshot(line: &str) -> &str {
@@ -203,7 +210,8 @@ impl Cluster {
                 return Err(refused("it belongs to another cluster than the other nodes".to_owned()));
             }
             if let Some(snapshot) = self.snapshot.as_ref().filter(|snapshot| snapshot.loss.get().is_none())
-                && let Reply::Error(line) = connection.call(&["DYN.SNAPSHOT", "USE", &snapshot.id])?
+                && let Reply::Error(line) =
+                    connection.call(&snapshot_command(&["USE", &snapshot.id], snapshot.coverage))?
             {
                 let Some(why) = line.strip_prefix("NOSNAPSHOT ") else { return Err(refused(line)) };
                 snapshot.loss.get_or_init(|| why.to_owned());
@@ -308,10 +316,10 @@ impl Cluster {
     }
 
     /// Takes a snapshot, which this client and its later duplicates then read. The inner error says why there is none.
-    pub fn take_snapshot(&mut self) -> Result<Result<(), String>, String> {
+    pub fn take_snapshot(&mut self, coverage: Coverage) -> Result<Result<(), String>, String> {
         let mut patience = RetryBudget::new(self.timeout);
         let id = loop {
-            let why = match self.connection(self.selected())?.call(&["DYN.SNAPSHOT", "CREATE"]) {
+            let why = match self.connection(self.selected())?.call(&snapshot_command(&["CREATE"], coverage)) {
                 Ok(Reply::Error(line)) if is_transient(&line) => self.fail_over(&line.trim_start_matches("TRYAGAIN ")),
                 Ok(Reply::Error(line)) => return Ok(Err(explain_refused_snapshot(&line).to_owned())),
                 Ok(id) => break id.to_text(),
@@ -321,7 +329,7 @@ impl Cluster {
                 return Ok(Err(why));
             }
         };
-        self.set_snapshot(Some(Arc::new(Snapshot { id, loss: OnceLock::new() })));
+        self.set_snapshot(Some(Arc::new(Snapshot { id, coverage, loss: OnceLock::new() })));
         // An open connection keeps the snapshot alive.
         self.connection(0).map(|_| Ok(()))
     }

@@ -63,7 +63,7 @@ impl Drop for StatusLine {
 /// The progress of one phase, to which any thread may add.
 pub struct Progress {
     phase: &'static str,
-    /// The amount of work, in any unit.
+    /// The amount of work, in any unit, or 0 if it is unknown.
     total: u64,
     started: Instant,
     state: Mutex<State>,
@@ -95,13 +95,14 @@ impl Progress {
         state.line.show(|| {
             let seconds = self.started.elapsed().as_secs_f64();
             let left = seconds * self.total.saturating_sub(state.done) as f64 / state.done.max(1) as f64;
+            let left = HumanDuration(Duration::from_secs(left.min(1e9) as u64));
+            let estimate = if self.total == 0 { String::new() } else { format!(", about {left} left") };
             format!(
-                "{}: {} keys, {}, {}/s, about {} left",
+                "{}: {} keys, {}, {}/s{estimate}",
                 self.phase,
                 HumanCount(state.keys),
                 HumanBytes(state.bytes),
                 HumanBytes((state.bytes as f64 / seconds) as u64),
-                HumanDuration(Duration::from_secs(left.min(1e9) as u64)),
             )
         });
     }

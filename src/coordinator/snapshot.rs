@@ -5,7 +5,7 @@
 //!   by the current time.
 //! - Any node can read a snapshot, even one that holds no part of it.
 //! - A node drops its part when it restarts, when it runs short of disk space, or when no reader has renewed the lease.
-//!   Reads continue while a majority of each key's home nodes have theirs.
+//!   Reads continue while enough of each key's home nodes have theirs for the reader's [`Coverage`].
 
 mod serve;
 mod calls;
@@ -19,6 +19,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::snapshot::{Layout, SnapshotId};
 use crate::dynamo::scan::merge::Found;
+use crate::dynamo::snapshot::Coverage;
 use crate::membership::view::View;
 use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
@@ -49,6 +50,7 @@ pub struct Snapshot {
     pub layout: Layout,
     /// The ring and the policies when the snapshot was taken.
     pub view: Arc<View>,
+    coverage: Coverage,
     snapshots: Arc<Snapshots>,
     used_at: Mutex<Instant>,
     /// The last two pages that this reader has listed, each in key order.

@@ -21,6 +21,7 @@ use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, Operation, Outcome};
 use crate::dynamo::message::snapshot::Obstacle;
 use crate::dynamo::scan::slot_ranges::SlotRanges;
+use crate::dynamo::snapshot::Coverage;
 use crate::resp::reply::Reply;
 use crate::runtime::env::random_bytes;
 use crate::runtime::throttle::task::Task;
@@ -117,7 +118,7 @@ impl Export<'_> {
         }
         let deadline = Instant::now() + RETRY_MAX;
         loop {
-            match self.keep_alive(coordinator.snapshots.create()).await? {
+            match self.keep_alive(coordinator.snapshots.create(Coverage::Full)).await? {
                 Ok(snapshot) => self.session.caller.set_snapshot(Some(snapshot)),
                 Err(obstacle) if !obstacle.is_lasting() && Instant::now() < deadline => continue,
                 Err(obstacle) => {
@@ -266,7 +267,7 @@ impl Export<'_> {
     /// Waits before a retry, unless reads have failed for too long or the snapshot is gone.
     async fn wait_after(&mut self, failed: Failure) -> Result<(), String> {
         if let Some(snapshot) = self.session.caller.snapshot()
-            && self.server.coordinator.snapshots.open(snapshot.id).await.is_none()
+            && self.server.coordinator.snapshots.open(snapshot.id, Coverage::Full).await.is_none()
         {
             return Err(format!("its snapshot is gone, because {}; {NO_SNAPSHOT_REMEDY}", Obstacle::Gone));
         }

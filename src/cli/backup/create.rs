@@ -5,10 +5,11 @@ use super::names::{BACKUPS, COPIES, DATA, UNFINISHED, manifest_name};
 use super::part::{self, Shared};
 use super::prune::{self, Surplus};
 use super::repository::Repository;
-use super::{plan, settings};
+use super::{plan, policies, settings};
 use crate::cli::arguments;
 use crate::cli::cluster::Cluster;
 use crate::cli::progress::{Progress, Summary, notice, seconds};
+use crate::dynamo::snapshot::Coverage;
 use crate::runtime::background;
 use crate::runtime::env::wall_ms;
 use clap::ArgMatches;
@@ -168,20 +169,37 @@ fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manife
             "it may miss writes that are on fewer than a majority of their home nodes, because {why}"
         ));
     }
-    let progress = Progress::new("backing up", cluster.key_count()?);
-    let taken = cluster.take_snapshot()?;
+    let taken = take_snapshot(cluster)?;
+    let is_partial = taken == Ok(Coverage::Partial);
+    if is_partial {
+        manifest.degrade(
+            "a region or several of its nodes were missing, so in every database, including exact ones, it lacks the \
+             writes that only those nodes have, and may hold their last transactions in part",
+        );
+    }
     let read = settings::read(cluster).and_then(|settings| {
         manifest.settings = settings;
-        read_parts(repository, cluster, manifest, &progress)
+        // Counting the keys needs a majority.
+        let progress = Progress::new("backing up", if is_partial { 0 } else { cluster.key_count()? });
+        read_parts(repository, cluster, manifest, &progress).map(|()| progress)
     });
     let kept = cluster.release_snapshot();
-    read?;
+    let progress = read?;
     let Err(why) = taken.and(kept) else {
-        manifest.point_in_time = true;
+        manifest.point_in_time = !is_partial;
         return Ok(());
     };
     manifest.degrade(&format!("its keys are not from one point in time: {why}"));
     reread_replaced_databases(repository, cluster, manifest, &progress)
+}
+
+/// Takes a snapshot, if necessary only of the regions that have survived. The inner error says why there is none.
+fn take_snapshot(cluster: &mut Cluster) -> Result<Result<Coverage, String>, String> {
+    let Err(why) = cluster.take_snapshot(Coverage::Full)? else { return Ok(Ok(Coverage::Full)) };
+    cluster.poll()?;
+    let may_lack_region = cluster.members_down() > 0 && policies::has_regions(&policies::read(cluster, 0)?);
+    let is_taken = may_lack_region && cluster.take_snapshot(Coverage::Partial)?.is_ok();
+    Ok(if is_taken { Ok(Coverage::Partial) } else { Err(why) })
 }
 
 /// Rereads the databases that were flushed or swapped during a backup without a snapshot.

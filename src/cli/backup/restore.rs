@@ -7,7 +7,7 @@ use super::lineage::Lineage;
 use super::manifest::{Manifest, Part};
 use super::merge::Merge;
 use super::repository::Repository;
-use super::settings;
+use super::{policies, settings};
 use crate::cli::arguments::{self, text};
 use crate::cli::loader::unfinished::{is_restoring, set_restoring};
 use crate::cli::loader::{Loader, interrupted, steps};
@@ -49,7 +49,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let mut missing = 0;
     let mut load = || {
         if has_settings {
-            settings::restore_policies(&mut loader, &manifest.settings, &selection)?;
+            policies::restore(&mut loader.cluster, &manifest.settings.policies, &selection, overwrites)?;
         }
         if selection.is_everything() {
             settings::restore_functions(&mut loader, &manifest.settings)?;

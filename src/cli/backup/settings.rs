@@ -1,10 +1,10 @@
-//! Saves and restores a cluster's database policies, users and function libraries.
+//! Saves a cluster's settings, and restores its users and function libraries.
 
 use super::manifest::Settings;
+use super::policies;
 use crate::cli::cluster::Cluster;
 use crate::cli::connection::Shapes;
 use crate::cli::loader::Loader;
-use crate::cli::selection::Selection;
 use crate::command::rdb::libraries;
 use crate::command::script::catalog;
 use crate::domain::key::DATABASES;
@@ -13,14 +13,6 @@ use base64::engine::general_purpose::STANDARD;
 
 /// The rules that clear a user. `reset` would also add `sanitize-payload`.
 const RESET: [&str; 5] = ["resetpass", "resetkeys", "resetchannels", "clearselectors", "-@all"];
-
-/// The last field of a policy in a cluster with regions. It follows from the others.
-const KIND: &str = " kind ";
-
-fn policy(cluster: &mut Cluster, database: u64) -> Result<String, String> {
-    let reply = cluster.call(0, &["DYN.DATABASE", &database.to_string()])?;
-    Ok(reply.items().iter().map(Shapes::to_text).collect::<Vec<_>>().join(" "))
-}
 
 fn users(cluster: &mut Cluster) -> Result<Vec<String>, String> {
     Ok(cluster.call(0, &["ACL", "LIST"])?.items().iter().map(Shapes::to_text).collect())
@@ -33,38 +25,13 @@ fn name(user: &str) -> &str {
 
 /// Reads the settings of a cluster.
 pub fn read(cluster: &mut Cluster) -> Result<Settings, String> {
-    let policies = (0..DATABASES).map(|database| policy(cluster, database.into())).collect::<Result<_, _>>()?;
+    let policies = (0..DATABASES).map(|database| policies::read(cluster, database.into())).collect::<Result<_, _>>()?;
     let sources = libraries::open(&cluster.call(0, &["FUNCTION", "DUMP"])?.bulk(), catalog::BYTES_MAX)?;
     Ok(Settings {
         policies,
         users: users(cluster)?,
         functions: sources.iter().map(|source| STANDARD.encode(source)).collect(),
     })
-}
-
-/// Restores the policies of the selected databases. This comes before the keys, or `CONFLICT newest` could discard
-/// siblings.
-pub fn restore_policies(loader: &mut Loader, settings: &Settings, selection: &Selection) -> Result<(), String> {
-    for (database, wanted) in (0..).zip(&settings.policies) {
-        let Some(target) = selection.target(database) else { continue };
-        let current = policy(&mut loader.cluster, target)?;
-        if current != *wanted {
-            let index = target.to_string();
-            let wanted = match wanted.split_once(KIND) {
-                // Without regions, these quorums would give the commands no order at all.
-                Some((options, "regional")) if !current.contains(KIND) => &format!("{options} n 3 r 2 w 2"),
-                Some((options, _)) => options,
-                None => wanted,
-            };
-            loader
-                .cluster
-                .call(0, &["DYN.DATABASE", &index].into_iter().chain(wanted.split(' ')).collect::<Vec<_>>())?;
-            // Changing N changes both the ring and the size of a majority.
-            loader.cluster.require_stable()?;
-            loader.cluster = loader.cluster.duplicate(0);
-        }
-    }
-    Ok(())
 }
 
 pub fn restore_functions(loader: &mut Loader, settings: &Settings) -> Result<(), String> {

@@ -17,6 +17,11 @@ pub fn members_missing(view: &View) -> usize {
     usize::from(view.configured[usize::from(view.places.databases().stored(0))].n).saturating_sub(living.count())
 }
 
+/// How many local quorums the kinds of the databases promise, but the ring lacks.
+pub fn broken_promises(view: &View) -> usize {
+    view.configuration.ring.broken_promises(|database| view.configured[usize::from(database)]).len()
+}
+
 /// Whether a ring change needs more than time: a node is down or in trouble, or an operator must decide.
 pub fn is_change_blocked(view: &View, change: &ChangeStatus) -> bool {
     change.progress.values().any(|progress| !progress.trouble.is_empty())

@@ -97,10 +97,13 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.snapshot", -2, ADMIN | NO_MULTI | NOSCRIPT, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .help(SINCE, "Creates, selects or releases a snapshot of the cluster for DYN.SCAN and DYN.DUMP.")
-        .takes_arguments(&[one_of(
-            "action",
-            &[token("create", "CREATE"), string("use-id").after("USE"), string("release-id").after("RELEASE")],
-        )]),
+        .takes_arguments(&[
+            one_of(
+                "action",
+                &[token("create", "CREATE"), string("use-id").after("USE"), string("release-id").after("RELEASE")],
+            ),
+            token("partial", "PARTIAL").optional(),
+        ]),
     command("dyn.stable", 2, NO_MULTI, Group::Dynamis)
         .categories(&["connection"])
         .help(SINCE, "Waits until every earlier write is on the disks of all its home nodes.")

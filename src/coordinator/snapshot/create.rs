@@ -2,8 +2,9 @@
 
 use super::{RENEW_INTERVAL, Snapshot, Snapshots};
 use crate::dynamo::message::snapshot::{Layout, Obstacle, Request, Response, SnapshotId};
-use crate::dynamo::snapshot::{check_all_done, check_captures, covers_all_keys};
+use crate::dynamo::snapshot::{Coverage, check_all_done, check_captures};
 use crate::membership::view::View;
+use crate::peer::handshake::Level;
 use crate::runtime::env::{random_u64, spawn};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -30,11 +31,11 @@ const IDLE_MAX: Duration = Duration::from_secs(600);
 
 impl Snapshots {
     /// Takes a snapshot of the cluster. Makes several attempts within a few seconds, and lets writers run in between.
-    pub async fn create(self: &Arc<Self>) -> Result<Arc<Snapshot>, Obstacle> {
+    pub async fn create(self: &Arc<Self>, coverage: Coverage) -> Result<Arc<Snapshot>, Obstacle> {
         let mut obstacle = Obstacle::Silent;
         for drain_ms in DRAINS_MS {
             // Use a separate task, so that the pause ends promptly even if the client disconnects.
-            match spawn(self.clone().attempt(Duration::from_millis(drain_ms))).await {
+            match spawn(self.clone().attempt(coverage, Duration::from_millis(drain_ms))).await {
                 Ok(Err(failed)) if !failed.is_lasting() => obstacle = failed,
                 result => return result.unwrap_or(Err(obstacle)),
             }
@@ -46,11 +47,11 @@ impl Snapshots {
         Err(obstacle)
     }
 
-    async fn attempt(self: Arc<Self>, drain: Duration) -> Result<Arc<Snapshot>, Obstacle> {
+    async fn attempt(self: Arc<Self>, coverage: Coverage, drain: Duration) -> Result<Arc<Snapshot>, Obstacle> {
         let (id, view, round_trip) = (random_u64(), self.peers.view(), self.peers.round_trip());
         let reachable = (0u16..).zip(&view.nodes).filter(|(_, node)| !node.is_dead && node.is_reachable());
         let (nodes, tags): (Vec<u16>, Vec<_>) = reachable.map(|(at, node)| (at, node.tag)).unzip();
-        let is_enough = |nodes: &[u16]| covers_all_keys(&view.ring, &view.policies, nodes);
+        let is_enough = |nodes: &[u16]| view.covers_all_keys(coverage, nodes);
         if !is_enough(&nodes) {
             return Err(Obstacle::NoMajority);
         }
@@ -59,10 +60,12 @@ impl Snapshots {
         };
         let (drain, limit) = (drain + 4 * round_trip, PAUSE_MAX.max(PAUSE_ROUND_TRIPS * round_trip));
         let layout = self.layout(&view, &self.replica);
+        let allows_votes = coverage == Coverage::Partial && self.peers.membership.node_below(Level::V6).is_none();
+        let capture = if allows_votes { Request::CaptureDespiteVotes } else { Request::Capture };
         let rounds = async {
             let pause = Request::Pause { nodes: tags, drain, limit };
             check_all_done(round(pause, drain + round_trip + RESPONSE_MARGIN).await)?;
-            let captures = round(Request::Capture, drain).await;
+            let captures = round(capture, drain).await;
             let resumed = round(Request::Resume, limit).await;
             check_captures(captures, &layout, is_enough).and(check_all_done(resumed))
         };
@@ -70,11 +73,11 @@ impl Snapshots {
             self.release(id).await;
             return Err(obstacle);
         }
-        Ok(self.handle(id, layout, view))
+        Ok(self.handle(id, layout, view, coverage))
     }
 
     /// Opens an existing snapshot. Returns `None` if too few nodes still hold it.
-    pub async fn open(self: &Arc<Self>, id: SnapshotId) -> Option<Arc<Snapshot>> {
+    pub async fn open(self: &Arc<Self>, id: SnapshotId, coverage: Coverage) -> Option<Arc<Snapshot>> {
         let view = self.get(id).map_or_else(|| self.peers.view(), |local| local.view);
         let (ring, deadline) = (self.layout(&view, &self.replica).ring, Instant::now() + OPEN_WAIT);
         loop {
@@ -89,10 +92,10 @@ impl Snapshots {
                     _ => {}
                 }
             }
-            if covers_all_keys(&view.ring, &view.policies, &holders) {
-                return Some(self.handle(id, layout?, view));
+            if view.covers_all_keys(coverage, &holders) {
+                return Some(self.handle(id, layout?, view, coverage));
             }
-            if Instant::now() >= deadline || !covers_all_keys(&view.ring, &view.policies, &[holders, silent].concat()) {
+            if Instant::now() >= deadline || !view.covers_all_keys(coverage, &[holders, silent].concat()) {
                 return None;
             }
             sleep(RENEW_INTERVAL).await;
@@ -105,9 +108,9 @@ impl Snapshots {
     }
 
     /// Creates a reader's handle, and starts the task that renews its lease.
-    fn handle(self: &Arc<Self>, id: SnapshotId, layout: Layout, view: Arc<View>) -> Arc<Snapshot> {
+    fn handle(self: &Arc<Self>, id: SnapshotId, layout: Layout, view: Arc<View>, coverage: Coverage) -> Arc<Snapshot> {
         let (used_at, listed) = (Mutex::new(Instant::now()), Mutex::default());
-        let snapshot = Arc::new(Snapshot { id, layout, view, snapshots: self.clone(), used_at, listed });
+        let snapshot = Arc::new(Snapshot { id, layout, view, coverage, snapshots: self.clone(), used_at, listed });
         let handle = Arc::downgrade(&snapshot);
         spawn(async move {
             loop {

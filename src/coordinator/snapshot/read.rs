@@ -1,7 +1,9 @@
 //! Reads a cluster snapshot.
 //!
-//! A read consults every available home node, and needs a majority. That also finds writes that were acknowledged by
-//! fewer home nodes. The nodes first describe their copies, so that each distinct copy is transferred only once.
+//! A read consults every available home node, and needs enough of them for the snapshot's coverage. That also finds
+//! writes that were acknowledged by fewer home nodes.
+//!
+//! The nodes first describe their copies, so that each distinct copy is transferred only once.
 //! If the reader has just listed a small key and its copies agree, one copy is read without asking the other nodes.
 
 use super::Snapshot;
@@ -60,15 +62,6 @@ impl KeyRead {
     }
 }
 
-fn check_majority(responded: usize, homes: &[u16]) -> Result<(), Failure> {
-    let needed = majority(homes.len());
-    if responded >= needed {
-        Ok(())
-    } else {
-        Err(Failure::ReadShort { answered: responded as u8, needed: needed as u8 })
-    }
-}
-
 /// Groups items by the node that is asked about them.
 fn by_node<T>(items: impl Iterator<Item = (u16, T)>) -> BTreeMap<u16, Vec<T>> {
     let mut shares = BTreeMap::<u16, Vec<T>>::new();
@@ -83,6 +76,27 @@ impl Snapshot {
 
     fn homes(&self, key: &StorageKey) -> &[u16] {
         self.homes_in(key.database(), self.view.ring.partitions().of(key.token()))
+    }
+
+    /// Fails unless enough of the home nodes of a database's partition have responded.
+    fn check_coverage(
+        &self,
+        database: u8,
+        partition: Partition,
+        responded: impl Fn(u16) -> bool,
+    ) -> Result<(), Failure> {
+        if self.view.covers(self.coverage, (database, partition), &responded) {
+            return Ok(());
+        }
+        let homes = self.homes_in(database, partition);
+        let answered = homes.iter().filter(|home| responded(**home)).count();
+        Err(Failure::ReadShort { answered: answered as u8, needed: majority(homes.len()).max(answered + 1) as u8 })
+    }
+
+    /// Fails unless these copies of a key, each given with its node, are enough.
+    fn check_copies<T>(&self, key: &StorageKey, copies: &[(u16, T)]) -> Result<(), Failure> {
+        let partition = self.view.ring.partitions().of(key.token());
+        self.check_coverage(key.database(), partition, |home| copies.iter().any(|(node, _)| *node == home))
     }
 
     /// Moves the reader's connection to the background threads, and charges it for what it has done there so far.
@@ -129,8 +143,8 @@ impl Snapshot {
                 pages.insert(node, NodePage { page, from_fallback: false, sparse: Vec::new() });
             }
         }
-        for homes in ranges.iter().map(homes) {
-            check_majority(homes.iter().filter(|home| pages.contains_key(home)).count(), homes)?;
+        for range in ranges {
+            self.check_coverage(database, range.partition, |home| pages.contains_key(&home))?;
         }
         let listed: usize = pages.values().map(|listing: &NodePage| listing.page.keys.len()).sum();
         if listed >= BACKGROUND_KEYS_MIN {
@@ -145,7 +159,7 @@ impl Snapshot {
         if let Some(local) = self.snapshots.get(self.id).filter(|_| homes.contains(&me))
             && let Ok((copy, is_complete)) = open_here(&local.replica, key, false).await
         {
-            opened.extend(is_complete.then_some(copy.map(Loan::Local)));
+            opened.extend(is_complete.then_some((me, copy.map(Loan::Local))));
         }
         let others = by_node(homes.iter().filter(|home| **home != me).map(|home| (*home, ())));
         for (node, response) in self.ask_holders(&others, |_| Request::Lend(key.clone())).await {
@@ -154,10 +168,11 @@ impl Snapshot {
                 && let Some(at) = current.index_of(&self.view.nodes[usize::from(node)].id)
                 && let Some(link) = &current.nodes[at].link
             {
-                opened.extend(is_complete.then_some(copy.map(|loan| Loan::Remote(link, loan))));
+                opened.extend(is_complete.then_some((node, copy.map(|loan| Loan::Remote(link, loan)))));
             }
         }
-        check_majority(opened.len(), homes).map_err(|_| Failed::Remote)?;
+        self.check_copies(key, &opened).map_err(|_| Failed::Remote)?;
+        let opened = Vec::from_iter(opened.into_iter().map(|(_, copy)| copy));
         Ok(MergedCopies::new(key, opened, self.view.policies[usize::from(key.database())].conflict))
     }
 
@@ -222,7 +237,7 @@ impl Snapshot {
         }
         while self.fetch_copies(&mut reads).await {}
         let outcome = |read: KeyRead| {
-            read.early_outcome.unwrap_or_else(|| match check_majority(read.copies.len(), self.homes(&read.key)) {
+            read.early_outcome.unwrap_or_else(|| match self.check_copies(&read.key, &read.copies) {
                 Ok(()) => Outcome::Got(read.merged),
                 Err(failure) => Outcome::Failed(failure),
             })

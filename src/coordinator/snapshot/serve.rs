@@ -44,8 +44,11 @@ impl Snapshots {
                     respond(Response::Failed(Obstacle::Busy))
                 }
             }
-            Request::Capture => {
-                boxed(async move { snapshots.capture(id).await.map_or_else(Response::Failed, Response::Holds) })
+            Request::Capture | Request::CaptureDespiteVotes => {
+                let allows_votes = request == Request::CaptureDespiteVotes;
+                boxed(async move {
+                    snapshots.capture(id, allows_votes).await.map_or_else(Response::Failed, Response::Holds)
+                })
             }
             Request::Resume if self.write_gate.resume(id) => respond(Response::Done),
             Request::Resume => respond(Response::Failed(Obstacle::Interrupted)),
@@ -111,8 +114,8 @@ impl Snapshots {
         if is_drained { Response::Done } else { Response::Failed(Obstacle::OpenCommit) }
     }
 
-    async fn capture(self: Arc<Self>, id: SnapshotId) -> Result<Box<Layout>, Obstacle> {
-        if !poll_until(Instant::now() + self.grace(), || !self.participant.has_open_votes()).await {
+    async fn capture(self: Arc<Self>, id: SnapshotId, allows_votes: bool) -> Result<Box<Layout>, Obstacle> {
+        if !poll_until(Instant::now() + self.grace(), || !self.participant.has_open_votes()).await && !allows_votes {
             return Err(Obstacle::OpenCommit);
         }
         let (live, losses) = (self.replica.clone(), self.replica.store().losses());

@@ -79,6 +79,13 @@ pub const RULES: &[Rule] = &[
         remedy: "Run DYN.REGIONS there, and check that region's nodes and the link to it.",
     },
     Rule {
+        name: "DynamisRegionWithoutQuorum",
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_regions_broken_promises", 0.0)],
+        problem: "A region has too few nodes or copies for a database's kind, so it depends on another region.",
+        remedy: "Add a node where DYN.REGIONS shows only one, or choose the KIND again with DYN.DATABASE.",
+    },
+    Rule {
         name: "DynamisDiskSlow",
         severity: "warning",
         conditions: &[Condition::Above("dynamis_fsync_last_seconds", 1.0)],

@@ -47,6 +47,9 @@ section! {
     "regions_behind_ms_max": regions_behind.as_millis()
         => gauge("dynamis_regions_behind_max_seconds",
             "Age of this node's oldest write that a node of another region may lack.").per(1_000.0),
+    "regions_broken_promises": margins::broken_promises(&view)
+        => gauge("dynamis_regions_broken_promises",
+            "Local quorums that the kinds of the databases promise, but their regions lack."),
     "failure_detection_ms_max": members.failure_detection_max.as_millis()
         => gauge("dynamis_failure_detection_max_seconds",
             "Maximum time until an unresponsive node is marked as down.").per(1_000.0),

@@ -5,7 +5,7 @@ use super::Participant;
 use crate::coordinator::transaction::calls::Calls;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::transaction::{GroupId, Request, Response};
-use crate::dynamo::snapshot::covers_all_keys;
+use crate::dynamo::snapshot::Coverage;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -48,7 +48,7 @@ impl Participant {
         while let Some((from, response)) = calls.next().await {
             is_open |= response == Response::Queued;
             settled.extend((response == Response::Done).then_some(from));
-            if covers_all_keys(&view.ring, &view.policies[..], &settled) {
+            if view.covers_all_keys(Coverage::Full, &settled) {
                 return true;
             }
         }

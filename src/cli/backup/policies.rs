@@ -1,0 +1,104 @@
+//! Saves and restores the policies of the databases.
+//!
+//! # Contract
+//! - A local or regional database is restored by its kind, because its N depends on the cluster's regions.
+//! - A database that already has a kind keeps it, unless the operator asks for the backup's settings.
+//! - The restore prints a notice whenever a kind, of the backup or of the cluster, is given up or cannot keep its promise.
+
+use crate::cli::cluster::Cluster;
+use crate::cli::connection::Shapes;
+use crate::cli::progress::notice;
+use crate::cli::selection::Selection;
+use crate::domain::ring_config::regions::DatabaseKind;
+use crate::resp::reply::Reply;
+
+/// The reply of `DYN.DATABASE` as a line of names and values.
+pub fn read(cluster: &mut Cluster, database: u64) -> Result<String, String> {
+    let reply = cluster.call(0, &["DYN.DATABASE", &database.to_string()])?;
+    Ok(reply.items().iter().map(Shapes::to_text).collect::<Vec<_>>().join(" "))
+}
+
+/// Whether a policy is from a cluster with regions.
+pub fn has_regions(policy: &str) -> bool {
+    value(policy, "kind").is_some()
+}
+
+fn value<'a>(policy: &'a str, name: &str) -> Option<&'a str> {
+    policy.split(' ').skip_while(|word| *word != name).nth(1)
+}
+
+fn kind(policy: &str) -> Option<DatabaseKind> {
+    DatabaseKind::ALL.into_iter().find(|kind| value(policy, "kind") == Some(kind.word()))
+}
+
+/// Some of a policy's options, as arguments of `DYN.DATABASE`.
+fn options<'a>(policy: &'a str, names: &[&'a str]) -> Vec<&'a str> {
+    names.iter().filter_map(|name| Some([*name, value(policy, name)?])).flatten().collect()
+}
+
+/// Restores the policies of the selected databases. This comes before the keys, or `CONFLICT newest` could discard
+/// siblings.
+pub fn restore(
+    cluster: &mut Cluster,
+    policies: &[String],
+    selection: &Selection,
+    overwrites: bool,
+) -> Result<(), String> {
+    for (database, saved) in (0..).zip(policies) {
+        let Some(target) = selection.target(database) else { continue };
+        let current = read(cluster, target)?;
+        if current != *saved {
+            restore_one(cluster, &target.to_string(), (saved, &current), overwrites)?;
+            // Changing N changes both the ring and the size of a majority.
+            cluster.require_stable()?;
+            *cluster = cluster.duplicate(0);
+        }
+    }
+    cluster.poll()?;
+    if !matches!(cluster.info("regions_broken_promises"), "" | "0") {
+        notice(
+            "a region lacks the local quorum that a database's kind promises; DYN.DATABASE index KIND says why or repairs it",
+        );
+    }
+    Ok(())
+}
+
+fn restore_one(
+    cluster: &mut Cluster,
+    index: &str,
+    (saved, current): (&str, &str),
+    overwrites: bool,
+) -> Result<(), String> {
+    let command =
+        |options: &[&str]| Vec::from_iter(["DYN.DATABASE", index].iter().chain(options).map(|word| word.to_string()));
+    if let Some(own) = kind(current).filter(|own| Some(*own) != kind(saved)).map(DatabaseKind::word) {
+        if !overwrites {
+            notice(&format!(
+                "database {index} stays {own}, which it was not in the backup; --settings would change that"
+            ));
+            return cluster.call(0, &command(&options(saved, &["conflict"]))).map(drop);
+        }
+        notice(&format!("database {index} stops being {own}, because --settings restores the policy of the backup"));
+    }
+    let mut quorums = options(saved, &["n", "r", "w", "dw"]);
+    // An operator may have chosen larger quorums than those of the kind.
+    let is_custom = options(saved, &["r", "w"]) != ["r", "2", "w", "2"] && has_regions(current);
+    if let Some(word) = kind(saved).filter(|kind| kind.has_local_quorums() && !is_custom).map(DatabaseKind::word) {
+        quorums = vec!["dw", value(saved, "dw").filter(|dw| ["0", "1"].contains(dw)).unwrap_or("2")];
+        if let Reply::Error(why) = cluster.try_call(0, &command(&["KIND", word]))? {
+            let keeps_quorums = kind(current).is_some_and(DatabaseKind::has_local_quorums);
+            let outcome = if keeps_quorums { "keeps its quorums" } else { "gets N = 3 and R = W = 2" };
+            notice(&format!(
+                "database {index} was {word} in the backup, but {outcome}, because KIND has failed: {why}"
+            ));
+            if !keeps_quorums {
+                // Without their regions, the saved quorums would give the commands no order at all.
+                quorums.extend(["n", "3", "r", "2", "w", "2"]);
+            }
+        }
+    } else if kind(current).is_some_and(DatabaseKind::has_local_quorums) && kind(current) != kind(saved) {
+        // Only another kind is sure to remove the stored one.
+        cluster.call(0, &command(&["KIND", "exact"]))?;
+    }
+    cluster.call(0, &command(&[quorums, options(saved, &["sloppy", "conflict", "best-effort"])].concat())).map(drop)
+}
