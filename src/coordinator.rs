@@ -77,6 +77,7 @@ use crate::dynamo::message::operation::Failure;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
+use crate::peer::handshake::Level;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
 use crate::runtime::env::boxed;
@@ -223,6 +224,13 @@ impl Coordinator {
         replica
             .set_has_peers(Box::new(move || cluster.upgrade().is_some_and(|cluster| cluster.glance().nodes.len() > 1)));
         let first_homes = FirstHomes::new(membership.clone(), replica.clone());
+        let cluster = Arc::downgrade(&membership);
+        replica.set_merges_regions(Box::new(move |database| {
+            cluster.upgrade().is_some_and(|cluster| {
+                let view = cluster.glance();
+                view.is_regional(view.policies[usize::from(database)]) && cluster.all_support(Level::V6)
+            })
+        }));
         let peers = Peers { membership, request_timeout_ms: Arc::new(request_timeout_ms.into()) };
         let (catch_ups, stats) = (Arc::<CatchUps>::default(), Arc::<CoordinatorStats>::default());
         let participant =

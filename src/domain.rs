@@ -8,6 +8,7 @@ pub mod policy;
 pub mod update;
 pub mod kind;
 pub mod collection;
+pub mod sketch;
 pub mod object;
 pub mod ring;
 pub mod ring_config;

@@ -113,6 +113,9 @@ const KEYS_AHEAD_MAX: usize = 256;
 /// Called before merging a copy that arrives by repair or handoff, long after it was written. It must not block.
 pub type OnLateCopy = Box<dyn Fn(&StorageKey) + Send + Sync>;
 
+/// Says whether several regions write to a stored database concurrently, and every node can decode decimal sums.
+pub type MergesRegions = Box<dyn Fn(u8) -> bool + Send + Sync>;
+
 /// This node's copies of keys, shared by all readers and writers.
 pub struct Replica {
     store: Arc<Store>,
@@ -160,6 +163,7 @@ pub struct Replica {
     /// Tracks where there is data for future garbage collection.
     pub gc_candidates: GcCandidates,
     evaluator: OnceLock<Evaluator>,
+    merges_regions: OnceLock<MergesRegions>,
     on_late_copy: OnceLock<OnLateCopy>,
     /// The keys that have expired, recorded while expiry is being watched.
     pub expired: ExpiredKeys,
@@ -210,6 +214,7 @@ impl Replica {
             in_flight: InFlightEpochs::default(),
             gc_candidates: GcCandidates::default(),
             evaluator: OnceLock::new(),
+            merges_regions: OnceLock::new(),
             on_late_copy: OnceLock::new(),
             expired: ExpiredKeys::default(),
             stats: ReplicaStats::default(),

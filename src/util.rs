@@ -2,6 +2,8 @@
 
 pub mod simulated;
 pub mod codec;
+pub mod decimal;
+pub mod long_double;
 pub mod glob;
 pub mod murmur;
 pub mod inline;

@@ -34,7 +34,7 @@ impl<'a> Skipped<'a> {
                 let count = all.members.len() + record.rest.members;
                 let bytes: usize = all.members.iter().map(|member| member.name.len() + member.value.len()).sum();
                 let bytes = bytes + record.field_deadlines() * FieldExpiry::BYTES;
-                let overhead = member_bytes(if all.kind == Kind::List { STEP_BYTES } else { 0 }, 0);
+                let overhead = member_bytes(if all.kind == Kind::List { STEP_BYTES } else { 0 }, &[]);
                 count > COLLECTION_MEMBERS_MAX || bytes + record.rest.bytes + count * overhead > COLLECTION_BYTES_MAX
             }
         };

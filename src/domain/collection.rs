@@ -155,6 +155,9 @@ pub enum Change {
     PutSibling(Member, Option<u64>),
     /// Hash: removes the expired siblings of a field. It changes nothing unless the hash has a live field.
     RemoveExpired(Bytes),
+    /// Hash, sorted set: like [`Change::Add`], but adds whatever gives the member this value. It is never sent to
+    /// another node.
+    CountTo(Member),
 }
 
 impl Change {
@@ -521,7 +524,10 @@ impl Write {
             Write::Change(_, changes) => changes
                 .iter()
                 .map(|change| match change {
-                    Change::Put(put) | Change::PutExpiring(put, _) | Change::PutSibling(put, _) => member(put),
+                    Change::Put(put)
+                    | Change::PutExpiring(put, _)
+                    | Change::PutSibling(put, _)
+                    | Change::CountTo(put) => member(put),
                     Change::Remove(_) | Change::RemoveExpired(_) | Change::Expire(..) => 0,
                     Change::Add(name, _) => name.len(),
                     Change::PushHead(value) | Change::PushTail(value) => value.len(),

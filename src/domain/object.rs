@@ -48,7 +48,9 @@ pub mod packed;
 pub mod patch;
 pub mod record;
 pub mod request;
+pub mod sum;
 pub mod summary;
+mod union;
 pub mod value;
 pub mod value_patch;
 
@@ -62,6 +64,7 @@ use crate::domain::collection::Kind;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use field_expiry::FieldExpiry;
+use sum::Sum;
 
 /// The record size from which a collection is stored in pages and changed by [deltas](delta). The simulation uses a small
 /// value, so that a few members reach it.
@@ -107,7 +110,7 @@ pub struct Sibling<V = Bytes> {
     /// A hash field's own expiry.
     pub field_expiry: FieldExpiry,
     /// For each actor, the time of its last increment and the sum of its increments. Sorted by actor.
-    pub increments: Vec<(Actor, Hlc, i64)>,
+    pub increments: Vec<(Actor, Hlc, Sum)>,
     /// Whether this is a counter sibling. These start from 0, and readers see their sum.
     pub counter: bool,
 }

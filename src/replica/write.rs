@@ -7,6 +7,7 @@ pub mod offer;
 pub mod renewal;
 mod expired;
 pub mod increment;
+mod merging;
 pub mod edit;
 pub mod indexed;
 pub mod difference;

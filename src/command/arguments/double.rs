@@ -1,7 +1,7 @@
 //! Parses floating-point arguments (C's `double`) as Redis does with `strtod`.
 
-use crate::command::types::string::long_double::digits;
 use crate::resp::reply::Reply;
+use crate::util::long_double::digits;
 use rustc_apfloat::Float;
 use rustc_apfloat::ieee::Double;
 

@@ -220,7 +220,7 @@ fn sibling_reply(sibling: &Sibling, deadlines: Deadlines, shows_value: bool, now
         entries.push(yes_or_no("counter", true));
     }
     if !sibling.increments.is_empty() {
-        entries.push(text("added", sibling.added().to_string()));
+        entries.push(text("added", sibling.added().exact().as_str().to_owned()));
     }
     if let Some(at) = deadlines.of(sibling) {
         entries.push(number("expires-at-ms", at));

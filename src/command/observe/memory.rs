@@ -144,7 +144,7 @@ fn bytes(outcome: Outcome, now_ms: u64) -> Result<Option<usize>, Reply> {
         return got(outcome).map(|object| object.shown(now_ms).map(|_| object.encoded_bytes()));
     };
     let sample = Excerpt::read(&edited)?;
-    let bytes = sample.members().iter().map(|member| member_bytes(member.name.len() + member.value.len(), 0));
+    let bytes = sample.members().iter().map(|member| member_bytes(member.name.len() + member.value.len(), &[]));
     Ok((bytes.sum::<usize>() * sample.length()).checked_div(sample.members().len()))
 }
 

@@ -10,9 +10,9 @@ use super::sorted_set::add;
 use super::{Call, Effect};
 use crate::command::arguments::double::double;
 use crate::command::arguments::{is, syntax_error};
-use crate::command::types::string::long_double::LongDouble;
 use crate::domain::collection::{Held, Kind, Member};
 use crate::resp::reply::Reply;
+use crate::util::long_double::LongDouble;
 use bytes::Bytes;
 use cell::Point;
 

@@ -4,10 +4,10 @@ use super::held::{bulks, change, field_deadline, members, number, remove, scan};
 use super::names::{Lookup, Names};
 use super::{Call, Effect};
 use crate::command::arguments::{integer, wrong_number_of_arguments};
-use crate::command::types::string::long_double::LongDouble;
 use crate::domain::collection::{Change, Held, Kind, Member};
 use crate::resp::reply::Reply;
 use crate::util::codec::integer::parse_integer;
+use crate::util::long_double::LongDouble;
 use bytes::Bytes;
 
 const HASH: Kind = Kind::Hash;
@@ -118,8 +118,8 @@ pub fn hincrby(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     change(Reply::Integer(after), HASH, vec![Change::Add(call.arguments[2].clone(), amount)])
 }
 
-/// `HINCRBYFLOAT key field increment`: returns the new value as text. It writes the sum rather than the increment,
-/// because floating-point addition depends on the order.
+/// `HINCRBYFLOAT key field increment`: returns the new value as text. It writes the rounded sum, which a
+/// regional database stores as an [increment](crate::domain::object::sum).
 pub fn hincrbyfloat(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let number = |text: &[u8], error| LongDouble::parse(text).ok_or_else(|| Reply::error(error));
     let zero = number(b"0", "ERR value is not a valid float")?;

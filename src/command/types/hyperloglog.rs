@@ -1,23 +1,25 @@
 //! The HyperLogLog commands, which estimate the number of distinct elements using a sketch stored in a string.
 //!
 //! # Contract
-//! - The sketch has Redis's byte format ([`sketch`]), so `GET`, `DUMP` and `RESTORE` can exchange it with Redis.
-//! - `PFCOUNT` never writes. Redis caches the last estimate in the value, but in Dynamis that write could hide
-//!   concurrent additions.
-
-pub mod sketch;
+//! - The sketch has Redis's byte format ([`Sketch`]), so `GET`, `DUMP` and `RESTORE` can exchange it with Redis.
+//! - `PFCOUNT` never writes. Redis caches the last estimate in the value, but in Dynamis that write could undo
+//!   a concurrent deletion.
+//! - Commands see concurrent sketches as their union, and the next write replaces them with it.
 
 use super::held::{number, wrong_type};
 use super::{Call, Effect};
 use crate::domain::collection::{Held, Write};
+use crate::domain::sketch::{Invalid, Registers, Sketch};
 use crate::resp::reply::Reply;
-use sketch::{Registers, Sketch};
 
 /// Decodes a key's sketch. Returns `None` if the key does not exist.
 fn held(held: &Held) -> Result<Option<Sketch>, Reply> {
     match held {
         Held::Nothing => Ok(None),
-        Held::String(bytes) => Sketch::read(bytes).map(Some),
+        Held::String(bytes) => Sketch::read(bytes).map(Some).map_err(|invalid| match invalid {
+            Invalid::OtherString => Reply::error("WRONGTYPE Key is not a valid HyperLogLog string value."),
+            Invalid::Corrupted => Reply::error("INVALIDOBJ Corrupted HLL object detected"),
+        }),
         Held::Collection(_) => Err(wrong_type()),
     }
 }

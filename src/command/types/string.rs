@@ -4,7 +4,6 @@ pub mod strings;
 pub mod substrings;
 pub mod lcs;
 pub mod bits;
-pub mod long_double;
 pub mod counters;
 pub mod comparison;
 pub mod updates;

@@ -5,8 +5,10 @@
 //!   creates no dot, and therefore no new sibling. If there is nothing to add to, it creates a *counter sibling* with
 //!   base 0, whose dot is the increment's timestamp.
 //! - The visible value ([`Object::shown_value`], [`Object::shown_values`]) is a sibling's base plus all of its
-//!   increments. The live counter siblings of one object appear as a single number, their sum. Always use these
-//!   functions to return a value, because [`Sibling::value`](super::Sibling) is only the base.
+//!   increments. Always use these functions to return a value, because [`Sibling::value`](super::Sibling) is only the
+//!   base.
+//! - Live siblings with the same base appear as a single number: that base plus the increments of all. Two regions that
+//!   both run `SET key 0 NX` and then count therefore get the same total as if only one `SET` had succeeded.
 //! - A write that replaces a sibling also discards its increments, including concurrent ones.
 //! - The entries of several actors may add up to more than 64 bits. Reads return the true sum, and increments that move
 //!   it back towards the 64-bit range are accepted.
@@ -17,9 +19,11 @@
 //! - An entry lasts as long as its sibling, because there is no moment at which two home nodes could both safely fold
 //!   it into the base.
 
+use super::sum::{Sum, Total};
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::collection::Kind;
 use crate::domain::policy::Conflict;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
@@ -80,16 +84,20 @@ impl Object {
         shown.and_then(|sibling| self.value_of(sibling, now_ms))
     }
 
-    /// All concurrent values, ordered by dot. Counter siblings appear as one value, at the position of the last.
+    /// All concurrent values, ordered by dot. Siblings that merge appear as one value, at the position of the last.
     pub fn shown_values(&self, now_ms: u64) -> impl Iterator<Item = Bytes> {
         self.shown_siblings(now_ms).map(|(_, value)| value)
     }
 
     /// The siblings of [`Object::shown_values`], each with its value.
     pub fn shown_siblings(&self, now_ms: u64) -> impl Iterator<Item = (&Sibling, Bytes)> {
-        let last_counter =
-            self.live_strings(now_ms).filter(|sibling| sibling.counter).last().map(|sibling| sibling.dot);
-        let shown = move |sibling: &&Sibling| !sibling.counter || Some(sibling.dot) == last_counter;
+        let shown = move |sibling: &&Sibling| {
+            let mut later = self.live_strings(now_ms).filter(|other| other.dot > sibling.dot);
+            match sibling.total_among(self.live(now_ms)) {
+                Some(_) => !later.any(|other| sibling.shares_counter(other)),
+                None => sibling.sketch().is_none() || later.all(|other| other.sketch().is_none()),
+            }
+        };
         self.live_strings(now_ms)
             .filter(shown)
             .filter_map(move |sibling| Some((sibling, self.value_of(sibling, now_ms)?)))
@@ -97,18 +105,32 @@ impl Object {
 }
 
 impl<V: Value> Object<V> {
-    /// Whether any sibling has been incremented, so that its stored bytes are not its visible value.
+    /// Whether the visible value may differ from the stored bytes, because it is a sum or a union.
     pub fn has_counted_value(&self) -> bool {
         self.siblings.iter().any(|sibling| sibling.counter || !sibling.increments.is_empty())
+            || self.siblings.iter().filter(|sibling| sibling.may_be_sketch()).nth(1).is_some()
     }
 
-    /// The visible value of a string sibling, if its bytes are loaded.
+    /// The visible value of a live string sibling, if its bytes are loaded.
     pub(super) fn value_of(&self, sibling: &Sibling<V>, now_ms: u64) -> Option<Bytes> {
-        if !sibling.counter && sibling.increments.is_empty() {
-            return sibling.value.as_ref().and_then(V::shared);
+        let stored = || sibling.value.as_ref().and_then(V::shared);
+        if self.siblings.len() == 1 && sibling.increments.is_empty() {
+            return stored();
         }
-        let Some(number) = self.number_of(sibling, now_ms) else { return sibling.value.as_ref().and_then(V::shared) };
-        Some(Bytes::copy_from_slice(itoa::Buffer::new().format(number).as_bytes()))
+        let merged = match self.total_of(sibling, now_ms) {
+            Some(total) => total.added_to(None, sibling.base()?),
+            None => self.union_with(sibling.base()?, now_ms),
+        };
+        merged.or_else(stored)
+    }
+
+    /// Everything that has been added to the base of a live sibling; `None` if there was no increment.
+    #[inline]
+    pub(super) fn total_of(&self, sibling: &Sibling<V>, now_ms: u64) -> Option<Total> {
+        match self.siblings.len() {
+            1 => (!sibling.increments.is_empty()).then(|| sibling.added()),
+            _ => sibling.total_among(self.live(now_ms)),
+        }
     }
 
     /// The strings that are live.
@@ -118,14 +140,10 @@ impl<V: Value> Object<V> {
 
     /// The numeric value of a live sibling; `None` if it is not an integer.
     fn number_of(&self, sibling: &Sibling<V>, now_ms: u64) -> Option<i128> {
-        match sibling.counter {
-            true => Some(self.live_strings(now_ms).filter(|sibling| sibling.counter).map(Sibling::added).sum()),
-            // A value in a blob file is too long to be a number.
-            false => {
-                let base = sibling.value.as_ref().and_then(V::at_hand).and_then(parse_integer);
-                base.map(|base| i128::from(base) + sibling.added())
-            }
-        }
+        // A value in a blob file is too long to be a number.
+        let base = sibling.base()?;
+        let Some(total) = self.total_of(sibling, now_ms) else { return parse_integer(base).map(i128::from) };
+        total.added_to_integer(base).or_else(|| parse_integer(&total.added_to(None, base)?).map(i128::from))
     }
 
     /// Increments the value that GET returns. A *doubtful* sibling, which another node may already have
@@ -144,41 +162,63 @@ impl<V: Value> Object<V> {
         let deadlines = self.deadlines();
         let is_number = |sibling: &Sibling<V>| sibling.name.is_none() && deadlines.is_live(sibling, now_ms);
         let entered = self.siblings.iter().rposition(|sibling| is_number(sibling) && !doubtful(sibling));
-        let before = match entered {
-            Some(at) => self.number_of(&self.siblings[at], now_ms).ok_or(NotAdded::NotInteger)?,
-            None => self.live_strings(now_ms).filter(|sibling| sibling.counter).map(Sibling::added).sum(),
+        // A new counter merges with the doubtful siblings that have its base.
+        let from_zero = || self.live_strings(now_ms).find(|sibling| sibling.base() == Some(BASE));
+        let before = match entered.map(|at| &self.siblings[at]).or_else(from_zero) {
+            Some(sibling) => self.number_of(sibling, now_ms).ok_or(NotAdded::NotInteger)?,
+            None => 0,
         };
         let (numbers, after) = add_up(before, increment.amounts);
         if numbers.iter().all(Option::is_none) {
             return Err(NotAdded::Overflow);
         }
         let sum = i64::try_from(after - before).map_err(|_| NotAdded::Overflow)?;
+        let write = Dot { hlc: increment.timestamp, actor: increment.actor };
         let dot = match entered {
             Some(at) => {
-                self.siblings[at].add(increment, sum)?;
+                self.siblings[at].add(write, sum.into())?;
                 self.siblings[at].dot
             }
-            None => self.start_counter(increment, sum, conflict, doubtful),
+            None => {
+                self.start_counter(write, increment.writer, sum.into(), doubtful);
+                self.apply_conflict_rule(conflict);
+                write
+            }
         };
         Ok((numbers, Entry { sibling: dot, actor: increment.actor, hlc: increment.timestamp }))
     }
 
-    fn start_counter(
+    /// Adds whatever makes GET return `value`, as the write `dot`. Returns `None` and changes nothing if the key holds
+    /// anything but a number, or has a doubtful sibling.
+    pub fn count_to(
         &mut self,
-        increment: &Increment<'_>,
-        sum: i64,
-        conflict: Conflict,
+        value: &[u8],
+        (dot, writer): (Dot, NodeTag),
+        now_ms: u64,
         doubtful: impl Fn(&Sibling<V>) -> bool,
-    ) -> Dot {
-        let dot = Dot { hlc: increment.timestamp, actor: increment.actor };
-        let mut counter = Sibling::new(dot, increment.writer, Some(V::from(Bytes::from_static(BASE))), None);
+    ) -> Option<Entry> {
+        debug_assert!(dot.hlc > self.highest());
+        if self.live(now_ms).any(doubtful) {
+            return None;
+        }
+        let entry = |sibling| Entry { sibling, actor: dot.actor, hlc: dot.hlc };
+        let Some(shown) = self.shown(now_ms) else {
+            self.start_counter(dot, writer, Total::default().step_to(None, BASE, value)?, |_| false);
+            return Some(entry(dot));
+        };
+        let (target, base) = (shown.dot, shown.base().filter(|_| shown.name.is_none())?);
+        let step = self.total_of(shown, now_ms).unwrap_or_default().step_to(None, base, value)?;
+        self.siblings.iter_mut().find(|sibling| sibling.dot == target)?.add(dot, step).ok()?;
+        Some(entry(target))
+    }
+
+    fn start_counter(&mut self, dot: Dot, writer: NodeTag, sum: Sum, is_kept: impl Fn(&Sibling<V>) -> bool) {
+        let mut counter = Sibling::new(dot, writer, Some(V::from(Bytes::from_static(BASE))), None);
         counter.counter = true;
-        counter.increments.push((increment.actor, increment.timestamp, sum));
-        self.siblings.retain(|old| doubtful(old));
+        counter.increments.push((dot.actor, dot.hlc, sum));
+        self.siblings.retain(is_kept);
         self.context.add(dot);
         self.siblings.push(counter);
-        self.apply_conflict_rule(conflict);
-        dot
     }
 
     /// Whether this object contains the increment, or has replaced the incremented sibling.
@@ -192,20 +232,40 @@ impl<V: Value> Object<V> {
     }
 }
 
-impl<V> Sibling<V> {
+impl<V: Value> Sibling<V> {
     /// The sum of all actors' increments.
-    pub fn added(&self) -> i128 {
-        self.increments.iter().map(|(_, _, sum)| i128::from(*sum)).sum()
+    pub fn added(&self) -> Total {
+        self.increments.iter().map(|(_, _, sum)| sum).collect()
     }
 
-    pub(super) fn add(&mut self, increment: &Increment<'_>, sum: i64) -> Result<(), NotAdded> {
-        match self.increments.binary_search_by_key(&increment.actor, |entry| entry.0) {
+    /// The written value, if it is known without reading a blob file.
+    pub(super) fn base(&self) -> Option<&[u8]> {
+        self.value.as_ref()?.at_hand().or(self.counter.then_some(BASE))
+    }
+
+    /// Whether the increments of two siblings add up. Equal scores are not enough, because a large sorted set stores
+    /// its visible scores, which must therefore be the same in every release.
+    pub(super) fn shares_counter(&self, other: &Sibling<V>) -> bool {
+        let has_same_base =
+            || matches!(self.kind(), None | Some(Kind::Hash)) && self.base().is_some() && self.base() == other.base();
+        self.dot == other.dot || (self.name == other.name && ((self.counter && other.counter) || has_same_base()))
+    }
+
+    /// The increments of those `siblings` that share a counter with this one; `None` if they have none.
+    pub(super) fn total_among<'a>(&'a self, siblings: impl Iterator<Item = &'a Sibling<V>>) -> Option<Total> {
+        let mut parts = siblings.filter(|other| !other.increments.is_empty() && self.shares_counter(other)).peekable();
+        parts.peek()?;
+        Some(parts.flat_map(|part| &part.increments).map(|(_, _, sum)| sum).collect())
+    }
+
+    /// Adds to the entry of the write's actor.
+    pub(super) fn add(&mut self, Dot { hlc, actor }: Dot, sum: Sum) -> Result<(), NotAdded> {
+        match self.increments.binary_search_by_key(&actor, |entry| entry.0) {
             Ok(at) => {
                 let entry = &mut self.increments[at];
-                let sum = entry.2.checked_add(sum).ok_or(NotAdded::ActorFull)?;
-                *entry = (increment.actor, increment.timestamp, sum);
+                *entry = (actor, hlc, entry.2.plus(&sum).ok_or(NotAdded::ActorFull)?);
             }
-            Err(at) => self.increments.insert(at, (increment.actor, increment.timestamp, sum)),
+            Err(at) => self.increments.insert(at, (actor, hlc, sum)),
         }
         Ok(())
     }
@@ -224,3 +284,5 @@ fn add_up(before: i128, amounts: &[i64]) -> (Numbers, i128) {
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod model;

@@ -1,6 +1,7 @@
 //! The digest of an object, with which two replicas confirm that their copies are equal without sending them.
 
 use super::Register;
+use super::sum::Sum;
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc};
 use crate::domain::key::StorageKey;
@@ -75,7 +76,7 @@ fn with_key(bytes: usize, key: &StorageKey, fill: impl FnOnce(&mut [u8])) -> Dig
 }
 
 /// Computes a sibling's digest from its fields.
-pub(super) fn of_sibling(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, i64)]) -> u128 {
+pub(super) fn of_sibling(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, Sum)]) -> u128 {
     if increments.is_empty() {
         let mut words = [0; SIBLING_BYTES];
         put_words(dot, expiry, increments, &mut &mut words[..]);
@@ -87,12 +88,12 @@ pub(super) fn of_sibling(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, 
 }
 
 #[inline]
-fn put_words(dot: Dot, (set, at): Register, increments: &[(Actor, Hlc, i64)], out: &mut impl BufMut) {
+fn put_words(dot: Dot, (set, at): Register, increments: &[(Actor, Hlc, Sum)], out: &mut impl BufMut) {
     let at = at.map_or(0, |at| at.wrapping_add(1));
     let words = [dot.actor.node.0, dot.actor.actor_epoch.0, dot.hlc.0, set.0, at, increments.len() as u64];
     out.put_slice(words.map(u64::to_le_bytes).as_flattened());
     for (actor, hlc, sum) in increments {
-        let words = [actor.node.0, actor.actor_epoch.0, hlc.0, *sum as u64];
+        let words = [actor.node.0, actor.actor_epoch.0, hlc.0, sum.fingerprint()];
         out.put_slice(words.map(u64::to_le_bytes).as_flattened());
     }
 }
@@ -126,7 +127,7 @@ mod tests {
         let sibling = |(at, (expiry, increments)): (u64, &(Option<u64>, u8))| {
             let dot = Dot { hlc: Hlc(100 + at), actor: actor(at) };
             let mut sibling = Sibling::new(dot, NodeTag(at), Some(Bytes::from_static(b"v")), *expiry);
-            let increment = |of: u8| (actor(u64::from(of) + 7), Hlc(u64::from(of) + 9), -i64::from(of));
+            let increment = |of: u8| (actor(u64::from(of) + 7), Hlc(u64::from(of) + 9), Sum::Integer(-i64::from(of)));
             sibling.increments.extend((0..*increments).map(increment));
             sibling
         };
@@ -147,6 +148,7 @@ mod tests {
                 words.extend([actor.node.0, actor.actor_epoch.0, hlc.0, sibling.expiry.0.0]);
                 words.extend([sibling.expiry.1.map_or(0, |at| at.wrapping_add(1)), sibling.increments.len() as u64]);
                 for (actor, hlc, sum) in &sibling.increments {
+                    let Sum::Integer(sum) = sum else { unreachable!("the object has only integers") };
                     words.extend([actor.node.0, actor.actor_epoch.0, hlc.0, *sum as u64]);
                 }
             }

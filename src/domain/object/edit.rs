@@ -16,8 +16,9 @@
 //! # Non-goals
 //! This module does not validate changes; the commands have already done that.
 
-use super::counter::{Entry, Increment};
+use super::counter::Entry;
 use super::field_expiry::FieldExpiry;
+use super::sum::{Sum, Total};
 use super::value::Value;
 use super::{Name, Object, Register, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
@@ -172,6 +173,7 @@ impl<V: Value> Session<'_, '_, V> {
                 Change::PutExpiring(member, deadline) => self.put_until(kind, member, Some(*deadline))?,
                 Change::PutSibling(member, deadline) => self.put_until(kind, member, *deadline)?,
                 Change::Add(name, amount) => self.add(kind, name, *amount)?,
+                Change::CountTo(Member { name, value }) => self.count_to(kind, name, value.clone())?,
                 Change::PushHead(value) => self.push(value, |timestamp| MIDDLE - timestamp.0)?,
                 Change::PushTail(value) => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
                 Change::Insert { after, before, value } => self.insert(after.as_ref(), before.as_ref(), value)?,
@@ -335,39 +337,81 @@ impl<V: Value> Session<'_, '_, V> {
         Ok(true)
     }
 
-    /// Increments a member's newest sibling, or starts a counter at zero if there is none.
+    /// Adds an integer to a member.
     fn add(&mut self, kind: Kind, name: &Bytes, amount: i64) -> Result<bool, NotEdited> {
-        let hlc = self.timestamp()?;
-        let Editor { actor, writer, now_ms, doubtful, .. } = *self.editor;
-        let dot = Dot { hlc, actor };
+        let now_ms = self.editor.now_ms;
+        let result = |object: &Object<V>| {
+            plus(
+                kind,
+                &object.siblings_of(kind, name, now_ms).pop().map(|(_, value)| value).unwrap_or_default(),
+                amount,
+            )
+        };
+        let has_floats = |sibling: &Sibling<V>| {
+            sibling.increments.iter().any(|(_, _, sum)| matches!(sum, Sum::Decimal(_))) && sibling.is_named(kind, name)
+        };
+        // The command has added to a rounded score, which may differ from the exact sum.
+        if kind == Kind::SortedSet && self.object.siblings.iter().any(has_floats) {
+            let value = result(self.object);
+            return self.count_to(kind, name, value);
+        }
+        self.increment(kind, name, Some(amount.into()), result)
+    }
+
+    /// Adds whatever gives a member this value.
+    fn count_to(&mut self, kind: Kind, name: &Bytes, value: Bytes) -> Result<bool, NotEdited> {
+        let now_ms = self.editor.now_ms;
+        let step = match self.object.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).last() {
+            Some(shown) => {
+                let total = self.object.total_of(shown, now_ms).unwrap_or_default();
+                shown.base().and_then(|base| total.step_to(Some(kind), base, &value))
+            }
+            None => Total::default().step_to(Some(kind), &zero(kind), &value),
+        };
+        self.increment(kind, name, step, |_| value)
+    }
+
+    /// Adds a step to a member's newest sibling, or starts a counter at zero if there is none. If there is no finite
+    /// step, or the sibling cannot take it, the member is replaced with the `result`.
+    fn increment(
+        &mut self,
+        kind: Kind,
+        name: &Bytes,
+        step: Option<Sum>,
+        result: impl FnOnce(&Object<V>) -> Bytes,
+    ) -> Result<bool, NotEdited> {
+        let dot @ Dot { hlc, actor } = self.dot()?;
+        let Editor { now_ms, doubtful, .. } = *self.editor;
         self.object
             .siblings
             .retain(|sibling| !sibling.field_expiry.has_passed(now_ms) || !sibling.is_named(kind, name));
-        let Some(at) = self.object.siblings.iter().rposition(|sibling| sibling.is_named(kind, name)) else {
-            let zero = if kind == Kind::SortedSet { score_bytes(0.0) } else { Bytes::from_static(b"0") };
-            self.put_at(dot, Name { kind, name: name.clone() }, zero);
+        let mut deadline = None;
+        if let Some(sibling) = self.object.siblings.iter_mut().rfind(|sibling| sibling.is_named(kind, name)) {
+            if !doubtful(sibling) && step.is_some_and(|step| sibling.add(dot, step).is_ok()) {
+                self.edited.entry = Some(Entry { sibling: sibling.dot, actor, hlc });
+                return Ok(true);
+            }
+            deadline = sibling.field_expiry.deadline();
+        } else if let Some(step) = step {
+            self.put_at(dot, Name { kind, name: name.clone() }, zero(kind));
             if let Some(counter) = self.object.siblings.last_mut() {
                 counter.counter = true;
-                counter.increments.push((actor, hlc, amount));
+                counter.increments.push((actor, hlc, step));
             }
             self.edited.entry = Some(Entry { sibling: dot, actor, hlc });
             return Ok(true);
-        };
-        let amounts = [amount];
-        let increment = Increment { amounts: &amounts, actor, writer, timestamp: hlc, now_ms };
-        let sibling = &mut self.object.siblings[at];
-        if !doubtful(sibling) && sibling.add(&increment, amount).is_ok() {
-            self.edited.entry = Some(Entry { sibling: sibling.dot, actor, hlc });
-            return Ok(true);
         }
-        let deadline = sibling.field_expiry.deadline();
-        let shown = self.object.siblings_of(kind, name, now_ms).pop().map(|(_, value)| value).unwrap_or_default();
-        let value = plus(kind, &shown, amount);
+        let value = result(self.object);
         self.object.siblings.retain(|sibling| !sibling.is_named(kind, name));
         self.put_at(dot, Name { kind, name: name.clone() }, value);
         self.set_initial_deadline(deadline);
         Ok(true)
     }
+}
+
+/// The encoded value from which a counter starts.
+fn zero(kind: Kind) -> Bytes {
+    if kind == Kind::SortedSet { score_bytes(0.0) } else { Bytes::from_static(b"0") }
 }
 
 /// Adds an amount to an encoded value.

@@ -17,7 +17,8 @@
 //!         u64   (flag 2) the expiry register's HLC; default: the dot's HLC
 //!         u64   (flag 4) absolute Unix milliseconds
 //!         u64   (flag 8) the writer's tag; default: the actor's node
-//!         list  (flag 32) increments of 32 bytes: node tag u64, epoch u64, HLC u64, sum i64
+//!         list  (flag 32) increments of 32 bytes: node tag u64, epoch u64, HLC u64, sum i64. If the HLC's highest bit
+//!               is set, the last field is a length, and the sum follows as decimal text
 //!         u64×2 (fourth bit) the HLC of the field's register, and its absolute Unix milliseconds; 0: no deadline
 //!         u8    (members) kind: 1 hash field, 2 set member, 3 sorted-set member, 4 list element, 5 stream record,
 //!               6 JSON document, 7 part of a Bloom filter; then a piece, its name
@@ -29,11 +30,13 @@
 //! supplies the checksum: a record's CRC on disk, and a frame's CRC on the wire.
 
 use super::field_expiry::FieldExpiry;
+use super::sum::Sum;
 use super::value::{Held, KINDS, Value};
 use super::{Name, Object, Register, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_i64, put_u8, put_u32, put_u64};
+use crate::util::decimal::Decimal;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -61,6 +64,9 @@ pub(super) const FIELD_EXPIRY: u32 = 1 << 28;
 pub(super) const ENTRY_BYTES: usize = 24;
 pub(super) const SIBLING_BYTES_MIN: usize = 5;
 const INCREMENT_BYTES: usize = 32;
+
+/// Set in the timestamp of an increment whose sum is a decimal. No clock reaches this bit before the year 6000.
+const DECIMAL: u64 = 1 << 63;
 
 impl<V: Value> Object<V> {
     /// Appends the object's bytes.
@@ -206,10 +212,8 @@ impl<V: Value> Sibling<V> {
     pub(super) fn encoded_bytes(&self) -> usize {
         let value = self.value.as_ref().map_or(0, V::encoded_bytes);
         match &self.name {
-            Some(name) => {
-                member_bytes(name.name.len() + value + self.field_expiry.encoded_bytes(), self.increments.len())
-            }
-            None => 32 + self.increments.len() * INCREMENT_BYTES + value,
+            Some(name) => member_bytes(name.name.len() + value + self.field_expiry.encoded_bytes(), &self.increments),
+            None => 32 + increments_bytes(&self.increments) + value,
         }
     }
 
@@ -345,8 +349,14 @@ pub(super) fn entry(bytes: &[u8; ENTRY_BYTES]) -> (Actor, Hlc) {
 }
 
 /// Estimates the encoded length of a member whose name and value total `bytes`.
-pub fn member_bytes(bytes: usize, increments: usize) -> usize {
-    22 + bytes + increments * INCREMENT_BYTES
+#[inline]
+pub fn member_bytes(bytes: usize, increments: &[(Actor, Hlc, Sum)]) -> usize {
+    22 + bytes + increments_bytes(increments)
+}
+
+#[inline]
+fn increments_bytes(increments: &[(Actor, Hlc, Sum)]) -> usize {
+    increments.iter().map(|(_, _, sum)| INCREMENT_BYTES + sum.digits().len()).sum()
 }
 
 /// Reads the header fields that only version 2 has.
@@ -373,18 +383,32 @@ fn read_name(reader: &mut Reader<'_>) -> Result<Name, Damaged> {
     Ok(Name { kind, name: reader.shared()? })
 }
 
-pub(super) fn put_increments(out: &mut Vec<u8>, increments: &[(Actor, Hlc, i64)]) {
+pub(super) fn put_increments(out: &mut Vec<u8>, increments: &[(Actor, Hlc, Sum)]) {
     put_count(out, increments.len());
     for (actor, hlc, sum) in increments {
         put_actor(out, actor);
-        put_u64(out, hlc.0);
-        put_i64(out, *sum);
+        if let Sum::Integer(sum) = sum {
+            put_u64(out, hlc.0);
+            put_i64(out, *sum);
+        } else {
+            put_u64(out, hlc.0 | DECIMAL);
+            put_u64(out, sum.digits().len() as u64);
+            out.extend_from_slice(sum.digits());
+        }
     }
 }
 
-pub(super) fn read_increments(reader: &mut Reader<'_>) -> Result<Vec<(Actor, Hlc, i64)>, Damaged> {
+pub(super) fn read_increments(reader: &mut Reader<'_>) -> Result<Vec<(Actor, Hlc, Sum)>, Damaged> {
     let count = reader.count(INCREMENT_BYTES)?;
-    (0..count).map(|_| Ok((read_actor(reader)?, Hlc(reader.u64()?), reader.i64()?))).collect()
+    let read = |_| {
+        let (actor, hlc, number) = (read_actor(reader)?, reader.u64()?, reader.i64()?);
+        if hlc & DECIMAL == 0 {
+            return Ok((actor, Hlc(hlc), Sum::Integer(number)));
+        }
+        let sum = Decimal::parse(reader.slice(number as usize)?).ok_or(Damaged::Malformed("sum of increments"))?;
+        Ok((actor, Hlc(hlc & !DECIMAL), Sum::Decimal(sum)))
+    };
+    (0..count).map(read).collect()
 }
 
 pub(super) fn put_actor(out: &mut Vec<u8>, actor: &Actor) {

@@ -285,7 +285,7 @@ mod tests {
         twice.put(&Default::default(), expiring(1, 3000), Conflict::Siblings);
         twice.put(&Default::default(), expiring(2, 2000), Conflict::Siblings);
         late.overwrite(expiring(1, 1000));
-        late.siblings[0].increments.push((actor(2), Hlc(1900 << 16), 1));
+        late.siblings[0].increments.push((actor(2), Hlc(1900 << 16), 1.into()));
         let tombstone = overwritten(&[(1, 5, None), (2, 9, None)]);
         let long = overwritten(&[
             (1, 1, Some("x")),
@@ -328,7 +328,7 @@ mod tests {
         object.siblings[0].expiry = (Hlc(30), None);
         assert!(!object.collect_garbage(&below(20)));
         let mut object = overwritten(&[(1, 5, None)]);
-        object.siblings[0].increments.push((actor(2), Hlc(30), 1));
+        object.siblings[0].increments.push((actor(2), Hlc(30), 1.into()));
         assert!(!object.collect_garbage(&below(20)));
     }
 
@@ -366,7 +366,7 @@ mod tests {
     #[test]
     fn drop_stable_keeps_a_sibling_with_a_recent_increment() {
         let mut object = overwritten(&[(1, 5, Some("1"))]);
-        object.siblings[0].increments.push((actor(2), Hlc(30), 1));
+        object.siblings[0].increments.push((actor(2), Hlc(30), 1.into()));
         assert_eq!(object.drop_stable(Hlc(10), |_| true), 0);
         assert_eq!(object.drop_stable(Hlc(30), |_| true), 1);
     }

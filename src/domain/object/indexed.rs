@@ -367,6 +367,7 @@ impl Indexed {
                     | Change::Remove(name)
                     | Change::RemoveExpired(name)
                     | Change::Add(name, _)
+                    | Change::CountTo(Member { name, .. })
                     | Change::PutExpiring(Member { name, .. }, _)
                     | Change::PutSibling(Member { name, .. }, _)
                     | Change::Expire(name, _) => {

@@ -5,7 +5,7 @@
 //!   resolves them. For some types, readers see a [merge](Siblings::Merged) of them instead.
 //! - The type of a key is the kind of its newest live sibling. Siblings of another kind remain hidden until `DEL` or
 //!   `SET` removes them.
-//! - Integer increments of a member work as they do for a string ([`counter`](super::counter)): the counter siblings of
+//! - Increments of a member work as they do for a string ([`counter`](super::counter)): the counter siblings of
 //!   one name appear as a single number.
 
 use super::value::Value;
@@ -13,7 +13,6 @@ use super::{Object, Sibling};
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
 use crate::domain::collection::{self, Collection, FieldDeadlines, Held, Kind, Member, Request, Selection};
 use crate::domain::kind::Siblings;
-use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::HashMap;
@@ -78,9 +77,15 @@ impl<V: Value> Object<V> {
         }
         let mut newest = Vec::with_capacity(self.siblings.len());
         newest.extend(self.live(now_ms).filter(|sibling| is_wanted(sibling)));
+        let count = newest.len();
         keep_last_of_each_name(&mut newest);
+        let counters = (newest.len() < count).then(|| Counters::of(self.live(now_ms).filter(|own| is_wanted(own))));
+        let member = |sibling| match &counters {
+            Some(counters) => counters.member(sibling),
+            None => member_of(sibling, &[sibling]),
+        };
         let deadlines = deadlines_of(&newest);
-        let mut members: Vec<Member> = newest.into_iter().map(|sibling| self.member(sibling, now_ms)).collect();
+        let mut members: Vec<Member> = newest.into_iter().map(member).collect();
         match kind {
             _ if kind.is_ordered() => members.sort_unstable_by(|a, b| a.name.cmp(&b.name)),
             Kind::Set => collection::sort_integer_set(&mut members, |member| &member.name[..]),
@@ -103,7 +108,8 @@ impl<V: Value> Object<V> {
     /// sorted by name, and the others by dot.
     pub fn all_members(&self, kind: Kind, now_ms: u64) -> Vec<Member> {
         let siblings = self.live(now_ms).filter(|sibling| sibling.kind() == Some(kind));
-        let mut members: Vec<Member> = siblings.map(|sibling| self.member(sibling, now_ms)).collect();
+        let counters = Counters::of(self.live(now_ms));
+        let mut members: Vec<Member> = siblings.map(|sibling| counters.member(sibling)).collect();
         if kind.is_ordered() {
             members.sort_by(|a, b| a.name.cmp(&b.name));
         }
@@ -122,57 +128,59 @@ impl<V: Value> Object<V> {
     /// Every live sibling of a hash's fields with its own deadline, sorted by dot.
     pub fn all_fields(&self, now_ms: u64) -> impl Iterator<Item = (Member, Option<u64>)> {
         let fields = self.live(now_ms).filter(|sibling| sibling.kind() == Some(Kind::Hash));
-        fields.map(move |field| (self.member(field, now_ms), field.field_expiry.deadline()))
+        let counters = Counters::of(self.live(now_ms));
+        fields.map(move |field| (counters.member(field), field.field_expiry.deadline()))
     }
 
     /// The live siblings of one member, with their values. Counter siblings, and those that the type merges, are
     /// combined into the last of them.
     pub fn siblings_of(&self, kind: Kind, name: &[u8], now_ms: u64) -> Vec<(&Sibling<V>, Bytes)> {
         let own: Vec<&Sibling<V>> = self.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).collect();
-        let last_counter = own.iter().rfind(|sibling| sibling.counter).map(|sibling| sibling.dot);
-        let shown = own.into_iter().filter(|sibling| !sibling.counter || Some(sibling.dot) == last_counter);
-        let shown = shown.map(|sibling| (sibling, self.member(sibling, now_ms).value));
+        let shown = own.iter().copied().filter(|sibling| {
+            !own.iter().any(|later| later.dot > sibling.dot && sibling.shares_counter(later))
+                || sibling.total_among(own.iter().copied()).is_none()
+        });
+        let shown = shown.map(|sibling| (sibling, member_of(sibling, &own).value));
         let Siblings::Merged(merge) = kind.siblings() else { return shown.collect() };
         shown.reduce(|(_, older), (sibling, newer)| (sibling, merge(name, &older, &newer))).into_iter().collect()
     }
+}
 
-    /// Converts a sibling to a member, applying its increments.
-    fn member(&self, sibling: &Sibling<V>, now_ms: u64) -> Member {
-        let (kind, name) = match &sibling.name {
-            Some(name) => (name.kind, name.name.clone()),
-            None => (Kind::Set, Bytes::new()),
-        };
-        let base = sibling.value.as_ref().and_then(V::shared).unwrap_or_default();
-        if !sibling.counter && sibling.increments.is_empty() {
-            return Member { name, value: base };
-        }
-        let added = match sibling.counter {
-            true => {
-                let of_name = |other: &&Sibling<V>| other.counter && other.name == sibling.name;
-                self.live(now_ms).filter(of_name).map(Sibling::added).sum()
-            }
-            false => sibling.added(),
-        };
-        Member { name, value: sum(kind, &base, added) }
+/// The siblings that have increments, sorted by name.
+struct Counters<'a, V>(Vec<&'a Sibling<V>>);
+
+impl<'a, V: Value> Counters<'a, V> {
+    fn of(siblings: impl Iterator<Item = &'a Sibling<V>>) -> Counters<'a, V> {
+        let mut counters: Vec<_> = siblings.filter(|sibling| !sibling.increments.is_empty()).collect();
+        counters.sort_unstable_by(|one, other| name_of(one).cmp(&name_of(other)));
+        Counters(counters)
     }
+
+    fn member(&self, sibling: &Sibling<V>) -> Member {
+        let rest = &self.0[self.0.partition_point(|other| name_of(other) < name_of(sibling))..];
+        member_of(sibling, &rest[..rest.partition_point(|other| name_of(other) == name_of(sibling))])
+    }
+}
+
+fn name_of<V>(sibling: &Sibling<V>) -> Option<&Bytes> {
+    sibling.name.as_ref().map(|name| &name.name)
+}
+
+/// Converts a sibling to a member. `named` includes every live sibling of its name that has increments.
+#[inline]
+fn member_of<V: Value>(sibling: &Sibling<V>, named: &[&Sibling<V>]) -> Member {
+    let mut value = sibling.value.as_ref().and_then(V::shared).unwrap_or_default();
+    if named.iter().any(|other| !other.increments.is_empty())
+        && let Some(total) = sibling.total_among(named.iter().copied())
+    {
+        value = total.added_to(sibling.kind(), &value).unwrap_or(value);
+    }
+    Member { name: name_of(sibling).cloned().unwrap_or_default(), value }
 }
 
 fn deadlines_of<V>(fields: &[&Sibling<V>]) -> FieldDeadlines {
     let expiring = fields.iter().filter_map(|field| field.field_expiry.deadline().zip(field.name.as_ref()));
     expiring.map(|(deadline, name)| (name.name.clone(), deadline)).collect()
-}
-
-/// Adds an integer to a member's value.
-fn sum(kind: Kind, base: &Bytes, added: i128) -> Bytes {
-    match kind {
-        Kind::SortedSet => {
-            collection::score(base).map_or_else(|| base.clone(), |score| collection::score_bytes(score + added as f64))
-        }
-        _ => parse_integer(base).map_or_else(
-            || base.clone(),
-            |base| Bytes::copy_from_slice(itoa::Buffer::new().format(i128::from(base) + added).as_bytes()),
-        ),
-    }
 }
 
 /// Keeps only the last sibling with each name, preserving their order.

@@ -1,5 +1,6 @@
 //! Merges two replicas of one key.
 
+use super::sum::Sum;
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Hlc};
@@ -79,7 +80,7 @@ impl<V> Sibling<V> {
     }
 }
 
-fn merge_increments(ours: Vec<(Actor, Hlc, i64)>, theirs: Vec<(Actor, Hlc, i64)>) -> Vec<(Actor, Hlc, i64)> {
+fn merge_increments(ours: Vec<(Actor, Hlc, Sum)>, theirs: Vec<(Actor, Hlc, Sum)>) -> Vec<(Actor, Hlc, Sum)> {
     if theirs.is_empty() {
         return ours;
     }
@@ -89,7 +90,7 @@ fn merge_increments(ours: Vec<(Actor, Hlc, i64)>, theirs: Vec<(Actor, Hlc, i64)>
     all.dedup_by(|later, earlier| {
         let same = later.0 == earlier.0;
         if same {
-            *earlier = *later;
+            std::mem::swap(earlier, later);
         }
         same
     });

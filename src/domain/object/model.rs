@@ -231,7 +231,7 @@ proptest! {
             let number = replica.number().map(|number| Bytes::from(number.to_string()));
             prop_assert_eq!(replica.object.shown_value(0), number);
             for sibling in &replica.object.siblings {
-                prop_assert_eq!(sibling.added(), i128::from(replica.added_to(&sibling.dot)));
+                prop_assert_eq!(sibling.added().exact(), i128::from(replica.added_to(&sibling.dot)).into());
                 prop_assert_eq!(sibling.counter, replica.kinds[&sibling.dot] == Kind::Counter);
             }
         }
@@ -336,10 +336,10 @@ fn increments_of_concurrent_coordinators_all_count() {
     let mut a = Object::default();
     a.overwrite(value(1, 5));
     let mut b = a.clone();
-    a.siblings[0].increments = vec![(actor(1), Hlc(6), 3), (actor(3), Hlc(2), 1)];
-    b.siblings[0].increments = vec![(actor(2), Hlc(6), 4), (actor(3), Hlc(4), 2)];
+    a.siblings[0].increments = vec![(actor(1), Hlc(6), 3.into()), (actor(3), Hlc(2), 1.into())];
+    b.siblings[0].increments = vec![(actor(2), Hlc(6), 4.into()), (actor(3), Hlc(4), 2.into())];
     let both = merged(&a, &b, Conflict::Siblings);
-    let expected = vec![(actor(1), Hlc(6), 3), (actor(2), Hlc(6), 4), (actor(3), Hlc(4), 2)];
+    let expected = vec![(actor(1), Hlc(6), 3.into()), (actor(2), Hlc(6), 4.into()), (actor(3), Hlc(4), 2.into())];
     assert_eq!(both.siblings[0].increments, expected);
     assert_eq!(both, merged(&b, &a, Conflict::Siblings));
 }

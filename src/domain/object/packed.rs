@@ -310,7 +310,7 @@ impl<'a> Packed<'a> {
     /// The most bytes that [`Packed::put_members`] appends.
     pub fn bytes_with(&self, edit: &PackedEdit<'_>) -> usize {
         let puts = edit.puts.iter().map(|(_, Member { name, value }, deadline)| {
-            member_bytes(name.len() + value.len() + deadline.map_or(0, |_| FieldExpiry::BYTES), 0)
+            member_bytes(name.len() + value.len() + deadline.map_or(0, |_| FieldExpiry::BYTES), &[])
         });
         let added = puts.sum::<usize>() + edit.expiries.len() * FieldExpiry::BYTES;
         HEADER_BYTES + (self.entries.len() + 1) * ENTRY_BYTES + self.siblings.len() + added

@@ -132,13 +132,13 @@ mod tests {
     #[test]
     fn restamping_an_increment_preserves_concurrent_increments() {
         let mut counter = sibling(1, 5);
-        counter.increments.push((actor(1), Hlc(5), 3));
+        counter.increments.push((actor(1), Hlc(5), 3.into()));
         let mut object = Object::default();
         object.overwrite(counter);
         let mut elsewhere = object.clone();
-        elsewhere.siblings[0].increments.push((actor(2), Hlc(6), 4));
+        elsewhere.siblings[0].increments.push((actor(2), Hlc(6), 4.into()));
         object.restamp(Hlc(5), Hlc(9), |actor| actor).unwrap();
         let merged = object.merge(elsewhere, Conflict::Siblings);
-        assert_eq!(merged.siblings[0].increments, [(actor(1), Hlc(9), 3), (actor(2), Hlc(6), 4)]);
+        assert_eq!(merged.siblings[0].increments, [(actor(1), Hlc(9), 3.into()), (actor(2), Hlc(6), 4.into())]);
     }
 }

@@ -162,7 +162,7 @@ mod tests {
         expires.expire(NOW_MS, Hlc(9), Some(NOW_MS + 100));
         assert!(touched(&before, &expires, NOW_MS));
         let mut counted = before.clone();
-        counted.siblings[0].increments.push((dot(2, 1).actor, Hlc(9), 1));
+        counted.siblings[0].increments.push((dot(2, 1).actor, Hlc(9), 1.into()));
         assert!(touched(&before, &counted, NOW_MS));
     }
 

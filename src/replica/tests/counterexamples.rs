@@ -90,10 +90,10 @@ fn the_actor_of_increments_is_discarded_with_the_record() {
     // F adds 3, hands that off and deletes its copy. Then F adds 1 under a new epoch.
     let counted = |actor_epoch: u64, hlc: u64, sum: i64| {
         let mut counter = sibling(2, 5, Some("0"));
-        counter.increments.push((Actor { node: NodeTag(9), actor_epoch: Hlc(actor_epoch) }, Hlc(hlc), sum));
+        counter.increments.push((Actor { node: NodeTag(9), actor_epoch: Hlc(actor_epoch) }, Hlc(hlc), sum.into()));
         written([counter])
     };
-    let sums = |object: &Object| object.siblings[0].increments.iter().map(|(.., sum)| sum).sum::<i64>();
+    let sums = |object: &Object| object.siblings[0].added().exact().as_str().parse::<i64>().unwrap();
     assert_eq!(sums(&counted(1, 6, 3).merge(counted(8, 9, 1), Conflict::Siblings)), 4);
     assert_eq!(
         sums(&counted(1, 6, 3).merge(counted(1, 9, 1), Conflict::Siblings)),

@@ -113,7 +113,7 @@ fn an_actor_whose_sum_would_overflow_is_replaced() {
     let other = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
     let mut theirs = read(&replica);
     let later = Hlc(theirs.highest().0 + 1);
-    theirs.siblings[0].increments.push((other, later, -i64::MAX));
+    theirs.siblings[0].increments.push((other, later, (-i64::MAX).into()));
     assert_eq!(try_add(&replica, &[5], shown_by_homes(&theirs), None).unwrap().numbers[0], Some(5));
     assert_eq!(add(&replica, 1), 6);
     assert_eq!(read(&replica).siblings[0].increments.len(), 3);
@@ -123,7 +123,7 @@ fn settled_counter(hlc: u64) -> Object {
     let actor = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
     let mut counter = Sibling::new(Dot { hlc: Hlc(hlc), actor }, NodeTag(9), Some(Bytes::from_static(b"0")), None);
     counter.counter = true;
-    counter.increments.push((actor, Hlc(hlc), 3));
+    counter.increments.push((actor, Hlc(hlc), 3.into()));
     let mut object = Object::default();
     object.overwrite(counter);
     object

@@ -261,7 +261,10 @@ impl Draft {
     ) -> Result<Outcome, NotStored> {
         self.decode(replica, key)?;
         if let Some(requests) = kind.updates()
-            && self.object().is_none_or(|object| object.has_members() || object.apart().next().is_some())
+            && self.object().is_none_or(|object| {
+                (object.has_members() && !replica.counts_updates(key.database(), requests))
+                    || object.apart().next().is_some()
+            })
         {
             return self.update(replica, key, requests, now_ms);
         }
@@ -270,7 +273,7 @@ impl Draft {
             && !edit.work.deletes()
             && !edit.work.replaces()
             && let Some(paged) = self.paged()
-            && let Some(result) = paged.edit(replica, &edit.work, now_ms)
+            && let Some(result) = paged.edit(replica, key, &edit.work, now_ms)
         {
             return result;
         }
@@ -284,7 +287,7 @@ impl Draft {
             && let Work::Run(requests) = &edit.work
             && let [request] = &requests[..]
             && !replica.is_incomplete(key)
-            && let Some(result) = in_place::write(replica, record, request, now_ms)
+            && let Some(result) = in_place::write(replica, record, (key.database(), request), now_ms)
         {
             return result;
         }

@@ -10,6 +10,7 @@
 //!   member is rewritten instead.
 
 use super::increment::Reading;
+use super::merging::increments_string;
 use super::update::{unchanged, work_for};
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
@@ -25,7 +26,7 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Register, Sibling, paged_bytes_min};
 use crate::domain::policy::Conflict;
-use crate::domain::update::Evaluated;
+use crate::domain::update::{self, Evaluated, Update};
 use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
 use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
@@ -81,6 +82,7 @@ pub struct Change<'a> {
 /// A record that is being edited.
 struct RecordEdit<'a> {
     replica: &'a Replica,
+    key: &'a StorageKey,
     object: Object<Held>,
     actor: Actor,
     now_ms: u64,
@@ -184,7 +186,7 @@ impl Replica {
             return Err(NotStored::Raced);
         }
         let (replies, decided) = match &edit.work {
-            Work::Update(requests) => {
+            Work::Update(requests) if !self.counts_updates(key.database(), requests) => {
                 let Evaluated { replies, update } = self.evaluate_updates((key, &object), requests, now_ms)?;
                 let Some(work) = work_for(update) else { return Err(unchanged(replies)) };
                 (Some(replies), Some(work))
@@ -200,6 +202,7 @@ impl Replica {
         let before = (object.has_members() && object.encoded_bytes() >= paged_bytes_min()).then(|| object.clone());
         let mut editing = RecordEdit {
             replica: self,
+            key,
             object,
             actor,
             now_ms,
@@ -273,7 +276,7 @@ impl RecordEdit<'_> {
     /// Does the work, and returns the replies of its commands.
     fn apply(&mut self, work: &Work) -> Result<Vec<EncodedReply>, NotStored> {
         match work {
-            Work::Update(_) => unreachable!("the caller has evaluated the update"),
+            Work::Update(requests) => return self.count(requests),
             Work::Run(requests) => {
                 let evaluator = *self.replica.evaluator.get().ok_or(NotStored::Raced)?;
                 return Ok(requests.iter().map(|request| self.run(request, evaluator)).collect::<Result<_, _>>()?);
@@ -289,7 +292,11 @@ impl RecordEdit<'_> {
             Work::Write { .. } if work.deletes() && self.replica.may_be_revived(&self.object, self.now_ms) => {
                 self.write(&Work::tombstone(), None)?.map_err(Full::failure)?
             }
-            Work::Write { writes, expiry, .. } => self.write(writes, *expiry)?.map_err(Full::failure)?,
+            Work::Write { writes, expiry, .. } => {
+                let united = self.united(writes);
+                self.write(united.as_ref().map_or(&writes[..], std::slice::from_ref), *expiry)?
+                    .map_err(Full::failure)?
+            }
             Work::Resolve { seen, .. } if seen.highest().ms() > self.now_ms + FUTURE_MS_MAX => {
                 return Err(Failure::ContextFromFuture.into());
             }
@@ -303,6 +310,48 @@ impl RecordEdit<'_> {
         Ok(Vec::new())
     }
 
+    /// Evaluates and applies updates, and stores the results of increments so that they [merge](super::merging).
+    fn count(&mut self, requests: &[update::Request]) -> Result<Vec<EncodedReply>, NotStored> {
+        let mut all_replies = Vec::with_capacity(requests.len());
+        for run in requests.chunk_by(|one, next| increments_string(one) == increments_string(next)) {
+            let Evaluated { replies, update } =
+                self.replica.evaluate_updates((self.key, &self.object), run, self.now_ms)?;
+            all_replies.extend(replies);
+            let rest = match update {
+                Update::Put(ref value, expiry) if increments_string(&run[0]) && self.count_to(value)? => {
+                    if expiry == self.object.expiry(self.now_ms) { Update::Keep } else { Update::Expire(expiry) }
+                }
+                update => update,
+            };
+            if let Some(work) = work_for(rest) {
+                self.apply(&work)?;
+            }
+        }
+        // A single timestamp can be replaced without giving a new counter another dot.
+        self.first = self.first.filter(|first| *first < self.object.newest() || self.object.has_members());
+        if self.is_changed { Ok(all_replies) } else { Err(unchanged(all_replies)) }
+    }
+
+    /// Increments the string to this value. Returns false if it has to be replaced instead.
+    fn count_to(&mut self, value: &[u8]) -> Result<bool, NotStored> {
+        let dot = Dot { hlc: self.replica.timestamp(self.now_ms, self.object.highest())?, actor: self.actor };
+        let entry = self.object.count_to(value, (dot, self.replica.tag), self.now_ms, self.doubtful);
+        if entry.is_some() {
+            (self.first, self.is_changed, self.entry) = (self.first.or(Some(dot.hlc)), true, entry);
+        }
+        Ok(entry.is_some())
+    }
+
+    /// Extends the write of `PFMERGE` by the additions that have arrived from other regions since it read the key.
+    fn united(&self, writes: &[Write]) -> Option<Write> {
+        match writes {
+            [Write::Update(sketch)] if self.replica.merges_regions(self.key.database()) => {
+                self.object.union_with(sketch, self.now_ms).map(Write::Update)
+            }
+            _ => None,
+        }
+    }
+
     /// Evaluates a command on the current object, and applies its writes.
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
         let Evaluation { reply, mut writes } =
@@ -310,6 +359,7 @@ impl RecordEdit<'_> {
         if request.frees_space && reply.is_ok() {
             writes.extend(self.replica.expired_removals(&self.object, request, self.now_ms));
         }
+        self.replica.make_mergeable(self.key.database(), request, &mut writes);
         Ok(match self.write(&writes, None)? {
             Ok(()) => reply,
             Err(Full::Collection) => Err(TOO_LONG.to_owned()),
@@ -325,7 +375,7 @@ impl RecordEdit<'_> {
         self.object.expire(self.now_ms, hlc, expiry.at());
         // WAIT uses the context to check which replicas have the write.
         self.object.context.add(Dot { hlc, actor: self.actor });
-        (self.first, self.is_changed) = (Some(hlc), true);
+        (self.first, self.is_changed) = (self.first.or(Some(hlc)), true);
         Ok(())
     }
 

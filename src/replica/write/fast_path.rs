@@ -240,7 +240,7 @@ impl Replica {
         let (kind, mut pending, mut context) = (held.kind()?, Pending::default(), held.context());
         let mut replies = Vec::with_capacity(requests.len());
         for request in requests {
-            replies.push(self.evaluate_packed(request, (old, &held, kind), &mut pending, now_ms)?);
+            replies.push(self.evaluate_packed((key, request), (old, &held, kind), &mut pending, now_ms)?);
         }
         let result = EditResult::Replies(replies);
         let edited = |context: &Context| Box::new(Edited { result, context: context.clone(), entry: None });
@@ -277,7 +277,7 @@ impl Replica {
     /// change other than a put or a deadline.
     fn evaluate_packed(
         &self,
-        request: &Request,
+        (key, request): (&StorageKey, &Request),
         (record, held, kind): (&Bytes, &Packed<'_>, Kind),
         pending: &mut Pending,
         now_ms: u64,
@@ -295,7 +295,8 @@ impl Replica {
         }
         let selection =
             Held::Collection(Collection { kind, members, deadlines: deadlines.into_iter().collect() }).into();
-        let Evaluation { reply, writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
+        let Evaluation { reply, mut writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
+        self.make_mergeable(key.database(), request, &mut writes);
         for write in writes {
             let changes = match write {
                 Write::Change(of, changes) if of == kind => changes,

@@ -66,6 +66,7 @@ impl From<NotEdited> for Stop {
 /// An index that commands are editing.
 struct IndexEdit<'a> {
     replica: &'a Replica,
+    database: u8,
     indexed: &'a mut Indexed,
     now_ms: u64,
     /// The first timestamp that the edit has used.
@@ -137,7 +138,7 @@ impl Replica {
             self.expired.note_index(key, indexed, now_ms);
             let before = indexed.summary(key);
             let IndexChanges { replies, deltas, first, entry, .. } =
-                self.edit_index(indexed, &edit.work, false, now_ms).map_err(|why| stop = why).ok()?;
+                self.edit_index((key, indexed), &edit.work, false, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
                 let changes = is_replicated.then(|| encode_for_replicas(&before, sent));
@@ -186,7 +187,7 @@ impl Replica {
     #[inline]
     pub(super) fn edit_index(
         &self,
-        indexed: &mut Indexed,
+        (key, indexed): (&StorageKey, &mut Indexed),
         work: &Work,
         may_plan: bool,
         now_ms: u64,
@@ -197,6 +198,7 @@ impl Replica {
         let unlogged = if may_plan { Unlogged::default() } else { Unlogged::with_capacity(commands) };
         let mut editing = IndexEdit {
             replica: self,
+            database: key.database(),
             indexed,
             now_ms,
             first: None,
@@ -352,6 +354,7 @@ impl IndexEdit<'_> {
         if writes.is_empty() {
             return Ok(reply);
         }
+        self.replica.make_mergeable(self.database, request, &mut writes);
         match self.write(&writes) {
             Ok(()) => Ok(reply),
             Err(Stop::Full) => Ok(Err(TOO_LONG.to_owned())),

@@ -226,7 +226,10 @@ fn left(names: &mut HashSet<Bytes>, writes: &[Write]) -> usize {
             Write::Change(_, changes) => {
                 for change in changes {
                     match change {
-                        Change::Put(member) | Change::PutExpiring(member, _) | Change::PutSibling(member, _) => {
+                        Change::Put(member)
+                        | Change::PutExpiring(member, _)
+                        | Change::PutSibling(member, _)
+                        | Change::CountTo(member) => {
                             names.insert(member.name.clone());
                         }
                         Change::Expire(..) | Change::RemoveExpired(_) => {}

@@ -132,7 +132,7 @@ fn stored_bytes_max(layer: &Layer, items: u64) -> usize {
     let expected = blocks * (1.0 - (-(items as f64) * layer.hashes as f64 / blocks).exp());
     // The margin is more than nine standard deviations.
     let used = (expected + 3.0 * blocks.sqrt()).min(blocks) as usize;
-    LAYER_OVERHEAD_BYTES + used * member_bytes(layer.block_name(0).len() + layer.block_bytes(), 0)
+    LAYER_OVERHEAD_BYTES + used * member_bytes(layer.block_name(0).len() + layer.block_bytes(), &[])
 }
 
 /// The layer and the offset in it at which the chunk after this cursor starts.

@@ -3,6 +3,7 @@
 //! # Contract
 //! - Integer increments use [`Change::Add`], so concurrent increments on different nodes all count. A floating-point
 //!   sum depends on the order of its terms, so other increments write the score computed from the value that was read.
+//!   A regional database stores that score as an [increment](crate::domain::object::sum).
 //! - A member that is named twice is written once, with its final score.
 
 use super::SORTED_SET;

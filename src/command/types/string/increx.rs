@@ -1,10 +1,10 @@
 //! `INCREX`: an increment with bounds and an expiry. Replies, errors and the order of error checks match Redis 8.8.
 
 use crate::command::arguments::{Lifetime, is, parse_integer, syntax_error};
-use crate::command::types::string::long_double::LongDouble;
 use crate::command::types::update::{Updated, string};
 use crate::domain::update::{KeyState, Request, Update};
 use crate::resp::reply::Reply;
+use crate::util::long_double::LongDouble;
 use bytes::Bytes;
 
 /// The arithmetic of `BYINT` or `BYFLOAT`.

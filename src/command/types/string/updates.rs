@@ -4,10 +4,10 @@
 use super::comparison::Comparison;
 use crate::command::arguments::{Lifetime, integer, is, parse_integer, syntax_error, wrong_number_of_arguments};
 use crate::command::types::any;
-use crate::command::types::string::long_double::LongDouble;
 use crate::command::types::update::{Updated, string};
 use crate::domain::update::{KeyState, Request, Update};
 use crate::resp::reply::Reply;
+use crate::util::long_double::LongDouble;
 use bytes::Bytes;
 
 /// The options of `SET` and `MSETEX`.

@@ -78,7 +78,9 @@ fn change(kind: Kind, change: &Change) -> String {
     match change {
         Change::Put(put) => format!("put {}", member(kind, put)),
         Change::PutExpiring(put, deadline) => format!("put {} until {deadline}", member(kind, put)),
-        Change::PutSibling(..) | Change::RemoveExpired(_) => unreachable!("no evaluator handles siblings"),
+        Change::PutSibling(..) | Change::CountTo(_) | Change::RemoveExpired(_) => {
+            unreachable!("no evaluator handles siblings")
+        }
         Change::Expire(name, deadline) => format!("expire {} at {deadline:?}", String::from_utf8_lossy(name)),
         Change::Remove(name) => format!("remove {}", text(name)),
         Change::Add(name, amount) => format!("add {amount} to {}", text(name)),

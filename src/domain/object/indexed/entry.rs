@@ -22,6 +22,7 @@ use crate::domain::object::encode::{
 };
 use crate::domain::object::field_expiry::FieldExpiry;
 use crate::domain::object::member_patch::is_worthwhile;
+use crate::domain::object::sum::Sum;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Name, Register, Sibling};
 use crate::util::btree::{Entry, Key};
@@ -117,7 +118,7 @@ pub(super) struct IndexEntry {
 
 #[derive(Clone, Debug, Default)]
 struct Extras {
-    increments: Vec<(Actor, Hlc, i64)>,
+    increments: Vec<(Actor, Hlc, Sum)>,
     counter: bool,
     field_expiry: FieldExpiry,
 }
@@ -260,7 +261,7 @@ impl IndexEntry {
         !self.extras.as_deref().is_some_and(Extras::is_counted)
     }
 
-    pub(super) fn increments(&self) -> &[(Actor, Hlc, i64)] {
+    pub(super) fn increments(&self) -> &[(Actor, Hlc, Sum)] {
         self.extras.as_ref().map_or(&[], |extras| &extras.increments)
     }
 
@@ -276,6 +277,6 @@ impl IndexEntry {
 
     /// The estimated encoded length of the equivalent sibling.
     pub(super) fn encoded_bytes(&self) -> usize {
-        member_bytes(self.pair.bytes.len() + self.field_expiry().encoded_bytes(), self.increments().len())
+        member_bytes(self.pair.bytes.len() + self.field_expiry().encoded_bytes(), self.increments())
     }
 }

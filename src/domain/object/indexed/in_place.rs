@@ -137,7 +137,11 @@ impl Indexed {
                     let name = pushed_name(change, dot, editor.writer);
                     self.write_member(&name, IndexEntry::new(dot, editor.writer, self.newest, &name, value), unlogged)
                 }
-                Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) | Change::RemoveExpired(_) => None,
+                Change::Add(..)
+                | Change::CountTo(_)
+                | Change::Insert { .. }
+                | Change::PutSibling(..)
+                | Change::RemoveExpired(_) => None,
             };
             gone.into_iter().for_each(|entry| unlogged.note_gone(*kind, entry));
         }
@@ -160,7 +164,11 @@ impl Indexed {
             }
             Change::Remove(name) => may_remove && !self.has_rival(name),
             Change::PushHead(_) | Change::PushTail(_) => true,
-            Change::Add(..) | Change::Insert { .. } | Change::PutSibling(..) | Change::RemoveExpired(_) => false,
+            Change::Add(..)
+            | Change::CountTo(_)
+            | Change::Insert { .. }
+            | Change::PutSibling(..)
+            | Change::RemoveExpired(_) => false,
         };
         let available = if removes { self.live_len(now_ms) } else { self.len() };
         let keeps_key = changes.len() < available || matches!(changes, [Change::Put(_)]);

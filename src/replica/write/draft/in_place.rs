@@ -38,10 +38,11 @@ pub(super) fn read(replica: &Replica, object: &Object<Held>, request: &Request, 
 pub(super) fn write(
     replica: &Replica,
     Record { actor_epoch, object }: &mut Record,
-    request: &Request,
+    (database, request): (u8, &Request),
     now_ms: u64,
 ) -> Option<Result<Outcome, NotStored>> {
-    let Evaluation { reply, writes } = evaluate(replica, object, request, now_ms)?;
+    let Evaluation { reply, mut writes } = evaluate(replica, object, request, now_ms)?;
+    replica.make_mergeable(database, request, &mut writes);
     let (write, changes) = match &writes[..] {
         [] => return Some(Err(unchanged(vec![reply]))),
         [write @ Write::Change(_, changes)] => (write, changes),

@@ -61,10 +61,16 @@ impl Paged {
     }
 
     /// Runs an edit through the index. Returns `None` if it needs the whole collection.
-    pub(super) fn edit(&mut self, replica: &Replica, work: &Work, now_ms: u64) -> Option<Result<Outcome, NotStored>> {
+    pub(super) fn edit(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        work: &Work,
+        now_ms: u64,
+    ) -> Option<Result<Outcome, NotStored>> {
         // An edit that stops halfway leaves its index inconsistent.
         let mut indexed = Some(&self.indexed).filter(|indexed| !indexed.is_over(now_ms))?.clone();
-        let changes = replica.edit_index(&mut indexed, work, self.may_plan && self.edits.is_some(), now_ms);
+        let changes = replica.edit_index((key, &mut indexed), work, self.may_plan && self.edits.is_some(), now_ms);
         let IndexChanges { replies, mut deltas, planned, entry, .. } = match changes {
             Ok(changes) if !indexed.has_failed() => changes,
             Err(Stop::ClockSpent) => return Some(Err(Failure::ClockSpent.into())),

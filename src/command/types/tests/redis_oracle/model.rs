@@ -129,6 +129,7 @@ impl Model {
                 };
                 members.push(Member { name, value });
             }
+            Change::CountTo(_) => unreachable!("only replicas make this change"),
             Change::PushHead(value) => members.insert(0, Member { name: self.position(), value }),
             Change::PushTail(value) => members.push(Member { name: self.position(), value }),
             Change::Insert { after, before, value } => {

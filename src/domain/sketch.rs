@@ -4,7 +4,6 @@
 //! estimate. The layout is `HYLL`, the encoding, eight bytes for the cached estimate, and the registers. The registers
 //! are run-length encoded while that takes less than 3,000 bytes, and otherwise take six bits each.
 
-use crate::resp::reply::Reply;
 use crate::util::murmur::murmur;
 use bytes::Bytes;
 
@@ -23,6 +22,18 @@ const RUN_LENGTH_MAX: usize = 4;
 const ALPHA: f64 = 0.721_347_520_444_481_7;
 /// Longer runs of zeros take two bytes.
 const SHORT_ZEROS_MAX: usize = 64;
+
+/// The longest valid sketch, in which each register is a run of two bytes.
+pub const BYTES_MAX: usize = HEADER_BYTES + 2 * REGISTERS;
+
+/// Why a string is not a sketch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Invalid {
+    /// It lacks a sketch's header or length.
+    OtherString,
+    /// Its runs do not cover exactly all registers.
+    Corrupted,
+}
 
 /// A run of adjacent registers with the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,16 +106,13 @@ impl Run {
 
 impl Sketch {
     /// Decodes a value written by `PFADD` in Dynamis or in Redis.
-    pub fn read(bytes: &[u8]) -> Result<Sketch, Reply> {
-        let other = || Reply::error("WRONGTYPE Key is not a valid HyperLogLog string value.");
-        let (header, registers) = bytes.split_at_checked(HEADER_BYTES).ok_or_else(other)?;
+    pub fn read(bytes: &[u8]) -> Result<Sketch, Invalid> {
+        let (header, registers) = bytes.split_at_checked(HEADER_BYTES).ok_or(Invalid::OtherString)?;
         let encoding = match header[4] {
-            _ if !header.starts_with(b"HYLL") => return Err(other()),
+            _ if !header.starts_with(b"HYLL") => return Err(Invalid::OtherString),
             0 if bytes.len() == DENSE_BYTES => Encoding::Dense(Packed(registers.to_vec())),
-            1 => Encoding::Sparse(
-                runs(registers).ok_or_else(|| Reply::error("INVALIDOBJ Corrupted HLL object detected"))?,
-            ),
-            _ => return Err(other()),
+            1 => Encoding::Sparse(runs(registers).ok_or(Invalid::Corrupted)?),
+            _ => return Err(Invalid::OtherString),
         };
         let mut estimate = [0; 8];
         estimate.copy_from_slice(&header[8..]);
@@ -154,6 +162,19 @@ impl Sketch {
             self.raise(place, *value);
         }
         self.invalidate_estimate();
+    }
+
+    /// Adds everything that was added to another sketch.
+    pub fn unite(&mut self, other: &Sketch) {
+        if other.is_dense() {
+            self.make_dense();
+        }
+        let (mut own, mut higher) = (Registers::default(), Registers::default());
+        own.join(self);
+        higher.join(other);
+        // Raising a sparse register takes a linear search, and concurrent versions differ in only a few.
+        higher.0.iter_mut().zip(own.0).filter(|(value, own)| **value <= *own).for_each(|(value, _)| *value = 0);
+        self.raise_all(&higher);
     }
 
     fn invalidate_estimate(&mut self) {
@@ -354,12 +375,12 @@ mod tests {
             change(&mut bytes);
             Sketch::read(&bytes).unwrap_err()
         };
-        let other = Reply::error("WRONGTYPE Key is not a valid HyperLogLog string value.");
+        let other = Invalid::OtherString;
         assert_eq!(with(|bytes| bytes[0] = b'h'), other);
         assert_eq!(with(|bytes| bytes[4] = 2), other);
         assert_eq!(with(|bytes| bytes[4] = 0), other);
         assert_eq!(with(|bytes| bytes.truncate(15)), other);
-        let corrupt = Reply::error("INVALIDOBJ Corrupted HLL object detected");
+        let corrupt = Invalid::Corrupted;
         assert_eq!(with(|bytes| bytes.extend(b"hello")), corrupt);
         assert_eq!(with(|bytes| bytes.truncate(17)), corrupt);
     }

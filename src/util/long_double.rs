@@ -77,7 +77,7 @@ impl From<f64> for LongDouble {
 
 /// Parses unsigned, lowercase decimal or hexadecimal text into any float format. Returns `None` for invalid text,
 /// overflow and underflow.
-pub(in crate::command) fn digits<F: Float>(text: &str) -> Option<F> {
+pub(crate) fn digits<F: Float>(text: &str) -> Option<F> {
     let hexadecimal = text.strip_prefix("0x");
     let bare = hexadecimal.unwrap_or(text);
     let (mantissa, exponent) = match bare.split_once(if hexadecimal.is_some() { 'p' } else { 'e' }) {
