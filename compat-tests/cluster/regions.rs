@@ -2,6 +2,7 @@
 
 mod layouts;
 mod local;
+mod merging;
 
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS, free_port};
 use crate::harness::regions::{NAMES, World};
