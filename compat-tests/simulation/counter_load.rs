@@ -49,6 +49,8 @@ pub struct Rules {
     pub is_plain: bool,
     /// Whether to leave out `APPEND`, whose concurrent results do not merge.
     pub must_merge: bool,
+    /// Whether a stream takes the place of the string.
+    pub has_stream: bool,
 }
 
 /// A group of clients that share one order.
@@ -84,8 +86,12 @@ impl Load {
         run.wait(15_000, |_| self.running.get() == 0).map(drop)
     }
 
+    fn commands(&self, key: usize) -> (&'static str, &'static str) {
+        if self.rules.has_stream && key == 1 { ("XADD #stream 0-* field x", "XLEN #stream") } else { COUNTERS[key] }
+    }
+
     fn uses(&self, key: usize) -> bool {
-        !(self.rules.must_merge && COUNTERS[key].0.starts_with("APPEND"))
+        !(self.rules.must_merge && self.commands(key).0.starts_with("APPEND"))
     }
 
     async fn run_client(self: Rc<Self>, node: usize, mut random: StdRng) {
@@ -96,7 +102,7 @@ impl Load {
             if !self.uses(key) {
                 continue;
             }
-            let pipeline = self.draw(if writes { COUNTERS[key].0 } else { COUNTERS[key].1 }, &mut random);
+            let pipeline = self.draw(if writes { self.commands(key).0 } else { self.commands(key).1 }, &mut random);
             let (before, sent) = (self.counters.borrow()[key].highest, Instant::now());
             let asked = async {
                 let mut open = match connection.take() {
@@ -151,7 +157,7 @@ fn count(reply: &Value) -> Option<i64> {
     match reply {
         Value::Integer(count) => Some(*count),
         Value::Nil => Some(0),
-        Value::Bulk(_) => reply.text().parse().ok(),
+        Value::Bulk(_) => reply.text().trim_start_matches("0-").parse().ok(),
         Value::Array(replies) => count(replies.last()?),
         _ => None,
     }
@@ -161,8 +167,8 @@ fn count(reply: &Value) -> Option<i64> {
 /// and share their keys.
 pub fn verify(run: &mut Run, loads: &[Rc<Load>], node: usize) -> Result<(), String> {
     let mut violations: Vec<String> = loads.iter().flat_map(|load| load.violations.take()).collect();
-    for (key, (_, read)) in COUNTERS.iter().enumerate().filter(|(key, _)| loads[0].uses(*key)) {
-        let read = read.replace('#', &loads[0].rules.tag);
+    for key in (0..COUNTERS.len()).filter(|key| loads[0].uses(*key)) {
+        let read = loads[0].commands(key).1.replace('#', &loads[0].rules.tag);
         let last = count(&run.ask(node, &read.split(' ').collect::<Vec<_>>())?).unwrap_or(-1);
         let (mut written, mut highest, mut in_doubt) = (0, 1, 0);
         for counters in loads.iter().map(|load| load.counters.borrow()) {

@@ -69,7 +69,7 @@ fn rings(version: usize) -> (&'static [u16], &'static [u16]) {
 
 fn quorums(version: usize, needs_both_rings: bool) -> impl Iterator<Item = Set> {
     let (read, other) = rings(version);
-    let homes = Homes { read: read.into(), other: if needs_both_rings { other.into() } else { Default::default() } };
+    let homes = Homes::new(read.into(), if needs_both_rings { other.into() } else { Default::default() });
     (0..16).filter(move |set| homes.has_majority(|node| contains(*set, node)))
 }
 

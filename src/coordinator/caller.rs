@@ -21,6 +21,8 @@ pub struct CallerState {
     pub acks: AckLog,
     /// Keeps the connection's reads out of shared batches while they find large or locked values.
     pub(super) shared_reads: Backoff,
+    /// Whether the script of an aborted `EXEC` has tried to write a stream. The next attempt then declares that.
+    pub(super) has_found_stream: AtomicBool,
     transaction: Mutex<Option<Arc<Open>>>,
     /// Lets plain commands avoid locking `transaction`.
     has_transaction: AtomicBool,

@@ -11,7 +11,7 @@ mod executor;
 mod rivals;
 mod routing_table;
 
-use super::request::placement::{has_learners, homes, policy, unrelated_outages};
+use super::request::placement::{has_learners, homes, policy, unrelated_outages, voter_count};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
@@ -259,7 +259,7 @@ impl FirstHomes {
 
     /// Whether a node may be running the plain writes of the keys that have these home nodes, in either ring.
     pub(super) fn may_be_first(self: &Arc<Self>, view: &View, homes: &Homes, node: u16) -> bool {
-        [&homes.read, &homes.other].into_iter().filter(|ring| ring.contains(&node)).any(|ring| {
+        homes.rings().filter(|ring| ring.contains(&node)).any(|ring| {
             let region = |at: u16| &view.nodes[usize::from(at)].region;
             let is_per_region = may_be_regional(view, ring.len());
             let rivals = ring.iter().filter(|at| !is_per_region || region(**at) == region(node));
@@ -285,7 +285,7 @@ impl FirstHomes {
             let (view, state) = (self.membership.glance(), self.state.lock());
             let is_one_way = |node: &u16| state.leases.is_one_way(view.nodes[usize::from(*node)].tag);
             keys.into_iter().all(|key| {
-                let n = view.policies[usize::from(key.database())].n;
+                let n = voter_count(&view, key.database());
                 homes(&view, key, n).filter(is_one_way).count() >= majority(n.into())
             })
         }

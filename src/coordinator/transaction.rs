@@ -19,6 +19,7 @@
 
 pub mod mode;
 mod options;
+pub(super) mod scope;
 pub mod locks;
 pub mod footprint;
 mod own_groups;
@@ -26,6 +27,7 @@ pub mod participant;
 pub(super) mod calls;
 mod voting;
 mod distribution;
+mod learners;
 mod releases;
 mod recovery;
 mod spreading;
@@ -42,6 +44,7 @@ use super::interest::writes::TransactionWrites;
 use super::ledger::record;
 use super::peers::RETRY_PAUSE;
 use super::pubsub::held::Held;
+use super::request::placement::voter_count;
 use super::request::waits::Times;
 use super::{Caller, Coordinator};
 use crate::domain::key::{StorageKey, Token};
@@ -199,6 +202,9 @@ fn publish_remaining(held: Option<Arc<Held>>, caller: &CallerState) {
 impl Drop for Transaction {
     fn drop(&mut self) {
         self.caller.set_transaction(None);
+        if self.open.kind == TransactionKind::CommandsWithScript && self.open.has_found_stream() {
+            self.caller.has_found_stream.store(true, Relaxed);
+        }
         // The transaction may have written in place.
         drop(TransactionWrites::take(&self.coordinator.interests, &self.open, &self.caller));
         // A script's thread may outlive the transaction, and must not keep its locks.
@@ -222,6 +228,8 @@ impl Coordinator {
         mut options: TransactionOptions,
     ) -> Result<Option<Transaction>, Failure> {
         let kind = options.kind;
+        options.writes_stream |=
+            kind == TransactionKind::CommandsWithScript && caller.has_found_stream.swap(false, Relaxed);
         options.keys.retain(StorageKey::is_storable);
         let named = options.keys.len();
         if named > MANY_KEYS {
@@ -267,9 +275,10 @@ impl Coordinator {
         Some(turn.group().id())
     }
 
-    /// The policy of a stored database under a connection's R and W.
+    /// The policy of a stored database's transactions under a connection's R and W. Its N is the number of voters.
     pub fn session_policy(&self, database: u8, (r, w): (Option<u8>, Option<u8>)) -> Policy {
-        let policy = self.glance().policies[usize::from(database)];
+        let view = self.glance();
+        let policy = Policy { n: voter_count(&view, database), ..view.policies[usize::from(database)] };
         Policy { r: r.unwrap_or(policy.r).min(policy.n), w: w.unwrap_or(policy.w).min(policy.n), ..policy }
     }
 
@@ -350,6 +359,7 @@ impl Coordinator {
             kind,
             quorums: operations.first().map_or((None, None), |first| (first.r, first.w)),
             writes: operations.iter().any(|operation| !operation.kind.is_read()),
+            writes_stream: operations.iter().any(|operation| operation.kind.writes_stream()),
             may_repeat: false,
             sharing: if is_plain { Sharing::Freely } else { Sharing::SameKeys },
             first_attempt: None,

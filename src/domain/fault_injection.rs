@@ -154,6 +154,12 @@ pub enum Mutation {
     ChangesOnLoneCopy,
     /// A transaction writes under the actor of a node.
     TransactionUnderOwnActor,
+    /// The transactions of all regions write a key of a local database under one actor.
+    RegionsShareActor,
+    /// A region with two home nodes asks its distant voter even if both respond.
+    SparesAlwaysAsked,
+    /// Each region orders its own writes to a stream.
+    StreamsStayLocal,
     /// Keys are unlocked before their writes are sent.
     UnlocksBeforeApply,
     /// A home node that has missed a write unlocks its key at once.

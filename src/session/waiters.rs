@@ -20,9 +20,11 @@ use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::runtime::env::spawn;
 use crate::runtime::ticks;
 use bytes::Bytes;
+use futures_util::future::{Either, select};
 use lines::{Line, Lines};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -158,7 +160,11 @@ impl Waiters {
     async fn listen(self: Arc<Self>, coordinator: Arc<Coordinator>, key: StorageKey) {
         let changed = Arc::new(Notify::new());
         let interest = coordinator.interests.register(key.clone(), changed.clone());
-        interest.registered().await;
+        // The reports of this region must not wait until the other regions have confirmed the registration.
+        let mut registered = pin!(interest.registered());
+        while let Either::Right(_) = select(&mut registered, pin!(changed.notified())).await {
+            self.wake(&key, |_| true);
+        }
         loop {
             self.wake(&key, |_| true);
             changed.notified().await;

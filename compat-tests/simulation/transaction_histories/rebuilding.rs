@@ -57,7 +57,12 @@ fn an_old_lock_request_arrives(neighbor_restarts: bool) -> Result<(), String> {
     let tag = |node: usize| script.node(node).expect("the node is running").view().own().tag;
     let now_ms = script.node(executor).expect("the node is running").now_ms();
     let id = GroupId { timestamp: Hlc::from_ms(now_ms), executor: tag(executor) };
-    let header = GroupHeader { id, acceptors: [rebuilt, neighbor, third].map(tag).into(), needs_fsync: false };
+    let header = GroupHeader {
+        id,
+        acceptors: [rebuilt, neighbor, third].map(tag).into(),
+        needs_fsync: false,
+        includes_first_region: false,
+    };
 
     rebuild(&mut script, rebuilt)?;
     if neighbor_restarts {

@@ -119,7 +119,8 @@ impl Supervisor<'_> {
         let mut keys = self.declared_keys();
         keys.extend(self.predicted_keys());
         let sharing = sharing_for(&keys);
-        let Ok((transaction, open)) = self.begin(keys, TransactionKind::OptimisticScripts, sharing, None).await else {
+        let Ok((transaction, open)) = self.begin(keys, TransactionKind::OptimisticScripts, sharing, None, false).await
+        else {
             return Vec::new();
         };
         let Ok(replies) = self.run_once(&open, SHORT).await else {
@@ -138,7 +139,7 @@ impl Supervisor<'_> {
     /// of the commit.
     pub async fn run_without_waiting(self) -> Option<(Vec<Reply>, Option<usize>)> {
         let (transaction, open) =
-            poll_once(self.begin(self.declared_keys(), TransactionKind::Script, Sharing::Never, None))?.ok()?;
+            poll_once(self.begin(self.declared_keys(), TransactionKind::Script, Sharing::Never, None, false))?.ok()?;
         let replies = self.run_inline(&open, SHORT).await?;
         Some(match transaction.commit().await.await {
             Ok(replicas) => (replies, replicas),
@@ -220,6 +221,7 @@ impl Supervisor<'_> {
         kind: TransactionKind,
         sharing: Sharing,
         first_attempt: Option<Instant>,
+        writes_stream: bool,
     ) -> Result<(Transaction, Arc<Open>), Reply> {
         let Session { caller, r, w, .. } = self.session;
         let options = TransactionOptions {
@@ -227,6 +229,7 @@ impl Supervisor<'_> {
             kind,
             quorums: (*r, *w),
             writes: true,
+            writes_stream,
             may_repeat: kind == TransactionKind::OptimisticScripts,
             sharing,
             first_attempt,
@@ -244,12 +247,13 @@ impl Supervisor<'_> {
             false => (TransactionKind::OptimisticScripts, self.predicted_keys()),
         };
         let (mut sharing, mut growth, mut failures, mut contended) = (Sharing::Freely, Growth::Gradual, 0, None);
-        let first_attempt = Instant::now();
+        let (first_attempt, mut writes_stream) = (Instant::now(), false);
         let mut deadline = first_attempt + coordinator.lock_wait_max();
         loop {
             let locked = [&keys[..], &predicted[..]].concat();
             let allowed = sharing.min(sharing_for(&locked));
-            let (transaction, open) = match self.begin(locked, kind, allowed, Some(first_attempt)).await {
+            let (transaction, open) = match self.begin(locked, kind, allowed, Some(first_attempt), writes_stream).await
+            {
                 // The script may not need the key that is unavailable. If this node has declined a forwarded script,
                 // its origin runs it instead.
                 Err(_) if !predicted.is_empty() && !self.session.caller.has_declined() => {
@@ -300,6 +304,7 @@ impl Supervisor<'_> {
             };
             keys.extend(open.discovered());
             match failed {
+                _ if open.has_found_stream() && !writes_stream => writes_stream = true,
                 None => deadline += started.elapsed(),
                 Some(_) if is_optimistic => {
                     deadline += started.elapsed();

@@ -24,7 +24,7 @@ pub(super) fn rivals<'a>(view: &'a View, operation: &Operation, holds_locks: boo
             && policy.tolerates_a_failure()
             && !has_learners(view, key, policy)
             && other.policies[database] == view.policies[database]
-            && Homes { read: homes(view, key, policy.n).collect(), other: others.into() }
+            && Homes::new(homes(view, key, policy.n).collect(), others.into())
                 .has_majority(|node| !view.nodes[usize::from(node)].standing().is_lost())
     };
     let changes_regions = view.configuration.other.as_ref()?.regions != view.configuration.ring.regions;

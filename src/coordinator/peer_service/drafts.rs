@@ -4,16 +4,18 @@
 //! response. A locked key is refused, because the transaction may be waiting for this draft at the first home.
 
 use crate::coordinator::Coordinator;
+use crate::coordinator::transaction::scope::Scope;
 use crate::domain::causality::{Dot, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
+use crate::domain::object::request::{TRANSACTIONS, transaction_epoch};
 use crate::domain::object::summary::Summary;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::data::{Refusal, Request, Response, responses_body};
 use crate::dynamo::message::failover::Reoffer;
 use crate::dynamo::message::transaction::{self, NewState, Record, Source};
-use crate::dynamo::quorum::draft::{Vote, is_superseded, may_accept};
+use crate::dynamo::quorum::draft::{TRACEABLE_VOTERS_MAX, Vote, is_superseded, may_accept};
 use crate::membership::view::View;
 use crate::peer::listener::Responder;
 use crate::replica::serve::{Serving, Terms};
@@ -158,14 +160,16 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
         return Vote::Refused;
     };
     if mark.is_some_and(|mark| own.seen.covers(&mark)) {
-        let is_logged = participant.merge_writes(Vec::new(), sync).await == transaction::Response::Done;
+        let is_logged =
+            participant.merge_writes(Scope::at(from), Vec::new(), sync).await == transaction::Response::Done;
         return if is_logged { Vote::Accepted } else { Vote::Unknown };
     }
-    if is_traceable && own.digest != base.digest && is_superseded(&own, &base, write.gc_watermark) {
+    let (ordered, deciding) = ordered_parts(&coordinator.view(), (&write.key, from), &own);
+    if is_traceable && own.digest != base.digest && is_superseded(&deciding, &base, write.gc_watermark) {
         return Vote::Superseded;
     }
     let timestamp = mark.map_or(write.gc_watermark, |mark| mark.hlc);
-    if !may_accept(&ordered_part(&coordinator.view(), (&write.key, from), &own), &base, write.gc_watermark)
+    if !may_accept(&ordered, &base, write.gc_watermark)
         || coordinator.locks.drafts.would_hide([write.key.token()].into_iter(), timestamp)
         || mark.is_some_and(|mark| mark.hlc <= coordinator.replica.gc_watermark())
         || !coordinator.replica.is_writable()
@@ -184,23 +188,32 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
     if cutoff_ms <= coordinator.now_ms() || participant.ledger.admit(&records, None).is_err() {
         return Vote::Refused;
     }
-    let is_stored = participant.merge_writes(vec![write], sync).await == transaction::Response::Done;
+    let is_stored = participant.merge_writes(Scope::at(from), vec![write], sync).await == transaction::Response::Done;
     participant.ledger.end_draft(&records, is_stored.then_some(true));
     if is_stored { Vote::Accepted } else { Vote::Unknown }
 }
 
-/// The part of a copy that a draft of the node `from` must have seen. In a regional database, the writes of other regions
-/// are concurrent with the draft, and merge with it.
-fn ordered_part(view: &View, (key, from): (&StorageKey, NodeTag), copy: &Summary) -> Summary {
-    if !view.is_regional(view.policies[usize::from(key.database())]) {
-        return copy.clone();
+/// The part of a copy that a draft of the node `from` must have seen, and the part that can have superseded that draft.
+/// The writes of other regions are concurrent with the draft, and merge with it.
+fn ordered_parts(view: &View, (key, from): (&StorageKey, NodeTag), copy: &Summary) -> (Summary, Summary) {
+    let policy = view.policies[usize::from(key.database())];
+    if !view.is_regional(policy) {
+        return (copy.clone(), copy.clone());
     }
     let region = |node: NodeTag| view.index_of_tag(node).map(|at| &view.nodes[at].region);
-    let mut part = Summary { digest: copy.digest, ..Summary::default() };
+    let [global, own] = [None, Scope::at(from).writing_region(view, key)].map(|region| transaction_epoch(key, region));
+    let (mut ordered, mut deciding) = (Summary { digest: copy.digest, ..Summary::default() }, Summary::default());
     for &(actor, hlc) in copy.seen.entries() {
-        if region(actor.node).is_none_or(|writer| Some(writer) == region(from)) {
-            part.seen.add(Dot { hlc, actor });
+        let is_ordered = match actor.node {
+            TRANSACTIONS => [global, own].contains(&actor.actor_epoch),
+            node => region(node).is_none_or(|writer| Some(writer) == region(from)),
+        };
+        if is_ordered {
+            ordered.seen.add(Dot { hlc, actor });
+        }
+        if is_ordered && (actor.actor_epoch != global || policy.n <= TRACEABLE_VOTERS_MAX) {
+            deciding.seen.add(Dot { hlc, actor });
         }
     }
-    part
+    (ordered, deciding)
 }

@@ -4,10 +4,10 @@
 //! whether the write will turn up later. That route is therefore left to weak quorums, regional databases and network
 //! partitions.
 
-use super::placement::{has_learners, homes, policy};
+use super::placement::{homes, policy, voter_count};
 use super::plan::MajorityFacts;
-use crate::coordinator::transaction::calls::homes_of;
 use crate::coordinator::transaction::mode::TransactionKind;
+use crate::coordinator::transaction::scope::homes_of;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Contact;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 /// Gathers the facts from which the [plan](super::plan) decides whether a write runs as a transaction.
 pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operation, policy: Policy) -> MajorityFacts {
-    let (key, is_regional) = (&operation.key, has_learners(view, &operation.key, policy));
+    let (key, is_regional) = (&operation.key, policy.n < voter_count(view, operation.key.database()));
     let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.contact(view, node) == Contact::Skipped;
     MajorityFacts {
         is_required: coordinator.needs_majority(operation, policy),

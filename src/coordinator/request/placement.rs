@@ -7,7 +7,7 @@
 //! A node that was declared dead keeps its place until the change ends. Meanwhile, the next ring's home nodes still act
 //! as its fallback nodes, and R and W are capped at the nodes that remain.
 //!
-//! In a regional database, each region runs the ordinary protocol among its *voters*: the R + W − 1 nearest home nodes.
+//! In a regional or local database, each region runs the ordinary protocol among its *voters*: the R + W − 1 nearest home nodes.
 //! With two copies per region, these are both local nodes and one distant node, which is needed only if a local one
 //! fails. The other home nodes are *learners*. An operation's [`policy`] has the number of voters as its N, and the
 //! functions that take such an `n` count only the voters as home nodes.
@@ -17,17 +17,21 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{Partition, StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::domain::ring::Ring;
+use crate::domain::ring_config::MemberList;
 use crate::dynamo::ledger::Absent;
 use crate::dynamo::message::operation::{MAJORITY_OF_HOMES, Operation};
 use crate::dynamo::quorum::latency::rank;
 use crate::dynamo::quorum::{Candidate, Candidates, put};
 use crate::dynamo::standing::Standing;
-use crate::dynamo::transaction::homes::{Nodes, majority};
+use crate::dynamo::transaction::homes::{Nodes, majority, voters};
 use crate::membership::view::View;
 use smallvec::SmallVec;
 
 /// The maximum number of fallback nodes for one request. More would be needed only if all of these failed during it.
 const FALLBACKS_MAX: usize = 8;
+
+/// The number of voters of each region in a local database.
+pub const VOTERS: u8 = 3;
 
 /// Whether an operation may be forwarded to another coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,14 +66,28 @@ pub fn has_learners(view: &View, key: &StorageKey, policy: Policy) -> bool {
     policy.n < view.policies[usize::from(key.database())].n
 }
 
-/// The `count` voters among some home nodes. A region that has none of these nodes shares the voters of the first one.
-fn voters(view: &View, homes: &[u16], count: u8) -> Nodes {
-    let region = |node: &u16| &view.nodes[usize::from(*node)].region;
-    let near = homes.iter().find(|node| !view.is_distant(**node)).or(homes.first()).map(region);
-    let mut voters = Nodes::from_slice(homes);
-    voters.sort_by_key(|node| Some(region(node)) != near);
-    voters.truncate(count.into());
-    voters
+/// Whether each region runs its own transactions on a database, in the ring that serves reads.
+#[inline]
+pub fn is_local(view: &View, database: u8) -> bool {
+    is_local_in(&view.configuration.ring, &view.policies, database)
+}
+
+/// Like [`is_local`], for the ring with this list and these policies.
+#[inline]
+pub fn is_local_in(list: &MemberList, policies: &[Policy], database: u8) -> bool {
+    let database = usize::from(database);
+    list.quorums[database].is_local() && policies[database].within_region().is_some()
+}
+
+/// The number of home nodes that vote on a key's transactions, in the ring that serves reads.
+#[inline]
+pub fn voter_count(view: &View, database: u8) -> u8 {
+    if is_local(view, database) { VOTERS } else { view.policies[usize::from(database)].n }
+}
+
+/// The `count` voters of this node's region among some home nodes.
+fn own_voters(view: &View, homes: &[u16], count: u8) -> Nodes {
+    voters(homes, count, Some(view.me as u16), |node| &view.nodes[usize::from(node)].region)
 }
 
 /// A policy with the R that a read asks for.
@@ -151,9 +169,15 @@ pub fn other_homes(view: &View, partition: Partition, database: u8) -> Option<&[
 /// The key's `n` home nodes in the ring that serves reads.
 #[inline]
 pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> {
-    let (partition, copies) = (view.ring.partitions().of(key.token()), view.policies[usize::from(key.database())].n);
+    homes_at(view, (key.token(), key.database()), n)
+}
+
+/// Like [`homes`], for a key's token and database.
+#[inline]
+pub fn homes_at(view: &View, (token, database): (Token, u8), n: u8) -> impl Iterator<Item = u16> {
+    let (partition, copies) = (view.ring.partitions().of(token), view.policies[usize::from(database)].n);
     let all = view.ring.homes(partition, copies.into());
-    let voters = (n < copies).then(|| voters(view, all, n));
+    let voters = (n < copies).then(|| own_voters(view, all, n));
     (0..all.len().min(n.into())).map(move |at| voters.as_deref().unwrap_or(all)[at])
 }
 
@@ -163,7 +187,7 @@ pub fn has_lost_majority(view: &View, key: &StorageKey, n: u8) -> bool {
     homes(view, key, n).filter(|node| !view.nodes[usize::from(*node)].standing().is_lost()).count() < majority(n.into())
 }
 
-/// The lost nodes that store none of these keys. Each key is given as its token and its database.
+/// The lost nodes that vote on none of these keys. Each key is given as its token and its database.
 pub fn unrelated_outages(view: &View, keys: impl IntoIterator<Item = (Token, u8)>) -> Absent {
     let lost = view.nodes.iter().filter(|node| !node.is_dead && node.standing().is_lost());
     let (mut absent, mut keys) = (Absent::from_iter(lost.map(|node| node.tag)), keys.into_iter());
@@ -171,9 +195,9 @@ pub fn unrelated_outages(view: &View, keys: impl IntoIterator<Item = (Token, u8)
         && let Some((token, database)) = keys.next()
     {
         let partition = view.ring.partitions().of(token);
-        let homes = view.ring.homes(partition, view.policies[usize::from(database)].n.into());
-        for home in homes.iter().chain(other_homes(view, partition, database).unwrap_or_default()) {
-            absent.retain(|tag| *tag != view.nodes[usize::from(*home)].tag);
+        let voters = homes_at(view, (token, database), voter_count(view, database));
+        for home in voters.chain(other_homes(view, partition, database).unwrap_or_default().iter().copied()) {
+            absent.retain(|tag| *tag != view.nodes[usize::from(home)].tag);
         }
     }
     absent
@@ -254,7 +278,7 @@ pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8,
 fn localize(view: &View, (partition, database): (Partition, u8), n: u8, candidates: &mut Candidates) {
     let voters_in = |ring: &Ring, policy: Policy, count: u8| {
         let homes = ring.homes(partition, policy.n.into());
-        let voters = voters(view, homes, count);
+        let voters = own_voters(view, homes, count);
         let left = voters.iter().filter(|node| !view.nodes[usize::from(**node)].standing().is_lost()).count();
         // As in a partition, other nodes then stand in. Learners have the data, which fallback nodes lack.
         if left < usize::from(policy.r.max(policy.w)) { Nodes::from_slice(homes) } else { voters }

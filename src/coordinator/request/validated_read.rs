@@ -3,12 +3,13 @@
 //! This is a *double collect*. The keys are read, and then their versions are read again. If none has changed, all the
 //! values were current at the moment between the two rounds. Only after a conflict are the keys locked and read again.
 
-use super::placement::global_policy;
+use super::placement::{global_policy, voter_count};
 use super::waits::Times;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
+use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::{Failure, LocalOptions, Operation, OperationKind, Outcome};
 use foldhash::HashSet;
 use std::sync::Arc;
@@ -26,8 +27,9 @@ pub async fn run(
 
     let (view, mut checked, mut probes) = (coordinator.view(), Vec::new(), Vec::new());
     for (at, read) in &reads {
+        let policy = Policy { n: voter_count(&view, read.key.database()), ..global_policy(&view, read) };
         if read.local.joint.is_some()
-            && global_policy(&view, read).quorums_overlap()
+            && policy.quorums_overlap()
             && let Some(version) = version(&read.key, &outcomes[*at])
         {
             checked.push((*at, read, version));

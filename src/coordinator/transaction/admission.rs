@@ -8,8 +8,8 @@
 //! - In a cluster, a batch that only reads waits only for [fenced](crate::dynamo::transaction) locks.
 //! - On a single node, a batch with a command on several keys has those keys to itself.
 
-use super::calls::homes_of;
 use super::locks::{Lock, Pass};
+use super::scope::homes_of;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};

@@ -1,11 +1,9 @@
 //! Sends the requests of transactions to several nodes at once, this node included, and collects their responses.
 
 use super::participant::Participant;
-use crate::coordinator::request::placement::{has_full_link, homes, other_homes};
-use crate::domain::key::StorageKey;
+use crate::coordinator::request::placement::has_full_link;
 use crate::dynamo::message::transaction::{Request, Response, decode};
 use crate::dynamo::standing::Standing;
-use crate::dynamo::transaction::homes::Homes;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::peer::link::CallError;
@@ -22,13 +20,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// Receives the response to a request.
 pub type Respond = Box<dyn FnOnce(Response) + Send>;
-
-/// The home nodes of a key.
-pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
-    let other = other_homes(view, view.ring.partitions().of(key.token()), key.database());
-    let n = view.policies[usize::from(key.database())].n;
-    Homes { read: homes(view, key, n).collect(), other: other.unwrap_or_default().into() }
-}
 
 /// The body of a frame with a request or response. A large one is sent in chunks, and does not delay other frames.
 /// Small ones overtake large values, but keep their order among themselves.

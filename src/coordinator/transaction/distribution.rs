@@ -2,9 +2,10 @@
 
 use super::calls::Calls;
 use super::participant::Participant;
+use super::scope::has_local_database;
 use super::voting::{Proposal, Reply, time_to_process};
 use crate::domain::causality::NodeTag;
-use crate::dynamo::message::transaction::{GroupHeader, Request, Response, size_of_writes};
+use crate::dynamo::message::transaction::{GroupHeader, Request, Response, Write, size_of_writes};
 use crate::dynamo::transaction::homes::Nodes;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
@@ -19,8 +20,8 @@ pub(super) struct Distribution<'a> {
     calls: Calls<'a>,
     /// The home nodes that have not acknowledged their writes.
     missing: Nodes,
-    /// Whether a node had not accepted the writes, and had to be sent them.
-    pub has_lacked_vote: bool,
+    /// The nodes that had not accepted the writes, and had to be sent them.
+    pub without_vote: Nodes,
 }
 
 impl<'a> Distribution<'a> {
@@ -34,7 +35,7 @@ impl<'a> Distribution<'a> {
             .extended(PROGRESS_MAX);
         let homes = proposal.placement.shares.iter().filter(|(_, share)| !share.is_empty());
         let missing = homes.map(|(node, _)| *node).collect();
-        Distribution { participant, view, group, proposal, calls, missing, has_lacked_vote: false }
+        Distribution { participant, view, group, proposal, calls, missing, without_vote: Nodes::new() }
     }
 
     /// Sends every home node its writes.
@@ -42,7 +43,7 @@ impl<'a> Distribution<'a> {
         let proposal = self.proposal;
         let has_all = |node: &u16| proposal.placement.share(*node).len() == proposal.writes.len();
         let (complete, partial): (Nodes, Nodes) = self.missing.iter().copied().partition(has_all);
-        self.calls.send_to_all(&complete, &Request::Apply(proposal.writes.to_vec(), self.needs_fsync()));
+        self.calls.send_to_all(&complete, &self.request(proposal.writes.to_vec()));
         partial.into_iter().for_each(|node| self.send_writes_to(node));
     }
 
@@ -51,8 +52,15 @@ impl<'a> Distribution<'a> {
         self.group.needs_fsync || (self.proposal.reply == Reply::Never && self.proposal.writes.len() > 1)
     }
 
+    fn request(&self, writes: Vec<Write>) -> Request {
+        match has_local_database(self.view) {
+            true => Request::ApplyFor(self.group.clone(), writes, self.needs_fsync()),
+            false => Request::Apply(writes, self.needs_fsync()),
+        }
+    }
+
     fn send_writes_to(&mut self, node: u16) {
-        self.calls.send(node, Request::Apply(self.proposal.writes_of(node), self.needs_fsync()));
+        self.calls.send(node, self.request(self.proposal.writes_of(node)));
     }
 
     /// Tells the nodes to apply the writes that they have accepted from the executor, and optionally to unlock the
@@ -61,7 +69,7 @@ impl<'a> Distribution<'a> {
         let (view, proposal) = (self.view, self.proposal);
         for (at, node) in (0..).zip(&view.nodes) {
             let (share, is_acceptor) = (proposal.placement.share(at), self.group.acceptors.contains(&node.tag));
-            if share.is_empty() && !(unlocks && is_acceptor) {
+            if share.is_empty() && !(unlocks && is_acceptor && !proposal.spares.contains(&at)) {
                 continue;
             }
             // A witness has voted only on its own writes.
@@ -78,7 +86,7 @@ impl<'a> Distribution<'a> {
             match response {
                 Response::Done => self.missing.retain(|node| *node != from),
                 Response::NoVote => {
-                    self.has_lacked_vote = true;
+                    self.without_vote.push(from);
                     self.send_writes_to(from);
                 }
                 _ => {}

@@ -1,6 +1,7 @@
 //! Runs operations in a [`Workspace`], for this node's transactions or for an executor that is not a home node of their
 //! keys.
 
+use super::scope::Scope;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::placement::policy;
@@ -37,6 +38,11 @@ impl Coordinator {
             let view = self.glance();
             let ctx = Ctx { coordinator: self, view: &view, read_budget, takes_packed: false, is_shared: false };
             for operation in &operations[outcomes.len()..] {
+                let region =
+                    workspace.executor().and_then(|node| Scope::at(node).writing_region(&view, &operation.key));
+                if region.is_some() && self.may_pin(workspace, operation) {
+                    workspace.pin(&self.replica, &operation.key, policy(&view, operation).conflict);
+                }
                 let outcome = if operation.kind.is_read() {
                     self.stats.gets.add(1);
                     read(&ctx, workspace, operation, now_ms)
@@ -44,7 +50,7 @@ impl Coordinator {
                     Outcome::Failed(Failure::TransactionTooLarge)
                 } else {
                     self.stats.puts.add(1);
-                    workspace.write(&self.replica, operation, policy(&view, operation), now_ms)
+                    workspace.write(&self.replica, operation, (policy(&view, operation), region), now_ms)
                 };
                 if matches!(outcome, Outcome::Failed(Failure::ClockSpent)) && lease < LEASES_MAX {
                     break;
@@ -56,6 +62,15 @@ impl Coordinator {
             }
         }
         outcomes
+    }
+
+    /// Whether a key can be pinned without making its transaction too large, or decoding all of a large collection.
+    fn may_pin(&self, workspace: &Workspace, operation: &Operation) -> bool {
+        let read_bytes = match operation.kind {
+            OperationKind::GetMetadata => self.replica.paged_bytes(&operation.key),
+            _ => self.bytes_visited(operation),
+        };
+        !offload::is_large(0, read_bytes) && (workspace.size().memory as u64) < self.memory.request_bytes_max() / 8
     }
 
     /// The size of the data that an operation is known to process.

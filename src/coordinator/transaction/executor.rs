@@ -72,6 +72,7 @@ pub struct Executor {
 struct Member {
     keys: Vec<StorageKey>,
     writes: bool,
+    writes_stream: bool,
     may_repeat: bool,
     /// The start of the transaction's first attempt, by which the queue is ordered.
     arrived: Instant,
@@ -95,12 +96,19 @@ impl Executor {
         options: &TransactionOptions,
         sharing: Sharing,
     ) -> Result<GroupTurn, NotLocked> {
-        let TransactionOptions { writes, may_repeat, first_attempt, .. } = *options;
+        let TransactionOptions { writes, writes_stream, may_repeat, first_attempt, .. } = *options;
         let keys = options.keys.clone();
         let (turn, mut taken) = oneshot::channel();
         let wait = self.participant.peers.queue_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
-        let member = Member { keys, writes, may_repeat, arrived: first_attempt.unwrap_or_else(Instant::now), turn };
+        let member = Member {
+            keys,
+            writes,
+            writes_stream,
+            may_repeat,
+            arrived: first_attempt.unwrap_or_else(Instant::now),
+            turn,
+        };
         self.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member });
         if !self.is_scheduled.swap(true, SeqCst) {
             let executor = self.clone();
@@ -225,7 +233,12 @@ impl Executor {
         };
         if count == members.len() && members[0].sharing > Sharing::Never && !group.is_locked_only_here() {
             let fill = |members: &mut Members| {
-                let is_locked = |member: &Member| member.keys.iter().all(|key| group.covers(key));
+                let is_locked = |member: &Member| {
+                    member
+                        .keys
+                        .iter()
+                        .all(|key| group.covers(key) && (!member.writes_stream || group.orders_stream(key)))
+                };
                 members.extend(self.queue.lock().fill(MEMBERS_MAX.saturating_sub(members.len()), is_locked));
             };
             fill(members);
@@ -250,9 +263,11 @@ impl Executor {
         // Asking all nodes at once is futile if this node already has a queue, and too costly to repeat for many keys.
         let must_wait = offload::is_large(keys.len(), 0) || self.participant.would_queue(keys);
         let in_order = Locking::InOrder(QUEUED_MAX + 30 * self.participant.peers.round_trip());
+        let writes_stream = members.iter().any(|waiting| waiting.member.writes_stream);
         for locking in [Locking::Try, in_order].into_iter().skip(usize::from(must_wait)) {
-            let mut group =
-                RunningGroup::start(&self.participant).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
+            let mut group = RunningGroup::start(&self.participant, writes_stream)
+                .await
+                .map_err(|failure| NotLocked::TooFew(failure, false))?;
             for Waiting { member, .. } in members.iter().filter(|waiting| waiting.member.writes) {
                 group.expect_writes(&member.keys);
             }

@@ -1,10 +1,10 @@
 //! Starts a transaction in a cluster: chooses its [mode](super::mode), and waits for its turn in a group.
 
-use super::calls::homes_of;
 use super::executor::turn::GroupTurn;
 use super::mode::{Facts, Mode, TransactionKind, mode};
 use super::open::State;
 use super::options::TransactionOptions;
+use super::scope::Scope;
 use crate::coordinator::Coordinator;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::peers::RETRY_PAUSE;
@@ -76,12 +76,16 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
         sharing = Sharing::Never;
     }
     let view = coordinator.view();
+    let scope = Scope::new(&view, options.writes_stream);
+    if scope.includes_first_region {
+        sharing = sharing.min(Sharing::SameKeys);
+    }
     let policy = |database: u8| coordinator.session_policy(database, quorums);
     let is_lost = |node: u16| view.nodes[usize::from(node)].standing().is_lost();
     let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
     let (mut no_majority, mut databases, mut can_lock) = (None, SmallVec::<[u8; 2]>::new(), true);
     for key in keys {
-        let homes = homes_of(&view, key);
+        let homes = scope.homes(&view, key);
         let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
         // A write that can use fallback nodes does not wait for silent nodes to be marked as unreachable.
         let skips_lost = kind == TransactionKind::PlainWrites && needs_no_majority(&view, policy(key.database()));
@@ -90,7 +94,7 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
             can_lock &= homes.has_majority(is_up);
             no_majority = Some(too_few(homes.count(is_up), needed));
         }
-        if !homes.read.contains(&(view.me as u16)) {
+        if !homes.is_read(view.me as u16) {
             // This node has no copy of the key, so each step of the transaction takes a round trip, for which the rest
             // of its group would wait. A script can speculate after such a step only if no other transaction has run in
             // its group.
@@ -116,7 +120,7 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
             may_be_cut_off: no_majority.is_some()
                 && !has_lost_data
                 && policies().any(|policy| policy.uses_majorities() || view.is_regional(policy))
-                && keys.iter().all(|key| homes_of(&view, key).has_majority(|node| !is_lost(node))),
+                && keys.iter().all(|key| scope.homes(&view, key).has_majority(|node| !is_lost(node))),
             no_majority,
             can_lock,
         };

@@ -21,16 +21,15 @@ use crate::coordinator::ledger::Ticket;
 use crate::coordinator::pubsub::Received;
 use crate::coordinator::pubsub::held::HeldMessage;
 use crate::coordinator::write_gate::CommitGuard;
-use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::interest::Changes;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::publish::Published;
+use crate::dynamo::transaction::receipt::Written;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
 use foldhash::HashSet;
-use smallvec::SmallVec;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -80,6 +79,8 @@ pub struct Open {
     is_speculating: AtomicBool,
     /// Whether a speculating script has read stale data, and has to be rolled back.
     has_stale_reads: AtomicBool,
+    /// Whether it was aborted because it writes a stream, and its group lacks the first region's voters.
+    has_found_stream: AtomicBool,
     /// The earliest deadline of an undeclared key after `now_ms`, or `u64::MAX`.
     undeclared_deadline_ms: AtomicU64,
     /// The undeclared keys that the transaction has asked for.
@@ -91,7 +92,7 @@ pub(super) enum State {
     /// The transaction runs on a single node.
     Alone(Alone),
     /// The transaction runs in a cluster. This holds the home nodes and the W of the keys that it has written.
-    Member(GroupTurn, Vec<(SmallVec<[NodeTag; 3]>, u8)>),
+    Member(GroupTurn, Vec<Written>),
     Ended,
 }
 
@@ -138,6 +139,7 @@ impl Open {
             is_counting: AtomicBool::new(false),
             is_speculating: AtomicBool::new(false),
             has_stale_reads: AtomicBool::new(false),
+            has_found_stream: AtomicBool::new(false),
             undeclared_deadline_ms: AtomicU64::new(u64::MAX),
             discovered: Default::default(),
         }
@@ -151,6 +153,11 @@ impl Open {
     /// Whether the transaction has left its workspace.
     pub fn is_in_place(&self) -> bool {
         self.is_in_place.load(Relaxed)
+    }
+
+    /// Whether the next attempt has to [declare](super::TransactionOptions::writes_stream) a write to a stream.
+    pub fn has_found_stream(&self) -> bool {
+        self.has_found_stream.load(Relaxed)
     }
 
     /// Whether the running script has to stop, because it can no longer commit.

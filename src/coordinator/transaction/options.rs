@@ -17,6 +17,8 @@ pub struct TransactionOptions {
     pub quorums: (Option<u8>, Option<u8>),
     /// Whether the transaction may write, and so needs W home nodes if that is more than a majority.
     pub writes: bool,
+    /// Whether it is known to write a stream, which in a local database needs the first region.
+    pub writes_stream: bool,
     /// Whether the caller runs the transaction again if it aborts. It may then be committed in one round.
     pub may_repeat: bool,
     /// Which other transactions may join the same group.

@@ -134,8 +134,12 @@ impl Participant {
 
     /// The drafts of a group that is still running. If there are none yet, they start with the transaction `member`.
     pub(super) fn hosted_drafts(&self, id: GroupId, member: u16) -> Option<Arc<HostedDrafts>> {
-        let new =
-            || Hosted { workspace: Some(Workspace::for_group(&self.replica)), next_step: 0, member, _memory: None };
+        let new = || Hosted {
+            workspace: Some(Workspace::for_group(&self.replica, id.executor)),
+            next_step: 0,
+            member,
+            _memory: None,
+        };
         let mut state = self.state.lock();
         let entry = state.groups.get_mut(&id).filter(|entry| !entry.has_ended())?;
         Some(entry.held.drafts.get_or_insert_with(|| Arc::new(new().into())).clone())

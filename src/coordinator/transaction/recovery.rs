@@ -8,10 +8,11 @@
 //! - A failed recovery is repeated until the group has ended. A node does not interfere if another node is already
 //!   recovering the group.
 
-use super::calls::homes_of;
 use super::distribution::Distribution;
 use super::footprint::LOCK_BYTES;
+use super::learners::Learners;
 use super::participant::{Entry, Participant};
+use super::scope::Scope;
 use super::voting::{Proposal, Reply, time_to_process};
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -61,8 +62,8 @@ impl Unresolved {
         Unresolved(nodes.filter(|node| !node.is_reachable() && !node.is_dead).map(|node| node.tag).collect())
     }
 
-    fn of_keys<'a>(view: &View, keys: impl Iterator<Item = &'a StorageKey>) -> Unresolved {
-        Unresolved::of(view, keys.map(|key| homes_of(view, key)))
+    fn of_keys<'a>(view: &View, group: &GroupHeader, keys: impl Iterator<Item = &'a StorageKey>) -> Unresolved {
+        Unresolved::of(view, keys.map(|key| Scope::of(group).homes(view, key)))
     }
 }
 
@@ -173,8 +174,8 @@ impl Participant {
         }
         if let Some(Some(keys)) = keys_if_ended() {
             let keys = keys.concat();
-            if !self.catch_up_with_majority(&view, &keys).await {
-                return Err(Unresolved::of_keys(&view, keys.iter()));
+            if !self.catch_up_with_majority(&view, Scope::of(group), &keys).await {
+                return Err(Unresolved::of_keys(&view, group, keys.iter()));
             }
             self.close_group(&mut self.state.lock(), group.id);
         }
@@ -187,17 +188,19 @@ impl Participant {
         let is_committed = match self.decide(&view, group).await {
             Tally::Failed(_) => {
                 let read = group.acceptors.iter().filter_map(|node| Some(view.index_of_tag(*node)? as u16)).collect();
-                return Err(Unresolved::of(&view, [Homes { read, other: Nodes::new() }].into_iter()));
+                return Err(Unresolved::of(&view, [Homes::new(read, Nodes::new())].into_iter()));
             }
             Tally::Ended(is_committed) => is_committed,
             Tally::Agreed(decision) => {
                 if let Decision::Commit(writes) = &decision {
                     let writes = self.surviving_writes(&view, group, writes).await;
-                    let proposal = Proposal::new(&view, writes.clone(), Reply::Never);
+                    let proposal = Proposal::new(&view, Scope::of(group), writes.clone(), Reply::Never);
                     let mut distribution = Distribution::new(self, &view, group, &proposal);
                     distribution.send_writes();
+                    // Any node counts as having missed a recovered group, so the learners' responses do not matter.
+                    drop(Learners::send(self, &view, group, &proposal));
                     if let (_, false) = distribution.finish(0).await {
-                        return Err(Unresolved::of_keys(&view, writes.iter().map(|write| &write.key)));
+                        return Err(Unresolved::of_keys(&view, group, writes.iter().map(|write| &write.key)));
                     }
                     writes.iter().for_each(|write| self.replica.report_late_copy(&write.key));
                 }
@@ -227,7 +230,9 @@ impl Participant {
             tally = match self.poll(view, group, ballot, None).await {
                 tally if is_broken(Mutation::RecoverySkipsAccept) => tally,
                 Tally::Agreed(Decision::Commit(writes)) => {
-                    self.propose(view, group, ballot, &Proposal::new(view, writes, Reply::Never)).await.0
+                    self.propose(view, group, ballot, &Proposal::new(view, Scope::of(group), writes, Reply::Never))
+                        .await
+                        .0
                 }
                 Tally::Agreed(Decision::Abort) => self.poll(view, group, ballot, Some(Decision::Abort)).await,
                 tally => tally,

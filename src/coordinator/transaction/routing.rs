@@ -6,20 +6,19 @@
 //! because majority locks isolate a transaction on any node. A home node that is already running transactions therefore
 //! does not forward those whose keys are not locked.
 
-use super::calls::homes_of;
 use super::executor::Executor;
 use super::participant::Participant;
+use super::scope::homes_of;
 use crate::coordinator::forwards::{Effects, Forwarded, Forwards};
 use crate::coordinator::ledger::Ticket;
-use crate::coordinator::request::placement::unrelated_outages;
+use crate::coordinator::request::placement::{homes_at, is_local, unrelated_outages, voter_count};
 use crate::coordinator::stats::CoordinatorStats;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
-use crate::domain::policy::Policy;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::transaction::{RequestId, encode};
 use crate::dynamo::transaction::detours::Detours;
-use crate::dynamo::transaction::homes::majority;
+use crate::dynamo::transaction::homes::{Nodes, majority};
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_INTERVAL;
 use crate::peer::link::Link;
@@ -29,7 +28,6 @@ use crate::runtime::offload;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use smallvec::SmallVec;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
@@ -38,8 +36,14 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-fn homes(view: &View, key: Token, policy: Policy) -> &[u16] {
-    view.ring.homes(view.ring.partitions().of(key), usize::from(policy.n))
+/// The voters of a key.
+fn homes(view: &View, key: Token, database: u8) -> Nodes {
+    homes_at(view, (key, database), voter_count(view, database)).collect()
+}
+
+/// Whether a node would run this node's transactions among the same voters.
+fn may_execute(view: &View, node: u16, database: u8) -> bool {
+    !(is_local(view, database) && view.is_distant(node))
 }
 
 /// Whether a majority of these home nodes is in the region of `node`.
@@ -97,12 +101,12 @@ impl Routing {
     }
 
     /// Whether this node reaches enough home nodes to commit writes to these keys.
-    pub fn can_execute(&self, keys: &[Token], policy: Policy) -> bool {
+    pub fn can_execute(&self, keys: &[Token], database: u8, w: u8) -> bool {
         let view = self.participant.peers.glance();
         keys.iter().all(|key| {
-            let homes = homes(&view, *key, policy);
+            let homes = homes(&view, *key, database);
             let reachable = homes.iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
-            reachable.count() >= majority(homes.len()).max(policy.w.into())
+            reachable.count() >= majority(homes.len()).max(w.into())
         })
     }
 
@@ -113,62 +117,68 @@ impl Routing {
     }
 
     /// The link to the executor for these keys, or `None` if the transaction runs on this node.
-    pub async fn choose_executor(&self, keys: &[Token], policy: Policy) -> Option<Arc<Link>> {
+    pub async fn choose_executor(&self, keys: &[Token], database: u8, w: u8) -> Option<Arc<Link>> {
         let (lowest, view) = (*keys.iter().min()?, self.participant.peers.view());
-        if self.is_disabled.load(Relaxed) || !self.can_execute(keys, policy) {
+        if self.is_disabled.load(Relaxed) || !self.can_execute(keys, database, w) {
             return None;
         }
         let detour = self.origin.get().and_then(|origin| self.detours.lock().executor(keys, origin.elapsed()));
         let detour = detour.and_then(|executor| view.index_of_tag(executor)).map(|at| at as u16);
-        if detour.is_none() && self.is_cheaper_here(&view, keys, policy) {
+        if detour.is_none() && self.is_cheaper_here(&view, keys, database) {
             return None;
         }
-        let mut candidates = SmallVec::<[u16; 8]>::from_slice(homes(&view, lowest, policy));
+        let mut candidates = homes(&view, lowest, database);
         if keys.len() > 1 {
             // Each command on a large key of which the executor has no copy would cost a round trip. However, every
             // round crosses the regions if the executor has no majority in its own.
             candidates.sort_by_key(|node| {
-                let stores_all = keys.iter().all(|key| homes(&view, *key, policy).contains(node));
-                (view.has_regions() && !has_majority_in_region(&view, homes(&view, lowest, policy), *node), !stores_all)
+                let stores_all = keys.iter().all(|key| homes(&view, *key, database).contains(node));
+                (
+                    view.has_regions() && !has_majority_in_region(&view, &homes(&view, lowest, database), *node),
+                    !stores_all,
+                )
             });
         }
         candidates.insert_many(0, detour);
+        candidates.retain(|node| may_execute(&view, *node, database));
         let executor = self
             .participant
             .first_homes
             .executor(&view, &candidates, self.participant.peers.request_timeout() / 2)
             .await?;
         if executor == view.me {
-            self.detect_collisions(keys, policy);
+            self.detect_collisions(keys, database);
         }
         view.nodes[executor].link.clone()
     }
 
     /// Whether this node is running other transactions, stores all the keys, and sees no lock on them. Forwarding would
     /// then avoid no collision, and would scatter transactions that can share a group over several smaller ones.
-    fn is_cheaper_here(&self, view: &View, keys: &[Token], policy: Policy) -> bool {
+    fn is_cheaper_here(&self, view: &View, keys: &[Token], database: u8) -> bool {
         let is_free =
-            |key| homes(view, key, policy).contains(&(view.me as u16)) && !self.participant.locks.is_locked(key);
+            |key| homes(view, key, database).contains(&(view.me as u16)) && !self.participant.locks.is_locked(key);
         self.executor.is_busy() && self.participant.replica.is_writable() && keys.iter().copied().all(is_free)
     }
 
     /// Checks whether other executors hold keys of a transaction that is about to run here, and announces a detour
     /// for each key on which that keeps happening.
-    pub fn detect_collisions(&self, keys: &[Token], policy: Policy) {
+    pub fn detect_collisions(&self, keys: &[Token], database: u8) {
         for key in keys.iter().copied().filter(|key| self.participant.locks.is_locked(*key)) {
             let view = self.participant.peers.glance();
             let me = view.own().tag;
             let Some(holder) = self.participant.holder(key, Some(me)) else { continue };
-            if !self.detours.lock().collided(key, holder, self.now()) {
+            let is_rival = view.index_of_tag(holder.executor).is_none_or(|at| may_execute(&view, at as u16, database));
+            if !is_rival || !self.detours.lock().collided(key, holder, self.now()) {
                 continue;
             }
             // A node without a copy would pay a round trip for each command on a large collection.
             let has_copy =
-                homes(&view, key, policy).iter().any(|at| view.nodes[usize::from(*at)].tag == holder.executor);
+                homes(&view, key, database).iter().any(|at| view.nodes[usize::from(*at)].tag == holder.executor);
             let executor = if has_copy { me.min(holder.executor) } else { me };
             self.add_detour(key, executor);
             let body = [vec![DATA, RequestKind::Detour as u8], encode(&(key.0, executor))].concat();
-            for link in view.nodes.iter().filter_map(|node| node.link.as_ref()) {
+            let nodes = (0..).zip(&view.nodes).filter(|(at, _)| may_execute(&view, *at, database));
+            for link in nodes.filter_map(|(_, node)| node.link.as_ref()) {
                 link.tell(body.clone());
             }
         }

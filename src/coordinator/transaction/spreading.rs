@@ -1,7 +1,8 @@
 //! Completes the replication of writes whose coordinator has failed after another node had stored them.
 
-use super::calls::{Calls, homes_of};
+use super::calls::Calls;
 use super::participant::Participant;
+use super::scope::homes_of;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Request, Response, Source};

@@ -1,7 +1,8 @@
 //! Runs the phases of a group's [vote](crate::dynamo::transaction::votes), for its executor or for a recovery.
 
-use super::calls::{Calls, homes_of};
+use super::calls::Calls;
 use super::participant::Participant;
+use super::scope::Scope;
 use crate::coordinator::ledger::SharedLedger;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::change::Ballot;
@@ -12,6 +13,7 @@ use crate::dynamo::transaction::votes::{Poll, Tally, is_unchallenged};
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::offload;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,23 +40,34 @@ pub(super) enum Reply {
 pub(super) struct Proposal {
     pub writes: Arc<[Write]>,
     pub placement: Placement,
+    /// For each learner, the positions of its writes.
+    pub learners: BTreeMap<u16, Vec<u32>>,
+    /// The nodes that are not asked even if they are acceptors.
+    pub spares: Nodes,
     pub reply: Reply,
     /// The forwarded requests that take effect with the writes.
     pub records: Arc<[Record]>,
 }
 
 impl Proposal {
-    pub fn new(view: &View, writes: Arc<[Write]>, reply: Reply) -> Proposal {
-        let mut placement = Placement::default();
+    pub fn new(view: &View, scope: Scope, writes: Arc<[Write]>, reply: Reply) -> Proposal {
+        let (mut placement, mut learners) = (Placement::default(), BTreeMap::<u16, Vec<u32>>::new());
         for (at, write) in writes.iter().enumerate() {
-            placement.add(at, homes_of(view, &write.key));
+            let homes = scope.homes(view, &write.key);
+            homes.learners.iter().for_each(|node| learners.entry(*node).or_default().push(at as u32));
+            placement.add(at, homes);
         }
-        Proposal { writes, placement, reply, records: Arc::default() }
+        Proposal { writes, placement, learners, spares: Nodes::new(), reply, records: Arc::default() }
     }
 
     /// The writes that one node stores.
     pub fn writes_of(&self, node: u16) -> Vec<Write> {
-        self.placement.share(node).iter().map(|at| self.writes[*at as usize].clone()).collect()
+        self.writes_at(self.placement.share(node))
+    }
+
+    /// The writes at some positions.
+    pub fn writes_at(&self, positions: &[u32]) -> Vec<Write> {
+        positions.iter().map(|at| self.writes[*at as usize].clone()).collect()
     }
 }
 
@@ -115,7 +128,7 @@ impl Participant {
         let request = Request::Vote(group.clone(), ballot, decision.clone());
         // After a power failure, a single acceptor may be left with a commit on which later ones build.
         let hears_all = decision.is_none() && self.is_unsure();
-        let mut phase = self.ask_acceptors(view, group, (ballot, decision), request).await;
+        let mut phase = self.ask_acceptors(view, group, (ballot, decision), request, &[]).await;
         let mut tally = phase.result().await;
         while hears_all
             && let Tally::Agreed(_) = tally
@@ -130,7 +143,7 @@ impl Participant {
     pub(super) async fn is_unchallenged(self: &Arc<Self>, view: &View, group: &GroupHeader) -> bool {
         let (request, mut missing) =
             (Request::Vote(group.clone(), Ballot::default(), None), majority(group.acceptors.len()));
-        let mut calls = self.ask_acceptors(view, group, (Ballot::default(), None), request).await.calls;
+        let mut calls = self.ask_acceptors(view, group, (Ballot::default(), None), request, &[]).await.calls;
         while missing > 0
             && let Some((_, response)) = calls.next().await
         {
@@ -158,7 +171,7 @@ impl Participant {
             true => request(writes),
             false => Request::ProposeRecorded(group.clone(), writes, proposal.reply == Reply::WhenDecided, records),
         };
-        let mut phase = self.ask_acceptors(view, group, (ballot, decision), vote).await;
+        let mut phase = self.ask_acceptors(view, group, (ballot, decision), vote, &proposal.spares).await;
         for witness in proposal.placement.shares.keys() {
             if !phase.acceptors.contains(witness) {
                 phase.calls.send(*witness, request(proposal.writes_of(*witness).into()));
@@ -188,6 +201,7 @@ impl Participant {
         group: &GroupHeader,
         (ballot, decision): (Ballot, Option<Decision>),
         request: Request,
+        spares: &[u16],
     ) -> Phase<'a> {
         let bytes = decision.as_ref().map_or(0, Decision::bytes);
         offload::begin_if(offload::is_large(0, bytes)).await;
@@ -211,6 +225,7 @@ impl Participant {
             }
         }
         let (me, mut asked) = (view.me as u16, phase.acceptors.clone());
+        asked.retain(|node| !spares.contains(node));
         if let Request::ProposeRecorded(group, writes, replies_early, _) = &request
             && asked.contains(&me)
         {

@@ -12,8 +12,11 @@ const TRANSACTION_EPOCH: u64 = 1 << 63;
 /// The epoch of the actor that all cluster transactions on a key share. Sharing is safe because they run one after
 /// another. If a transaction used a node's own actor, that node's next plain write could cover the transaction's write
 /// before it is applied, and the transaction's write would be dropped.
-pub fn transaction_epoch(key: &StorageKey) -> Hlc {
-    Hlc(xxhash_rust::xxh3::xxh3_64(key.as_bytes()) | TRANSACTION_EPOCH)
+///
+/// In a local database, only the transactions of one `region` run one after another, so each region has its own actor.
+pub fn transaction_epoch(key: &StorageKey, region: Option<&str>) -> Hlc {
+    let hash = xxhash_rust::xxh3::xxh3_64;
+    Hlc((hash(key.as_bytes()) ^ region.map_or(0, |name| hash(name.as_bytes()))) | TRANSACTION_EPOCH)
 }
 
 /// The actor under which a node writes a record that has this epoch.

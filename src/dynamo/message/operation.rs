@@ -330,6 +330,15 @@ impl OperationKind {
         }
     }
 
+    /// Whether the operation runs a command that changes a stream. Only the names of those commands start with an X.
+    pub fn writes_stream(&self) -> bool {
+        let OperationKind::Edit(edit) = self else { return false };
+        let Work::Run(requests) = &edit.work else { return false };
+        requests
+            .iter()
+            .any(|request| request.arguments.first().is_some_and(|name| matches!(name[..], [b'x' | b'X', ..])))
+    }
+
     /// The operation's commands, if it is a [`Work::Update`].
     pub fn updates(&self) -> Option<&[update::Request]> {
         let OperationKind::Edit(edit) = self else { return None };

@@ -36,7 +36,7 @@ impl GroupId {
 }
 
 /// The information that any node needs in order to recover a group.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct GroupHeader {
     /// The group's identifier.
     pub id: GroupId,
@@ -44,6 +44,25 @@ pub struct GroupHeader {
     pub acceptors: Arc<[NodeTag]>,
     /// Whether its locks, votes and writes are fsynced before they are acknowledged.
     pub needs_fsync: bool,
+    /// Whether the first region votes on its keys in local databases, in addition to the executor's region.
+    pub includes_first_region: bool,
+}
+
+/// The two flags share the byte in which release 0.5 expects `needs_fsync`.
+impl Serialize for GroupHeader {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let flags = u8::from(self.needs_fsync) | u8::from(self.includes_first_region) << 1;
+        (&self.id, &self.acceptors, flags).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for GroupHeader {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<GroupHeader, D::Error> {
+        let (id, acceptors, flags @ 0..4u8) = <(GroupId, Arc<[NodeTag]>, u8)>::deserialize(deserializer)? else {
+            return Err(serde::de::Error::custom("a group has unknown flags"));
+        };
+        Ok(GroupHeader { id, acceptors, needs_fsync: flags & 1 != 0, includes_first_region: flags & 2 != 0 })
+    }
 }
 
 /// A group's write to one key.
@@ -251,6 +270,8 @@ pub enum Request {
     Expand(Write),
     /// Like a [`Request::Lock`] that may wait, but without an fsync. The group asks for the lock again before it runs.
     Reserve(GroupHeader, Vec<StorageKey>),
+    /// Like [`Request::Apply`], for a node that may have to catch up with the voters of another region.
+    ApplyFor(GroupHeader, Vec<Write>, bool),
 }
 
 /// A proposal that a node accepts only if it can lock the keys, and has the copies that the group has read.

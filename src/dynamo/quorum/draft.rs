@@ -15,6 +15,10 @@ use crate::domain::object::summary::Summary;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
+/// With more voters than this, a transaction can find a majority without a draft's node and one of its voters, and so
+/// cannot [supersede](is_superseded) the draft.
+pub const TRACEABLE_VOTERS_MAX: u8 = 4;
+
 /// What a home node has done with a draft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Vote {

@@ -244,7 +244,7 @@ impl LockRound {
         let positions = self.placement.share(from);
         for (at, summary) in positions.iter().zip(copies.summaries) {
             let locked = &mut self.wanted[*at as usize];
-            let is_read = locked.homes.read.contains(&from);
+            let is_read = locked.homes.is_read(from);
             self.has_lost_data |= is_read && summary.is_none();
             let known = locked.grants.first().and_then(|(_, copy)| copy.as_ref());
             let copy = summary.filter(|_| is_read).map(|summary| share(summary, known));

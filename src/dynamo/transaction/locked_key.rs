@@ -64,8 +64,11 @@ impl LockedKey {
     /// Whether a majority in each ring has granted the lock, and a majority of the copies may be read.
     pub fn is_granted(&self) -> bool {
         let has_granted = |node| self.grants.iter().any(|(other, _)| *other == node);
-        let readable = self.homes.count(|node| self.copy_at(node).is_some());
-        (self.homes.has_majority(has_granted) && readable >= majority(self.homes.read.len()))
-            || (readable > 0 && is_broken(Mutation::LocksAtOneHome))
+        let readable = |homes: &Homes| homes.count(|node| self.copy_at(node).is_some());
+        let can_read = |homes: &Homes| readable(homes) >= majority(homes.read.len());
+        (self.homes.has_majority(has_granted)
+            && can_read(&self.homes)
+            && self.homes.own_region.as_deref().is_none_or(can_read))
+            || (is_broken(Mutation::LocksAtOneHome) && readable(&self.homes) > 0)
     }
 }

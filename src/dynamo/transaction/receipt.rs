@@ -6,6 +6,7 @@
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::dynamo::message::transaction::GroupId;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -23,16 +24,54 @@ pub struct Receipt {
     pub last: Hlc,
     /// The home nodes of all written keys.
     pub homes: Vec<NodeTag>,
-    /// The lowest N among those keys.
-    pub copies: usize,
+    /// The lowest numbers among those keys.
+    copies: Copies,
+}
+
+/// How many home nodes a key has, and how many of them vote. Release 0.5 has no learners, and sends only the first number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "u16", into = "u16")]
+struct Copies {
+    all: u8,
+    voters: u8,
+}
+
+impl From<u16> for Copies {
+    fn from(encoded: u16) -> Copies {
+        let [all, learners] = encoded.to_le_bytes();
+        Copies { all, voters: all.saturating_sub(learners) }
+    }
+}
+
+impl From<Copies> for u16 {
+    fn from(Copies { all, voters }: Copies) -> u16 {
+        u16::from_le_bytes([all, all - voters])
+    }
+}
+
+impl Copies {
+    fn lowest(self, other: Copies) -> Copies {
+        Copies { all: self.all.min(other.all), voters: self.voters.min(other.voters) }
+    }
+}
+
+/// Where a transaction has written some keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Written {
+    /// Their home nodes, starting with the voters.
+    pub homes: SmallVec<[NodeTag; 3]>,
+    /// The number of voters.
+    pub voters: u8,
+    /// The number of home nodes that have to acknowledge the writes.
+    pub w: u8,
 }
 
 impl Receipt {
-    /// The receipt for one transaction of a group, given the home nodes of its writes. Returns `None` if it has no
-    /// writes.
-    pub fn new<'a>(id: GroupId, written: impl Iterator<Item = &'a [NodeTag]> + Clone) -> Option<Receipt> {
-        let copies = written.clone().map(<[NodeTag]>::len).min()?;
-        let mut homes: Vec<NodeTag> = written.flatten().copied().collect();
+    /// The receipt for one transaction of a group. Returns `None` if it has no writes.
+    pub fn new(id: GroupId, written: &[Written]) -> Option<Receipt> {
+        let copies = written.iter().map(|keys| Copies { all: keys.homes.len() as u8, voters: keys.voters });
+        let copies = copies.reduce(Copies::lowest)?;
+        let mut homes: Vec<NodeTag> = written.iter().flat_map(|keys| &keys.homes).copied().collect();
         homes.sort_unstable();
         homes.dedup();
         Some(Receipt { executor: id.executor, first: id.timestamp, last: id.timestamp, homes, copies })
@@ -41,7 +80,7 @@ impl Receipt {
     /// Adds another receipt of the same executor.
     pub fn merge(&mut self, other: &Receipt) {
         (self.first, self.last) = (self.first.min(other.first), self.last.max(other.last));
-        self.copies = self.copies.min(other.copies);
+        self.copies = self.copies.lowest(other.copies);
         for home in &other.homes {
             if !self.homes.contains(home) {
                 self.homes.push(*home);
@@ -50,15 +89,15 @@ impl Receipt {
     }
 
     /// The number of replicas besides the first that had logged each write before the reply. With the first replica,
-    /// they form a majority.
+    /// they form a majority of the voters.
     pub fn replicas_at_reply(&self) -> usize {
-        self.copies / 2
+        usize::from(self.copies.voters / 2)
     }
 
     /// The number of replicas besides the first that have each write, if only these nodes have missed any.
     pub fn replicas_without(&self, missed: &[NodeTag]) -> usize {
         let missing = missed.iter().filter(|node| self.homes.contains(node)).count();
-        self.copies.saturating_sub(missing + 1).max(self.replicas_at_reply())
+        usize::from(self.copies.all).saturating_sub(missing + 1).max(self.replicas_at_reply())
     }
 }
 

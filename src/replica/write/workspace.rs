@@ -7,7 +7,7 @@
 
 use super::draft::Draft;
 pub use super::draft::size::Size;
-use crate::domain::causality::Hlc;
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::request::transaction_epoch;
@@ -34,6 +34,8 @@ pub struct Workspace {
     needs_fsync: bool,
     /// The GC watermark from before any key was read.
     gc_watermark: Hlc,
+    /// In a cluster, the node that runs the group.
+    executor: Option<NodeTag>,
     /// In a cluster, undoes the current transaction of the group.
     undo: Option<UndoLog>,
     /// Undoes the writes since the current transaction's latest savepoint.
@@ -55,6 +57,8 @@ struct Slot {
     draft: Draft,
     /// The stored state of a small collection, if the home nodes are to receive only its changes.
     base: Option<Arc<Object<Held>>>,
+    /// Whether reads use the draft even while it is unchanged.
+    is_pinned: bool,
     /// The draft's part of the workspace's size.
     size: Size,
 }
@@ -81,7 +85,7 @@ impl Slot {
         let base = draft.object().filter(|object| {
             is_replicated && borrowed.is_none() && object.has_members() && sizes.contains(&object.encoded_bytes())
         });
-        Ok(Slot { base: base.cloned().map(Arc::new), draft, size: Size::default() })
+        Ok(Slot { base: base.cloned().map(Arc::new), draft, is_pinned: false, size: Size::default() })
     }
 }
 
@@ -95,13 +99,19 @@ impl Workspace {
             savepoint: None,
             needs_fsync: false,
             gc_watermark: replica.gc_watermark().max(Hlc(1)),
+            executor: None,
             undo: None,
         }
     }
 
     /// An empty workspace for a group of cluster transactions.
-    pub fn for_group(replica: &Replica) -> Workspace {
-        Workspace { undo: Some(UndoLog::default()), ..Workspace::new(replica) }
+    pub fn for_group(replica: &Replica, executor: NodeTag) -> Workspace {
+        Workspace { executor: Some(executor), undo: Some(UndoLog::default()), ..Workspace::new(replica) }
+    }
+
+    /// In a cluster, the node that runs the group.
+    pub fn executor(&self) -> Option<NodeTag> {
+        self.executor
     }
 
     /// Ends one transaction of a group, and undoes its writes unless they are kept.
@@ -189,6 +199,19 @@ impl Workspace {
         self.needs_fsync
     }
 
+    /// Makes the reads of a key repeatable, although other regions write it without a lock. If its copy cannot be loaded,
+    /// the next operation on it reports that.
+    pub fn pin(&mut self, replica: &Replica, key: &StorageKey, conflict: Conflict) {
+        if !self.has_draft(key)
+            && !self.is_borrowed(key)
+            && let Ok(slot) = Slot::load(replica, (key, None), conflict, true)
+        {
+            let size = Size { memory: size_of::<Slot>() + slot.draft.size().memory, encoded: 0 };
+            self.size = self.size.plus(size);
+            self.drafts.insert(key.clone(), Slot { is_pinned: true, size, ..slot });
+        }
+    }
+
     /// Answers a read, as [`Draft::read`] does. Returns `None` if it must go to the store.
     pub fn read(
         &mut self,
@@ -197,7 +220,7 @@ impl Workspace {
         bytes_max: u64,
         now_ms: u64,
     ) -> Option<Outcome> {
-        let read = match self.drafts.get_mut(key).filter(|slot| slot.draft.is_changed) {
+        let read = match self.drafts.get_mut(key).filter(|slot| slot.draft.is_changed || slot.is_pinned) {
             Some(slot) => slot.draft.read(replica, (key, kind), bytes_max, now_ms),
             None => decode_borrowed(replica, key, self.borrowed.get(key)?).map(|object| match kind {
                 OperationKind::GetMetadata | OperationKind::Probe => {
@@ -209,8 +232,14 @@ impl Workspace {
         Some(read.unwrap_or_else(Outcome::Failed))
     }
 
-    /// Runs a write on the key's draft, which is loaded first if necessary.
-    pub fn write(&mut self, replica: &Replica, operation: &Operation, policy: Policy, now_ms: u64) -> Outcome {
+    /// Runs a write on the key's draft, which is loaded first if necessary. `region`: as in [`transaction_epoch`].
+    pub fn write(
+        &mut self,
+        replica: &Replica,
+        operation: &Operation,
+        (policy, region): (Policy, Option<&str>),
+        now_ms: u64,
+    ) -> Outcome {
         let Operation { key, kind, .. } = operation;
         let entry = self.drafts.entry(key.clone());
         let (at, is_new) = (entry.index(), matches!(entry, Entry::Vacant(_)));
@@ -228,7 +257,7 @@ impl Workspace {
         }
         let draft = &mut slot.draft;
         if self.undo.is_some() && !is_broken(Mutation::TransactionUnderOwnActor) {
-            draft.set_actor_epoch(transaction_epoch(key));
+            draft.set_actor_epoch(transaction_epoch(key, region));
         }
         self.needs_fsync |= policy.dw > 0;
         let outcome = draft.write(replica, key, kind, now_ms);

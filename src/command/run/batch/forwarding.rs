@@ -50,7 +50,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             && let Some(segment) = self.segment(first)
         {
             let executor = match segment.is_portable() {
-                true => coordinator.routing.choose_executor(&segment.keys, policy).await,
+                true => coordinator.routing.choose_executor(&segment.keys, self.session.stored(), policy.w).await,
                 false => None,
             };
             if executor.is_none() && segment.shape != Shape::Mixed {

@@ -86,6 +86,7 @@ pub fn options(
     let mut keys = if kind.is_none() { session.watches.keys() } else { Vec::new() };
     let is_lone_command = requests.len() == 1 && keys.is_empty();
     let (mut has_script, mut needs_majority, mut writes, mut merges) = (false, false, false, keys.is_empty());
+    let mut writes_stream = false;
     for Request { arguments } in requests {
         let Found::Command(Entry { command, .. }) = table::find(arguments) else { continue };
         if command.name == "select" {
@@ -95,6 +96,7 @@ pub fn options(
         keys.extend(named.map(|key| StorageKey::any(databases.stored(index), key)));
         has_script |= command.runs_script();
         needs_majority |= command.needs_majority();
+        writes_stream |= command.writes_stream();
         writes |= command.is(flag::WRITE);
         merges &= !command.is(flag::WRITE | flag::READONLY) || command.merges(arguments);
     }
@@ -114,6 +116,7 @@ pub fn options(
         kind,
         quorums: (session.r, session.w),
         writes: writes || has_script,
+        writes_stream,
         // A script in an `EXEC` waits long for its undeclared keys.
         may_repeat: may_repeat && !has_script,
         sharing,

@@ -85,13 +85,18 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
     let (header, requests) = message::decode_request(&body)?;
     let Header { shape, keys, databases, database, quorums: (r, w), .. } = header;
     let (coordinator, user) = (&server.coordinator, header.user.and_then(|name| server.users.get(&name)));
-    let policy = coordinator.session_policy(databases.stored(database), (r, w));
+    let stored = databases.stored(database);
+    let policy = coordinator.session_policy(stored, (r, w));
     let agrees = databases == coordinator.databases()
         && header.fingerprint.is_none_or(|hash| hash == message::fingerprint(server, user.as_deref(), requests.iter()));
-    if !agrees || server.is_stopping() || server.is_loading() || !coordinator.routing.can_execute(&keys, policy) {
+    if !agrees
+        || server.is_stopping()
+        || server.is_loading()
+        || !coordinator.routing.can_execute(&keys, stored, policy.w)
+    {
         return None;
     }
-    coordinator.routing.detect_collisions(&keys, policy);
+    coordinator.routing.detect_collisions(&keys, stored);
     session.swap_scope(Scope { databases, database, r, w });
     session.user = user.unwrap_or_else(|| User::anybody(true));
     session.protocol = if header.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };

@@ -11,12 +11,14 @@ mod commit;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::pubsub::held::Held;
 use crate::coordinator::transaction::participant::Participant;
+use crate::coordinator::transaction::scope::Scope;
 use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::dynamo::census::Census;
-use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::operation::{Failure, Operation};
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Record};
+use crate::dynamo::transaction::homes::Homes;
 use crate::dynamo::transaction::locked_key::{LockedKey, LockedKeys, SharedSummary};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -57,6 +59,7 @@ pub struct RunningGroup {
     commit_guard: Option<CommitGuard>,
     /// The group's header. Its list of acceptors is empty until the first key is locked.
     header: GroupHeader,
+    scope: Scope,
     keys: LockedKeys,
     /// When the keys were locked, in Unix milliseconds, if [only this node](one_round) has locked them so far.
     locked_here_ms: Option<u64>,
@@ -108,7 +111,7 @@ pub struct RunningGroup {
 
 impl RunningGroup {
     /// Starts a group that has no keys yet. Fails if the clock lease cannot be renewed.
-    pub async fn start(participant: &Arc<Participant>) -> Result<Box<RunningGroup>, Failure> {
+    pub async fn start(participant: &Arc<Participant>, writes_stream: bool) -> Result<Box<RunningGroup>, Failure> {
         // The epoch must be entered before the view is loaded and the timestamp is taken.
         let (epoch, view, clock) =
             (participant.replica.in_flight.enter(), participant.peers.view(), &participant.replica.clock);
@@ -119,18 +122,25 @@ impl RunningGroup {
         }
         let id = GroupId { timestamp: timestamp.map_err(|_| Failure::ClockSpent)?, executor: view.own().tag };
         participant.own_groups.running.lock().insert(id);
+        let scope = Scope::new(&view, writes_stream);
         Ok(Box::new(RunningGroup {
             participant: participant.clone(),
             view,
             _epoch: epoch,
             commit_guard: None,
-            header: GroupHeader { id, acceptors: Arc::default(), needs_fsync: false },
+            header: GroupHeader {
+                id,
+                acceptors: Arc::default(),
+                needs_fsync: false,
+                includes_first_region: scope.includes_first_region,
+            },
+            scope,
             keys: IndexMap::default(),
             locked_here_ms: None,
             optimistic: IndexMap::default(),
             asked: BTreeSet::new(),
             full: BTreeSet::new(),
-            workspace: Workspace::for_group(&participant.replica),
+            workspace: Workspace::for_group(&participant.replica, id.executor),
             hosts: BTreeMap::new(),
             hosted_bytes: 0,
             slow_lenders: BTreeMap::new(),
@@ -156,6 +166,21 @@ impl RunningGroup {
     /// The group's identifier.
     pub fn id(&self) -> GroupId {
         self.header.id
+    }
+
+    /// The home nodes of a key.
+    pub fn homes(&self, key: &StorageKey) -> Homes {
+        self.scope.homes(&self.view, key)
+    }
+
+    /// See [`Scope::orders_stream`].
+    pub fn orders_stream(&self, key: &StorageKey) -> bool {
+        self.scope.orders_stream(&self.view, key)
+    }
+
+    /// Whether the group has the voters that an operation needs.
+    pub fn orders(&self, operation: &Operation) -> bool {
+        !operation.kind.writes_stream() || self.orders_stream(&operation.key)
     }
 
     /// Whether the current transaction may use a key.

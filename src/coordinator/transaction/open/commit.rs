@@ -5,11 +5,10 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::request::op::lone_failure;
 use crate::coordinator::transaction::executor::group::{Replication, RunningGroup};
 use crate::coordinator::transaction::mode::TransactionKind;
-use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::Record;
 use crate::dynamo::transaction::homes::are_spread;
-use crate::dynamo::transaction::receipt::Receipt;
+use crate::dynamo::transaction::receipt::{Receipt, Written};
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
@@ -137,14 +136,14 @@ impl State {
             let missed = match committed.await.unwrap_or(Err(Failure::InDoubt))? {
                 Replication::Applied(missed) => missed,
                 Replication::Logged(id) => {
-                    if let Some(receipt) = Receipt::new(id, written.iter().map(|(homes, _)| &homes[..])) {
+                    if let Some(receipt) = Receipt::new(id, &written) {
                         note(receipt);
                     }
                     return Ok(None);
                 }
             };
             let mut fewest = None::<usize>;
-            for (homes, needed) in written {
+            for Written { homes, w: needed, .. } in written {
                 let acknowledged = homes.iter().filter(|home| !missed.contains(home)).count() as u8;
                 if acknowledged < needed {
                     return Err(Failure::WriteUnsure { acknowledged, needed });
@@ -157,11 +156,11 @@ impl State {
 }
 
 /// Makes a group fsync if a transaction's writes have different home nodes, and returns their highest W.
-fn prepare_commit(group: &mut RunningGroup, written: &[(impl AsRef<[NodeTag]>, u8)]) -> u8 {
-    if are_spread(written.iter().map(|(homes, _)| homes.as_ref())) {
+fn prepare_commit(group: &mut RunningGroup, written: &[Written]) -> u8 {
+    if are_spread(written.iter().map(|keys| &keys.homes[..keys.voters.into()])) {
         group.require_fsync();
     }
-    written.iter().map(|(_, w)| *w).max().unwrap_or(0)
+    written.iter().map(|keys| keys.w).max().unwrap_or(0)
 }
 
 /// Applies the workspace of a single node in one atomic batch.

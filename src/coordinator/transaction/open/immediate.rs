@@ -34,7 +34,7 @@ impl Open {
         }
         self.check_room(coordinator, state, operations).ok()?;
         if let State::Member(turn, written) = state {
-            note_writes(&turn.group().view, operations, written);
+            note_writes(turn.group(), operations, written);
         }
         let workspace = state.workspace()?;
         let needs_disk = |operation: &Operation| {

@@ -4,21 +4,20 @@ use super::{Alone, MANY_KEYS, Open, State, lock_bytes};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::chunked_write::draft_overhead;
 use crate::coordinator::request::large_write_limiter::written_bytes;
-use crate::coordinator::request::placement::policy;
+use crate::coordinator::request::placement::{global_policy, homes};
 use crate::coordinator::request::read_budget::ReadBudget;
-use crate::coordinator::transaction::calls::homes_of;
 use crate::coordinator::transaction::executor::group::RunningGroup;
 use crate::coordinator::transaction::footprint::Usage;
-use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::transaction::homes::Nodes;
 use crate::dynamo::transaction::lock_round::{Locking, NotLocked};
-use crate::membership::view::View;
+use crate::dynamo::transaction::receipt::Written;
 use crate::replica::write::workspace::Size;
-use smallvec::SmallVec;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
 impl Open {
@@ -126,6 +125,10 @@ impl Open {
                 if group.has_outcome() {
                     return Ok(());
                 }
+                if !operations.iter().all(|operation| group.orders(operation)) {
+                    self.has_found_stream.store(true, Relaxed);
+                    return Err(Failure::Aborted);
+                }
                 let has_room = |Operation { key, kind, .. }: &Operation| {
                     kind.is_read() || kind.frees_space() || group.has_room(key)
                 };
@@ -171,7 +174,7 @@ impl Open {
                     return (!may_run)
                         .then(|| vec![Outcome::Failed(self.fail_with(Failure::Aborted)); operations.len()]);
                 }
-                note_writes(&group.view, operations, written);
+                note_writes(group, operations, written);
                 let outcomes = group.run(coordinator, operations, read_budget, self.now_ms).await;
                 // Unlike a type error, these failures must prevent the rest of the transaction from committing.
                 let failure = outcomes.iter().find_map(|outcome| match outcome {
@@ -208,10 +211,17 @@ async fn may_run_in_place(group: &mut RunningGroup, operations: &[Operation]) ->
 }
 
 /// Adds the home nodes and the W of each write to `written`.
-pub(super) fn note_writes(view: &View, operations: &[Operation], written: &mut Vec<(SmallVec<[NodeTag; 3]>, u8)>) {
+pub(super) fn note_writes(group: &RunningGroup, operations: &[Operation], written: &mut Vec<Written>) {
+    let view = &*group.view;
     for operation in operations.iter().filter(|operation| !operation.kind.is_read()) {
-        let tags = homes_of(view, &operation.key).read.into_iter().map(|at| view.nodes[usize::from(at)].tag);
-        let needs = (tags.collect(), policy(view, operation).w);
+        let (mut nodes, policy) = (group.homes(&operation.key).read, global_policy(view, operation));
+        let voters = nodes.len();
+        if voters < policy.n.into() {
+            let others: Nodes = homes(view, &operation.key, policy.n).filter(|node| !nodes.contains(node)).collect();
+            nodes.extend(others);
+        }
+        let homes = nodes.into_iter().map(|at| view.nodes[usize::from(at)].tag).collect();
+        let needs = Written { homes, voters: voters as u8, w: policy.w };
         if !written.contains(&needs) {
             written.push(needs);
         }

@@ -1,10 +1,11 @@
 //! Votes on a group at a home node, and applies the writes of that vote once they are committed.
 
 use super::notes::note_key;
-use super::{Held, Participant};
+use super::{Held, Participant, State};
 use crate::coordinator::ledger::SharedLedger;
-use crate::coordinator::transaction::calls::{Respond, homes_of};
+use crate::coordinator::transaction::calls::Respond;
 use crate::coordinator::transaction::locks::LockSet;
+use crate::coordinator::transaction::scope::Scope;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::change::Ballot;
@@ -56,7 +57,7 @@ impl Participant {
                 Err(response) => return respond(response),
             };
         held.memory.extend(memory.filter(|_| !had_accepted));
-        self.lock_written(held, writes);
+        self.lock_written(&group, held, writes);
         if fences {
             held.locks.fence();
             if is_broken(Mutation::UnlocksAtVote) {
@@ -84,12 +85,12 @@ impl Participant {
 
     /// Locks the written keys whose lock request has not arrived. A large group is never acknowledged early, so its keys
     /// are not checked.
-    pub(super) fn lock_written(&self, held: &mut Held, writes: &[Write]) {
+    pub(super) fn lock_written(&self, group: &GroupHeader, held: &mut Held, writes: &[Write]) {
         if !offload::is_large(writes.len(), 0) {
             let view = self.peers.glance();
             let is_missing = |key: &&StorageKey| {
                 held.locks.get(key.token()).is_none()
-                    && homes_of(&view, key).all().any(|home| usize::from(home) == view.me)
+                    && Scope::of(group).homes(&view, key).all().any(|home| usize::from(home) == view.me)
             };
             let missing: Vec<Token> =
                 writes.iter().map(|write| &write.key).filter(is_missing).map(StorageKey::token).collect();
@@ -102,12 +103,14 @@ impl Participant {
     /// Applies writes that this node has accepted from their executor.
     pub(super) async fn apply_vote(self: &Arc<Self>, id: GroupId, positions: &[u32], unlocks: bool) -> Response {
         offload::begin_if(offload::is_large(positions.len(), 0)).await;
-        let Some((accepted, sync)) = self.state.lock().begin_applying(id, unlocks) else { return Response::NoVote };
+        let begin =
+            |state: &mut State| Some((state.begin_applying(id, unlocks)?, Scope::of(&state.groups.get(&id)?.header)));
+        let Some(((accepted, sync), scope)) = begin(&mut self.state.lock()) else { return Response::NoVote };
         let writes: Option<Vec<Write>> = positions.iter().map(|at| accepted.get(*at as usize).cloned()).collect();
         let response = match writes {
             // An empty batch would wait for all earlier ones.
             Some(writes) if writes.is_empty() => Response::Done,
-            Some(writes) => self.merge_writes(writes, false).await,
+            Some(writes) => self.merge_writes(scope, writes, false).await,
             None => Response::NoVote,
         };
         if unlocks {

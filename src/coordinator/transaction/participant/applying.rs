@@ -7,7 +7,7 @@
 //! - If a large request is repeated while the original is still running, the repeat waits for the original's result.
 
 use super::Participant;
-use crate::coordinator::transaction::calls::homes_of;
+use crate::coordinator::transaction::scope::{Scope, homes_of};
 use crate::domain::key::StorageKey;
 use crate::domain::object::changes::{encode_changes, split_changes};
 use crate::domain::object::record::inline_collection_bytes_max;
@@ -30,17 +30,18 @@ const SLICE_BYTES: usize = 128 << 10;
 type Merge = fn(&Replica, &mut Batch, &Write, Conflict) -> Result<(), Refusal>;
 
 impl Participant {
-    /// Responds [`Response::Done`] once all these writes are logged here.
-    pub async fn merge_writes(self: &Arc<Self>, writes: Vec<Write>, sync: bool) -> Response {
+    /// Responds [`Response::Done`] once all these writes are logged here. A copy that is behind catches up with the
+    /// voters of `scope`.
+    pub async fn merge_writes(self: &Arc<Self>, scope: Scope, writes: Vec<Write>, sync: bool) -> Response {
         let bytes = size_of_writes(&writes);
         if !offload::is_large(0, bytes) {
-            return self.merge_all(&writes, usize::MAX, sync).await;
+            return self.merge_all(scope, &writes, usize::MAX, sync).await;
         }
         offload::begin_if(true).await;
         let commit = self.applying.join(writes);
         let merge = || async {
             let _memory = self.memory.holder(Lane::Replica).take(bytes as u64);
-            Box::pin(self.merge_all(&commit.writes, SLICE_BYTES, false)).await
+            Box::pin(self.merge_all(scope, &commit.writes, SLICE_BYTES, false)).await
         };
         match commit.response.get_or_init(merge).await {
             Response::Done => self.commit(Batch::new(), sync).await,
@@ -48,11 +49,13 @@ impl Participant {
         }
     }
 
-    async fn merge_all(self: &Arc<Self>, writes: &[Write], bytes_max: usize, sync: bool) -> Response {
+    async fn merge_all(self: &Arc<Self>, scope: Scope, writes: &[Write], bytes_max: usize, sync: bool) -> Response {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
         let mut expanded = None;
         if writes.iter().any(Write::is_patch) {
-            let Some(whole) = Box::pin(self.expand_committed(&view, writes)).await else { return Response::Refused };
+            let Some(whole) = Box::pin(self.expand_committed(&view, scope, writes)).await else {
+                return Response::Refused;
+            };
             expanded = Some(whole);
         }
         let writes = expanded.as_deref().unwrap_or(writes);
@@ -68,7 +71,7 @@ impl Participant {
             let keys: Vec<StorageKey> = refused.iter().map(|write| write.key.clone()).collect();
             let is_complete =
                 |key| homes_of(&view, key).read.contains(&(view.me as u16)) && !self.replica.is_incomplete(key);
-            if self.catch_up_with_majority(&view, &keys).await || keys.iter().all(is_complete) {
+            if self.catch_up_with_majority(&view, scope, &keys).await || keys.iter().all(is_complete) {
                 for write in slices.merge_each(&std::mem::take(&mut refused)).await {
                     if !slices.merge(&write, Replica::force_committed, true).await {
                         refused.push(write);

@@ -2,7 +2,8 @@
 
 use super::Participant;
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
-use crate::coordinator::transaction::calls::{Calls, homes_of};
+use crate::coordinator::transaction::calls::Calls;
+use crate::coordinator::transaction::scope::Scope;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::field_expiry::earlier;
@@ -162,16 +163,16 @@ impl Participant {
         false
     }
 
-    /// Catches up with a majority of the home nodes of each key, or with all that were not declared dead. Returns
+    /// Catches up with a majority of the voters of each key, or with all that were not declared dead. Returns
     /// whether that has succeeded.
-    pub async fn catch_up_with_majority(self: &Arc<Self>, view: &View, keys: &[StorageKey]) -> bool {
+    pub async fn catch_up_with_majority(self: &Arc<Self>, view: &View, scope: Scope, keys: &[StorageKey]) -> bool {
         offload::begin_if(offload::is_large(keys.len(), 0)).await;
         let mut asked: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
         let mut missing = Vec::with_capacity(keys.len());
         let is_dead = |node: u16| view.nodes[usize::from(node)].is_dead;
         for (at, key) in keys.iter().enumerate() {
-            let homes = homes_of(view, key);
-            let is_home = homes.all().any(|home| usize::from(home) == view.me);
+            let homes = scope.homes(view, key);
+            let is_home = homes.all().chain(homes.learners.iter().copied()).any(|home| usize::from(home) == view.me);
             missing.push(if is_home { enough_to_end(&homes.read, is_dead) } else { 0 });
             homes.read.iter().filter(|_| is_home).for_each(|home| asked.entry(*home).or_default().push(at));
         }

@@ -2,8 +2,9 @@
 
 use super::notes::{ABSTAINS, note_key};
 use super::{Held, Participant, State};
-use crate::coordinator::transaction::calls::{Calls, homes_of};
+use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::locks::LockSet;
+use crate::coordinator::transaction::scope::homes_of;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;

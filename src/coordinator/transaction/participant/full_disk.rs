@@ -2,7 +2,7 @@
 //! groups. The keys that are locked here may use the disk's reserve, so that the groups that it has joined can end.
 
 use super::Participant;
-use crate::coordinator::transaction::calls::homes_of;
+use crate::coordinator::transaction::scope::homes_of;
 use crate::domain::key::StorageKey;
 use crate::dynamo::transaction::voter::admission::Disk;
 use crate::storage::commit::exemptions::Exemption;

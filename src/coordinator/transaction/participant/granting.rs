@@ -78,7 +78,7 @@ impl Participant {
                 return respond(Response::Queued);
             }
             if matches!(purpose, Purpose::Report { compares: true, .. })
-                && let Err(response) = Box::pin(participant.compare_with_homes(group.id, &keys)).await
+                && let Err(response) = Box::pin(participant.compare_with_homes(&group, &keys)).await
             {
                 return respond(response);
             }

@@ -85,8 +85,8 @@ impl Participant {
                     held.keys.push(keys);
                     held.locks.fence();
                 }
-                Some(Restored::Writes(held, writes)) => {
-                    self.lock_written(held, &writes);
+                Some(Restored::Writes(held, header, writes)) => {
+                    self.lock_written(&header, held, &writes);
                     held.locks.fence();
                 }
                 Some(Restored::Staged(held, patch, whole)) => drop(held.expansions.insert(patch, whole)),

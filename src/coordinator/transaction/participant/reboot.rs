@@ -11,7 +11,8 @@
 //! - A process that was merely killed has lost nothing, and is not unsure.
 
 use super::{Entry, Participant, tokens};
-use crate::coordinator::transaction::calls::{Calls, homes_of};
+use crate::coordinator::transaction::calls::Calls;
+use crate::coordinator::transaction::scope::Scope;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Source, Write};
@@ -65,9 +66,15 @@ impl Participant {
     }
 
     /// Catches up with the other home nodes of keys that a group has locked here. An error is the response to the group.
-    pub(super) async fn compare_with_homes(self: &Arc<Self>, id: GroupId, keys: &[StorageKey]) -> Result<(), Response> {
-        let (view, mut placement, known) = (self.peers.view(), Placement::default(), self.groups_in_line(id, keys));
-        let sets: Vec<usize> = (0..).zip(keys).map(|(at, key)| placement.add(at, homes_of(&view, key))).collect();
+    pub(super) async fn compare_with_homes(
+        self: &Arc<Self>,
+        group: &GroupHeader,
+        keys: &[StorageKey],
+    ) -> Result<(), Response> {
+        let (view, mut placement, known) =
+            (self.peers.view(), Placement::default(), self.groups_in_line(group.id, keys));
+        let sets: Vec<usize> =
+            (0..).zip(keys).map(|(at, key)| placement.add(at, Scope::of(group).homes(&view, key))).collect();
         let keys_of = |node: u16| placement.share(node).iter().map(|at| keys[*at as usize].clone());
         let is_other = |node: &u16| usize::from(*node) != view.me && !view.nodes[usize::from(*node)].is_dead;
         let mut absent: Nodes = placement.shares.keys().copied().filter(is_other).collect();
@@ -131,7 +138,7 @@ impl Participant {
         let is_acceptor = |node: &u16| group.acceptors.contains(&view.nodes[usize::from(*node)].tag);
         let mut doubtful = Placement::default();
         for (at, write) in writes.iter().enumerate().filter(|_| !is_broken(Mutation::RecoversForgottenWrites)) {
-            let homes = homes_of(view, &write.key);
+            let homes = Scope::of(group).homes(view, &write.key);
             if !homes.read.iter().all(is_acceptor) {
                 doubtful.add(at, homes);
             }
@@ -149,6 +156,6 @@ impl Participant {
         }
         let is_lost =
             |homes: Homes| doubtful.homes.contains(&homes) && homes.has_majority(|node| forgetful.contains(&node));
-        writes.iter().filter(|write| !is_lost(homes_of(view, &write.key))).cloned().collect()
+        writes.iter().filter(|write| !is_lost(Scope::of(group).homes(view, &write.key))).cloned().collect()
     }
 }

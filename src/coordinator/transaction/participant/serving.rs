@@ -3,6 +3,7 @@
 use super::granting::Purpose;
 use super::{Participant, tokens};
 use crate::coordinator::transaction::calls::{Respond, spawn_work};
+use crate::coordinator::transaction::scope::Scope;
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, Request, Response};
 use crate::dynamo::transaction::voter::admission::{Admission, Condition};
@@ -118,7 +119,11 @@ impl Participant {
             Request::Fetch(keys) => spawn_work(async move { respond(participant.lend(&keys).await) }),
             Request::CatchUp(sources) => spawn_work(async move { respond(participant.catch_up_with(sources).await) }),
             Request::Apply(writes, sync) => {
-                spawn_work(async move { respond(participant.merge_writes(writes, sync).await) })
+                let scope = Scope::at(self.peers.glance().own().tag);
+                spawn_work(async move { respond(participant.merge_writes(scope, writes, sync).await) })
+            }
+            Request::ApplyFor(group, writes, sync) => {
+                spawn_work(async move { respond(participant.merge_writes(Scope::of(&group), writes, sync).await) })
             }
         }
     }

@@ -10,7 +10,8 @@
 
 use super::Participant;
 use super::notes::note_key;
-use crate::coordinator::transaction::calls::{Calls, homes_of};
+use crate::coordinator::transaction::calls::Calls;
+use crate::coordinator::transaction::scope::Scope;
 use crate::domain::object::value_patch::value_bytes_min;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Write, encode};
 use crate::dynamo::transaction::homes::{Nodes, enough_to_end};
@@ -88,11 +89,11 @@ impl Participant {
     }
 
     /// Looks for the write that a patch stands for, first here and then at the key's home nodes.
-    pub async fn expand(self: &Arc<Self>, view: &View, patch: &Write) -> Expansion {
+    pub async fn expand(self: &Arc<Self>, view: &View, scope: Scope, patch: &Write) -> Expansion {
         if let Some(whole) = self.expand_here(patch).await {
             return Expansion::Found(whole);
         }
-        let (homes, is_dead) = (homes_of(view, &patch.key).read, |node: u16| view.nodes[usize::from(node)].is_dead);
+        let (homes, is_dead) = (scope.homes(view, &patch.key).read, |node: u16| view.nodes[usize::from(node)].is_dead);
         let asked: Nodes = homes.iter().copied().filter(|node| !is_dead(*node)).collect();
         let mut calls = Calls::new(self, view, self.peers.time_for(patch.bytes())).extended(PROGRESS_MAX);
         calls.send_to_all(&asked, &Request::Expand(patch.clone()));
@@ -111,15 +112,20 @@ impl Participant {
 
     /// The committed writes that this node still has to merge, with all patches expanded. Returns `None` if too few
     /// nodes have responded.
-    pub(super) async fn expand_committed(self: &Arc<Self>, view: &View, writes: &[Write]) -> Option<Vec<Write>> {
+    pub(super) async fn expand_committed(
+        self: &Arc<Self>,
+        view: &View,
+        scope: Scope,
+        writes: &[Write],
+    ) -> Option<Vec<Write>> {
         let (patches, mut whole): (Vec<Write>, Vec<Write>) = writes.iter().cloned().partition(Write::is_patch);
         for patch in patches {
-            match self.expand(view, &patch).await {
+            match self.expand(view, scope, &patch).await {
                 Expansion::Found(write) => {
                     self.replica.store().expect_edit(write.key.as_bytes());
                     whole.push(write);
                 }
-                Expansion::Gone => self.catch_up_with_majority(view, &[patch.key]).await.then_some(())?,
+                Expansion::Gone => self.catch_up_with_majority(view, scope, &[patch.key]).await.then_some(())?,
                 Expansion::Unknown => return None,
             }
         }

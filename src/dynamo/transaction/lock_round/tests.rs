@@ -52,7 +52,7 @@ fn conditions<'a>(may_be_first: &'a (dyn Fn(&Homes, u16) -> bool + Sync)) -> Con
 fn start(locking: Locking, fetches: [bool; 2]) -> LockRound {
     let mut round = LockRound::new(ME, locking);
     for at in [0, 1, 0] {
-        let homes = Homes { read: KEYS[at].0.into(), other: KEYS[at].1.into() };
+        let homes = Homes::new(KEYS[at].0.into(), KEYS[at].1.into());
         round.add(&StorageKey::any(0, &[at as u8]), || homes, |_| fetches[at]);
     }
     round
@@ -163,7 +163,7 @@ fn requests_that_time_out_allow_a_downgrade_only_if_their_nodes_are_down() {
 #[test]
 fn a_copy_is_fetched_from_a_majority_of_its_home_nodes() {
     let id = GroupId { timestamp: Hlc(1), executor: NodeTag(1) };
-    let header = GroupHeader { id, acceptors: Arc::default(), needs_fsync: false };
+    let header = GroupHeader { id, acceptors: Arc::default(), needs_fsync: false, includes_first_region: false };
     let mut round = start(Locking::Try, [false, true]);
     let fetches = |node| if let Request::LockAndFetch(.., at) = round.request(&header, node) { at } else { Vec::new() };
     assert_eq!([0, 1, 2, 3].map(fetches), [vec![], vec![1], vec![1], vec![]]);

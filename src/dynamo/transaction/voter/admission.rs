@@ -105,7 +105,13 @@ impl<H> Voter<H> {
             }
             Request::Stage(group, _) if is_stalled || abstains(group) => REFUSE,
             Request::IsRunning(_) if is_stalled || is_cut_off => REFUSE,
-            Request::Apply(..) | Request::ApplyVote { .. } | Request::CatchUp(_) | Request::Bar(_) if is_stalled => {
+            Request::Apply(..)
+            | Request::ApplyFor(..)
+            | Request::ApplyVote { .. }
+            | Request::CatchUp(_)
+            | Request::Bar(_)
+                if is_stalled =>
+            {
                 REFUSE
             }
             // This node's list of groups proves nothing if it may have lost locks itself.

@@ -34,7 +34,7 @@ pub enum Restored<'a, H> {
     /// The keys of a granted lock.
     Lock(&'a mut H, Arc<[StorageKey]>),
     /// The keys of accepted writes.
-    Writes(&'a mut H, Arc<[Write]>),
+    Writes(&'a mut H, GroupHeader, Arc<[Write]>),
     /// A patch, and the write that it stands for.
     Staged(&'a mut H, Write, Write),
 }
@@ -56,7 +56,7 @@ impl<H> Voter<H> {
                 let group = self.open(&header, hold);
                 if let Some((_, Decision::Commit(writes))) = acceptor.accepted {
                     group.has_open_proposal = !writes.is_empty();
-                    return Some(Restored::Writes(&mut group.held, writes));
+                    return Some(Restored::Writes(&mut group.held, header, writes));
                 }
             }
             Note::Staged(..) if is_broken(Mutation::StagedWritesNotLogged) => {}

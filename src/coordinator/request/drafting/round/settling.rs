@@ -4,7 +4,7 @@ use super::{Round, contact, missing_vote};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::drafting::proposal::Proposal;
 use crate::coordinator::request::evidence::Evidence;
-use crate::coordinator::request::placement::{has_lost_majority, homes};
+use crate::coordinator::request::placement::{has_lost_majority, homes, voter_count};
 use crate::coordinator::request::waits::Cause;
 use crate::coordinator::transaction::locks::Lock;
 use crate::domain::causality::Dot;
@@ -14,7 +14,7 @@ use crate::dynamo::first_home::Contact;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::{Reoffer, Request};
 use crate::dynamo::message::transaction::{Write, decode};
-use crate::dynamo::quorum::draft::{Decision, Effect, Vote};
+use crate::dynamo::quorum::draft::{Decision, Effect, TRACEABLE_VOTERS_MAX, Vote};
 use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::runtime::env::boxed;
@@ -135,8 +135,7 @@ impl Round {
             own.filter(|own| own.digest == proposal.offer.base || mark.is_some_and(|mark| own.seen.covers(&mark)));
         let (key, state) =
             (proposal.key.clone(), proposal.offer.complete_state(&self.coordinator.replica, &proposal.key)?);
-        // With more home nodes, a transaction can find a majority without this node and one of its voters.
-        let locks_both_voters = self.view.policies[usize::from(key.database())].n <= 4;
+        let locks_both_voters = voter_count(&self.view, key.database()) <= TRACEABLE_VOTERS_MAX;
         let offer = Box::new(Reoffer {
             write: Write { key, state, gc_watermark: self.gc_watermark },
             is_traceable: is_dot == Some(true)

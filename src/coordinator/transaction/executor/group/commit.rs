@@ -5,6 +5,7 @@ use super::{Committed, QUEUED_MAX, Replication, RunningGroup};
 use crate::coordinator::pubsub::held;
 use crate::coordinator::transaction::distribution::Distribution;
 use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
+use crate::coordinator::transaction::learners::Learners;
 use crate::coordinator::transaction::participant::QUEUE_WAIT;
 use crate::coordinator::transaction::voting::{Proposal, Reply};
 use crate::domain::causality::NodeTag;
@@ -18,6 +19,7 @@ use crate::dynamo::transaction::lock_round::Locking;
 use crate::dynamo::transaction::locked_key::LockedKey;
 use crate::dynamo::transaction::votes::Tally;
 use crate::runtime::offload;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The most groups that a node may have acknowledged but not yet applied. Further clients wait for their writes.
@@ -116,8 +118,11 @@ impl RunningGroup {
             self.holds_locks = true;
             return Ok(Vec::new());
         }
-        let is_one_round =
-            self.is_locked_only_here() && !keeps_locks && !self.header.needs_fsync && self.may_reply_early(&writes);
+        let is_one_round = self.is_locked_only_here()
+            && !keeps_locks
+            && !self.header.needs_fsync
+            && self.may_reply_early(&writes)
+            && self.builds_on_locked_copies(&writes);
         if !is_one_round && !self.prepare_proposal(&writes).await {
             self.abort();
             return Err(Failure::Aborted);
@@ -129,7 +134,7 @@ impl RunningGroup {
         let (view, header) = (self.view.clone(), self.header.clone());
         if is_broken(Mutation::AppliesBeforeCommit) {
             let own = writes.iter().filter(|write| self.keys[&write.key].host == view.me as u16);
-            self.participant.merge_writes(own.cloned().collect(), false).await;
+            self.participant.merge_writes(self.scope, own.cloned().collect(), false).await;
         }
         let proposal = self.proposal(writes, keeps_locks);
         if self.participant.ledger.admit(&proposal.records, Some(header.id)).is_err() {
@@ -168,6 +173,7 @@ impl RunningGroup {
         }
         let mut distribution = Distribution::new(&self.participant, &view, &header, &proposal);
         distribution.refer_to_votes(is_early);
+        let learners = Learners::send(&self.participant, &view, &header, &proposal);
         if is_early {
             // The nodes that have neither a vote nor a write are no longer needed.
             let is_idle =
@@ -181,14 +187,26 @@ impl RunningGroup {
             self.participant.own_groups.applies.lock().begin(header.id.timestamp);
             report_early(Ok(Replication::Logged(header.id)));
         }
-        let (missed, is_on_majority) = distribution.finish(self.w).await;
+        let (mut missed, is_on_majority) = distribution.finish(self.w).await;
+        let has_lacked_vote = !distribution.without_vote.is_empty();
+        if is_one_round && has_lacked_vote {
+            // A node that is behind would decline every further group on a busy key.
+            self.suspend_one_round();
+        }
+        if let Some(mut learners) = learners {
+            if is_early && is_on_majority {
+                // A node without a vote has not unlocked the keys, and must not keep them until another region responds.
+                let is_host = |node: &u16| usize::from(*node) == view.me || self.hosts.contains_key(node);
+                let locked: Nodes = distribution.without_vote.iter().copied().filter(|node| !is_host(node)).collect();
+                self.asked.retain(|node| !locked.contains(node));
+                self.release_at(locked.into_iter(), &missed);
+            }
+            missed.extend(Box::pin(learners.finish()).await);
+        }
         if is_early {
             self.participant.own_groups.note_applied(header.id, &missed);
         }
-        if is_one_round && distribution.has_lacked_vote {
-            // A node that is behind would decline every further group on a busy key.
-            self.suspend_one_round();
-        } else if is_one_round && is_early && missed.is_empty() {
+        if is_one_round && !has_lacked_vote && is_early && missed.is_empty() {
             // All nodes have unlocked the keys, so nothing waits for the release.
             self.participant.release_later(&view, std::mem::take(&mut self.asked), &header);
         }
@@ -206,7 +224,13 @@ impl RunningGroup {
     fn proposal(&mut self, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {
         let reply = if !keeps_locks && self.may_reply_early(&writes) { Reply::WhenDecided } else { Reply::WhenApplied };
         self.has_written = !writes.is_empty();
-        let mut proposal = Proposal::new(&self.view, writes, reply);
+        let mut proposal = Proposal::new(&self.view, self.scope, writes, reply);
+        if self.keys.values().any(|locked| locked.homes.has_spare()) {
+            // The group may have turned to its spare voters after it had locked some keys without them.
+            self.asked.extend(proposal.placement.shares.keys());
+            proposal.spares =
+                self.keys[0].homes.learners.iter().copied().filter(|node| !self.asked.contains(node)).collect();
+        }
         if !self.records.is_empty() && !proposal.writes.is_empty() {
             proposal.records = std::mem::take(&mut self.records).into();
         }
@@ -228,9 +252,11 @@ impl RunningGroup {
     fn may_reply_early(&self, writes: &[Write]) -> bool {
         let is_majority_enough = |write: &Write| {
             let database = usize::from(write.key.database());
-            let fits = |policy: Policy, w: u8| (w..=policy.r).contains(&(policy.n / 2 + 1));
+            let fits = |policy: Policy, voters: &Nodes, w: u8| (w..=policy.r).contains(&(majority(voters.len()) as u8));
             let other = self.view.other.as_ref().map(|other| other.policies[database]);
-            fits(self.view.policies[database], self.w) && other.is_none_or(|other| fits(other, self.w.max(other.w)))
+            let Homes { read, other: next, .. } = &*self.keys[&write.key].homes;
+            fits(self.view.policies[database], read, self.w)
+                && other.is_none_or(|other| fits(other, next, self.w.max(other.w)))
         };
         self.keys.len() <= EARLY_KEYS_MAX
             && !offload::is_large(0, size_of_writes(writes))
@@ -244,7 +270,11 @@ impl RunningGroup {
         let needs_more =
             |locked: &LockedKey| locked.homes.read.len().min(usize::from(self.w)) > majority(locked.homes.read.len());
         match self.participant.recover(&self.header).await {
-            Ok(true) if !self.keys.values().any(needs_more) => Ok(Vec::new()),
+            Ok(true) if !self.keys.values().any(needs_more) => {
+                // A recovery does not wait for the learners, so `WAIT` must not count them.
+                let learners = self.keys.values().flat_map(|locked| &locked.homes.learners).map(|node| self.tag(*node));
+                Ok(Vec::from_iter(learners.collect::<BTreeSet<_>>()))
+            }
             Ok(false) => Err(Failure::Aborted),
             _ => Err(Failure::InDoubt),
         }

@@ -11,7 +11,7 @@
 //! completes them, and their writes, before the votes are forgotten.
 
 use super::RunningGroup;
-use crate::coordinator::transaction::calls::{Calls, homes_of};
+use crate::coordinator::transaction::calls::Calls;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::transaction::{Request, Response, Write, size_of_writes};
@@ -25,7 +25,7 @@ impl RunningGroup {
     /// Announces a transaction that may write, before its declared keys are locked.
     pub fn expect_writes(&mut self, keys: &[StorageKey]) {
         self.may_write = true;
-        if keys.len() > 1 && are_spread(keys.iter().map(|key| homes_of(&self.view, key).read)) {
+        if keys.len() > 1 && are_spread(keys.iter().map(|key| self.homes(key).read)) {
             self.require_fsync();
         }
     }

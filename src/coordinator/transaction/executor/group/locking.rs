@@ -1,7 +1,7 @@
 //! Locks a group's keys at their home nodes, by driving a [`LockRound`].
 
-use super::{RunningGroup, TIME_PER_KEY};
-use crate::coordinator::transaction::calls::{Calls, homes_of};
+use super::{QUEUED_MAX, RunningGroup, TIME_PER_KEY};
+use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::participant::Participant;
 use crate::domain::key::StorageKey;
 use crate::dynamo::first_home::Contact;
@@ -39,10 +39,10 @@ impl RunningGroup {
             && self.header.needs_fsync
             && !offload::is_large(keys.len(), 0)
             && self.participant.peers.membership.all_support(Level::V6);
-        self.collect_grants(&mut round, locking.patience()).await?;
+        self.collect_with_spares(&mut round, keys, locking.patience()).await?;
         if round.only_reserves {
             round = self.plan_round(keys, Locking::Within(locking.patience()));
-            self.collect_grants(&mut round, locking.patience()).await?;
+            self.collect_with_spares(&mut round, keys, locking.patience()).await?;
         }
         // A first home that has just fallen silent may have a draft in doubt, whose second offer is queued behind these
         // locks. Asking again lets that offer go first.
@@ -77,8 +77,8 @@ impl RunningGroup {
         // Later messages could overtake a large request.
         round.awaits_stragglers = offload::is_large(keys.len(), 0);
         for key in keys {
-            let fetches = |homes: &Homes| may_fetch && !homes.read.contains(&me) && !self.workspace.is_borrowed(key);
-            let Some(homes) = round.add(key, || homes_of(view, key), fetches) else { continue };
+            let fetches = |homes: &Homes| may_fetch && !homes.is_read(me) && !self.workspace.is_borrowed(key);
+            let Some(homes) = round.add(key, || self.scope.homes(view, key), fetches) else { continue };
             let policy = view.policies[usize::from(key.database())];
             if self.header.acceptors.is_empty() {
                 self.header.acceptors = homes.read.iter().map(|node| self.tag(*node)).collect();
@@ -99,6 +99,23 @@ impl RunningGroup {
         }
         self.asked.extend(round.nodes());
         round
+    }
+
+    /// Runs a round, and repeats it with the spare voters if it has failed without them.
+    async fn collect_with_spares(
+        &mut self,
+        round: &mut LockRound,
+        keys: &[StorageKey],
+        mut patience: Duration,
+    ) -> Result<(), NotLocked> {
+        loop {
+            match self.collect_grants(round, patience).await {
+                Err(NotLocked::TooFew(..)) if round.homes().iter().any(Homes::has_spare) => {}
+                result => return result,
+            }
+            (self.scope.asks_spares, patience) = (true, patience.max(QUEUED_MAX));
+            *round = self.plan_round(keys, Locking::Within(patience));
+        }
     }
 
     /// Sends the lock requests, and counts the responses until no node is worth waiting for.
@@ -130,7 +147,8 @@ impl RunningGroup {
                 break;
             }
             let Some((from, response)) = calls.next_before(started + now + POLL_INTERVAL).await else {
-                if first_homes.cannot_call_homes(round.wanted.keys()) {
+                let needs_spare = |homes: &Homes| homes.has_spare() && !homes.all().all(serves);
+                if first_homes.cannot_call_homes(round.wanted.keys()) || round.homes().iter().any(needs_spare) {
                     return Err(NotLocked::TooFew(Failure::Aborted, false));
                 }
                 round.waited(|node| first_homes.contact(view, node) == Contact::Skipped);

@@ -12,17 +12,19 @@
 //! - A group that turns out to need more keys, an fsync or a late reply first completes its locks.
 
 use super::RunningGroup;
-use crate::coordinator::transaction::calls::{Calls, homes_of};
+use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::voting::{Proposal, VOTE_TIME_MAX};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::domain::object::summary::Summary;
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::operation::Failure;
-use crate::dynamo::message::transaction::{Conditional, Copies, Request, Response, size_of_writes};
+use crate::dynamo::message::transaction::{Conditional, Copies, Request, Response, Write, size_of_writes};
 use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::lock_round::{Locking, NotLocked};
 use crate::dynamo::transaction::locked_key::{LockedKey, share};
 use crate::storage::commit::store::Fsync;
+use crate::util::codec::Reader;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -71,11 +73,11 @@ impl RunningGroup {
     /// The three home nodes that all the keys share, if their group may be committed in one round.
     fn common_homes(&self, keys: &[StorageKey]) -> Option<Homes> {
         let (participant, view, now) = (&self.participant, &*self.view, Instant::now());
-        let homes = homes_of(view, keys.first()?);
+        let homes = self.homes(keys.first()?);
         let qualifies = |key: &StorageKey| {
             let policy = view.policies[usize::from(key.database())];
-            (policy.n, policy.r, policy.w, policy.dw) == (3, 2, 2, 0)
-                && homes_of(view, key) == homes
+            (homes.read.len(), policy.r, policy.w, policy.dw) == (3, 2, 2, 0)
+                && self.homes(key) == homes
                 && !participant.locks.drafts.is_suspended(key.token(), now)
         };
         // A majority must include the node that runs the plain writes.
@@ -85,15 +87,27 @@ impl RunningGroup {
         };
         // With fsyncs, the lock and the two votes would have to wait for one another.
         // If the only local peer declined, the group would have to wait for another region.
-        let are_equally_near = homes.count(|node| view.is_distant(node)) != 1;
+        let are_equally_near = homes.has_spare() || homes.count(|node| view.is_distant(node)) != 1;
         (view.phase == Phase::Stable
             && are_equally_near
+            && homes.own_region.is_none()
             && keys.len() <= KEYS_MAX
             && participant.replica.store().fsync() != Fsync::Always
             && !participant.is_unsure()
             && keys.iter().all(qualifies)
             && is_first_home())
         .then_some(homes)
+    }
+
+    /// Whether the changes among some writes start from the locked copies. A write of another region may have arrived
+    /// since, and equal copies would then not prove that a majority can apply them.
+    pub(super) fn builds_on_locked_copies(&self, writes: &[Write]) -> bool {
+        !self.view.has_regions()
+            || writes.iter().all(|write| {
+                let Some(changes) = write.start_of_changes() else { return true };
+                let locked = self.keys[&write.key].copy_at(self.view.me as u16);
+                locked.zip(Summary::read(&mut Reader::new(changes)).ok()).is_some_and(|(own, base)| own.includes(&base))
+            })
     }
 
     /// Makes the group's keys take two rounds for a while.

@@ -6,7 +6,6 @@
 //! that the key is absent.
 
 use super::{QUEUED_MAX, RunningGroup, TIME_PER_KEY};
-use crate::coordinator::transaction::calls::homes_of;
 use crate::domain::key::StorageKey;
 use crate::domain::object::summary::Summary;
 use crate::dynamo::transaction::lock_round::{Locking, NotLocked};
@@ -60,7 +59,7 @@ impl RunningGroup {
         may_guess: bool,
         after_ms: u64,
     ) -> (Vec<StorageKey>, Option<u64>) {
-        let is_local = |key: &StorageKey| homes_of(&self.view, key).read.contains(&(self.view.me as u16));
+        let is_local = |key: &StorageKey| self.homes(key).is_read(self.view.me as u16);
         let (local, mut others): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_local);
         for key in others.extract_if(.., |_| may_guess) {
             // The group is closed because a wrong guess stays in the workspace, and no later transaction may see it.

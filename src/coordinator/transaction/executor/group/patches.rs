@@ -19,7 +19,9 @@ impl RunningGroup {
         let mut writes = writes.to_vec();
         for write in &mut writes {
             if write.is_patch() && !self.keys.get(&write.key)?.homes.has_majority(|node| staged.contains(&node)) {
-                let Expansion::Found(whole) = self.participant.expand(&self.view, write).await else { return None };
+                let Expansion::Found(whole) = self.participant.expand(&self.view, self.scope, write).await else {
+                    return None;
+                };
                 *write = whole;
             }
         }
@@ -28,7 +30,7 @@ impl RunningGroup {
 
     /// Returns the nodes that have staged all the patches of their keys.
     async fn stage_at_homes(&self, patches: Arc<[Write]>) -> Nodes {
-        let (bytes, patches) = (size_of_writes(&patches), Proposal::new(&self.view, patches, Reply::Never));
+        let (bytes, patches) = (size_of_writes(&patches), Proposal::new(&self.view, self.scope, patches, Reply::Never));
         let (time, mut staged) = (self.participant.peers.time_for(bytes), Nodes::new());
         let mut calls =
             Calls::new(&self.participant, &self.view, time).extended(VOTE_TIME_MAX + time_to_process(bytes));

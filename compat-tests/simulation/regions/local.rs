@@ -1,0 +1,131 @@
+//! Databases of the kind `local`, in which each region runs its own transactions.
+
+use super::{Layout, TAG, World, check, patient};
+use crate::counter_load::{Load, Rules};
+use crate::faults::{End, Fault};
+use crate::one_fault::{Failure, check_seeds, inflict};
+use dynamis::domain::fault_injection::{Mutation, mutate};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The link is so long that even a contended local transaction takes less than one round trip.
+const FAR: Layout = (&[3, 2], 400);
+const LOCAL_MAX: Duration = Duration::from_millis(350);
+
+impl World {
+    /// Starts a load in each region. They share their keys, of which the hash is large enough to be sent as changes.
+    fn load_each_region(&mut self, rules: Rules) -> Result<Vec<Rc<Load>>, String> {
+        let fields: String = (0..200).map(|field| format!(" {field} {field:060}")).collect();
+        self.ask(0, &format!("HSET {TAG}hash{fields}"))?;
+        self.run.pass(self.round_trip_ms)?;
+        let rules = Rules { must_merge: true, ..rules };
+        Ok(self.regions.clone().iter().map(|nodes| self.load(&nodes.repeat(2), rules.clone())).collect())
+    }
+
+    fn cut_second_region(&mut self, ms: u64) -> Result<(), String> {
+        let cut = Fault::Split(self.regions[1].clone());
+        self.run.pass(2_000)?;
+        self.run.begin(&cut);
+        self.run.pass(ms)?;
+        self.run.end(&cut);
+        self.run.pass(3_000)
+    }
+}
+
+fn runs_through_a_cut(layout: Layout) -> Result<(), String> {
+    let mut world = World::new(layout, "local", None, 1)?;
+    let loads = world.load_each_region(Rules { pause_max: LOCAL_MAX, ..Rules::default() })?;
+    world.cut_second_region(5_000)?;
+    world.finish(&loads)
+}
+
+#[test]
+fn transactions_stay_local_and_ordered_through_a_cut_and_merge_afterwards() {
+    check(&[FAR, (&[4, 3], 400), (&[2, 2, 2], 400)], runs_through_a_cut);
+}
+
+/// The second region's clients get errors during the cut, but must not leave the first region's keys locked.
+fn orders_a_stream(layout: Layout) -> Result<(), String> {
+    let mut world = World::new(layout, "local", None, 2)?;
+    let loads = world.load_each_region(Rules { has_stream: true, excused: world.regions[1].clone(), ..patient() })?;
+    world.cut_second_region(7_000)?;
+    world.finish(&loads)
+}
+
+#[test]
+fn a_stream_has_one_order_and_the_first_region_keeps_it_in_a_cut() {
+    check(&[(&[3, 3][..], 70), (&[2, 2], 70)], orders_a_stream);
+}
+
+#[test]
+fn the_histories_fail_without_their_rules() {
+    check(&[Mutation::RegionsShareActor, Mutation::SparesAlwaysAsked, Mutation::StreamsStayLocal], |mutation| {
+        mutate(Some(mutation));
+        let history = if mutation == Mutation::StreamsStayLocal { orders_a_stream } else { runs_through_a_cut };
+        history(FAR).err().map(drop).ok_or_else(|| "the history has passed".to_owned())
+    });
+}
+
+#[test]
+fn the_kind_changes_under_load() {
+    check(&[(&[3, 2][..], 70), (&[2, 2], 70)], |layout| {
+        let mut world = World::new(layout, "regional", None, 3)?;
+        let loads = world.load_each_region(Rules { has_stream: true, ..patient() })?;
+        for kind in ["local", "regional", "local", "exact", "local"] {
+            world.run.pass(1_000)?;
+            // The command gives up waiting after 30 seconds, but the change continues.
+            drop(world.ask(0, &format!("DYN.DATABASE 0 KIND {kind}")));
+            world.wait_until_stable()?;
+        }
+        world.finish(&loads)
+    });
+}
+
+/// A home node in the second region fails, while both regions write the same keys.
+fn survives(seed: u64, failure: Failure, layout: Layout, is_cut: bool) -> Result<Duration, String> {
+    let (mut random, mut world) = (StdRng::seed_from_u64(seed), World::new(layout, "local", None, seed)?);
+    let mut nodes = world.run.preference_list(TAG);
+    nodes.sort_by_key(|node| !world.regions[1].contains(node));
+    nodes.swap(0, usize::from(random.random_bool(0.3)));
+    let rules = Rules { excused: vec![nodes[0]], pause_max: Duration::from_secs(6), ..Rules::default() };
+    let (loads, cut) = (world.load_each_region(rules)?, Fault::Split(world.regions[1].clone()));
+    if is_cut {
+        world.run.begin(&cut);
+        world.run.pass(4_000)?;
+        nodes.truncate(3);
+    }
+    world.run.pass(random.random_range(1_000..1_200))?;
+    inflict(&mut world.run, failure, &nodes, &mut random)?;
+    world.run.pass(2_000)?;
+    world.run.end(&cut);
+    world.finish(&loads).map_err(|why| format!("with the nodes {nodes:?}:\n  {why}"))?;
+    Ok(loads.iter().map(|load| load.longest_pause.get()).max().unwrap_or_default())
+}
+
+#[test]
+fn one_fault_is_invisible_in_a_region_of_two_nodes() {
+    check_seeds(7, |seed, failure| survives(seed, failure, (&[3, 2], 70), false));
+}
+
+#[test]
+fn one_fault_is_invisible_in_a_region_of_three_nodes_that_is_cut_off() {
+    check_seeds(7, |seed, failure| survives(seed, failure, (&[2, 3], 70), true));
+}
+
+#[test]
+fn wait_counts_other_regions_only_once_they_have_the_transaction() {
+    check(&[FAR], |layout| {
+        let mut world = World::new(layout, "local", None, 4)?;
+        let replicas = |world: &mut World, key: &str, wait: &str| {
+            let pipeline = [format!("SET {key} 1 NX"), wait.to_owned()];
+            world.run.ask_all(0, &pipeline).map(|reply| reply.text())
+        };
+        assert_eq!(replicas(&mut world, "a", "WAIT 4 100")?, "1");
+        assert_eq!(replicas(&mut world, "b", "WAIT 4 2000")?, "4");
+        world.regions[1].iter().for_each(|node| world.run.begin(&Fault::Down(*node, End::Crashed(0.0))));
+        assert_eq!(replicas(&mut world, "c", "WAIT 4 3000")?, "2");
+        Ok(())
+    });
+}

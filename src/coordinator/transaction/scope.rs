@@ -1,0 +1,162 @@
+//! Finds the home nodes that vote on a transaction.
+//!
+//! Usually all N of them do. In a database of the kind `local`, only the three *voters* of the executor's region do,
+//! which also order that region's plain writes. The other home nodes are [learners](super::learners).
+//!
+//! # Contract
+//! - All nodes find the same voters for a group, because they depend only on its header and on the rings.
+//! - Each ring has its own kind. While the kind changes, a group therefore needs both a local and a global majority.
+//! - The third voter of a region with two home nodes is distant. This *spare* is asked only after a local voter has failed,
+//!   because its lock would delay its own region, and a cut would leave that lock stuck.
+//! - The first region's voters decide a group that writes a stream, so they can end it during a cut. The group also locks
+//!   and reads the voters of its executor's region, which keeps it isolated there.
+
+use crate::coordinator::request::placement::{VOTERS, homes, is_local, is_local_in, other_homes};
+use crate::domain::causality::NodeTag;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::domain::ring_config::MemberList;
+use crate::dynamo::message::transaction::GroupHeader;
+use crate::dynamo::transaction::homes::{Homes, Nodes, majority, voters};
+use crate::membership::view::View;
+
+/// The facts about a group that determine its voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scope {
+    executor: NodeTag,
+    /// Whether the first region votes too, although the executor is in another.
+    pub includes_first_region: bool,
+    /// Whether spare voters are asked. Otherwise they count as learners.
+    pub asks_spares: bool,
+}
+
+/// The home nodes of a key, as a transaction on this node finds them.
+pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
+    Scope::at(view.own().tag).homes(view, key)
+}
+
+/// Whether a database is local in either ring. Every node then has protocol level 6.
+pub fn has_local_database(view: &View) -> bool {
+    lists(view).any(|list| !list.regions.is_empty() && list.quorums.iter().any(|quorums| quorums.is_local()))
+}
+
+fn lists(view: &View) -> impl Iterator<Item = &MemberList> {
+    [&view.configuration.ring].into_iter().chain(&view.configuration.other)
+}
+
+/// The list of the ring that serves reads and that of the other ring, where a database is local in them.
+#[inline]
+fn local_lists(view: &View, database: u8) -> [Option<&MemberList>; 2] {
+    let other = view.configuration.other.as_ref().zip(view.other.as_ref());
+    [
+        is_local(view, database).then_some(&view.configuration.ring),
+        other.filter(|(list, other)| is_local_in(list, &other.policies, database)).map(|(list, _)| list),
+    ]
+}
+
+/// A node's region in one ring. A ring change can move it to another.
+fn region_in<'a>(view: &'a View, list: &'a MemberList, node: u16) -> &'a str {
+    let node = &view.nodes[usize::from(node)];
+    if view.other.is_none() {
+        return &node.region;
+    }
+    list.regions.of(list.position_of(&node.id).map_or(&node.zone, |position| &position.zone)).unwrap_or_default()
+}
+
+/// All home nodes of a key.
+fn all_homes(view: &View, key: &StorageKey) -> Homes {
+    let other = other_homes(view, view.ring.partitions().of(key.token()), key.database());
+    let n = view.policies[usize::from(key.database())].n;
+    Homes::new(homes(view, key, n).collect(), other.unwrap_or_default().into())
+}
+
+impl Scope {
+    /// The scope of a node's transactions that write no streams.
+    pub fn at(executor: NodeTag) -> Scope {
+        Scope { executor, includes_first_region: false, asks_spares: true }
+    }
+
+    /// The scope in which any node recovers a group.
+    pub fn of(group: &GroupHeader) -> Scope {
+        Scope { includes_first_region: group.includes_first_region, ..Scope::at(group.id.executor) }
+    }
+
+    /// The scope of a group that this node starts now.
+    pub fn new(view: &View, writes_stream: bool) -> Scope {
+        let own = Scope::at(view.own().tag);
+        if !has_local_database(view) {
+            return own;
+        }
+        let is_in_first = |list: &MemberList| {
+            list.region_sizes().first().is_none_or(|(first, _)| *first == region_in(view, list, view.me as u16))
+        };
+        Scope {
+            includes_first_region: writes_stream
+                && !lists(view).all(is_in_first)
+                && !is_broken(Mutation::StreamsStayLocal),
+            asks_spares: view.nodes.iter().any(|node| !node.is_distant && !node.is_in_service()),
+            ..own
+        }
+    }
+
+    /// The home nodes of a key.
+    #[inline]
+    pub fn homes(self, view: &View, key: &StorageKey) -> Homes {
+        match local_lists(view, key.database()) {
+            [None, None] if view.has_regions() => self.global_homes(view, key),
+            [None, None] => all_homes(view, key),
+            lists => self.local_homes(view, &all_homes(view, key), lists),
+        }
+    }
+
+    /// In a regional database with many copies, a majority of them can miss a plain write of the executor's region.
+    fn global_homes(self, view: &View, key: &StorageKey) -> Homes {
+        let (mut homes, policy) = (all_homes(view, key), view.policies[usize::from(key.database())]);
+        if view.is_regional(policy) && policy.n > VOTERS + 1 {
+            let near = view.index_of_tag(self.executor).map(|at| at as u16);
+            let own = voters(&homes.read, VOTERS, near, |node| &view.nodes[usize::from(node)].region);
+            homes.own_region = Some(Box::new(Homes::new(own, Nodes::new())));
+        }
+        homes
+    }
+
+    fn local_homes(self, view: &View, all: &Homes, [read, other]: [Option<&MemberList>; 2]) -> Homes {
+        let mut asked = Nodes::new();
+        let mut voters_of = |ring: &Nodes, list: Option<&MemberList>, near: Option<u16>| {
+            let Some(list) = list else {
+                asked.extend_from_slice(ring);
+                return ring.clone();
+            };
+            let region = |node: u16| region_in(view, list, node);
+            let voters = voters(ring, VOTERS, near, region);
+            let local = voters.iter().filter(|node| region(**node) == region(voters[0])).count();
+            let needs_all =
+                self.asks_spares || is_broken(Mutation::SparesAlwaysAsked) || local < majority(voters.len());
+            asked.extend_from_slice(if needs_all { &voters } else { &voters[..local] });
+            voters
+        };
+        let mut region_of = |near| Homes::new(voters_of(&all.read, read, near), voters_of(&all.other, other, near));
+        let mut homes = region_of(view.index_of_tag(self.executor).map(|at| at as u16));
+        if self.includes_first_region {
+            homes = Homes { own_region: Some(Box::new(homes)), ..region_of(None) };
+        }
+        Homes { learners: all.all().filter(|node| !asked.contains(node)).collect(), ..homes }
+    }
+
+    /// Whether a group of this node has the voters that order the writes to a stream under this key.
+    pub fn orders_stream(self, view: &View, key: &StorageKey) -> bool {
+        self.includes_first_region
+            || local_lists(view, key.database()).iter().all(Option::is_none)
+            || !Scope::new(view, true).includes_first_region
+    }
+
+    /// The region under whose actor a key is written, if its database is local in either ring. A draft's host may know a
+    /// later ring than its executor, and the shared actor is safe only if that executor has read a global majority.
+    #[inline]
+    pub fn writing_region<'a>(self, view: &'a View, key: &StorageKey) -> Option<&'a str> {
+        let [read, other] = local_lists(view, key.database());
+        let list = read.or(other).filter(|_| !is_broken(Mutation::RegionsShareActor))?;
+        let homes = Scope::at(self.executor).homes(view, key);
+        Some(region_in(view, list, *if read.is_some() { &homes.read } else { &homes.other }.first()?))
+    }
+}
