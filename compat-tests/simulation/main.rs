@@ -278,6 +278,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .chain(ring_histories::HISTORIES)
         .chain(collection_histories::HISTORIES)
         .chain(draft_histories::HISTORIES)
+        .chain(regions::local::HISTORIES)
         .chain(transaction_histories::HISTORIES)
 }
 

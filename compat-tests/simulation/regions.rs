@@ -1,6 +1,6 @@
 //! Clusters with regions. Simulated time is exact, so a pause below the round trip shows that a command has stayed local.
 
-mod local;
+pub mod local;
 
 use crate::counter_load::{Load, Rules, verify};
 use crate::faults::{End, Fault, Plan};

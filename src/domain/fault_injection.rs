@@ -229,7 +229,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 104] = [
+    pub const ALL: [Mutation; 107] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -302,6 +302,9 @@ impl Mutation {
         Mutation::DraftFromStaleCopy,
         Mutation::ChangesOnLoneCopy,
         Mutation::TransactionUnderOwnActor,
+        Mutation::RegionsShareActor,
+        Mutation::SparesAlwaysAsked,
+        Mutation::StreamsStayLocal,
         Mutation::UnlocksBeforeApply,
         Mutation::UnlocksWithoutCatchUp,
         Mutation::LocksInOneRing,

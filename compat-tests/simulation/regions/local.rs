@@ -3,8 +3,10 @@
 use super::{Layout, TAG, World, check, patient};
 use crate::counter_load::{Load, Rules};
 use crate::faults::{End, Fault};
+use crate::histories::History;
 use crate::one_fault::{Failure, check_seeds, inflict};
-use dynamis::domain::fault_injection::{Mutation, mutate};
+use crate::resp::Value;
+use dynamis::domain::fault_injection::Mutation;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::rc::Rc;
@@ -13,6 +15,12 @@ use std::time::Duration;
 /// The link is so long that even a contended local transaction takes less than one round trip.
 const FAR: Layout = (&[3, 2], 400);
 const LOCAL_MAX: Duration = Duration::from_millis(350);
+
+pub const HISTORIES: &[(Mutation, History)] = &[
+    (Mutation::RegionsShareActor, || runs_through_a_cut(FAR)),
+    (Mutation::SparesAlwaysAsked, || runs_through_a_cut((&[2, 2], 400))),
+    (Mutation::StreamsStayLocal, || orders_a_stream((&[3, 2], 70))),
+];
 
 impl World {
     /// Starts a load in each region. They share their keys, of which the hash is large enough to be sent as changes.
@@ -43,7 +51,7 @@ fn runs_through_a_cut(layout: Layout) -> Result<(), String> {
 
 #[test]
 fn transactions_stay_local_and_ordered_through_a_cut_and_merge_afterwards() {
-    check(&[FAR, (&[4, 3], 400), (&[2, 2, 2], 400)], runs_through_a_cut);
+    check(&[(&[4, 3][..], 400), (&[2, 2, 2], 400)], runs_through_a_cut);
 }
 
 /// The second region's clients get errors during the cut, but must not leave the first region's keys locked.
@@ -57,15 +65,6 @@ fn orders_a_stream(layout: Layout) -> Result<(), String> {
 #[test]
 fn a_stream_has_one_order_and_the_first_region_keeps_it_in_a_cut() {
     check(&[(&[3, 3][..], 70), (&[2, 2], 70)], orders_a_stream);
-}
-
-#[test]
-fn the_histories_fail_without_their_rules() {
-    check(&[Mutation::RegionsShareActor, Mutation::SparesAlwaysAsked, Mutation::StreamsStayLocal], |mutation| {
-        mutate(Some(mutation));
-        let history = if mutation == Mutation::StreamsStayLocal { orders_a_stream } else { runs_through_a_cut };
-        history(FAR).err().map(drop).ok_or_else(|| "the history has passed".to_owned())
-    });
 }
 
 #[test]
@@ -120,12 +119,14 @@ fn wait_counts_other_regions_only_once_they_have_the_transaction() {
         let mut world = World::new(layout, "local", None, 4)?;
         let replicas = |world: &mut World, key: &str, wait: &str| {
             let pipeline = [format!("SET {key} 1 NX"), wait.to_owned()];
-            world.run.ask_all(0, &pipeline).map(|reply| reply.text())
+            let awaited =
+                world.run.send_all(0, pipeline.map(|line| line.split(' ').map(str::to_owned).collect()).to_vec());
+            world.run.reply(&awaited)
         };
-        assert_eq!(replicas(&mut world, "a", "WAIT 4 100")?, "1");
-        assert_eq!(replicas(&mut world, "b", "WAIT 4 2000")?, "4");
+        assert_eq!(replicas(&mut world, "a", "WAIT 4 100")?, Value::Integer(1));
+        assert_eq!(replicas(&mut world, "b", "WAIT 4 2000")?, Value::Integer(4));
         world.regions[1].iter().for_each(|node| world.run.begin(&Fault::Down(*node, End::Crashed(0.0))));
-        assert_eq!(replicas(&mut world, "c", "WAIT 4 3000")?, "2");
+        assert_eq!(replicas(&mut world, "c", "WAIT 4 3000")?, Value::Integer(2));
         Ok(())
     });
 }
