@@ -87,6 +87,7 @@ use arc_swap::Guard;
 use caller::CallerState;
 use deliveries::Deliveries;
 use eviction::Eviction;
+use expired_values::regions::LastContacts;
 use first_homes::FirstHomes;
 use forwards::Forwards;
 use inquiries::Inquiries;
@@ -176,6 +177,7 @@ pub struct Coordinator {
     large_writes: LargeWriteLimiter,
     catch_ups: Arc<CatchUps>,
     last_coordinators: LastCoordinators,
+    last_contacts: LastContacts,
     /// Chooses the node for each write that depends on the state of its key.
     pub first_homes: Arc<FirstHomes>,
     /// The requests that this node has forwarded.
@@ -274,6 +276,7 @@ impl Coordinator {
             large_writes: LargeWriteLimiter::default(),
             catch_ups,
             last_coordinators: LastCoordinators::default(),
+            last_contacts: LastContacts::default(),
             edits_in_order: ReentrantMutex::default(),
             memory,
             stats,

@@ -1,6 +1,7 @@
 //! Regions with real processes. The simulation checks the timing, and `linearizable` the histories of exact databases.
 
 mod layouts;
+mod expiry;
 mod local;
 mod merging;
 

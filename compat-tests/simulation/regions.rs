@@ -1,6 +1,7 @@
 //! Clusters with regions. Simulated time is exact, so a pause below the round trip shows that a command has stayed local.
 
 pub mod local;
+mod expiry;
 
 use crate::counter_load::{Load, Rules, verify};
 use crate::faults::{End, Fault, Plan};
@@ -99,13 +100,18 @@ impl World {
     /// Stops the loads, waits for repair, and checks the final counts in every region.
     fn finish(&mut self, loads: &[Rc<Load>]) -> Result<(), String> {
         loads.iter().try_for_each(|load| load.stop(&mut self.run))?;
+        self.converge()?;
+        self.regions.iter().flat_map(|region| region.first()).try_for_each(|node| verify(&mut self.run, loads, *node))
+    }
+
+    /// Waits until every home node has every write.
+    fn converge(&mut self) -> Result<(), String> {
         // Simulated connections have no keepalive, and one that a cut has left half open would hold the watermark back.
         for node in self.run.machines.iter().filter_map(|machine| machine.node.borrow().clone()) {
             node.view().nodes.iter().flat_map(|peer| &peer.link).for_each(|link| link.close_incoming());
         }
         self.run.pass(2_000)?;
-        self.ask(self.nodes()[0], "DYN.STABLE 60000")?;
-        self.regions.iter().flat_map(|region| region.first()).try_for_each(|node| verify(&mut self.run, loads, *node))
+        self.ask(self.nodes()[0], "DYN.STABLE 60000").map(drop)
     }
 }
 

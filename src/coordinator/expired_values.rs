@@ -5,6 +5,8 @@
 //! - A value is replaced only if a majority of its home nodes has no live value of the key. With N = 2, the reachable
 //!   home nodes suffice. An extension that only the other nodes have is therefore lost. That needs W nodes behind a
 //!   network partition, so values wait [longer](SPLIT_PATIENCE) while one is possible.
+//! - A regional database has [a stricter rule](regions), which loses no extension. It gives way only if keys may be
+//!   evicted, and eviction cannot free enough space.
 //! - The tombstone is an ordinary write, which takes effect only if the key is still absent when its first home node
 //!   runs it. It therefore never replaces a value or an extension that was written meanwhile.
 //! - A collection that is too large to load is deleted by its context instead, which also spares later writes.
@@ -14,11 +16,15 @@
 //!   live when the first home node runs it.
 //! - The work does not use the background budget, because it has to keep up with the clients.
 
+pub mod regions;
+
 use super::Coordinator;
 use super::caller::CallerState;
 use super::request::placement::homes;
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::{Change, Kind, Write};
 use crate::domain::key::{DATABASES, StorageKey};
+use crate::domain::object::disposal::DisposalBounds;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::domain::policy::{Conflict, Policy};
@@ -57,27 +63,51 @@ const LEAVES: usize = 256;
 const BATCH_KEYS: usize = 256;
 const BATCH_BYTES: usize = 4 << 20;
 
+/// How a search makes sure that an expired value has not been extended.
+#[derive(Clone, Copy)]
+enum Rule<'a> {
+    /// A majority of the home nodes confirms it, possibly only after [`SPLIT_PATIENCE`].
+    Majority { is_patient: bool },
+    /// All but the absent home nodes confirm it. With `keeps_older`, the values that those may have received stay.
+    Regional { absent: &'a [NodeTag], keeps_older: bool },
+}
+
 impl Coordinator {
     /// Runs forever.
     pub async fn replace_expired_values(self: Arc<Self>) {
         let (replica, caller) = (&self.replica, CallerState::default());
         caller.set_background();
         let mut patient_until = [Instant::now(); DATABASES as usize];
+        let mut must_evict = false;
         loop {
             ticks::pause(PAUSE).await;
+            self.note_contacts();
             let view = self.view();
-            let absent = view.nodes.iter().filter(|node| !node.is_dead && !node.standing().is_heard()).count();
+            let absent = view.nodes.iter().filter(|node| !node.is_dead && !node.standing().is_heard());
+            let absent: Vec<NodeTag> = absent.map(|node| node.tag).collect();
             for (policy, until) in view.policies.iter().zip(&mut patient_until) {
-                if absent >= usize::from(policy.w) {
+                if absent.len() >= usize::from(policy.w) {
                     *until = Instant::now() + SPLIT_PATIENCE;
                 }
             }
             let is_urgent = replica.store().is_low_on_space() || self.eviction.is_enabled();
+            let lacks_space = replica.store().is_low_on_space() || self.eviction.is_over_limit();
+            let had_to_evict = std::mem::replace(&mut must_evict, lacks_space && self.eviction.is_enabled());
+            if must_evict && !had_to_evict && view.has_regions() {
+                // The values that were kept for another region may not be due for hours.
+                replica.mark_all_gc_candidates();
+            }
             for (database, patient_until) in (0..DATABASES).zip(patient_until) {
-                let is_patient = !is_urgent && Instant::now() < patient_until;
-                let patience_ms = if is_patient { SPLIT_PATIENCE.as_millis() as u64 } else { 0 };
+                let policy = view.policies[usize::from(database)];
+                let rule = match view.is_regional(policy) {
+                    true => Rule::Regional {
+                        absent: &absent,
+                        keeps_older: absent.len() >= usize::from(policy.w) && !must_evict,
+                    },
+                    false => Rule::Majority { is_patient: !is_urgent && Instant::now() < patient_until },
+                };
                 if self.may_replace_expired() {
-                    self.replace_in(database, patience_ms + replica.clock.drift_ms_max(), &caller).await;
+                    self.replace_in(database, rule, &caller).await;
                 }
             }
         }
@@ -93,24 +123,39 @@ impl Coordinator {
             && !replica.throttle.is_paused(Task::Reap)
     }
 
-    /// Replaces the values of one database that expired at least `age_ms` ago.
-    async fn replace_in(self: &Arc<Self>, database: u8, age_ms: u64, caller: &CallerState) {
+    /// Replaces the expired values of one database.
+    async fn replace_in(self: &Arc<Self>, database: u8, rule: Rule<'_>, caller: &CallerState) {
+        let patience = if let Rule::Majority { is_patient: true } = rule { SPLIT_PATIENCE } else { Duration::ZERO };
+        let age_ms = patience.as_millis() as u64 + self.replica.clock.drift_ms_max();
         let until_ms = || self.now_ms().saturating_sub(age_ms);
-        for leaves in self.replica.gc_candidates.expired_leaves(database, until_ms()).chunks(LEAVES) {
+        let (due, mut fixed_bounds) = (self.replica.gc_candidates.expired_leaves(database, until_ms()), None);
+        if let Rule::Regional { absent, keeps_older: true } = rule
+            && !due.is_empty()
+        {
+            // A later contact is harmless for what has expired by now, because that arrives too late to be extended.
+            let until_ms = until_ms();
+            let Some(last_contact) = self.last_contact_with(&self.view(), absent).await else { return };
+            fixed_bounds = Some(DisposalBounds { until_ms, last_contact });
+        }
+        for leaves in due.chunks(LEAVES) {
             if !self.may_replace_expired() {
                 return;
             }
             self.replica.writable().await;
-            let (replica, view, leaves, until_ms) = (self.replica.clone(), self.view(), leaves.to_vec(), until_ms());
+            let bounds = fixed_bounds.unwrap_or(DisposalBounds { until_ms: until_ms(), last_contact: Hlc(0) });
+            let (replica, view, leaves, until_ms) =
+                (self.replica.clone(), self.view(), leaves.to_vec(), bounds.until_ms);
             let timeout_ms = self.peers.request_timeout().as_millis() as u64;
             let search = move || {
                 let due_ms = |copy: &ExpiredCopy| match confirming_r(&view, &copy.key) {
                     None => until_ms + RETRY_MS,
+                    // Such a value usually stays for the whole outage, so the pauses double.
+                    Some(_) if !copy.is_disposable => until_ms + (until_ms - copy.expired_ms).max(RETRY_MS),
                     // A delete by context is not ordered after an `EXPIRE` that is still in flight.
                     Some(_) if large_summary(&view, copy).is_some() => turn_ms(&view, copy) + 2 * timeout_ms,
                     Some(_) => turn_ms(&view, copy),
                 };
-                replica.expired_copies((database, &leaves), until_ms, &due_ms)
+                replica.expired_copies((database, &leaves), bounds, &due_ms)
             };
             let mut found = match spawn_blocking(search).await {
                 Ok(Ok(found)) => found,
@@ -121,10 +166,12 @@ impl Coordinator {
                 Err(_) => return,
             };
             while !found.is_empty() {
-                let batch = found.drain(..batch_len(&found)).collect();
-                for key in self.replace(batch, caller).await {
-                    self.replica.gc_candidates.note_expiry(&key, until_ms + RETRY_MS);
+                let mut batch = found.drain(..batch_len(&found)).collect();
+                let retry = |key: &StorageKey| self.replica.gc_candidates.note_expiry(key, until_ms + RETRY_MS);
+                if let Rule::Regional { absent, .. } = rule {
+                    batch = self.confirm_disposal(batch, (bounds, absent), |copy| retry(&copy.key)).await;
                 }
+                self.replace(batch, caller).await.iter().for_each(retry);
                 yield_to_ready().await;
             }
         }
@@ -191,7 +238,7 @@ impl Coordinator {
 
     /// Whether enough home nodes have nothing that this node's copy of a large collection lacks, and none has more.
     async fn is_confirmed(&self, view: &View, key: &StorageKey, summary: &Summary) -> bool {
-        let (n, mut confirmations) = (policy_of(view, key).n, 0);
+        let mut confirmations = 0;
         for home in reachable_homes(view, key) {
             if let Some(link) = &view.nodes[home].link {
                 let mut requests = Requests::default();
@@ -203,7 +250,7 @@ impl Coordinator {
             }
             confirmations += 1;
         }
-        confirmations >= confirmations_min(n)
+        confirmations >= confirmations_min(view, policy_of(view, key))
     }
 }
 
@@ -233,16 +280,24 @@ fn turn_ms(view: &View, copy: &ExpiredCopy) -> u64 {
     copy.expired_ms + TURN_MS * rank(view, &copy.key).unwrap_or(usize::from(policy_of(view, &copy.key).n)) as u64
 }
 
-/// A majority of two home nodes would never be reachable while one of them is down.
-fn confirmations_min(n: u8) -> usize {
-    if n == 2 { 1 } else { usize::from(n / 2 + 1) }
+/// A majority would never be reachable while one of two home nodes or regions is down.
+fn confirmations_min(view: &View, policy: Policy) -> usize {
+    match policy.n {
+        _ if view.is_regional(policy) => policy.r.into(),
+        2 => 1,
+        n => usize::from(n / 2 + 1),
+    }
 }
 
 /// The R of the read that confirms an expiry, or `None` if too few home nodes are reachable.
 fn confirming_r(view: &View, key: &StorageKey) -> Option<u8> {
-    let (n, reachable) = (policy_of(view, key).n, reachable_homes(view, key).len());
-    let r = if reachable > usize::from(n / 2) { MAJORITY_OF_HOMES } else { reachable as u8 };
-    (reachable >= confirmations_min(n)).then_some(r)
+    let (policy, reachable) = (policy_of(view, key), reachable_homes(view, key).len());
+    let r = match view.is_regional(policy) {
+        true => policy.r,
+        false if reachable > usize::from(policy.n / 2) => MAJORITY_OF_HOMES,
+        false => reachable as u8,
+    };
+    (reachable >= confirmations_min(view, policy)).then_some(r)
 }
 
 /// The summary of a collection that this home node deletes by its context. Under `conflict newest`, such a tombstone

@@ -198,6 +198,10 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
             let request = read(&body)?;
             send_later(answer, async move { pieces::serve::serve(&node.replica, &node.view(), from, request).await })
         }
+        Kind::Disposal => {
+            let request = read(&body)?;
+            send_later(answer, async move { node.serve_disposal(request).await })
+        }
         Kind::Snapshot => {
             let (id, request) = read(&body)?;
             let serving = node.snapshots.serve(id, request);

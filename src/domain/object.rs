@@ -30,6 +30,7 @@ pub mod changes;
 pub mod counter;
 pub mod delta;
 pub mod digest;
+pub mod disposal;
 pub mod edit;
 pub mod encode;
 mod expiry_rewrite;

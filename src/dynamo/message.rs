@@ -9,6 +9,7 @@ pub mod change;
 pub mod control;
 pub mod data;
 pub mod data_plane;
+pub mod disposal;
 pub mod exchange;
 pub mod rebuild;
 pub mod reconcile;

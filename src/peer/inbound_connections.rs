@@ -8,6 +8,7 @@ use crate::domain::causality::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 struct Inbound {
     since_ms: u64,
@@ -24,38 +25,53 @@ pub struct InboundStats {
     pub unsent_bytes: usize,
 }
 
-/// The inbound connections, keyed by node, start number and connection number.
+/// The inbound connections.
 #[derive(Default)]
-pub struct InboundConnections(Mutex<BTreeMap<(NodeId, u64, u64), Inbound>>);
+pub struct InboundConnections {
+    /// Keyed by node, start number and connection number.
+    open: Mutex<BTreeMap<(NodeId, u64, u64), Inbound>>,
+    contact_flags: Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>,
+}
 
 impl InboundConnections {
+    /// The flag through which a node's connections report [contact](super::link::Link::take_contact) to its link.
+    pub(super) fn contact_flag(&self, node: NodeId) -> Arc<AtomicBool> {
+        let mut flags = self.contact_flags.lock();
+        flags.retain(|_, flag| Arc::strong_count(flag) > 1);
+        flags.entry(node).or_insert_with(|| Arc::new(true.into())).clone()
+    }
+
     /// Registers a connection with its sequence number and the outbox for its responses.
     pub(super) fn add(&self, node: NodeId, start_number: u64, number: u64, outbox: Arc<Outbox>, since_ms: u64) {
-        self.0.lock().insert((node, start_number, number), Inbound { since_ms, outbox, is_bulk: false });
+        self.open.lock().insert((node, start_number, number), Inbound { since_ms, outbox, is_bulk: false });
     }
 
     /// Records that the connection with this outbox carries only bulk reads.
     pub(super) fn mark_as_bulk(&self, outbox: &Arc<Outbox>) {
-        self.0.lock().values_mut().for_each(|inbound| inbound.is_bulk |= Arc::ptr_eq(&inbound.outbox, outbox));
+        self.open.lock().values_mut().for_each(|inbound| inbound.is_bulk |= Arc::ptr_eq(&inbound.outbox, outbox));
     }
 
     pub(super) fn remove(&self, node: NodeId, start_number: u64, number: u64) {
-        self.0.lock().remove(&(node, start_number, number));
+        self.open.lock().remove(&(node, start_number, number));
     }
 
     /// Whether the node still has a connection from an incarnation before `start_number`.
     pub fn has_older(&self, node: NodeId, start_number: u64) -> bool {
-        self.0.lock().range((node, 0, 0)..(node, start_number, 0)).next().is_some()
+        self.open.lock().range((node, 0, 0)..(node, start_number, 0)).next().is_some()
     }
 
     /// How many connections of a node can deliver writes, over all its incarnations.
     pub fn count(&self, node: NodeId) -> usize {
-        self.0.lock().range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).filter(|(_, inbound)| !inbound.is_bulk).count()
+        self.open
+            .lock()
+            .range((node, 0, 0)..=(node, u64::MAX, u64::MAX))
+            .filter(|(_, inbound)| !inbound.is_bulk)
+            .count()
     }
 
     /// Closes all connections of a node.
     pub(super) fn close(&self, node: NodeId) {
-        let inbound = self.0.lock();
+        let inbound = self.open.lock();
         for (_, connection) in inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)) {
             connection.outbox.close();
         }
@@ -63,7 +79,7 @@ impl InboundConnections {
 
     /// The latest connection of a node's latest incarnation, apart from those for bulk reads.
     pub(super) fn latest(&self, node: NodeId) -> Option<InboundStats> {
-        let inbound = self.0.lock();
+        let inbound = self.open.lock();
         let (_, latest) =
             inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).rfind(|(_, inbound)| !inbound.is_bulk)?;
         Some(InboundStats { since_ms: latest.since_ms, unsent_bytes: latest.outbox.unsent_bytes() })

@@ -32,7 +32,7 @@ use parking_lot::Mutex;
 use round_trip::RoundTrip;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -149,6 +149,7 @@ pub struct Link {
     runtime: Handle,
     state: Mutex<State>,
     next_id: AtomicU64,
+    had_contact: Arc<AtomicBool>,
     dialed: Notify,
     retry: Notify,
     sweep: Notify,
@@ -170,6 +171,7 @@ impl Link {
         is_bulk: bool,
     ) -> Arc<Link> {
         let link = Arc::new(Link {
+            had_contact: settings.inbound.contact_flag(peer),
             settings,
             address,
             peer,
@@ -264,6 +266,13 @@ impl Link {
     /// Whether the connection appears to be open.
     pub fn is_up(&self) -> bool {
         self.state.lock().outbox.is_some()
+    }
+
+    /// Whether data may have passed between the two nodes since the last call, on any connection. A silent peer may still
+    /// be receiving, so a link counts for as long as it is up.
+    pub fn take_contact(&self) -> bool {
+        let state = self.state.lock();
+        self.had_contact.swap(false, Ordering::Relaxed) || state.outbox.is_some()
     }
 
     /// Waits until the first attempt to connect has ended. Until then, the link is down even if the peer is running.
@@ -387,6 +396,7 @@ impl Link {
     fn close(&self) -> Vec<(Done, CallError)> {
         let mut state = self.state.lock();
         (state.hello, state.pending_bytes) = (None, 0);
+        self.had_contact.fetch_or(state.outbox.is_some(), Ordering::Relaxed);
         let unsent = state.outbox.take().map(|outbox| outbox.close());
         let known =
             |batch| if unsent.is_some_and(|unsent| batch >= unsent) { CallError::NotSent } else { CallError::Lost };

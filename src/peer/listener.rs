@@ -234,7 +234,9 @@ impl ListenerState {
         let from = hello.node_id;
         let mut reader = FrameReader::new(self.settings.limits.frame_bytes_max);
         let mut long_frames = LongFrames::new(self.settings.memory.clone(), outbox.clone());
+        let had_contact = self.settings.inbound.contact_flag(from);
         loop {
+            had_contact.store(true, Relaxed);
             if let Err(error) = self.dispatch(hello, &mut reader, &mut buffer, &mut long_frames, outbox).await {
                 PeerStats::add(&self.settings.stats.frames_corrupt, 1);
                 tracing::warn!(peer = %from, "closing the peer's link: {error}");

@@ -56,12 +56,14 @@ impl Coordinator {
             self.eviction.is_enabled.store(wanted.is_some(), Relaxed);
             if std::mem::replace(&mut applied, wanted) != wanted {
                 rounds = Rounds::default();
+                self.eviction.is_over_limit.store(false, Relaxed);
                 wanted.iter().for_each(|(policy, maxdisk)| {
                     tracing::info!(policy = policy.word(), maxdisk, "keys will be evicted to limit the data on disk");
                 });
             }
             if wanted.is_some() && !self.stability.status().is_stalled {
                 rounds.set_pinned(0);
+                self.eviction.is_over_limit.store(false, Relaxed);
             }
             let start_bytes = wanted.map_or(0, |_| store.disk_bytes());
             let Some((policy, limit)) = wanted.filter(|(_, limit)| rounds.is_due(start_bytes, *limit)) else {
@@ -127,6 +129,7 @@ impl Round<'_> {
         let left_bytes = disk_bytes.saturating_sub(fresh_bytes);
         rounds.end(evicted > 0, self.kept, left_bytes);
         if is_stalled {
+            coordinator.eviction.is_over_limit.store(left_bytes > limit, Relaxed);
             // The fresh bytes include this round's tombstones, which stay too.
             rounds.set_pinned((replica.gc_candidates.tombstone_bytes() + self.kept.1).clamp(left_bytes, disk_bytes));
         }

@@ -1,6 +1,7 @@
 //! Basic queries on an object and its siblings: which siblings are live, which one a reader sees, and the highest
 //! timestamp.
 
+use super::disposal::DisposalBounds;
 use super::field_expiry::{FieldExpiry, NearestDeadlines};
 use super::value::Value;
 use super::{Object, Sibling};
@@ -96,9 +97,9 @@ impl<V: Value> Object<V> {
         nearest
     }
 
-    /// The names of up to `count` fields that have an expired sibling.
-    pub fn expired_names(&self, now_ms: u64, count: usize) -> Vec<Bytes> {
-        let expired = self.siblings.iter().filter(|sibling| sibling.field_expiry.has_passed(now_ms));
+    /// The names of up to `count` fields that have a disposable sibling.
+    pub fn expired_names(&self, bounds: DisposalBounds, count: usize) -> Vec<Bytes> {
+        let expired = self.siblings.iter().filter(|sibling| bounds.cover_field(sibling));
         expired.filter_map(|field| Some(Bytes::copy_from_slice(&field.name.as_ref()?.name))).take(count).collect()
     }
 

@@ -75,6 +75,8 @@ pub enum RequestKind {
     EarlyOutcomes = 82,
     /// A list of key hashes. The response lists their [access scores](crate::dynamo::eviction::accesses).
     Accesses = 19,
+    /// A request about expired values: [`super::disposal`].
+    Disposal = 90,
     /// A request about a snapshot: [`super::snapshot`].
     Snapshot = 27,
     /// A request about the work of a node that has fallen silent: [`super::failover`].
@@ -123,6 +125,7 @@ const ALL: &[RequestKind] = &[
     RequestKind::SharedForward,
     RequestKind::EarlyOutcomes,
     RequestKind::Accesses,
+    RequestKind::Disposal,
     RequestKind::Snapshot,
     RequestKind::Failover,
     RequestKind::TaggedForward,

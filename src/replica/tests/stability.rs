@@ -5,6 +5,7 @@ use super::{key, put, replica, replica_over, value, values};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::collection;
 use crate::domain::key::{Slots, StorageKey};
+use crate::domain::object::disposal::DisposalBounds;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::test_support::{self, Home};
 use crate::domain::object::{Object, Sibling};
@@ -132,7 +133,8 @@ fn an_expired_copy_is_found_once_it_is_due_even_after_the_reaper_has_scanned_its
     reap(&replica, replica.clock.last(), true);
     let search = |until_ms| {
         let leaves = replica.gc_candidates.expired_leaves(0, until_ms);
-        (leaves.len(), replica.expired_copies((0, &leaves), until_ms, &|copy| copy.expired_ms + 5).unwrap().len())
+        let bounds = DisposalBounds { until_ms, last_contact: Hlc(0) };
+        (leaves.len(), replica.expired_copies((0, &leaves), bounds, &|copy| copy.expired_ms + 5).unwrap().len())
     };
     assert_eq!([at - 1, at, at + 4, at + 5, at + 6].map(search), [(0, 0), (1, 0), (0, 0), (1, 1), (0, 0)]);
 }

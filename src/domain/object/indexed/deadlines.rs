@@ -7,8 +7,10 @@
 
 use super::Indexed;
 use super::entry::{IndexEntry, Pair};
+use crate::domain::causality::Hlc;
 use crate::domain::collection::Kind;
 use crate::domain::object::Sibling;
+use crate::domain::object::disposal::DisposalBounds;
 use crate::domain::object::field_expiry::{NearestDeadlines, earlier};
 use crate::domain::object::value::Held;
 use crate::util::btree::Entry;
@@ -54,10 +56,23 @@ impl Indexed {
         self.deadline_at(0)
     }
 
-    /// The names of up to `count` fields that have expired, starting with the earliest.
-    pub fn expired_names(&self, now_ms: u64, count: usize) -> Vec<Bytes> {
-        let expired = self.scores.range(0..self.expired_len(now_ms).min(count));
-        expired.map(|(_, pair)| Bytes::copy_from_slice(pair.name())).collect()
+    /// The names of up to `count` disposable fields. If some expired fields may have to stay, only those that expired
+    /// last are examined, because the ones that stay pile up at the start.
+    pub fn expired_names(&self, bounds: DisposalBounds, count: usize) -> Vec<Bytes> {
+        let (expired, takes_all) = (self.expired_len(bounds.until_ms), bounds.last_contact == Hlc(0));
+        let ranks = if takes_all { 0..expired.min(count) } else { expired.saturating_sub(count)..expired };
+        let names = self.scores.range(ranks).map(|(_, pair)| Bytes::copy_from_slice(pair.name()));
+        names.filter(|name| takes_all || self.is_disposable_field(name, bounds)).collect()
+    }
+
+    /// Whether every sibling of a field is disposable.
+    pub fn is_disposable_field(&self, name: &[u8], bounds: DisposalBounds) -> bool {
+        self.siblings_of(name).iter().all(|field| bounds.cover_field(field))
+    }
+
+    /// Whether every member is known to be disposable.
+    pub fn is_disposable(&self, bounds: DisposalBounds) -> bool {
+        bounds.cover(self.lowest, self.end())
     }
 
     /// The field deadlines on either side of `now_ms`. A field with rivals counts only with its last deadline.

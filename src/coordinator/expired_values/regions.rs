@@ -1,0 +1,128 @@
+//! Keeps the expired values of a regional database that another region may have extended.
+//!
+//! A region acknowledges an extension by itself, so a majority of the home nodes proves nothing. Instead, every node
+//! either responds or counts as *absent*.
+//!
+//! # Contract
+//! - Every home node that is not absent confirms that its own copy is [disposable](crate::domain::object::disposal).
+//! - If the absent nodes could acknowledge a write, only values from after the last contact with them are disposable.
+//!   That is the last contact of any other node, because repair relays values around a broken link.
+//! - A node does not save its contacts, so its start counts as a contact with every node.
+//! - Nothing is deleted if a response is missing.
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::placement::homes;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::object::disposal::DisposalBounds;
+use crate::dynamo::message::disposal::Request;
+use crate::dynamo::message::transaction::{decode, encode};
+use crate::membership::view::{Node, View};
+use crate::peer::handshake::Level;
+use crate::replica::gc::expired::ExpiredCopy;
+use crate::runtime::env::spawn_blocking;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+
+/// For each peer, an upper bound on the timestamps that this node has exchanged with it.
+#[derive(Default)]
+pub struct LastContacts(Mutex<BTreeMap<NodeTag, Hlc>>);
+
+impl Coordinator {
+    /// Records the contacts since the last call as if they happened now.
+    pub(super) fn note_contacts(&self) {
+        let (view, clock) = (self.view(), &self.replica.clock);
+        let mut contacts = self.last_contacts.0.lock();
+        let links = view.nodes.iter().filter_map(|node| Some((node.tag, node.link.as_ref()?)));
+        let unchanged: Vec<_> = links
+            .map(|(tag, link)| (tag, if link.take_contact() { None } else { contacts.get(&tag).copied() }))
+            .collect();
+        let now = clock.last().max(Hlc::from_ms(clock.now_ms() + clock.drift_ms_max()));
+        *contacts = unchanged.into_iter().map(|(tag, last)| (tag, last.unwrap_or(now))).collect();
+    }
+
+    /// The last contact between the absent nodes and the others, or `None` if one of the others does not respond.
+    pub(super) async fn last_contact_with(&self, view: &View, absent: &[NodeTag]) -> Option<Hlc> {
+        let mut calls = Vec::new();
+        for (_, node) in present(view, absent) {
+            calls.push(self.ask_about_disposal::<Hlc>(node, Request::LastContact(absent.to_vec())));
+        }
+        join_all(calls).await.into_iter().try_fold(Hlc(0), |last, contact| Some(last.max(contact?)))
+    }
+
+    /// Returns the copies and fields that all present home nodes find disposable. `retry` gets the other copies.
+    pub(super) async fn confirm_disposal(
+        &self,
+        copies: Vec<ExpiredCopy>,
+        (bounds, absent): (DisposalBounds, &[NodeTag]),
+        retry: impl Fn(&ExpiredCopy),
+    ) -> Vec<ExpiredCopy> {
+        let (view, mut asked, mut calls) = (self.view(), Vec::new(), Vec::new());
+        for (index, node) in present(&view, absent) {
+            let is_home = |at: &usize| homes(&view, &copies[*at].key, u8::MAX).any(|home| usize::from(home) == index);
+            let positions: Vec<usize> = (0..copies.len()).filter(is_home).collect();
+            if !positions.is_empty() {
+                let keys = positions.iter().map(|at| (copies[*at].key.clone(), copies[*at].fields.clone())).collect();
+                calls.push(self.ask_about_disposal::<Vec<Vec<bool>>>(node, Request::Confirm(bounds, keys)));
+                asked.push(positions);
+            }
+        }
+        let responses = join_all(calls).await;
+        let mut verdicts: Vec<Vec<bool>> = copies.iter().map(|copy| vec![true; copy.fields.len().max(1)]).collect();
+        for (positions, response) in asked.into_iter().zip(responses) {
+            let mut lists = response.into_iter().flatten();
+            for at in positions {
+                let mut flags = lists.next().into_iter().flatten();
+                verdicts[at].iter_mut().for_each(|verdict| *verdict &= flags.next() == Some(true));
+            }
+        }
+        let confirmed = |(mut copy, verdicts): (ExpiredCopy, Vec<bool>)| {
+            if verdicts.contains(&false) {
+                retry(&copy);
+            }
+            let mut flags = verdicts.iter();
+            copy.fields.retain(|_| flags.next() == Some(&true));
+            verdicts.contains(&true).then_some(copy)
+        };
+        copies.into_iter().zip(verdicts).filter_map(confirmed).collect()
+    }
+
+    async fn ask_about_disposal<T: DeserializeOwned>(&self, node: &Node, request: Request) -> Option<T> {
+        match &node.link {
+            None => decode(&self.serve_disposal(request).await?),
+            Some(link) if link.supports(Level::V6) => {
+                decode(&link.ask(request.body(), self.peers.request_timeout()).await.ok()?)
+            }
+            Some(_) => None,
+        }
+    }
+
+    /// Returns the encoded response to a request.
+    pub(in crate::coordinator) async fn serve_disposal(&self, request: Request) -> Option<Vec<u8>> {
+        match request {
+            Request::LastContact(absent) => {
+                self.note_contacts();
+                let contacts = self.last_contacts.0.lock();
+                Some(encode(&absent.iter().try_fold(Hlc(0), |last, node| Some(last.max(*contacts.get(node)?)))?))
+            }
+            Request::Confirm(bounds, keys) => {
+                let (replica, locks) = (self.replica.clone(), self.locks.clone());
+                let confirm = move || {
+                    let verdicts = keys.iter().map(|(key, fields)| {
+                        // The transaction that holds the lock may have extended the value in time.
+                        let is_free = !locks.is_locked(key.token());
+                        is_free.then(|| replica.disposable(key, fields, bounds)).flatten().unwrap_or_default()
+                    });
+                    encode(&Vec::from_iter(verdicts))
+                };
+                spawn_blocking(confirm).await.ok()
+            }
+        }
+    }
+}
+
+/// The nodes that have to respond, with their indexes.
+fn present<'a>(view: &'a View, absent: &[NodeTag]) -> Vec<(usize, &'a Node)> {
+    view.nodes.iter().enumerate().filter(|(_, node)| !node.is_dead && !absent.contains(&node.tag)).collect()
+}
