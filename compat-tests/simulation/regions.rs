@@ -2,6 +2,7 @@
 
 pub mod local;
 mod expiry;
+mod merging;
 
 use crate::counter_load::{Load, Rules, verify};
 use crate::faults::{End, Fault, Plan};
