@@ -73,10 +73,9 @@ def verify() -> None:
     expect("visits", cache.get("visits"), both * len(PHASES))
     for name in LIMITERS:
         expect(f"the hits of {name}", hits(name, "regular"), 1 + both * len(PHASES))
-        # This strategy opens a window with SET. If both regions do so in a cut, only one region's window remains.
-        allowed = REQUESTS.values() if name == "sliding-window-counter" else [both]
-        count = hits(name, "cut")
-        expect(f"{name} counts {count} hits in a window that began in the cut", count in allowed, True)
+        # This strategy opens a window with SET. If both regions do so in a cut, their first hits count as one.
+        opens_with_set = name == "sliding-window-counter"
+        expect(f"the hits of {name} in a window that began in the cut", hits(name, "cut"), both - 1 if opens_with_set else both)
     for phase in PHASES:
         for user in (f"{OTHER}:{phase}:{number}" for number in range(REQUESTS[OTHER])):
             expect("a login in the other region", SessionStore(cache.get(user)).get("user"), user)

@@ -8,7 +8,6 @@ import itertools
 import random
 import threading
 import time
-from collections.abc import Callable
 
 from operations.client import Refused
 from operations.lab import wait_until
@@ -182,13 +181,19 @@ def verify_sequences(completed: list[tuple[str, str]], node: Node) -> None:
         assert reply == expected, f"{kind} at {prefix} reads {reply!r} on port {node.port} instead of {expected!r}"
 
 
-def verify(loads: list[MixedLoad], nodes: list[Node], converge: Callable[[], None] = lambda: None) -> None:
-    """Checks the upgraded cluster after the loads have stopped. No error is tolerated any more."""
+def finish(loads: list[MixedLoad]) -> None:
+    """Stops the loads, and plays each sequence once more. No error is tolerated any more."""
     for load in loads:
+        load.is_over = True
+    for load in loads:
+        load.join(60)
         assert not load.has_failed, f"{load.name} failed or did not stop"
         for kind in SEQUENCES:
             load.play(kind, ())
-    converge()
+
+
+def verify(loads: list[MixedLoad], nodes: list[Node]) -> None:
+    """Checks the data of finished loads that share their tickets."""
     for load in loads:
         for node in nodes:
             verify_sequences(load.completed, node)

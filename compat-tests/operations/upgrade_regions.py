@@ -67,16 +67,6 @@ def wait_for_progress(loads: list[MixedLoad]) -> None:
         load.wait_for_every_kind()
 
 
-def stop_and_verify(groups: list[list[MixedLoad]], nodes: list[Node]) -> None:
-    """The loads of a group share their tickets."""
-    for load in (load for group in groups for load in group):
-        load.is_over = True
-        load.join(60)
-    for group in groups:
-        databases = [Database(node, group[0].serving[0].index) for node in nodes]
-        upgrade_load.verify(group, databases, lambda: wait_until("the regions converge", lambda: nodes[0].client()("DYN.STABLE", 10000)))
-
-
 def replace(node: Node, binary: str, nodes: list[Node], loads: list[MixedLoad], seconds: float) -> None:
     uses = [(load.serving, database) for load in loads for database in load.serving if database.node is node]
     for serving, database in uses:
@@ -116,7 +106,7 @@ def upgrade(stage: Stage, old: str, settings: tuple[str, ...], seconds: float) -
         wait_for_progress(regional + exact)
         check_policy(nodes, REGIONAL, "regional", 4)
         check_policy(nodes, EXACT, "exact", 3)
-    stop_and_verify([regional], nodes)
+    upgrade_load.finish(regional)
 
     # The scripts of a local database are isolated only within their region, so each region gets its own tickets.
     local = [start_load(f"local-{name}", members, REGIONAL, f"tickets:{name}") for name, members in regions.items()]
@@ -124,7 +114,11 @@ def upgrade(stage: Stage, old: str, settings: tuple[str, ...], seconds: float) -
     configure(nodes, "DYN.DATABASE", REGIONAL, "KIND", "local")
     wait_for_progress(local + exact)
     check_policy(nodes, REGIONAL, "local", 5)
-    stop_and_verify([exact, *([load] for load in local)], nodes)
+    print("the regional database has become local", flush=True)
+    upgrade_load.finish(local + exact)
+    wait_until("the regions converge", lambda: nodes[0].client()("DYN.STABLE", 10000), 120)
+    for database, loads in (EXACT, exact), (REGIONAL, regional), *((REGIONAL, [load]) for load in local):
+        upgrade_load.verify(loads, [Database(members[0], database) for members in regions.values()])
 
     for node in regions["eu"]:
         node.end(signal.SIGKILL)

@@ -14,6 +14,7 @@ use crate::harness::resp::Connection;
 use crate::harness::wait;
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::thread;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum DatabaseKind {
@@ -35,7 +36,7 @@ impl DatabaseKind {
 
     /// Gives this kind to both databases that the clients use, and waits until it is in effect.
     pub fn apply(self, node: SocketAddr) {
-        for database in ["0", "1"] {
+        let change = |database: &str| {
             wait::until(&format!("database {database} is {}", self.name()), 2 * CHANGE_SECONDS, || {
                 let command = ["DYN.DATABASE", database, "KIND", self.name()];
                 let Ok(reply) = Connection::open(node).and_then(|mut open| open.try_ask(&command)) else {
@@ -44,7 +45,12 @@ impl DatabaseKind {
                 assert!(!reply.is_error() || reply.error().starts_with("NOQUORUM "), "{command:?}: {reply}");
                 !reply.is_error()
             });
-        }
+        };
+        // Requests that arrive together can share one ring change.
+        thread::scope(|scope| {
+            scope.spawn(|| change("1"));
+            change("0");
+        });
     }
 }
 

@@ -221,8 +221,9 @@ impl<'a> Run<'a> {
         if matches!(event, Some(Event::Join | Event::Leave | Event::NewKind(_))) {
             self.tags.clear();
         }
-        let may_be_unisolated =
-            event == Some(Event::LostMajority) || is_regional && cut.is_some() || stalls.has_outage();
+        // In a cut, only a local database has its majorities on both sides.
+        let splits_majorities = terms.is_some_and(|terms| terms.is_cut && !terms.has(DatabaseKind::Local));
+        let may_be_unisolated = event == Some(Event::LostMajority) || splits_majorities || stalls.has_outage();
         let title = format!("{step} at {affected:?} during {periods_ms:?} of {} ms", start.elapsed().as_millis());
         self.judge(&title, &stalls, if may_be_unisolated { 0 } else { unisolated }, (messages, complaints));
         self.clients.set_faulty(None);
