@@ -69,7 +69,7 @@ fn run_all(
 /// Whether a node stores an expiring value under this key.
 fn stores_expiring(world: &World, node: usize, key: &str) -> bool {
     let node = world.run.machines[node].node.borrow();
-    let copy = node.as_ref().unwrap().coordinator().local(&StorageKey::new(0, key.as_bytes()).unwrap()).unwrap();
+    let copy = node.as_ref().unwrap().local(&StorageKey::new(0, key.as_bytes()).unwrap()).unwrap();
     copy.has_expiry() || copy.first_field_deadline().is_some()
 }
 
