@@ -8,6 +8,7 @@ use crate::cluster::linearizable::commands::Kind;
 use crate::cluster::linearizable::history::Form;
 use crate::cluster::linearizable::workload::Mix;
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
+use crate::harness::node::Node;
 use crate::harness::random::Random;
 use crate::harness::regions::{NAMES, World};
 use crate::harness::resp::Connection;
@@ -80,8 +81,11 @@ impl Regions {
         (0..self.sizes.len()).find(|region| self.nodes(*region).contains(&node)).expect("every node has a region")
     }
 
-    pub fn zone(&self, node: usize) -> String {
-        format!("{}-{node}", NAMES[self.of(node)])
+    /// Prepares the node with this number for its first start.
+    pub fn configure(&self, number: usize, node: &mut Node) {
+        node.set("zone", &format!("{}-{number}", NAMES[self.of(number)]));
+        // With the default, a ring change over a long link would outlast its step's fault by a minute.
+        node.set("partitions", "64");
     }
 
     /// Names the regions of a running cluster, and chooses the first kind.

@@ -96,7 +96,7 @@ impl<'a> Run<'a> {
             skew_clocks(&mut cluster);
         }
         if let Some(regions) = &setup.regions {
-            cluster.nodes.iter_mut().enumerate().for_each(|(at, node)| node.set("zone", &regions.zone(at)));
+            cluster.nodes.iter_mut().enumerate().for_each(|(at, node)| regions.configure(at, node));
         }
         cluster.start_and_settle();
         if let Some(regions) = &setup.regions {
@@ -155,7 +155,7 @@ impl<'a> Run<'a> {
             let seeds = self.cluster.nodes[peer].bus.to_string();
             let node = self.cluster.add(&seeds, &[]);
             if let Some(terms) = terms {
-                node.set("zone", &terms.regions.zone(serving));
+                terms.regions.configure(serving, node);
             }
         }
         let (mut periods_ms, mut unisolated) = (Vec::new(), 0);
