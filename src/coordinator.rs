@@ -70,6 +70,7 @@ pub mod write_gate;
 mod stable;
 pub mod transaction;
 
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::key::databases::Databases;
 use crate::domain::object::Object;
@@ -87,13 +88,12 @@ use arc_swap::Guard;
 use caller::CallerState;
 use deliveries::Deliveries;
 use eviction::Eviction;
-use expired_values::regions::LastContacts;
 use first_homes::FirstHomes;
 use forwards::Forwards;
 use inquiries::Inquiries;
 use interest::Interests;
 use ledger::Ticket;
-use parking_lot::ReentrantMutex;
+use parking_lot::{Mutex, ReentrantMutex};
 use peers::Peers;
 use pubsub::PubSub;
 use request::acks::AckLog;
@@ -110,6 +110,7 @@ use scan::local_keys::LocalKeys;
 use scan::local_scans::LocalScans;
 use snapshot::{Snapshot, Snapshots};
 use stats::CoordinatorStats;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -177,7 +178,8 @@ pub struct Coordinator {
     large_writes: LargeWriteLimiter,
     catch_ups: Arc<CatchUps>,
     last_coordinators: LastCoordinators,
-    last_contacts: LastContacts,
+    /// For each peer, an upper bound on the timestamps that this node has exchanged with it.
+    last_contacts: Mutex<BTreeMap<NodeTag, Hlc>>,
     /// Chooses the node for each write that depends on the state of its key.
     pub first_homes: Arc<FirstHomes>,
     /// The requests that this node has forwarded.
@@ -276,7 +278,7 @@ impl Coordinator {
             large_writes: LargeWriteLimiter::default(),
             catch_ups,
             last_coordinators: LastCoordinators::default(),
-            last_contacts: LastContacts::default(),
+            last_contacts: Mutex::default(),
             edits_in_order: ReentrantMutex::default(),
             memory,
             stats,

@@ -16,7 +16,7 @@
 //!   live when the first home node runs it.
 //! - The work does not use the background budget, because it has to keep up with the clients.
 
-pub mod regions;
+mod regions;
 
 use super::Coordinator;
 use super::caller::CallerState;

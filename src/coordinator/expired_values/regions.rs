@@ -21,19 +21,13 @@ use crate::peer::handshake::Level;
 use crate::replica::gc::expired::ExpiredCopy;
 use crate::runtime::env::spawn_blocking;
 use futures_util::future::join_all;
-use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeMap;
-
-/// For each peer, an upper bound on the timestamps that this node has exchanged with it.
-#[derive(Default)]
-pub struct LastContacts(Mutex<BTreeMap<NodeTag, Hlc>>);
 
 impl Coordinator {
     /// Records the contacts since the last call as if they happened now.
     pub(super) fn note_contacts(&self) {
         let (view, clock) = (self.view(), &self.replica.clock);
-        let mut contacts = self.last_contacts.0.lock();
+        let mut contacts = self.last_contacts.lock();
         let links = view.nodes.iter().filter_map(|node| Some((node.tag, node.link.as_ref()?)));
         let unchanged: Vec<_> = links
             .map(|(tag, link)| (tag, if link.take_contact() { None } else { contacts.get(&tag).copied() }))
@@ -103,7 +97,7 @@ impl Coordinator {
         match request {
             Request::LastContact(absent) => {
                 self.note_contacts();
-                let contacts = self.last_contacts.0.lock();
+                let contacts = self.last_contacts.lock();
                 Some(encode(&absent.iter().try_fold(Hlc(0), |last, node| Some(last.max(*contacts.get(node)?)))?))
             }
             Request::Confirm(bounds, keys) => {
