@@ -6,6 +6,7 @@ use crate::faults::{End, Fault};
 use crate::histories::History;
 use crate::one_fault::{Failure, check_seeds, inflict};
 use crate::resp::Value;
+use crate::round_trips::commands;
 use dynamis::domain::fault_injection::Mutation;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -52,6 +53,22 @@ fn runs_through_a_cut(layout: Layout) -> Result<(), String> {
 #[test]
 fn transactions_stay_local_and_ordered_through_a_cut_and_merge_afterwards() {
     check(&[(&[4, 3][..], 400), (&[2, 2, 2], 400)], runs_through_a_cut);
+}
+
+#[test]
+fn a_local_transaction_does_not_share_the_rounds_of_a_global_one() {
+    check(&[FAR], |layout| {
+        let mut world = World::new(layout, "local", None, 5)?;
+        // Database 1 has no kind, so its majority is in the first region. `SELECT` keeps an `EXEC` on its client's node.
+        let mut send = |database: u8, key: u8| {
+            let (select, write) = (format!("SELECT {database}"), format!("INCR {database}:{key}"));
+            world.run.send_all(world.regions[1][0], commands(&["MULTI", &select, &write, "EXEC"]))
+        };
+        let replies: Vec<_> = (0..20).map(|key| (send(1, key), send(0, key))).collect();
+        world.run.pass(LOCAL_MAX.as_millis() as u64)?;
+        assert!(replies.iter().all(|(global, local)| global.borrow().is_none() && local.borrow().is_some()));
+        Ok(())
+    });
 }
 
 /// The second region's clients get errors during the cut, but must not leave the first region's keys locked.
@@ -119,8 +136,7 @@ fn wait_counts_other_regions_only_once_they_have_the_transaction() {
         let mut world = World::new(layout, "local", None, 4)?;
         let replicas = |world: &mut World, key: &str, wait: &str| {
             let pipeline = [format!("SET {key} 1 NX"), wait.to_owned()];
-            let awaited =
-                world.run.send_all(0, pipeline.map(|line| line.split(' ').map(str::to_owned).collect()).to_vec());
+            let awaited = world.run.send_all(0, commands(&pipeline));
             world.run.reply(&awaited)
         };
         assert_eq!(replicas(&mut world, "a", "WAIT 4 100")?, Value::Integer(1));

@@ -4,7 +4,7 @@ use super::executor::turn::GroupTurn;
 use super::mode::{Facts, Mode, TransactionKind, mode};
 use super::open::State;
 use super::options::TransactionOptions;
-use super::scope::Scope;
+use super::scope::{Scope, has_local_database};
 use crate::coordinator::Coordinator;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::peers::RETRY_PAUSE;
@@ -101,9 +101,13 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
             let has_script = kind == TransactionKind::CommandsWithScript;
             sharing = sharing.min(if has_script { Sharing::Never } else { Sharing::SameKeys });
         }
-        if homes.count(is_lost) > 0 {
-            sharing = sharing.min(Sharing::Degraded);
-        }
+        let is_distant = has_local_database(&view) && homes.all().any(|node| view.is_distant(node));
+        sharing = sharing.min(match (homes.count(is_lost) > 0, is_distant) {
+            (true, true) => Sharing::SameKeys,
+            (false, true) => Sharing::Distant,
+            (true, false) => Sharing::Degraded,
+            (false, false) => Sharing::Freely,
+        });
         if !databases.contains(&key.database()) {
             databases.push(key.database());
         }

@@ -25,6 +25,9 @@ pub enum Sharing {
     Never,
     /// Only transactions that have a key in common with it may join.
     SameKeys,
+    /// It asks another region while other transactions stay local, so it shares only with others of this kind or with the
+    /// same keys. Otherwise, a cut would make the local ones fail too.
+    Distant,
     /// One of its home nodes is lost, so it shares only with others of this kind or with the same keys. Otherwise, one
     /// more failure could leave a group undecided whose other members have lost just one home node.
     Degraded,
@@ -65,7 +68,7 @@ impl<T> Queue<T> {
         let mut groups: Vec<Vec<Waiting<T>>> = Vec::new();
         // Maps each key to the new group that claims it, or to `None` if a transaction that is still waiting claims it.
         let mut owners: HashMap<Token, Option<usize>> = HashMap::default();
-        let (mut healthy, mut degraded) = (None, None);
+        let mut common_groups = [None; Sharing::Freely as usize + 1];
         for waiting in std::mem::take(&mut self.waiting) {
             let owner = |key: &Token| if self.busy.contains(key) { Some(None) } else { owners.get(key).copied() };
             let mut met = waiting.keys.iter().filter_map(owner);
@@ -74,8 +77,8 @@ impl<T> Queue<T> {
             let group = match (met.next(), waiting.sharing) {
                 (Some(_), Sharing::Never) => None,
                 (Some(first), _) => first.filter(|at| accepts(at) && met.all(|other| other == first)),
-                (None, Sharing::Degraded | Sharing::Freely) => {
-                    let common = if waiting.sharing == Sharing::Freely { &mut healthy } else { &mut degraded };
+                (None, Sharing::Distant | Sharing::Degraded | Sharing::Freely) => {
+                    let common = &mut common_groups[waiting.sharing as usize];
                     *common = common.filter(accepts).or(new);
                     *common
                 }
