@@ -3,7 +3,7 @@
 use super::start;
 use crate::harness::cluster::CHANGE_SECONDS;
 use crate::harness::regions::World;
-use crate::harness::{info, wait};
+use crate::harness::wait;
 
 /// Makes database 0 a cache, stores two strings and two large hashes with this time to live, and cuts the last region
 /// off. Returns their keys.
@@ -26,6 +26,14 @@ fn cut_with_sessions(world: &World, seconds: u32) -> [&'static str; 4] {
     keys
 }
 
+fn expired_keys(world: &World) -> i64 {
+    let count = |node: usize| {
+        let stats = world.cluster.connect(node).done("INFO stats").text();
+        stats.lines().find_map(|line| line.strip_prefix("expired_keys:")?.parse::<i64>().ok()).unwrap()
+    };
+    world.nodes().into_iter().map(count).sum()
+}
+
 /// Waits until the first region has deleted values that expired well after the sessions.
 fn wait_until_later_values_are_freed(world: &World) {
     let mut client = world.cluster.connect(0);
@@ -34,7 +42,7 @@ fn wait_until_later_values_are_freed(world: &World) {
     wait::until("newer values free their space", CHANGE_SECONDS, || {
         written += 1;
         client.done(&format!("SET new{written} 1 EX 2"));
-        info::total(&world.cluster, "expired_keys") >= 10
+        expired_keys(world) >= 10
     });
 }
 
@@ -72,6 +80,6 @@ fn a_cache_that_cannot_get_below_its_limit_gives_up_older_values() {
     wait::until("the sessions are deleted", CHANGE_SECONDS, || {
         // The policy spares this value, which is large enough for a file of its own.
         client.done(&format!("SET permanent {}", "x".repeat(70_000)));
-        info::total(&world.cluster, "expired_keys") >= keys.len() as i64
+        expired_keys(&world) >= keys.len() as i64
     });
 }
