@@ -6,7 +6,7 @@ use super::view::Node;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Partition;
 use crate::dynamo::message::control::{Control, DiskState};
-use crate::dynamo::transaction::homes::majority;
+use crate::dynamo::transaction::homes::{majority, voters};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -42,7 +42,9 @@ impl Membership {
         let sound = view.nodes.iter().zip(&is_responsive).filter(|(_, is_responsive)| **is_responsive);
         *self.sound_disks.lock() = sound.map(|(node, _)| node.id).collect();
         let policy = view.main_policy();
+        let count = policy.within_region().filter(|_| view.has_regions()).unwrap_or(policy).n;
         let has_quorum = |homes: &[u16], counts: &dyn Fn(usize) -> bool| {
+            let homes = voters(homes, count, Some(view.me as u16), |node| &view.nodes[usize::from(node)].region);
             homes.iter().filter(|at| counts(usize::from(**at))).count() >= majority(homes.len()).max(policy.w.into())
         };
         let mut partitions = (0..view.ring.partitions().count())
