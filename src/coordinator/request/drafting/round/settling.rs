@@ -9,15 +9,18 @@ use crate::coordinator::request::waits::Cause;
 use crate::coordinator::transaction::locks::Lock;
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
 use crate::domain::object::summary::Summary;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::{Reoffer, Request};
-use crate::dynamo::message::transaction::{Write, decode};
+use crate::dynamo::message::transaction::{NewState, Write, decode};
 use crate::dynamo::quorum::draft::{Decision, Effect, TRACEABLE_VOTERS_MAX, Vote};
 use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::runtime::env::boxed;
+use crate::util::codec::Reader;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -136,13 +139,16 @@ impl Round {
         let (key, state) =
             (proposal.key.clone(), proposal.offer.complete_state(&self.coordinator.replica, &proposal.key)?);
         let locks_both_voters = voter_count(&self.view, key.database()) <= TRACEABLE_VOTERS_MAX;
+        let is_regional = self.view.is_regional(self.view.policies[usize::from(key.database())]);
+        // The writes of other regions change the copy at any time, and do not conflict with the draft.
+        let seen = (base.is_none() && is_regional).then(|| seen_by(&key, &state)).flatten();
         let offer = Box::new(Reoffer {
             write: Write { key, state, gc_watermark: self.gc_watermark },
             is_traceable: is_dot == Some(true)
                 && locks_both_voters
                 && base.as_ref().is_some_and(|base| base.digest == proposal.offer.base)
                 && !self.coordinator.participant.is_unsure(),
-            base: base.unwrap_or_default(),
+            base: base.or(seen).unwrap_or_default(),
             mark,
             records: proposal.records.clone(),
             sync: proposal.policy.dw > 1,
@@ -166,5 +172,13 @@ impl Round {
         let tickets: Vec<_> = self.if_open(at, tickets)?;
         let claims: Vec<_> = tickets.iter().map(|ticket| ticket.claim(&self.coordinator.peers)).collect();
         Some(!join_all(claims).await.contains(&false))
+    }
+}
+
+/// The writes that a draft has seen, according to its own state.
+fn seen_by(key: &StorageKey, state: &NewState) -> Option<Summary> {
+    match state {
+        NewState::Object(object) => Some(Summary::of(&Object::<Bytes>::decode(object).ok()?, key)),
+        NewState::Changes(changes) => Summary::read(&mut Reader::new(changes)).ok(),
     }
 }
