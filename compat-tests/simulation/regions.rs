@@ -112,7 +112,9 @@ impl World {
             node.view().nodes.iter().flat_map(|peer| &peer.link).for_each(|link| link.close_incoming());
         }
         self.run.pass(2_000)?;
-        self.ask(self.nodes()[0], "DYN.STABLE 60000").map(drop)
+        // Comparing all pairs of seven nodes takes more than a minute on the longest link.
+        let mut wait = || self.ask(self.nodes()[0], "DYN.STABLE 60000").map(drop);
+        wait().or_else(|_| wait())
     }
 }
 

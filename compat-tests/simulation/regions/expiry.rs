@@ -1,9 +1,13 @@
 //! Sessions that expire on one side of a cut while the other side keeps extending them.
 
 use super::{Layout, World, check};
-use crate::connection::split;
+use crate::clients::PORT;
+use crate::connection::{Connection, split};
 use crate::faults::{End, Fault};
+use crate::machine;
+use crate::run::Awaited;
 use dynamis::domain::key::StorageKey;
+use futures_util::future::try_join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -53,11 +57,20 @@ fn run_all(
     step: usize,
 ) -> Result<Vec<String>, String> {
     let padding = Vec::from_iter((0..40).map(|field| format!("pad{field} {field:0>40}"))).join(" ");
-    let mut sent = Vec::new();
+    let (mut sent, mut clients) = (Vec::new(), Vec::new());
     for (at, session) in sessions.iter().enumerate() {
-        let lines = session[step].replace('#', &format!("{name}{at}")).replace('*', &padding);
-        sent.push((session[step], world.run.send_all(node, lines.split("; ").map(split).collect())));
+        let (lines, reply) =
+            (session[step].replace('#', &format!("{name}{at}")).replace('*', &padding), Awaited::default());
+        sent.push((session[step], reply.clone()));
+        clients.push(async move {
+            let commands: Vec<Vec<String>> = lines.split("; ").map(split).collect();
+            let mut connection = Connection::open((machine::name(node), PORT)).await?;
+            reply.replace(Some(connection.ask_all(&commands).await?));
+            std::io::Result::Ok(())
+        });
     }
+    // The clients share one machine, because each simulated machine slows down all later steps.
+    world.run.spawn_client(async move { Ok(try_join_all(clients).await.map(drop)?) });
     world.run.wait(20_000, |_| sent.iter().all(|(_, reply)| reply.borrow().is_some()))?;
     let replies = sent.into_iter().map(|(line, reply)| match reply.take() {
         Some(reply) if !reply.is_error() => Ok(reply.to_string()),
