@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 /// The maximum number of loans. At the limit, a new loan ends the one that has been idle longest.
@@ -21,6 +21,9 @@ const BORROWED_MAX: usize = 4;
 const DUMPS_MAX: usize = 8;
 const LANES: usize = 32;
 
+/// A source is much nearer than another if twice its round trip, plus this margin, is still shorter.
+const NEARER_BY: Duration = Duration::from_millis(20);
+
 /// The loans of one node.
 pub struct Loans {
     /// Each snapshot, and when it was last read.
@@ -28,6 +31,8 @@ pub struct Loans {
     /// Striped locks that prevent two concurrent transfers of the same key to this node.
     lanes: [tokio::sync::Mutex<()>; LANES],
     borrowed: Semaphore,
+    /// The keys that wait for their turn, each with the round trip to its source.
+    waiting: watch::Sender<Vec<(StorageKey, Duration)>>,
     /// Each collection that a backup or an export reads holds one permit.
     pub dumps: Semaphore,
 }
@@ -38,6 +43,7 @@ impl Default for Loans {
             lent: Mutex::default(),
             lanes: Default::default(),
             borrowed: Semaphore::new(BORROWED_MAX),
+            waiting: Default::default(),
             dumps: Semaphore::new(DUMPS_MAX),
         }
     }
@@ -75,9 +81,34 @@ impl Loans {
     }
 
     /// Waits until this node may receive a key. Returns a guard, and whether the key may have been received meanwhile.
-    pub async fn turn_to_borrow(&self, key: &StorageKey) -> (impl Send + '_, bool) {
+    pub async fn turn_to_borrow(&self, key: &StorageKey, round_trip: Duration) -> (impl Send + '_, bool) {
         let lane = &self.lanes[key.token().0 as usize % LANES];
         let was_busy = lane.try_lock().is_err();
+        let waiter = Waiter { loans: self, entry: (key.clone(), round_trip) };
+        self.waiting.send_modify(|waiting| waiting.push(waiter.entry.clone()));
         ((lane.lock().await, self.borrowed.acquire().await), was_busy)
+    }
+
+    /// Returns once a transfer of this key from a much nearer source is waiting for its turn.
+    pub async fn wanted_from_nearer(&self, key: &StorageKey, round_trip: Duration) {
+        let is_nearer = |(other, theirs): &(StorageKey, Duration)| other == key && 2 * *theirs + NEARER_BY < round_trip;
+        // The sender lives in `self`, so waiting cannot fail.
+        let _ = self.waiting.subscribe().wait_for(|waiting| waiting.iter().any(is_nearer)).await;
+    }
+}
+
+/// Removes an entry from the waiting keys when it is dropped.
+struct Waiter<'a> {
+    loans: &'a Loans,
+    entry: (StorageKey, Duration),
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.loans.waiting.send_modify(|waiting| {
+            if let Some(at) = waiting.iter().position(|entry| *entry == self.entry) {
+                waiting.swap_remove(at);
+            }
+        });
     }
 }

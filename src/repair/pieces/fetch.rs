@@ -118,8 +118,8 @@ impl<'a> Fetch<'a> {
 
     /// Like [`Fetch::large`], for a caller that has already tried a difference.
     pub async fn in_pieces(self) -> Result<Pulled, Failed> {
-        let (_turn, has_waited) = self.replica.loans.turn_to_borrow(self.key).await;
-        if has_waited && let Some(pulled) = self.difference().await? {
+        let (_turn, has_waited) = self.replica.loans.turn_to_borrow(self.key, self.link.round_trip()).await;
+        if has_waited && let Some(pulled) = self.unless_preempted(self.difference()).await? {
             return Ok(pulled);
         }
         let (_epoch, before) = (self.replica.in_flight.enter(), self.own_digest().await?);
@@ -140,6 +140,16 @@ impl<'a> Fetch<'a> {
         };
         let after = self.own_digest().await?;
         Ok(Pulled { is_changed: after != before, is_same: after == Some(theirs), context })
+    }
+
+    /// Waits for the source, but gives up the key's turn if a much nearer node has that key too. A client may be waiting
+    /// for that transfer, and must not depend on the link to another region.
+    async fn unless_preempted<T>(self, call: impl Future<Output = Result<T, Failed>>) -> Result<T, Failed> {
+        tokio::select! {
+            biased;
+            () = self.replica.loans.wanted_from_nearer(self.key, self.link.round_trip()) => Err(Failed::Remote),
+            result = Box::pin(call) => result,
+        }
     }
 
     async fn difference(self) -> Result<Option<Pulled>, Failed> {
@@ -165,7 +175,7 @@ impl<'a> Fetch<'a> {
     /// Makes one attempt to fetch and merge the source's copy. Returns that copy's digest and context.
     async fn attempt(self, is_whole: bool, attempts: usize) -> Result<(Digest, Context), Failed> {
         let arrival = self.arrival();
-        match open_at(self.link, self.key, is_whole).await? {
+        match self.unless_preempted(open_at(self.link, self.key, is_whole)).await? {
             (_, false) if self.trust == Trust::Home => Err(Failed::Remote),
             (Lent::Whole(object), _) => self.merge_whole(object, arrival).await,
             (Lent::InPieces(head, loan), _) => {
@@ -206,7 +216,7 @@ impl<'a> Fetch<'a> {
         }
         let mut next = Some(0);
         while let Some(offset) = next {
-            let (piece, bytes) = loan.read(&Bytes::new(), offset, self.task.is_some()).await?;
+            let (piece, bytes) = self.unless_preempted(loan.read(&Bytes::new(), offset, self.task.is_some())).await?;
             if let Some(moved) = self.moved {
                 moved.fetch_add(bytes, Ordering::Relaxed);
             }

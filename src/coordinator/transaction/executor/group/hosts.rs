@@ -83,8 +83,12 @@ impl RunningGroup {
     async fn catch_up(&self, sources: BTreeMap<u16, Vec<Source>>, is_enough: impl Fn(&[u16]) -> bool) -> Vec<u16> {
         let mut lagging: Vec<u16> = sources.keys().copied().collect();
         if !lagging.is_empty() {
-            let mut calls = Calls::new(&self.participant, &self.view, 2 * self.participant.peers.request_timeout())
-                .extended(PROGRESS_MAX);
+            let peers = &self.participant.peers;
+            let mut calls = match self.scope.includes_first_region {
+                // The first region must not wait for a long transfer, which continues after the group has aborted.
+                true => Calls::new(&self.participant, &self.view, 3 * peers.straggler_wait()),
+                false => Calls::new(&self.participant, &self.view, 2 * peers.request_timeout()).extended(PROGRESS_MAX),
+            };
             sources.into_iter().for_each(|(node, sources)| calls.send(node, Request::CatchUp(sources)));
             while !is_enough(&lagging)
                 && let Some((from, response)) = calls.next().await
