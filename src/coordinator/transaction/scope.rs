@@ -18,7 +18,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::ring_config::MemberList;
 use crate::dynamo::message::transaction::GroupHeader;
 use crate::dynamo::transaction::homes::{Homes, Nodes, majority, voters};
-use crate::membership::view::View;
+use crate::membership::view::{Node, View};
 
 /// The facts about a group that determine its voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +38,12 @@ pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
 /// Whether a database is local in either ring. Every node then has protocol level 6.
 pub fn has_local_database(view: &View) -> bool {
     lists(view).any(|list| !list.regions.is_empty() && list.quorums.iter().any(|quorums| quorums.is_local()))
+}
+
+/// Whether a spare has to vote in a node's place. The suspicions of others do not count, because after a cut, each region
+/// reports the nodes of the other as down.
+pub fn needs_spare(node: &Node) -> bool {
+    !node.standing().keeps_up() || node.is_leaving()
 }
 
 fn lists(view: &View) -> impl Iterator<Item = &MemberList> {
@@ -94,7 +100,7 @@ impl Scope {
             includes_first_region: writes_stream
                 && !lists(view).all(is_in_first)
                 && !is_broken(Mutation::StreamsStayLocal),
-            asks_spares: view.nodes.iter().any(|node| !node.is_distant && !node.is_in_service()),
+            asks_spares: view.nodes.iter().any(|node| !node.is_distant && needs_spare(node)),
             ..own
         }
     }

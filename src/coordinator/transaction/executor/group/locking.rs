@@ -3,6 +3,7 @@
 use super::{QUEUED_MAX, RunningGroup, TIME_PER_KEY};
 use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::participant::Participant;
+use crate::coordinator::transaction::scope::needs_spare;
 use crate::domain::key::StorageKey;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::operation::Failure;
@@ -147,8 +148,10 @@ impl RunningGroup {
                 break;
             }
             let Some((from, response)) = calls.next_before(started + now + POLL_INTERVAL).await else {
-                let needs_spare = |homes: &Homes| homes.has_spare() && !homes.all().all(serves);
-                if first_homes.cannot_call_homes(round.wanted.keys()) || round.homes().iter().any(needs_spare) {
+                let lacks_voter = |homes: &Homes| {
+                    homes.has_spare() && homes.all().any(|node| needs_spare(&view.nodes[usize::from(node)]))
+                };
+                if first_homes.cannot_call_homes(round.wanted.keys()) || round.homes().iter().any(lacks_voter) {
                     return Err(NotLocked::TooFew(Failure::Aborted, false));
                 }
                 round.waited(|node| first_homes.contact(view, node) == Contact::Skipped);
