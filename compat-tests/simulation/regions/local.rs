@@ -107,12 +107,13 @@ fn survives(seed: u64, failure: Failure, layout: Layout, is_cut: bool) -> Result
     nodes.swap(0, usize::from(random.random_bool(0.3)));
     let rules = Rules { excused: vec![nodes[0]], pause_max: Duration::from_secs(6), ..Rules::default() };
     let (loads, cut) = (world.load_each_region(rules)?, Fault::Split(world.regions[1].clone()));
+    world.run.pass(random.random_range(1_000..1_200))?;
     if is_cut {
+        // With an even seed, the node fails before the others have noticed the cut.
         world.run.begin(&cut);
-        world.run.pass(4_000)?;
+        world.run.pass(if seed.is_multiple_of(2) { 100 } else { 4_000 })?;
         nodes.truncate(3);
     }
-    world.run.pass(random.random_range(1_000..1_200))?;
     inflict(&mut world.run, failure, &nodes, &mut random)?;
     world.run.pass(2_000)?;
     world.run.end(&cut);

@@ -187,17 +187,25 @@ pub fn has_lost_majority(view: &View, key: &StorageKey, n: u8) -> bool {
     homes(view, key, n).filter(|node| !view.nodes[usize::from(*node)].standing().is_lost()).count() < majority(n.into())
 }
 
-/// The lost nodes that vote on none of these keys. Each key is given as its token and its database.
+/// The lost nodes that vote on none of these keys. Each key is given as its token and its database. If only this
+/// region votes, all distant nodes count as lost, because a cut may have begun that this node has not noticed yet.
 pub fn unrelated_outages(view: &View, keys: impl IntoIterator<Item = (Token, u8)>) -> Absent {
     let lost = view.nodes.iter().filter(|node| !node.is_dead && node.standing().is_lost());
-    let (mut absent, mut keys) = (Absent::from_iter(lost.map(|node| node.tag)), keys.into_iter());
-    while !absent.is_empty()
+    let (mut absent, mut keys) = (Absent::from_iter(lost.map(|node| node.tag)), keys.into_iter().peekable());
+    let mut stays_local = view.has_regions() && view.other.is_none() && keys.peek().is_some();
+    while (stays_local || !absent.is_empty())
         && let Some((token, database)) = keys.next()
     {
         let partition = view.ring.partitions().of(token);
         let voters = homes_at(view, (token, database), voter_count(view, database));
         for home in voters.chain(other_homes(view, partition, database).unwrap_or_default().iter().copied()) {
             absent.retain(|tag| *tag != view.nodes[usize::from(home)].tag);
+            stays_local &= is_local(view, database) && !view.is_distant(home);
+        }
+    }
+    for node in view.nodes.iter().take_while(|_| stays_local) {
+        if node.is_distant && !node.is_dead && !absent.contains(&node.tag) {
+            absent.push(node.tag);
         }
     }
     absent

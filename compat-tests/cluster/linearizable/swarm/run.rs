@@ -200,6 +200,12 @@ impl<'a> Run<'a> {
                     if let Some(thread) = background {
                         thread.join().expect("the event ends");
                     }
+                    if terms.is_some() && matches!(event, Some(Event::Join | Event::Leave)) {
+                        // Every home node compares its data across the link, in each of two passes.
+                        wait::until("the ring change ends", 4 * CHANGE_SECONDS, || {
+                            cluster.connect(peer).done("INFO dynamo").text().contains("ring_phase:stable")
+                        });
+                    }
                     if event == Some(Event::Leave) {
                         cluster.nodes[serving].wait_until_ended();
                         cluster.nodes.pop();
