@@ -30,6 +30,7 @@ mod redis {
 }
 
 mod cluster {
+    mod absent_nodes;
     mod clocks;
     mod copied_disks;
     mod counters;
@@ -42,6 +43,7 @@ mod cluster {
     mod handoff;
     mod hot_keys;
     mod in_doubt;
+    mod late_seeds;
     mod linearizable;
     mod ordering;
     mod paper;
@@ -59,6 +61,7 @@ mod cluster {
     mod takeover;
     mod tombstone_gc;
     mod tutorial;
+    mod upgrade;
     mod wildcard_bind;
 }
 

@@ -38,6 +38,17 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $value }} slot(s) whose data no replica can restore: put the data back if you have it, then run DYN.ACCEPTLOSS on any node"
+      - alert: DynamisWritesAtRisk
+        expr: rate(dynamis_unsure_waits_expired_total[5m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has lost power, and serves keys whose latest writes only a missing node may have; start that node, and check the last writes before the power failure"
+      - alert: DynamisKeysAwaitNode
+        expr: rate(dynamis_unsure_waits_total[2m]) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} refuses keys whose latest writes only a missing node may have; start that node, or run CLUSTER FORGET if it is gone for good"
       - alert: DynamisQuorumsMissed
         expr: rate(dynamis_quorums_missed_total[5m]) > 0
         for: 5m
@@ -129,7 +140,13 @@ groups:
         expr: dynamis_tls_certificate_left_seconds < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires soon; replace the file named by tls-cert-file. No restart is needed"
+          summary: "The certificate of {{ $labels.instance }}, or one of its issuers, expires soon; renew it in tls-cert-file, tls-client-cert-file or tls-ca-cert-file. No restart is needed"
+      - alert: DynamisCertificateUnusable
+        expr: dynamis_tls_files_unusable > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate files of {{ $labels.instance }} are unusable; correct them as its log says, before the node restarts and loses its previous certificate"
       # The age is -1 until the first backup. Delete this rule if your data needs no backups.
       - alert: DynamisBackupMissing
         expr: dynamis_last_backup_age_seconds < 0 and dynamis_uptime_seconds > 26 * 3600

@@ -53,7 +53,7 @@ use std::process::ExitCode;
 /// The node's flags that the container image's entry point puts before all other arguments. A subcommand ignores them.
 const ENTRY_POINT_FLAGS: [&str; 4] = ["--dir", "--bind", "--admin-port", "--admin-bind"];
 
-/// Runs the subcommand that the arguments start with. Returns `None` if they do not start with a subcommand.
+/// Runs the subcommand that the arguments start with, or `--watch URL`. Returns `None` for any other arguments.
 pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
     let command = arguments::command();
     let (program, mut arguments) = arguments.split_first()?;
@@ -63,7 +63,9 @@ pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
         arguments = rest;
     }
     // An existing file is treated as a configuration file, even if it has the name of a subcommand.
-    arguments.first().filter(|name| command.find_subcommand(name).is_some() && !Path::new(name).is_file())?;
+    let is_subcommand =
+        arguments.first().is_some_and(|name| command.find_subcommand(name).is_some() && !Path::new(name).is_file());
+    let command = if is_subcommand { command } else { watch::has_url(arguments).then(arguments::watch)? };
     let matches = match command.try_get_matches_from(std::iter::once(program).chain(arguments)) {
         Ok(matches) => matches,
         Err(error) => {
@@ -72,13 +74,11 @@ pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
             return Some(ExitCode::from(u8::from(error.use_stderr())));
         }
     };
-    Some(match dispatch(&matches) {
-        Ok(summary) => summary.print(matches.get_flag("json")),
-        Err(error) => {
-            progress::notice(&error);
-            ExitCode::FAILURE
-        }
-    })
+    let outcome = match is_subcommand {
+        true => dispatch(&matches).map(|summary| summary.print(matches.get_flag("json"))),
+        false => watch::run_with_url(&matches).map(|()| ExitCode::SUCCESS),
+    };
+    Some(outcome.inspect_err(|error| progress::notice(error)).unwrap_or(ExitCode::FAILURE))
 }
 
 fn dispatch(matches: &ArgMatches) -> Result<Summary, String> {

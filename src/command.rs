@@ -68,7 +68,6 @@ use bytes::Bytes;
 use cluster::cluster_map::{ClusterMap, ClusterMapCache};
 use observe::alerts::Alerts;
 use observe::background::pace::Paces;
-use observe::info::lifetimes::Lifetimes;
 use observe::keyspace_events::switch::Switch;
 use observe::latency::events::Events;
 use observe::rate::Rates;
@@ -173,8 +172,6 @@ pub struct Server {
     pub members_forgotten: AtomicU64,
     /// The speed of the background tasks.
     pub paces: Mutex<Paces>,
-    /// The remaining time to live of expiring keys.
-    pub lifetimes: Arc<Lifetimes>,
     /// Limits the RDB exports that run at once.
     pub exports: tokio::sync::Semaphore,
     /// The status of SAVE and BGSAVE.
@@ -254,7 +251,6 @@ impl Server {
             alerts: Mutex::default(),
             members_forgotten: AtomicU64::new(0),
             paces: Mutex::default(),
-            lifetimes: Arc::default(),
             exports: tokio::sync::Semaphore::new(2),
             saves,
             loading: AtomicBool::new(true),

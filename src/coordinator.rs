@@ -42,6 +42,8 @@
 //!   progress for `request-timeout-ms`. The executor of a blocking pop waits until the client's node has logged the
 //!   elements, with the same time limit as for a lock.
 //! - A node that lacks a majority waits for twice `request-timeout-ms`, unless a peer confirms a network partition.
+//! - A draft waits for its log for 200 ms, or for up to 1.2 s if the disk has blocked its own thread.
+//! - A comparison after a restart waits for a silent node for half of `request-timeout-ms`.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod caller;
@@ -50,6 +52,7 @@ pub mod first_homes;
 pub mod backlog;
 pub mod best_effort;
 pub mod deliveries;
+pub mod draft_log;
 pub mod draft_gate;
 pub mod ledger;
 pub mod forwards;
@@ -80,7 +83,7 @@ use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
 use crate::peer::handshake::Level;
 use crate::repair::stability::StabilityDriver;
-use crate::replica::Replica;
+use crate::replica::{Merging, Replica};
 use crate::runtime::env::boxed;
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::policy::Lane;
@@ -229,11 +232,17 @@ impl Coordinator {
             .set_has_peers(Box::new(move || cluster.upgrade().is_some_and(|cluster| cluster.glance().nodes.len() > 1)));
         let first_homes = FirstHomes::new(membership.clone(), replica.clone());
         let cluster = Arc::downgrade(&membership);
-        replica.set_merges_regions(Box::new(move |database| {
-            cluster.upgrade().is_some_and(|cluster| {
-                let view = cluster.glance();
-                view.is_regional(view.policies[usize::from(database)]) && cluster.all_support(Level::V6)
-            })
+        replica.set_merging(Box::new(move |database| {
+            let Some(cluster) = cluster.upgrade() else { return Merging::Ordered };
+            let view = cluster.glance();
+            match view.is_regional(view.policies[usize::from(database)]) {
+                // Release 0.6 would misread tracked increments.
+                true if request::placement::is_local(&view, database) && cluster.all_support(Level::V7) => {
+                    Merging::Tracked
+                }
+                true => Merging::Concurrent,
+                false => Merging::Ordered,
+            }
         }));
         let peers = Peers { membership, request_timeout_ms: Arc::new(request_timeout_ms.into()) };
         let (catch_ups, stats) = (Arc::<CatchUps>::default(), Arc::<CoordinatorStats>::default());
@@ -254,7 +263,12 @@ impl Coordinator {
             draft_queue: DraftQueue::default(),
             locks: participant.locks.clone(),
             write_gate: participant.write_gate.clone(),
-            deliveries: Deliveries::new(peers.clone(), replica.clone(), Box::new(run_write(own.clone()))),
+            deliveries: Deliveries::new(
+                peers.clone(),
+                replica.clone(),
+                participant.clone(),
+                Box::new(run_write(own.clone())),
+            ),
             eviction: Eviction::new(peers.clone()),
             routing: Routing::new(executor.clone(), participant.clone(), forwards.clone(), stats.clone()),
             forwards,
@@ -289,15 +303,18 @@ impl Coordinator {
     /// Runs the coordinator's background tasks forever. Among them are hedging slow reads and abandoning overdue
     /// requests.
     pub async fn watch(self: &Arc<Self>) {
-        self.deliveries.restore();
         tokio::join!(
             self.hedge_timer.watch(),
             self.overdue.watch(),
             self.forwards.watch(),
+            self.deliveries.watch(),
             self.first_homes.keep_renewing(),
             self.participant.watch_groups(&self.stability),
             self.participant.await_earlier_groups(),
             self.participant.lift_bars(),
+            self.participant.keep_comparing(),
+            self.locks.drafts.log.keep_erasing(),
+            self.draft_queue.watch(),
             self.pubsub.repeat_announcements(),
             self.interests.watch()
         );
@@ -316,7 +333,7 @@ impl Coordinator {
         let held = self.replica.read(key).map_err(|_| Failure::Damaged)?;
         // An operator may want to inspect what remains after a data loss, but a missing copy then does not prove that
         // the key is absent.
-        match self.replica.fenced(key).filter(|_| held.is_empty()) {
+        match self.replica.lost_slots(key).filter(|_| held.is_empty()) {
             Some(slots) => Err(Failure::DataLost { slots }),
             None => Ok(held),
         }

@@ -4,12 +4,15 @@
 pub mod merkle;
 pub mod message;
 pub mod paxos;
+pub mod completeness;
 pub mod gossip;
 pub mod quorum;
 pub mod disk_watch;
 pub mod standing;
 pub mod first_home;
 pub mod ledger;
+pub mod plain_write;
+pub mod settled_pops;
 pub mod lock_table;
 pub mod transaction;
 pub mod scan;

@@ -45,10 +45,12 @@ pub mod announced_address;
 pub mod change;
 pub mod desired_state;
 mod coverage;
+pub mod forced_removals;
 pub mod healing;
 pub mod meeting;
 
 mod swap_databases;
+mod clocks;
 mod disks;
 mod driver;
 mod control_service;
@@ -69,9 +71,10 @@ use crate::domain::ring_config::Quorums;
 use crate::dynamo::gossip::detector;
 use crate::dynamo::gossip::identity::Dismissal;
 use crate::dynamo::gossip::state::StateError;
-use crate::dynamo::message::change::{Ballot, OutageReport, Progress, Proposal, VoteRequest, VoteResponse};
+use crate::dynamo::message::change::Observation;
+use crate::dynamo::message::change::{Ballot, Progress, Proposal, VoteRequest, VoteResponse};
 use crate::dynamo::message::control::{Control, DiskState, JoinRequest, Reached, Refusal};
-use crate::peer::handshake::Level;
+use crate::peer::handshake::{Level, PROTOCOL_LEVEL};
 use crate::peer::settings::PeerSettings;
 use crate::replica::clock::NodeClock;
 use announced_address::AnnouncedAddress;
@@ -199,7 +202,8 @@ pub struct Membership {
     /// This node's progress in the current ring change.
     progress: Mutex<Progress>,
     /// This node's latest observation for [`healing`].
-    outage: Mutex<OutageReport>,
+    outage: Mutex<Observation>,
+    clock: Arc<NodeClock>,
     detector: detector::Settings,
     counters: Counters,
     leaving: AtomicBool,
@@ -209,8 +213,10 @@ pub struct Membership {
     is_network_local: AtomicBool,
     /// The lowest protocol level that a peer has reported.
     lowest_level: AtomicU32,
-    /// The protocol level that every node is known to have reached, including the unreachable ones.
-    confirmed_level: AtomicU32,
+    /// See [`PeerSettings::confirmed_level`].
+    confirmed_level: Arc<AtomicU32>,
+    /// Whether the previous release refuses this node's directory.
+    has_raised_format: AtomicBool,
 }
 
 #[derive(Default)]
@@ -321,6 +327,7 @@ impl Membership {
                     link.dialed().await;
                 }
             }
+            self.clock_checked(limit).await;
         };
         drop(timeout(limit, catching_up).await);
     }
@@ -429,9 +436,21 @@ impl Membership {
         self.confirmed_level.store(level.0, Ordering::Relaxed);
     }
 
-    /// Whether the cluster has recorded that every node supports a protocol level. This call is cheap.
+    /// Records that the previous release refuses this node's directory, even after a power failure.
+    pub fn note_raised_format(&self) {
+        self.has_raised_format.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the previous release refuses this node's directory.
+    pub fn has_raised_format(&self) -> bool {
+        self.has_raised_format.load(Ordering::Relaxed)
+    }
+
+    /// Whether the upgrade to a protocol level is confirmed, so that this node may store and spread its formats. This
+    /// call is cheap.
     pub fn all_support(&self, level: Level) -> bool {
         self.confirmed_level.load(Ordering::Relaxed).min(self.lowest_level.load(Ordering::Relaxed)) >= level.0
+            && (level < PROTOCOL_LEVEL || self.has_raised_format())
     }
 
     /// The client address of a node that lacks a protocol level, or that is unreachable and might lack it.

@@ -15,11 +15,14 @@
 //! - A [`dev_cluster`] gives its nodes 60 s to start, and kills those that take more than 20 s to exit.
 
 mod error;
+mod clock_lease;
 mod cluster;
 pub mod default_dir;
 pub mod dev_cluster;
 mod disk_watch;
+mod separation;
 mod dismissal;
+mod lone_node;
 mod founding;
 pub mod hidden_flags;
 mod listen;
@@ -28,6 +31,7 @@ pub mod notify;
 mod protection;
 mod recovery;
 mod roll_call;
+mod settings;
 mod start;
 pub mod threads;
 mod upgrade;
@@ -124,6 +128,7 @@ impl Node {
         self.drain().await;
         self.sentinel.iter().for_each(JoinHandle::abort);
         self.client_server.stop().await;
+        self.coordinator.deliveries.stop();
         finish_forwarded(&self.coordinator, &self.replica).await;
     }
 
@@ -135,6 +140,7 @@ impl Node {
         self.server.coordinator.stop_drafting();
         let (replica, data_dir) = (self.replica, self.data_dir);
         let stability = self.coordinator.stability().clone();
+        let drafts = self.coordinator.locks.drafts.clone();
         let stopped = spawn_blocking(move || {
             stability.save_positions(&data_dir);
             replica.stop_acking_hints();
@@ -143,10 +149,14 @@ impl Node {
                      stored there; check this node's disk");
             }
             if let Err(error) = save_sums(&replica, &data_dir) {
-                tracing::warn!(%error, "could not save the key counters; the next start will recount them");
+                tracing::warn!(%error, "could not save each node's latest write; the next start will find those in the log");
             }
             if let Err(error) = recovery::save_retired_actors(&replica, &data_dir) {
                 tracing::error!(%error, "could not record that this node lacks some of its own writes; the next start will recover as after a crash; check this node's disk");
+                return;
+            }
+            if let Err(error) = drafts.log.sync() {
+                tracing::error!(%error, "could not record the writes that were in flight; the next start will recover as after a crash; check this node's disk");
                 return;
             }
             replica.store().stop();

@@ -10,11 +10,12 @@
 //!   collection.
 //! - [`flush_purge`] reclaims the space of flushed databases.
 //! - [`reclaim`] compacts the store before deleted values fill the disk, and after they have.
-//! - [`backfill`] recounts the records after an unclean shutdown, while the node serves clients.
+//! - [`checkpoints`] saves the summaries of the records. Without one, [`backfill`] recounts them while the node serves.
 //! - [`transfer`] copies partitions to this node, or hands them over, when the ring changes.
 //! - [`scrub`] reads all data periodically to find bit rot, and [`damage`] drops what is damaged so that it is rebuilt.
 //! - [`pauses`] honours an operator's pauses of background work for as long as that is safe.
 //! - [`stability`] determines which writes every home node has on disk, and [`reap`] garbage-collects below that point.
+//!   [`resumable_round`] does the same while some node is always down.
 //!
 //! # Waits
 //! Every task is restarted if it panics, and retries a request that times out. The background budget gives the tasks at
@@ -33,11 +34,13 @@
 //! A repeated transfer of partitions compares the data that has already arrived, and does not send it again.
 
 mod homes;
+pub mod checkpoints;
 pub mod backfill;
 pub mod stability;
 pub mod reconcile;
 pub mod pieces;
 pub mod exchange;
+pub mod resumable_round;
 pub mod rebuild;
 pub mod handoff;
 pub mod hint_limits;

@@ -30,6 +30,7 @@ mod read_indexed;
 pub mod serve;
 mod snapshot;
 pub mod repair_lock;
+pub mod missed_keys;
 pub mod strays;
 pub mod write;
 mod write_back;
@@ -56,6 +57,7 @@ use damage::suspects::Suspects;
 use flush::state::Flushes;
 use gc::candidates::state::GcCandidates;
 use gc::in_flight::InFlightEpochs;
+use gc::settled::Settled;
 use hints::state::Hints;
 use index_loader::locks::IndexLoader;
 use rebuild::state::Rebuild;
@@ -68,6 +70,7 @@ use summary::backfill::state::Backfill;
 use summary::expired::buffer::ExpiredKeys;
 use summary::merkle_trees::state::Trees;
 use summary::slot_counter::SlotCounters;
+use summary::tally::Summaries;
 use write::merge::locks::SlowMerges;
 
 /// Counters of the replica's work since this node started.
@@ -83,6 +86,8 @@ pub struct ReplicaStats {
     pub commits_failed: AtomicU64,
     /// The most siblings ever stored in one object.
     pub siblings_max: AtomicU64,
+    /// Times that a string from a conditional write has met a concurrent write of another region.
+    pub region_collisions: AtomicU64,
     /// Copies stored on behalf of a home node.
     pub hints_taken: AtomicU64,
     /// Hints whose home node has acknowledged the copy.
@@ -113,8 +118,19 @@ const KEYS_AHEAD_MAX: usize = 256;
 /// Called before merging a copy that arrives by repair or handoff, long after it was written. It must not block.
 pub type OnLateCopy = Box<dyn Fn(&StorageKey) + Send + Sync>;
 
-/// Says whether several regions write to a stored database concurrently, and every node can decode decimal sums.
-pub type MergesRegions = Box<dyn Fn(u8) -> bool + Send + Sync>;
+/// How the writes to a database meet those of other regions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Merging {
+    /// One majority orders them.
+    Ordered,
+    /// The regions write concurrently.
+    Concurrent,
+    /// They do, and their increments are [tracked](crate::domain::object::tracked).
+    Tracked,
+}
+
+/// Says how a stored database merges.
+pub type MergingOf = Box<dyn Fn(u8) -> Merging + Send + Sync>;
 
 /// This node's copies of keys, shared by all readers and writers.
 pub struct Replica {
@@ -127,15 +143,17 @@ pub struct Replica {
     /// The number of the store's lost batches that `actor_epochs_valid_from` accounts for.
     losses_seen: AtomicU64,
     /// The store's count of failed commits at the time when a failure last triggered a backfill.
-    failures_recounted: AtomicU64,
+    failures_recounted: parking_lot::Mutex<u64>,
     siblings_max: AtomicU32,
     rebuild: Rebuild,
     gc_watermark: AtomicU64,
+    settled: parking_lot::Mutex<Settled>,
     gc_watermark_max: AtomicU64,
     cluster_watermark: AtomicU64,
     gc_watermark_unknown: AtomicBool,
     backfill: Backfill,
     counts: SlotCounters,
+    summaries: Summaries,
     hints: Hints,
     flushes: Flushes,
     /// The version of the ring under which this node has no [strays](strays).
@@ -154,16 +172,18 @@ pub struct Replica {
     snapshot_databases: Option<[bool; DATABASES as usize]>,
     /// Records which node is running an anti-entropy exchange with this one.
     pub repair_lock: RepairLock,
+    /// The keys that repair sends first.
+    pub missed_keys: missed_keys::MissedKeys,
     /// The collections that are being sent or received in pieces.
     pub loans: loans::Loans,
     /// The rate limit for background work.
     pub throttle: RepairThrottle,
     /// The requests and copies that this node has in flight.
     pub in_flight: InFlightEpochs,
-    /// Tracks where there is data for future garbage collection.
+    /// Counts the data that waits for garbage collection.
     pub gc_candidates: GcCandidates,
     evaluator: OnceLock<Evaluator>,
-    merges_regions: OnceLock<MergesRegions>,
+    merging: OnceLock<MergingOf>,
     on_late_copy: OnceLock<OnLateCopy>,
     /// The keys that have expired, recorded while expiry is being watched.
     pub expired: ExpiredKeys,
@@ -191,15 +211,17 @@ impl Replica {
             clock: clock.into(),
             actor_epochs_valid_from: AtomicU64::new(actor_epochs_valid_from.0),
             losses_seen: AtomicU64::new(0),
-            failures_recounted: AtomicU64::new(0),
+            failures_recounted: Default::default(),
             siblings_max: AtomicU32::new(siblings_max),
             rebuild: Rebuild::default(),
             gc_watermark: AtomicU64::new(0),
+            settled: Default::default(),
             gc_watermark_max: AtomicU64::new(0),
             cluster_watermark: AtomicU64::new(0),
             gc_watermark_unknown: AtomicBool::new(false),
             backfill: Backfill::default(),
             counts: SlotCounters::default(),
+            summaries: Summaries::default(),
             hints: Hints::default(),
             flushes: Flushes::default(),
             strays_gone: AtomicU64::new(0),
@@ -209,12 +231,13 @@ impl Replica {
             trees: Trees::default(),
             snapshot_databases: None,
             repair_lock: RepairLock::default(),
+            missed_keys: Default::default(),
             loans: loans::Loans::default(),
             throttle: RepairThrottle::default(),
             in_flight: InFlightEpochs::default(),
             gc_candidates: GcCandidates::default(),
             evaluator: OnceLock::new(),
-            merges_regions: OnceLock::new(),
+            merging: OnceLock::new(),
             on_late_copy: OnceLock::new(),
             expired: ExpiredKeys::default(),
             stats: ReplicaStats::default(),
@@ -255,6 +278,13 @@ impl Replica {
     pub fn raise_gc_watermark(&self, gc_watermark: Hlc) {
         self.pass(gc_watermark);
         self.gc_watermark.fetch_max(gc_watermark.0, Ordering::AcqRel);
+        let now = self.clock.last().max(Hlc::from_ms(self.clock.now_ms() + self.clock.drift_ms_max()));
+        self.settled.lock().observe(gc_watermark, now);
+    }
+
+    /// See [`GcBounds::settled`](crate::domain::object::gc::GcBounds::settled).
+    pub fn settled_watermark(&self) -> Hlc {
+        self.settled.lock().watermark()
     }
 
     /// Raises the cluster watermark. Any node may raise its GC watermark to this value as soon as that node has garbage
@@ -324,11 +354,7 @@ impl Replica {
         let on_commit: Done = Box::new(move |result| {
             if let Err(error) = &result {
                 replica.stats.commits_failed.fetch_add(1, Ordering::Relaxed);
-                // The key counts and the Merkle trees include the writes that were lost.
-                let failures = replica.store.object_failures();
-                if replica.failures_recounted.fetch_max(failures, Ordering::AcqRel) < failures {
-                    replica.begin_backfill();
-                }
+                replica.recount_after_failure();
                 replica.actor_epochs_valid_from.fetch_max(replica.clock.last().0 + 1, Ordering::AcqRel);
                 tracing::error!(%error, "could not store a batch; this node did not acknowledge its writes; check this node's disk");
             }
@@ -387,6 +413,12 @@ impl Replica {
     /// Reports that a write has become visible without its coordinator, which therefore has not reported it.
     pub fn report_late_copy(&self, key: &StorageKey) {
         self.on_late_copy.get().into_iter().for_each(|callback| callback(key));
+    }
+
+    /// Records that a home node has missed a write of a key.
+    pub fn note_missed(&self, node: NodeTag, key: &StorageKey) {
+        self.missed_keys.add(node, key);
+        self.in_flight.miss(node);
     }
 
     /// Sets `max-siblings`.

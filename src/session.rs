@@ -21,6 +21,7 @@ pub mod transaction;
 pub mod waiters;
 
 use crate::coordinator::caller::CallerState;
+use crate::coordinator::interest::feed::Feed;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::key::StorageKey;
 use crate::domain::key::databases::Databases;
@@ -154,6 +155,8 @@ pub struct Session {
     pub export: Export,
     /// The record that the client is reading with `DYN.DUMP … CURSOR`.
     pub dump: Option<dump::Dump>,
+    /// The changes that `DYN.CHANGES` has yet to return.
+    pub feed: Option<Arc<Feed>>,
 }
 
 impl Session {
@@ -210,6 +213,7 @@ impl Session {
             tracking: None,
             export: Export::default(),
             dump: None,
+            feed: None,
         }
     }
 
@@ -259,6 +263,7 @@ impl Session {
         self.end_transaction();
         self.watches.take();
         self.stop_tracking();
+        self.feed = None;
         self.caller.set_snapshot(None);
         self.client.reset();
     }

@@ -11,6 +11,7 @@
 //! - [`damage`] and [`damage_log`]: check files for damage and count the damaged ones. The engine repairs them and
 //!   reports which slots lost data.
 //! - [`checkpoint`]: state that callers derive from records, saved before the log that it came from is deleted.
+//! - [`derived`]: larger state of that kind, with a journal of the changes since it was saved.
 //! - [`data_dir`]: the data directory, with its lock, identity, clock lease and commit id, and the [checksummed
 //!   files](data_dir::checksummed_file) of other modules.
 //! - [`open`](mod@open): assembles these parts and reports the condition of the directory.
@@ -49,10 +50,12 @@ pub mod damage_log;
 pub mod damage;
 pub mod engine;
 pub mod checkpoint;
+pub mod derived;
 pub mod lsm;
 pub mod memory;
 pub mod open_files;
 pub mod data_dir;
+pub mod slot_file;
 pub mod reopen;
 pub mod stats;
 pub mod open;

@@ -35,12 +35,13 @@ class Failed(Exception):
 class Server:
     """A process whose serving thread runs only during its turns."""
 
-    def __init__(self, stage: Stage, command: list[str], callgrind_options: list[str]) -> None:
+    def __init__(self, stage: Stage, command: list[str], callgrind_options: list[str] | None) -> None:
         self.log, self.profiles = stage.path("server.log"), stage.path("callgrind")
         self.counts: Counter[str] = Counter()
         self.control, theirs = socket.socketpair()
         self.control.settimeout(300)
-        command = [*callgrind.COMMAND, *callgrind_options, f"--callgrind-out-file={self.profiles}", *command]
+        if callgrind_options is not None:
+            command = [*callgrind.COMMAND, *callgrind_options, f"--callgrind-out-file={self.profiles}", *command]
         environment = {**os.environ, **callgrind.ENVIRONMENT, "LD_PRELOAD": str(stage.folder / SHIM)}
         with theirs, self.log.open("w") as log:
             self.pid = stage.spawn(command, environment, stdin=theirs, stdout=log, stderr=log).pid
@@ -81,9 +82,9 @@ class Server:
 
 
 class Lockstep:
-    """Servers that share the virtual clock."""
+    """Servers that share the virtual clock. They run without Callgrind if its options are None."""
 
-    def __init__(self, stage: Stage, commands: list[list[str]], callgrind_options: list[str]) -> None:
+    def __init__(self, stage: Stage, commands: list[list[str]], callgrind_options: list[str] | None) -> None:
         flags = ["-O2", "-U_FORTIFY_SOURCE", "-fno-builtin", "-shared", "-fPIC", f"-DEPOCH={int(time.time())}L"]
         stage.run(["cc", *flags, "-o", SHIM, Path(__file__).resolve().with_name("shim.c")])
         self.servers = [Server(stage, command, callgrind_options) for command in commands]

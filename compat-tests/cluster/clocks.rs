@@ -9,14 +9,17 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::request;
 use crate::harness::{info, wait};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const HOUR_S: i64 = 3600;
+const MONTH_S: i64 = 720 * HOUR_S;
 const HOUR_MS: i64 = 1000 * HOUR_S;
 /// The default of `max-clock-drift-ms`.
 const DRIFT_MS: i64 = 500;
 /// The tolerance for reading a clock over a busy network, and for the time between two readings on a slow machine.
 const SLACK_MS: i64 = 2_000;
+
+const DEBUG: (&str, &str) = ("enable-debug-command", "yes");
 
 const FAST: usize = 0;
 const RIGHT: usize = 1;
@@ -90,7 +93,7 @@ fn a_wrong_clock_is_reported() {
 /// Two nodes cannot know which clock is wrong, but each reports that the other's differs.
 #[test]
 fn two_nodes_with_different_clocks_report_each_other() {
-    let mut cluster = Cluster::prepared(2, &[], None);
+    let mut cluster = Cluster::prepared(2, &[DEBUG], None);
     cluster.nodes[0].set_clock(HOUR_S);
     cluster.start_all();
     for (at, other, sign) in [(0, 1, -1), (1, 0, 1)] {
@@ -98,17 +101,113 @@ fn two_nodes_with_different_clocks_report_each_other() {
         wait::until("each names the other", 10, || {
             named(&cluster, at).iter().any(|(named, ahead)| *named == id && ahead.signum() == sign)
         });
-        assert_eq!(info::number(&cluster, at, "clock_correction_ms"), 0, "no clock is corrected");
+        assert_eq!(info::number(&cluster, at, "clocks_disputed"), 1);
     }
     // DYN.SET takes its timestamp from the client's node, whichever node is the key's first home.
     cluster.connect(0).done("DYN.SET k fast");
-    // The other node needs a timestamp an hour ahead of its own clock, and its saved lease does not reach that far at
-    // first.
-    wait::until("the other overwrites it", 5, || !cluster.connect(1).run("SET k later").is_error());
-    assert_eq!(cluster.connect(0).run("GET k").text(), "later", "a write that has seen the other one still wins");
-    let log = cluster.nodes[1].log();
-    let tag = &id(&cluster, 0)[..16];
-    assert!(log.contains("a write's timestamp is further ahead") && log.contains(tag), "{log}");
+    cluster.connect(1).done("SET k later");
+    assert_eq!(cluster.connect(0).run("GET k").text(), "later");
+    assert!(!has_future_timestamps(&cluster, 0), "both nodes use the earlier clock");
+}
+
+/// Whether a write through this node gets a timestamp that is far ahead of the real time.
+fn has_future_timestamps(cluster: &Cluster, at: usize) -> bool {
+    let mut client = cluster.connect(at);
+    client.done("DYN.SET stamped v");
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set").as_millis() as i64;
+    let described = client.done("DEBUG OBJECT stamped").text();
+    let digits = described.split(' ').find_map(|word| word.strip_prefix("at:0x")).expect("a timestamp");
+    (i64::from_str_radix(digits, 16).expect("a number") >> 16) > now_ms + HOUR_MS / 2
+}
+
+/// Restarts a node with a clock that is this far ahead.
+fn reboot(cluster: &mut Cluster, at: usize, ahead_s: i64) {
+    cluster.nodes[at].kill9();
+    cluster.nodes[at].set_clock(ahead_s);
+    cluster.nodes[at].restart();
+}
+
+/// With one node down, a node that has seen its clock settles the time. Once that node has restarted too, the two clocks
+/// dispute it until the wrong one is corrected.
+#[test]
+fn commands_that_depend_on_a_disputed_time_are_refused() {
+    let mut cluster = Cluster::start(3, &[]);
+    for line in ["SET session v EX 3600", "SET lasting v EX 86400", "HSET hash a 1 b 1", "HEXPIRE hash 3600 FIELDS 1 a"]
+    {
+        cluster.connect(RIGHT).done(line);
+    }
+    cluster.nodes[2].sigterm();
+    reboot(&mut cluster, 0, 2 * HOUR_S);
+    wait::until("the survivor settles the time", 20, || cluster.connect(0).run("EXISTS session").to_string() == ":1");
+
+    reboot(&mut cluster, RIGHT, 0);
+    let await_dispute = |cluster: &Cluster, expected: i64| {
+        wait::until("both nodes notice", 20, || {
+            (0..2).all(|at| info::number(cluster, at, "clocks_disputed") == expected)
+        });
+        wait::until("both nodes write", 20, || {
+            (0..2).all(|at| !cluster.connect(at).run("APPEND lasting v").is_error())
+        });
+    };
+    let assert_refused = |cluster: &Cluster, lines: &[&str]| {
+        for (at, line) in (0..2).flat_map(|at| lines.iter().map(move |line| (at, line))) {
+            let reply = cluster.connect(at).run(line);
+            assert!(reply.is_error() && reply.error().contains("clocks disagree"), "{line} at node {at}: {reply}");
+        }
+    };
+    await_dispute(&cluster, 1);
+    let script = "EVAL redis.call('SET','new',1);redis.call('DEL','session') 0";
+    assert_refused(&cluster, &["GET session", "SET session w NX", "DEL session", "MGET lasting session", script]);
+    assert_refused(&cluster, &["HINCRBY hash a 1", "RENAME session new"]);
+    cluster.nodes[0].set_clock(0);
+    await_dispute(&cluster, 0);
+
+    // A deadline from a clock that is behind would have passed as soon as the clock is corrected.
+    cluster.nodes[0].set_clock(-2 * HOUR_S);
+    await_dispute(&cluster, 1);
+    assert_refused(&cluster, &["SET new v EX 60", "SET new v NX PX 60000", "EXPIRE lasting 60", "GETEX lasting EX 60"]);
+    assert_refused(&cluster, &["HEXPIRE hash 60 FIELDS 1 b", "HSETEX hash EX 60 FIELDS 1 b 2"]);
+    cluster.nodes[2].restart();
+    await_dispute(&cluster, 0);
+    let mut client = cluster.connect(0);
+    assert_eq!(client.done("MGET session new").to_string(), r#"["v", nil]"#);
+    assert_eq!(client.done("HMGET hash a b").to_string(), r#"["1", "1"]"#);
+}
+
+#[test]
+fn a_node_that_boots_alone_with_a_wrong_date_keeps_no_trace_of_it() {
+    let mut cluster = Cluster::start(3, &[DEBUG]);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill9());
+    reboot(&mut cluster, 0, MONTH_S);
+    for line in ["SET k v", "SET k v EX 60", "SET k v NX", "MSET a 1 b 2", "HSET h a 1", "DYN.SET k v"] {
+        assert!(cluster.connect(0).run(line).is_error(), "{line}");
+    }
+    reboot(&mut cluster, 0, 0);
+    cluster.nodes[1..].iter_mut().for_each(|node| node.restart());
+    cluster.wait_until_reachable(0, &[0, 1, 2]);
+    assert!(!has_future_timestamps(&cluster, 0));
+}
+
+/// A node that may write alone has to trust its clock, and its timestamps can never go back.
+#[test]
+fn timestamps_from_a_wrong_date_neither_block_writes_nor_expire_keys() {
+    let mut cluster = Cluster::start(2, &[DEBUG, ("r", "1"), ("w", "1")]);
+    cluster.connect(0).done("SET session v EX 3600");
+    cluster.nodes[1].sigterm();
+    reboot(&mut cluster, 0, MONTH_S);
+    cluster.connect(0).done("DYN.SET k future");
+    reboot(&mut cluster, 0, 0);
+    cluster.nodes[1].restart();
+    let mut client = cluster.connect(1);
+    wait::until("the nodes have compared", 30, || !client.run("DYN.STABLE 1000").is_error());
+    let context = client.done("DYN.GET k").items()[0].text();
+    client.done(&format!("DYN.SET k present CONTEXT {context}"));
+    assert!(has_future_timestamps(&cluster, 1));
+    client.done("SET brief v PX 3000");
+    wait::until("only the brief key is collected", 30, || {
+        client.done("INFO keyspace").text().contains("keys=3,") && info::total(&cluster, "tombstones") == 0
+    });
+    assert_eq!(client.done("MGET session k").to_string(), r#"["v", "present"]"#);
 }
 
 /// Each write replaces the previous one, whichever node and clock it uses. No siblings arise, and `newest` loses no

@@ -81,6 +81,29 @@ fn a_restore_drill_leaves_the_original_alone() {
 }
 
 #[test]
+fn the_first_copy_of_a_drill_has_the_users_but_no_address_of_the_original() {
+    let mut cluster = Cluster::start(2, &[SETTINGS[0], ("cluster-announce-hostname", "original.example")]);
+    cluster.connect(0).done("ACL SETUSER app on >sesame");
+    let dir = cluster.add("", &[("copied-from", "dynamis"), ("cluster-name", "drill")]).dir.clone();
+    snapshot(&cluster.nodes[0], &dir);
+    cluster.nodes[2].restart();
+    let copy = &cluster.nodes[2];
+    let addresses = cluster.nodes[..2].iter().flat_map(|node| [node.address, node.view, node.bus]);
+    let mut traces: Vec<String> = addresses.map(|address| address.to_string()).collect();
+    traces.push("original.example".to_owned());
+    for mut client in [copy.connect(), copy.connect_view()] {
+        for command in ["CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES", "DYN.MEMBERS", "DYN.RING", "DYN.STATUS"] {
+            let reply = client.done(command).to_string();
+            assert!(!traces.iter().any(|trace| reply.contains(trace)), "{command}: {reply}");
+        }
+        for range in client.done("CLUSTER SLOTS").items() {
+            assert!([0, i64::from(copy.view.port())].contains(&range.items()[2].items()[1].integer()), "{range}");
+        }
+        client.done("AUTH app sesame");
+    }
+}
+
+#[test]
 fn a_refused_clone_stays_out_while_its_original_restarts() {
     let mut cluster = filled();
     let seeds = cluster.nodes[0].bus.to_string();

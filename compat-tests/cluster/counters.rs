@@ -213,3 +213,17 @@ fn forwarded_increments_count_once_and_work_with_wait() {
         assert_eq!(replies, wanted);
     }
 }
+
+#[test]
+fn a_concurrent_reset_to_the_first_value_is_a_sibling() {
+    let cluster = Cluster::start(3, &[]);
+    let mut client = cluster.connect(0);
+    client.done("SET created 0 NX");
+    for key in ["absent", "created"] {
+        client.done(&format!("INCRBY {key} 1000"));
+        client.done("WAIT 2 10000");
+        client.done(&format!("DYN.SET {key} 0"));
+        assert_eq!(client.done(&format!("DYN.GET {key}")).items()[1].to_string(), r#"["1000", "0"]"#);
+        assert_eq!(client.done(&format!("INCR {key}")).integer(), 1);
+    }
+}

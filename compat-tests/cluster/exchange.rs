@@ -244,3 +244,27 @@ fn throttled_anti_entropy_does_not_starve_a_rebuild() {
     });
     assert_eq!(cluster.info(2, "disk_losses"), 1);
 }
+
+/// One hash tag puts hundreds of keys into each Merkle leaf, whose listings would take over a megabyte.
+#[test]
+fn missed_writes_and_transactions_are_repaired_without_listing_their_leaves() {
+    // A periodic comparison by a node without the record could come first.
+    let mut cluster = Cluster::start(3, &[("exchange-interval-ms", "600000")]);
+    let (mut client, key) = (cluster.connect(0), |at: usize| format!("{{tag}}:{at:0200}"));
+    all(&mut client, &Vec::from_iter((0..6000).map(|at| words(&["SET", &key(at), "old"]))));
+    client.done("DYN.STABLE 30000");
+    cluster.nodes[2].sigterm();
+    cluster.wait_until_reachable(0, &[0, 1]);
+    let before = total(&cluster, 0..2, "exchange_bytes");
+    for at in 0..20 {
+        client.done(&format!("SET {} new", key(at)));
+        client.done(&format!("MSET {} new {} new", key(20 + at), key(40 + at)));
+    }
+    cluster.nodes[2].restart();
+    let mut returned = cluster.connect(2);
+    wait::until("the node has all keys", WHOLE_WITHIN_SECONDS, || {
+        (0..60).all(|at| returned.run(&format!("DYN.GET {} LOCAL", key(at))).to_string().contains("new"))
+    });
+    let bytes = total(&cluster, 0..3, "exchange_bytes") - before;
+    assert!(bytes < 400_000, "the repair moved {bytes} bytes");
+}

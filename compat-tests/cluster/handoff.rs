@@ -85,6 +85,21 @@ fn assert_at_home(cluster: &Cluster, keys: &[Homed], value: &str) {
     }
 }
 
+#[test]
+fn a_transaction_leaves_no_hint_and_reaches_the_returned_node_through_anti_entropy() {
+    let mut cluster = Cluster::start(5, &[]);
+    let key = cluster.key_where("locked", |homes| homes.contains(&AWAY));
+    let (homes, up) = (cluster.homes(0, 0, &key), Vec::from_iter(0..AWAY));
+    cluster.nodes[AWAY].kill9();
+    up.iter().for_each(|at| cluster.wait_until_reachable(*at, &up));
+    cluster.connect(0).done(&format!("SET {key} v NX"));
+    let is_at_home = |cluster: &Cluster, at: usize| local(cluster, at, &key).is_some() == homes.contains(&at);
+    wait::until("two home nodes have the write", DELIVERED_SECONDS, || up.iter().all(|at| is_at_home(&cluster, *at)));
+    assert_eq!(pending(&cluster, &up), [0; AWAY]);
+    cluster.nodes[AWAY].restart();
+    wait::until("the third has it too", DELIVERED_SECONDS, || is_at_home(&cluster, AWAY));
+}
+
 /// A home node is killed, misses some writes, and restarts. Within seconds it has all its keys, no hint is pending, and
 /// the fallback nodes have deleted their copies.
 #[test]

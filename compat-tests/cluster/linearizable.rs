@@ -10,8 +10,8 @@
 //!
 //! # Rules
 //! - A write, script or `EXEC` takes effect at one moment between its request and its reply.
-//! - A plain read sees one moment, after every acknowledged write to its keys. It may miss a write in progress that an
-//!   earlier read saw.
+//! - A plain read sees one moment, after every acknowledged write to its keys. It never returns something older than
+//!   an earlier read did.
 //! - A pipeline is ordered per key.
 //! - After `WATCH`, `EXEC` may abort without a reason, but must not commit if the key has changed.
 //! - A command that gets `NOREPLICAS`, `BUSY`, `LOADING` or `MISCONF` has no effect. After `NOQUORUM` or a closed
@@ -28,6 +28,7 @@ mod checker;
 mod client;
 mod clients;
 mod commands;
+mod exchange;
 mod faults;
 mod history;
 mod model;

@@ -1,10 +1,12 @@
 /* A library that is preloaded into a node. The file named by DYNAMIS_TEST_DISK controls its fsyncs: "fail",
    "slow <ms>", or anything else for success. No real fsync takes place. Writes and fsyncs are recorded in
-   "<that file>.told", from which harness/disk.rs computes what a real disk would hold. */
+   "<that file>.told", from which harness/disk.rs computes what a real disk would hold. If "<that file>.boot" exists,
+   the node reads it instead of the kernel's boot ID. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -77,6 +79,17 @@ ssize_t writev(int file, const struct iovec *parts, int count) {
 ssize_t pwrite64(int file, const void *from, size_t bytes, off_t at) {
     tell(WRITTEN, file, at, bytes);
     return real_pwrite(file, from, bytes, at);
+}
+
+int open64(const char *path, int flags, ...) {
+    va_list rest;
+    va_start(rest, flags);
+    int mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, int) : 0;
+    va_end(rest);
+    char boot[4096];
+    const char *orders = strcmp(path, "/proc/sys/kernel/random/boot_id") == 0 ? getenv("DYNAMIS_TEST_DISK") : NULL;
+    if (orders && snprintf(boot, sizeof boot, "%s.boot", orders) < (int)sizeof boot && access(boot, R_OK) == 0) path = boot;
+    return openat64(AT_FDCWD, path, flags, mode);
 }
 
 static int synced(int file) {

@@ -125,6 +125,13 @@ impl BadDisk {
         memory::lose(&self.orders.with_extension("told"), dir, gone)
     }
 
+    /// Loses everything that was not fsynced, and makes the node find at its next start that its machine has rebooted.
+    pub fn cut_power(&self, dir: &Path) {
+        self.lose(dir, Gone::Unsynced);
+        let boot_id = format!("{:?}", std::time::SystemTime::now());
+        std::fs::write(self.orders.with_extension("boot"), boot_id).expect("the boot ID can be written");
+    }
+
     fn order(&self, order: &str) {
         let new = self.orders.with_extension("new");
         std::fs::write(&new, order).and_then(|()| std::fs::rename(&new, &self.orders)).expect("the mode can be set");

@@ -57,6 +57,14 @@ impl World {
         if is_cut { links.cut(inside, &outside) } else { links.heal(inside, &outside) }
     }
 
+    /// Cuts the link between two regions, and waits until every node has noticed.
+    pub fn cut_and_wait(&self) {
+        self.set_cut(1, true);
+        for region in &self.regions {
+            region.iter().for_each(|node| self.cluster.wait_until_reachable(*node, region));
+        }
+    }
+
     /// Waits until every home node has every write.
     pub fn converge(&self) {
         wait::until("the replicas converge", 2 * CHANGE_SECONDS, || {

@@ -187,3 +187,19 @@ fn a_node_that_crashed_while_leaving_still_marks_its_directory() {
     node.wait_until_ended();
     assert!(marker.exists());
 }
+
+#[test]
+fn call_warns_of_its_own_options_after_the_command() {
+    let cluster = Cluster::single(&[]);
+    let url = format!("redis://{}", cluster.nodes[0].address);
+    let call = |words: &[&str]| command(None).args(["call", "--to", &url]).args(words).output().unwrap();
+    let warns = |words: &[&str]| {
+        let output = call(words);
+        assert!(output.status.success());
+        String::from_utf8_lossy(&output.stderr).contains("follows the command")
+    };
+    assert!(!warns(&["RPUSH", "key", "--other"]) && !warns(&["--", "RPUSH", "key", "--to"]));
+    assert!(warns(&["RPUSH", "key", "--to=x"]) && warns(&["RPUSH", "key", "--json"]));
+    let pushed = cluster.connect(0).done("LRANGE key 0 -1");
+    assert_eq!(pushed.to_string(), r#"["--other", "--to", "--to=x", "--json"]"#);
+}

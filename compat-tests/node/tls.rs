@@ -6,7 +6,7 @@
 use crate::harness::certificates::{Authority, Identity};
 use crate::harness::clients::{ClientOutput, python, run};
 use crate::harness::cluster::{Cluster, free_port};
-use crate::harness::node::Node;
+use crate::harness::node::{Node, binary};
 use crate::harness::wait;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -281,4 +281,18 @@ fn nodes_change_over_to_tls_one_by_one() {
     }
     assert!(openssl(cluster.nodes[1].bus.port(), "").contains("CN = yes1"));
     assert_eq!(cluster.connect(0).run("GET optional2").to_string(), "\"v\"");
+}
+
+#[test]
+fn watch_connects_with_tls() {
+    let authority = Authority::new();
+    let (_cluster, port) = secured(&authority, &[]);
+    let (client, url) = (authority.sign("client"), format!("rediss://127.0.0.1:{port}"));
+    let watch = |ca: &str| {
+        let options = ["--cacert", ca, "--watch", &url, "--cert", &client.certificate, "--key", &client.key];
+        run(&binary().to_string_lossy(), &options)
+    };
+    assert!(watch(&authority.file()).expect_well("--watch").contains("the ring is stable"));
+    let refused = watch(&Authority::new().file());
+    assert!(!refused.well && refused.errors.contains("certificate"), "{refused:?}");
 }

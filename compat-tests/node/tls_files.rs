@@ -1,7 +1,7 @@
 //! Keys and certificates as `openssl` writes them: each one works, or the error names an `openssl` command that fixes it.
 
 use crate::harness::clients::run;
-use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::cluster::{Cluster, VIEW_SECONDS, free_port};
 use crate::harness::wait;
 use tempfile::TempDir;
 
@@ -34,6 +34,19 @@ impl Files {
     fn issue(&self, name: &str, options: &str) {
         self.shell(&format!("openssl req {options} -subj /CN={name} -keyout {name}.key -out new.csr"));
         self.shell(&format!("{SIGN} && mv new.crt {name}.crt"));
+    }
+
+    /// Creates `NAME.crt` for `good.key`, signed by `CA.crt`, with this extended key usage.
+    fn renew(&self, name: &str, ca: &str, usage: &str) {
+        self.shell(&format!(
+            "openssl req -x509 -key good.key -subj /CN={name} -CA {ca}.crt -CAkey {ca}.key -out {name}.crt \
+             -addext basicConstraints=CA:FALSE -addext extendedKeyUsage={usage}"
+        ));
+    }
+
+    /// Creates the CA `NAME.crt` with these options of `openssl req`.
+    fn issue_ca(&self, name: &str, options: &str) {
+        self.shell(&format!("openssl req -x509 {P256} {options} -subj /CN={name} -keyout {name}.key -out {name}.crt"));
     }
 
     /// Creates `v1.crt` for `good.key`. OpenSSL 3.2 and later need an option to write version 1.
@@ -227,5 +240,55 @@ fn cipher_strings_select_what_they_select_in_openssl() {
         admin.done(&format!("CONFIG SET tls-ciphers {text}"));
         let session = run("openssl", &["s_client", "-connect", &address, "-cert", &certificate, "-key", &key]).output;
         assert!(session.contains(&format!("Cipher is {cipher}")), "{text}: {session}");
+    }
+}
+
+fn days_left(cluster: &Cluster) -> usize {
+    (cluster.info(0, "tls_certificate_left_s") + 43_200) / 86_400
+}
+
+#[test]
+fn a_renewal_that_other_nodes_would_reject_is_not_loaded() {
+    let files = Files::new();
+    files.issue_ca("middle", "-days 2 -CA ca.crt -CAkey ca.key");
+    files.renew("server", "ca", "serverAuth");
+    files.renew("leaf", "middle", "serverAuth,clientAuth");
+    files.shell("cp good.crt live.crt");
+    let mut cluster = files.cluster(2, ["good.crt", "good.key", "ca.crt"], &[("tls-cluster", "yes")]);
+    cluster.nodes[0].set("tls-cert-file", &files.path("live.crt"));
+    cluster.start_all();
+    for (certificate, cause) in [("server.crt", "lacks clientAuth"), ("leaf.crt", "append its intermediate")] {
+        files.shell(&format!("cp {certificate} live.crt"));
+        wait::until("the log names the cause", VIEW_SECONDS, || cluster.nodes[0].log().contains(cause));
+        assert!(files.switch(&cluster, certificate, "good.key").contains(cause));
+        // Only new connections show which certificate is in use.
+        cluster.nodes[1].kill9();
+        cluster.start_all();
+    }
+    wait::until("the alert fires", VIEW_SECONDS, || {
+        cluster.connect(0).done("DYN.STATUS").to_string().contains("DynamisCertificateUnusable")
+    });
+    files.shell("cat middle.crt >> live.crt");
+    wait::until("the whole chain is loaded", VIEW_SECONDS, || cluster.info(0, "tls_files_unusable") == 0);
+    assert_eq!(days_left(&cluster), 2, "the intermediate expires first");
+}
+
+/// Follows the steps in `docs/operations.md`.
+#[test]
+fn a_ca_is_replaced_while_the_nodes_serve() {
+    let files = Files::new();
+    files.issue_ca("next", "-days 5");
+    files.renew("renewed", "next", "serverAuth,clientAuth");
+    files.shell("cat ca.crt next.crt > both.crt");
+    let mut cluster = files.cluster(2, ["good.crt", "good.key", "ca.crt"], &[("tls-cluster", "yes")]);
+    cluster.start_all();
+    for (setting, file, days) in
+        [("tls-ca-cert-file", "both.crt", 30), ("tls-cert-file", "renewed.crt", 5), ("tls-ca-cert-file", "next.crt", 5)]
+    {
+        cluster.connect(0).done(&format!("CONFIG SET {setting} {}", files.path(file)));
+        assert_eq!(days_left(&cluster), days, "only the CA that has signed the certificate counts");
+        cluster.nodes[1].kill9();
+        cluster.nodes[1].set(setting, &files.path(file));
+        cluster.start_all();
     }
 }

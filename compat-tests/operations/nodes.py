@@ -35,9 +35,9 @@ class Node:
         buses = ",".join(f"127.0.0.1:{seed + 10000}" for seed in seeds)
         self.words = ["--port", str(port), "--dir", self.folder, "--seeds", buses, *words]
 
-    def start(self, binary: str) -> None:
+    def start(self, binary: str, *flags: str) -> None:
         """Starts it, and does not wait until it serves."""
-        self.process = subprocess.Popen([binary, *self.words], stdout=self.log, stderr=self.log)
+        self.process = subprocess.Popen([binary, *self.words, *flags], stdout=self.log, stderr=self.log)
 
     def wait_until_ready(self) -> float:
         """How many seconds it takes from now until it serves."""

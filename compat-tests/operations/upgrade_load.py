@@ -95,6 +95,15 @@ TRANSACTIONAL = {
         ("MULTI; JSON.DEL @j; BF.ADD @f x; HPERSIST @h FIELDS 1 f; EXEC", [1, 1, [1]]),
         ("EXISTS @a @h @j @f", 3),
     ],
+    "deadlines": [
+        ("MULTI; SET @a x PX 50; SET @b y PX 50; PERSIST @b; HSETEX @h PX 50 FIELDS 1 f v; EXEC", ["OK", "OK", 1, 1]),
+        ("SET @c 5 PX 50", "OK"),
+        # This command only lets the time pass.
+        ("BLPOP @none 0.1", []),
+        ("EXISTS @a @c @h", 0),
+        ("INCR @c", 1),
+        ("MGET @a @b @c", [None, "y", "1"]),
+    ],
     "streams": [
         ("XADD @x 1 f x", "1-0"),
         ("XGROUP CREATE @x g 0", "OK"),
@@ -104,7 +113,7 @@ TRANSACTIONAL = {
     ],
 }
 SEQUENCES = PLAIN | TRANSACTIONAL
-# A transaction may get these errors while a node restarts or the ring changes.
+# A transaction may get these errors while the ring changes, or while a node of a cluster with regions restarts.
 TEMPORARY = ("NOQUORUM", "NOREPLICAS", "BUSY")
 
 
@@ -126,6 +135,7 @@ class MixedLoad(threading.Thread):
         self.serving, self.prefixes = serving, (f"{name}:{number}:" for number in itertools.count())
         self.completed: list[tuple[str, str]] = []
         self.ticket_key = ticket_key
+        self.tolerated: tuple[str, ...] = TEMPORARY
         self.tickets: list[int] = []
         self.abandoned: list[str] = []
         self.is_over, self.has_failed = False, True
@@ -134,8 +144,8 @@ class MixedLoad(threading.Thread):
         kinds = itertools.cycle(SEQUENCES)
         while not self.is_over:
             try:
-                self.play(next(kinds), TEMPORARY)
-                self.tickets.append(int(self.call(f"{TAKE_TICKET} {self.ticket_key}", TEMPORARY)))
+                self.play(next(kinds), self.tolerated)
+                self.tickets.append(int(self.call(f"{TAKE_TICKET} {self.ticket_key}", self.tolerated)))
             except Abandoned as error:
                 self.abandoned.append(str(error))
             # Leave CPU time for the ring changes.

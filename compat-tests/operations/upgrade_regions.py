@@ -1,4 +1,4 @@
-"""Upgrades two regions one node at a time under the mixed load, and then makes their regional database local.
+"""Upgrades two regions one node at a time under the mixed load, and makes their regional database local before the last node.
 
 Each region has a client of the regional database, and two clients use the exact database through all nodes.
 """
@@ -8,7 +8,7 @@ import time
 from dataclasses import dataclass
 
 from operations import upgrade_load
-from operations.client import Client, Refused
+from operations.client import Client
 from operations.lab import wait_until
 from operations.nodes import Node, wait_until_met
 from operations.stage import Stage
@@ -47,13 +47,6 @@ def check_policy(nodes: list[Node], database: int, kind: str, copies: int) -> No
         reply = node.client()("DYN.DATABASE", database)
         policy = dict(zip(reply[::2], reply[1::2], strict=True))
         assert (policy["kind"], policy["n"]) == (kind, copies), f"port {node.port} reports {policy}"
-
-
-def check_local_is_refused(node: Node) -> None:
-    client = node.client()
-    client.send("DYN.DATABASE", REGIONAL, "KIND", "local")
-    reply = client.receive()
-    assert isinstance(reply, Refused) and "upgrade" in str(reply), f"with old nodes, KIND local returned {reply!r}"
 
 
 def start_load(name: str, nodes: list[Node], database: int, ticket_key: str = "tickets") -> MixedLoad:
@@ -99,12 +92,10 @@ def upgrade(stage: Stage, old: str, settings: tuple[str, ...], seconds: float) -
     regional = [start_load(f"regional-{name}", members, REGIONAL) for name, members in regions.items()]
     exact = [start_load(f"exact-{number}", nodes, EXACT) for number in range(2)]
     wait_for_progress(regional + exact)
-    for node in nodes:
+    for node in nodes[:-1]:
         replace(node, stage.binary, nodes, regional + exact, seconds)
-        if node is not nodes[-1]:
-            check_local_is_refused(node)
         wait_for_progress(regional + exact)
-        check_policy(nodes, REGIONAL, "regional", 4)
+        check_policy(nodes, REGIONAL, "regional", 5)
         check_policy(nodes, EXACT, "exact", 3)
     upgrade_load.finish(regional)
 
@@ -115,6 +106,9 @@ def upgrade(stage: Stage, old: str, settings: tuple[str, ...], seconds: float) -
     wait_for_progress(local + exact)
     check_policy(nodes, REGIONAL, "local", 5)
     print("the regional database has become local", flush=True)
+    replace(nodes[-1], stage.binary, nodes, local + exact, seconds)
+    wait_until("the upgrade is confirmed", lambda: all(node.info().get("upgrade_confirmed") == "1" for node in nodes))
+    wait_for_progress(local + exact)
     upgrade_load.finish(local + exact)
     wait_until("the regions converge", lambda: nodes[0].client()("DYN.STABLE", 10000), 120)
     for database, loads in (EXACT, exact), (REGIONAL, regional), *((REGIONAL, [load]) for load in local):

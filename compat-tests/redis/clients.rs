@@ -1,4 +1,5 @@
-//! Real clients work unchanged: redis-cli, redis-benchmark, redis-py, node-redis, ioredis, Rust's redis and fred, redis-rb, phpredis.
+//! Real clients work unchanged: redis-cli, redis-benchmark, redis-py, node-redis, ioredis, Rust's redis and fred, redis-rb, phpredis,
+//! Valkey GLIDE.
 
 use crate::harness::clients::{
     folder, node, node_with, older_python, php, python, redis_benchmark, redis_cli, ruby, rust,
@@ -69,6 +70,13 @@ fn redis_cli_monitoring_modes_work() {
     assert!(stat.contains("keys") && stat.lines().any(|line| line.starts_with("51 ")), "{stat}");
     let latency = briefly("--latency").output;
     assert!(latency.trim().split(' ').count() >= 4 && !latency.contains("ERR"), "{latency}");
+}
+
+#[test]
+fn glide_works() {
+    let cluster = Cluster::start(3, &[("slot-map-on-port", "no")]);
+    python("valkey_glide.py", &["standalone", &cluster.nodes[0].address.to_string()]);
+    python("valkey_glide.py", &["cluster", &cluster.nodes[0].view.to_string()]);
 }
 
 /// The previous major versions: redis-py 7, node-redis 5, ioredis 5.
@@ -326,6 +334,24 @@ fn python_sessions_and_rate_limits_work_in_both_regions_through_a_cut() {
     world.converge();
     scripts.iter_mut().for_each(Script::resume);
     scripts.into_iter().for_each(Script::finish_successfully);
+}
+
+/// Celery and RQ run every job once, also those that the first region adds while the only workers are cut off.
+#[test]
+fn regions_share_a_job_queue_in_an_exact_database_through_a_cut() {
+    let world = World::start(&[3, 2], |_| {});
+    world.cluster.set_policy(0, 0, "KIND exact");
+    world.set_round_trip(10);
+    let addresses = addresses(&world.cluster);
+    let mut script = Script::start(&python_here(), "shared_queue.py", &[&addresses[0], &addresses[3]]);
+    script.wait_until_ready();
+    world.cut_and_wait();
+    script.resume();
+    script.wait_until_ready();
+    world.set_cut(1, false);
+    world.converge();
+    script.resume();
+    script.finish_successfully();
 }
 
 /// keyv and connect-redis work unchanged, before and after another node fails.

@@ -103,6 +103,8 @@ fn a_ttl_extended_elsewhere_publishes_no_expiry() {
     wait::until("it has heard of that", 60, || {
         keys.iter().all(|key| apart.run(&format!("GET {key}")) == Value::Bulk(b"v".to_vec()))
     });
+    // An event is lost while its node has no link to the subscriber's.
+    (0..3).for_each(|node| cluster.wait_until_reachable(node, &[0, 1, 2]));
     for number in 0..9 {
         connection.done(&format!("SET last{number} v PX 30"));
     }

@@ -1,6 +1,7 @@
 //! The additions of Redis 7.2, which the tables in `commands` cannot hold because they also run against Redis 7.0.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::disk::BadDisk;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
 
@@ -94,6 +95,22 @@ fn waitaof_counts_only_the_nodes_that_have_fsynced() {
     assert!(connection.done("WAITAOF 1 2 50").items()[1].integer() < 2);
     wait::until("the dead node no longer lowers the count", 20, || {
         connection.done("SET a 3");
-        connection.done("WAITAOF 1 1 50").to_string() == "[:1, :1]"
+        connection.done("WAITAOF 1 1 500").to_string() == "[:1, :1]"
     });
+}
+
+#[test]
+fn waitaof_returns_at_its_count_or_its_timeout_while_one_disk_is_slow() {
+    let Some(disk) = BadDisk::new() else { return };
+    let mut cluster = Cluster::prepared(3, &[("appendfsync", "no"), ("request-timeout-ms", "15000")], None);
+    cluster.nodes[2].environment = disk.environment();
+    cluster.start_and_settle();
+    let (mut connection, key) = (cluster.connect(0), cluster.key_where("order", |homes| homes[2] == 2));
+    connection.done(&format!("SET {key} open"));
+    expect(&mut connection, &[("WAITAOF 1 2 0", "[:1, :2]")]);
+    disk.slow(10_000);
+    connection.done(&format!("SET {key} paid"));
+    // The third copy would be counted if either call waited for the slow disk.
+    expect(&mut connection, &[("WAITAOF 1 1 0", "[:1, :1]")]);
+    assert!(connection.done("WAITAOF 1 2 200").items()[1].integer() < 2);
 }

@@ -1,5 +1,6 @@
 //! Tests the Sentinel port's protocol and access control. `compat-tests/failover` runs real libraries through faults.
 
+mod handshakes;
 mod outages;
 
 use crate::harness::certificates::Authority;
@@ -46,6 +47,10 @@ fn the_port_answers_like_a_sentinel_and_reaches_no_data() {
         ("AUTH default data", "+OK"),
         ("CLIENT SETNAME worker", "+OK"),
         ("CLIENT SETINFO LIB-NAME test", "+OK"),
+        ("CLIENT NO-EVICT ON", "+OK"),
+        ("CLIENT NO-TOUCH ON", "+OK"),
+        ("CLIENT TRACKING ON BCAST OPTIN", "-ERR OPTIN and OPTOUT are not compatible with BCAST"),
+        ("CLIENT TRACKING ON BCAST", "+OK"),
         (&format!("SUBSCRIBE{}", " channel".repeat(65)), "-ERR a Sentinel client may have at most 64"),
     ] {
         let received = client.run(request).to_string();
@@ -72,6 +77,8 @@ fn the_port_answers_like_a_sentinel_and_reaches_no_data() {
     let mut publisher = cluster.connect(0);
     publisher.done("AUTH data");
     assert_eq!(publisher.done("PUBLISH orders secret").integer(), 0);
+    assert!(publisher.done("INFO clients").text().contains("tracking_clients:0"));
+    client.send_lines(&["CLIENT REPLY SKIP", "ROLE"]);
     assert_eq!(client.done("PING").text(), "PONG");
 
     publisher.done("CONFIG SET maxclients 2");

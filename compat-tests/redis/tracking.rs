@@ -101,6 +101,25 @@ fn only_the_wanted_changes_are_reported() {
     assert_eq!(broadcast.wait_for("user:2"), ["user:2"]);
 }
 
+/// This is how rueidis fills its cache. The transactions of the pipeline run as one.
+#[test]
+fn client_caching_applies_to_its_own_transaction_in_a_pipeline() {
+    let cluster = Cluster::start(3, &PATIENT);
+    let (mut cache, mut writer) = (Cache::new(&cluster, 0, " OPTIN"), cluster.connect(1));
+    let pipeline = "CLIENT CACHING YES;MULTI;GET a;EXEC;MULTI;GET b;EXEC;CLIENT CACHING YES;MULTI;GET c;EXEC;GET d;\
+                    CLIENT CACHING YES;EVAL return(redis.call([[GET]],[[e]])) 0;MULTI;GET f;EXEC;CLIENT CACHING YES";
+    let lines: Vec<&str> = pipeline.split(';').collect();
+    cache.connection.send_lines(&lines);
+    for line in lines {
+        assert!(!cache.connection.receive().expect("a reply").is_error(), "{line}");
+    }
+    cache.run("GET g");
+    for key in 'a'..='g' {
+        writer.done(&format!("SET {key} 1"));
+    }
+    assert_eq!(cache.wait_for("g"), ["a", "c", "e", "g"]);
+}
+
 #[test]
 fn a_read_that_races_with_a_write_never_stays_cached() {
     let cluster = Cluster::start(3, &PATIENT);
@@ -186,4 +205,30 @@ fn the_caches_of_client_libraries_are_invalidated() {
     let (reader, writer) = (cluster.nodes[0].address.to_string(), cluster.nodes[1].address.to_string());
     python("caching.py", &[&reader, &writer]);
     node("node-redis-caching.mjs", &[&reader, &writer]);
+}
+
+#[test]
+fn dyn_changes_lists_the_writes_of_all_nodes_or_admits_a_gap() {
+    let mut cluster = Cluster::start(3, &PATIENT);
+    let (mut reader, mut writer) = (cluster.connect(0), cluster.connect(1));
+    writer.done("SWAPDB 3 4");
+    writer.done("SELECT 3");
+    let first = wait::found("all nodes support it", 30, || Some(reader.run("DYN.CHANGES")).filter(|it| !it.is_error()));
+    assert_eq!(first.to_string(), r#"["missed", []]"#);
+    let mut changes = || reader.done("DYN.CHANGES COMPLETE").to_string();
+    wait::until("nothing is outstanding", 30, || changes() == r#"["complete", []]"#);
+    for _ in 0..20 {
+        writer.done("INCR key");
+        assert_eq!(changes(), r#"["complete", [:3, "key"]]"#);
+    }
+    cluster.nodes[2].kill9();
+    wait::until("the gap is reported", 30, || {
+        let reply = changes();
+        assert!(!reply.contains("complete"));
+        reply.contains("missed")
+    });
+    let mut others: Vec<Connection> = (0..8).map(|_| cluster.connect(0)).collect();
+    assert_eq!(others.iter_mut().map(|other| other.run("DYN.CHANGES")).filter(Value::is_error).count(), 1);
+    reader.done("RESET");
+    others[7].done("DYN.CHANGES");
 }

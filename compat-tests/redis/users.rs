@@ -1,7 +1,7 @@
 //! Tests cluster-wide ACL users: their permissions on every node and across restarts, and when their connections are
 //! closed.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::resp::Connection;
 use crate::harness::wait;
 
@@ -226,4 +226,79 @@ fn a_node_that_joins_another_cluster_forgets_its_own_users() {
     for at in 0..2 {
         assert_eq!(logged_in(&cluster, at, "alice", "sesame").run("ACL USERS").to_string(), "[\"alice\", \"default\"]");
     }
+}
+
+#[test]
+fn overlapping_changes_of_one_user_all_take_effect() {
+    let cluster = Cluster::start(3, &[]);
+    let mut admins = [0, 1, 2].map(|at| cluster.connect(at));
+    for user in (0..10).map(|number| format!("app{number}")) {
+        admins[0].done(&format!("ACL SETUSER {user} on >old >new"));
+        for (admin, rule) in admins.iter_mut().zip(["<old", "+set", "~key"]) {
+            admin.send(&["ACL", "SETUSER", &user, rule]).unwrap();
+        }
+        admins.iter_mut().for_each(|admin| assert_eq!(admin.receive().unwrap().to_string(), "+OK"));
+        for admin in &mut admins {
+            assert!(admin.run(&format!("AUTH {user} old")).is_error());
+            assert_eq!(admin.run(&format!("ACL DRYRUN {user} SET key 1")).to_string(), "+OK");
+        }
+    }
+}
+
+#[test]
+fn a_stale_node_revives_no_password_and_no_user() {
+    let mut cluster = Cluster::start(3, &[]);
+    let users = ["rotated", "deleted", "leaked"];
+    for user in users {
+        cluster.connect(0).done(&format!("ACL SETUSER {user} on >old"));
+    }
+    cluster.nodes[2].kill9();
+    cluster.wait_until_reachable(0, &[0, 1]);
+    cluster.connect(0).done("ACL SETUSER rotated <old >new");
+    cluster.connect(0).done("ACL DELUSER deleted");
+    (0..2).for_each(|at| cluster.nodes[at].kill9());
+    cluster.nodes[2].restart();
+    for change in ["SETUSER rotated +get", "SETUSER deleted +get", "SETUSER leaked off"] {
+        assert!(cluster.connect(2).run(&format!("ACL {change}")).error().starts_with("NOQUORUM"));
+    }
+    assert!(cluster.connect(2).run("AUTH leaked old").is_error(), "a minority can still lock a user out");
+    cluster.start_all();
+    wait::until("the nodes agree", VIEW_SECONDS, || {
+        (1..3).all(|at| cluster.connect(at).run("ACL LIST") == cluster.connect(0).run("ACL LIST"))
+    });
+    assert_eq!(users.map(|user| cluster.connect(2).ask(&["AUTH", user, "old"]).is_error()), [true; 3]);
+    logged_in(&cluster, 2, "rotated", "new");
+}
+
+#[test]
+fn an_empty_or_truncated_acl_file_removes_no_password() {
+    const APP: &str = "user app on >apple\n";
+    let mut cluster = Cluster::start(2, &[]);
+    let file = cluster.nodes[0].dir.with_extension("acl");
+    cluster.nodes[0].set("aclfile", &file.to_string_lossy());
+    for text in ["user guest on nopass\n", "", &format!("{APP}user default on >sesame ~* &* +@all\n")] {
+        std::fs::write(&file, text).unwrap();
+        cluster.nodes[0].kill9();
+        cluster.nodes[0].restart();
+    }
+    wait::until("the password has spread", VIEW_SECONDS, || cluster.connect(1).run("ACL WHOAMI").is_error());
+    wait::until("the start is complete", VIEW_SECONDS, || {
+        !logged_in(&cluster, 0, "default", "sesame").run("GET key").is_error()
+    });
+    cluster.nodes[0].kill9();
+    for text in [APP, ""] {
+        std::fs::write(&file, text).unwrap();
+        cluster.nodes[0].start();
+        assert_eq!(cluster.nodes[0].wait_until_ended().code(), Some(1));
+        assert!(cluster.connect(1).run("ACL WHOAMI").error().starts_with("NOAUTH"));
+        logged_in(&cluster, 1, "app", "apple");
+    }
+    assert!(cluster.nodes[0].log().contains("on purpose, first run ACL DELUSER"));
+    // With one of two nodes down, these take effect but are not confirmed.
+    let mut admin = logged_in(&cluster, 1, "default", "sesame");
+    for change in ["ACL DELUSER app", "ACL SETUSER default on nopass"] {
+        assert!(admin.run(change).error().starts_with("NOQUORUM"));
+    }
+    cluster.start_all();
+    assert_eq!(cluster.connect(0).done("ACL USERS").to_string(), "[\"default\"]");
 }

@@ -25,6 +25,8 @@ use std::sync::Arc;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::SpreadCommitNotSynced, all_nodes_lose_power_after_renames),
     (Mutation::VotesAfterReboot, the_only_copy_of_a_lock_is_far_away),
+    (Mutation::CountsUnderOldName, a_node_loses_an_increment_and_takes_another),
+    (Mutation::HealingIgnoresLostWrites, self_healing_misses_the_only_durable_copy),
     (Mutation::RecoversForgottenWrites, a_vote_outlives_the_transaction_that_it_builds_on),
     (Mutation::WritesWithoutLocks, the_executor_pauses_while_it_writes_in_place),
 ];
@@ -117,6 +119,47 @@ fn the_only_copy_of_a_lock_is_far_away() -> Result<(), String> {
         }
     }
     Err("transactions did not resume".to_owned())
+}
+
+/// With weak quorums, an unsure node counts without comparing its copy. Its new entry must not replace the lost one.
+fn a_node_loses_an_increment_and_takes_another() -> Result<(), String> {
+    let mut run = without_fsyncs(3)?;
+    let homes = run.preference_list("count");
+    run.ask(homes[0], &["DYN.DATABASE", "0", "R", "1", "W", "1"])?;
+    run.pass(5_000)?;
+    run.ask(homes[0], &["INCR", "count"])?;
+    run.pass(50)?;
+    run.sync_disks()?;
+    run.ask(homes[0], &["INCRBY", "count", "10"])?;
+    run.pass(50)?;
+    let partition = Fault::Split(vec![homes[2]]);
+    run.begin(&partition);
+    homes[..2].iter().for_each(|near| cut_power(&mut run, *near, usize::MAX));
+    boot(&mut run, &homes[..2])?;
+    run.pass(3_000)?;
+    run.ask(homes[0], &["INCRBY", "count", "100"])?;
+    run.end(&partition);
+    settle(&mut run, &["count"])?;
+    let count = run.ask(homes[2], &["GET", "count"])?;
+    ensure(count == Value::Bulk(b"111".to_vec()), &format!("increments of 1, 10 and 100 add up to {count:?}"))
+}
+
+/// With DW 1, the machine that boots last after a blackout has the only fsynced copy.
+fn self_healing_misses_the_only_durable_copy() -> Result<(), String> {
+    let mut run = without_fsyncs(3)?;
+    let homes = run.preference_list("k");
+    run.ask(homes[0], &["DYN.DATABASE", "0", "DW", "1"])?;
+    run.pass(3_000)?;
+    run.ask(homes[0], &["SET", "k", "paid"])?;
+    (0..3).for_each(|at| cut_power(&mut run, at, usize::MAX));
+    boot(&mut run, &homes[1..])?;
+    for at in &homes[1..] {
+        run.ask(*at, &["CONFIG", "SET", "auto-forget-after-ms", "2000", "auto-forget-below-n", "yes"])?;
+    }
+    run.pass(15_000)?;
+    run.end(&Fault::Down(homes[0], End::Stopped));
+    run.pass(5_000)?;
+    ensure(run.ask(homes[1], &["EXISTS", "k"])? == Value::Integer(1), "the durable write is lost")
 }
 
 /// Two unrelated transactions share a group. Only an acceptor that is no home node of the second one keeps its log.
@@ -228,6 +271,37 @@ fn rebooted_nodes_wait_longer_for_an_absent_one_if_it_may_have_the_only_durable_
         settle(&mut run, &["order"])?;
         ensure(run.ask(0, &["SETNX", "order", "new"])? == Value::Integer(0), "the write is lost")?;
         ensure(run.wait(20_000, |run| !node(run, 0).participant.is_unsure())?, "the node stays unsure")
+    });
+}
+
+#[test]
+fn a_node_that_was_stopped_cannot_vouch_for_one_that_has_lost_power() {
+    with_seeds(2, || {
+        let mut run = without_fsyncs(3 + 2 * (TIMING.get() as usize % 2))?;
+        let homes = run.preference_list("{k}");
+        let [rebooted, complete, stale] = [homes[0], homes[1], homes[2]];
+        // A transaction leaves its writes only at home nodes.
+        run.begin(&Fault::Down(stale, End::Stopped));
+        run.pass(4_000)?;
+        run.ask(complete, &["MSETNX", "{k}", "paid", "{k}2", "paid"])?;
+        run.pass(50)?;
+        cut_power(&mut run, rebooted, usize::MAX);
+        run.begin(&Fault::Down(complete, End::Crashed(0.0)));
+        boot(&mut run, &[rebooted, stale])?;
+        run.pass(2_000)?;
+        for command in ["GET {k}", "APPEND {k} +", "SETNX {k} new", "MSET {k} 1 {k}2 2"] {
+            for at in [rebooted, stale] {
+                let awaited = run.send_all(at, commands(&[command]));
+                let reply = run.reply(&awaited)?;
+                ensure(
+                    reply.is_error() && reply.error().starts_with("NOREPLICAS"),
+                    &format!("{command} at {at}: {reply:?}"),
+                )?;
+            }
+        }
+        ensure(node(&run, rebooted).participant.depends_on_peers(), "the rebooted node is ready")?;
+        settle(&mut run, &["{k}"])?;
+        ensure(run.ask(stale, &["APPEND", "{k}", "+"])? == Value::Integer(5), "the write is lost")
     });
 }
 

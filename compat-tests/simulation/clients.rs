@@ -3,13 +3,11 @@
 use crate::availability::{self, MergingWrite, PROBES};
 use crate::connection::{Connection, split};
 use crate::counting::{AMOUNTS, Addition, COUNTERS};
-use crate::documents::Documents;
 use crate::faults::{Fault, Plan};
 use crate::field_expiry::{self, Fields};
 use crate::filters::{self, Filters};
 use crate::gathering::{ADDITIONS, Gathered, SETS};
 use crate::resp::Value;
-use crate::serializability::{KEYS, Transaction};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
@@ -63,12 +61,8 @@ pub struct History {
     pub additions: RefCell<Vec<Addition>>,
     /// Every member that a client tried to add to a collection.
     pub gathered: RefCell<Vec<Gathered>>,
-    /// Every transaction that was sent, and the plain commands on their keys.
-    pub transactions: RefCell<Vec<Transaction>>,
     /// Every hash field that may have a deadline.
     pub fields: RefCell<Fields>,
-    /// Every edit of a JSON document.
-    pub documents: RefCell<Documents>,
     /// Every acknowledged addition to a Bloom filter.
     pub filters: RefCell<Filters>,
     /// The result of checking each reply to a probe.
@@ -100,7 +94,6 @@ pub async fn run(plan: Rc<Plan>, history: Rc<History>) -> turmoil::Result {
         (Role::Strings, plan.clients),
         (Role::Counters, plan.counting),
         (Role::Sets, plan.gathering),
-        (Role::Transactions, plan.transacting),
         (Role::Probes, plan.probing),
         (Role::Redis8, plan.redis_8),
     ];
@@ -123,7 +116,6 @@ enum Role {
     Strings,
     Counters,
     Sets,
-    Transactions,
     Probes,
     Redis8,
 }
@@ -149,7 +141,6 @@ impl Client {
                 }
                 Role::Counters => self.count().await,
                 Role::Sets => self.gather().await,
-                Role::Transactions => self.transact().await,
                 Role::Probes => self.probe().await,
                 Role::Redis8 => self.use_redis_8().await,
             }
@@ -245,54 +236,28 @@ impl Client {
         self.add_member(addition).await;
     }
 
-    /// Edits a JSON document if one is due, and otherwise writes a hash field or adds to a Bloom filter.
+    /// Writes a hash field or adds to a Bloom filter.
     async fn use_redis_8(&mut self) {
         let elapsed_ms = now_ms() - self.start_ms;
         let unix_ms = turmoil::since_epoch().expect("the simulation is running").as_millis() as i64;
-        let edit = self.history.documents.borrow_mut().next_edit(elapsed_ms);
-        match (edit, self.random.random_range(0..10)) {
-            (Some((key, element)), _) => {
-                let (_, reply) = self.attempt(&split(&format!("JSON.ARRAPPEND {key} . {element}"))).await;
-                self.history.documents.borrow_mut().record(&key, element, reply);
-            }
-            (None, 0..5) => {
+        match self.random.random_range(0..10) {
+            0..5 => {
                 let clocks_jump = self.plan.faults.iter().any(|planned| matches!(planned.fault, Fault::Jump(..)));
                 let write = self.history.fields.borrow_mut().draw(&mut self.random, unix_ms, clocks_jump);
                 let (_, reply) = self.attempt(&split(&write.line)).await;
                 self.history.fields.borrow_mut().record(write, &reply);
             }
-            (None, 5..7) => {
+            5..7 => {
                 let line = field_expiry::contended_write(&mut self.random, unix_ms);
                 self.ask(&split(&line)).await;
             }
-            (None, _) => {
+            _ => {
                 let item = self.new_value();
                 let (key, line) = filters::draw(&mut self.random, &item, elapsed_ms);
                 if self.attempt(&split(&line)).await.1.is_ok() {
                     self.history.filters.borrow_mut().0.entry(key).or_default().push(item);
                 }
             }
-        }
-    }
-
-    /// Reads some keys and appends a new token to some of them, in a transaction or with one plain command.
-    async fn transact(&mut self) {
-        let is_plain = self.random.random_bool(0.3);
-        let (count, writes) =
-            (if is_plain { 1 } else { self.random.random_range(1..=3) }, self.random.random_bool(0.75));
-        let keys: BTreeSet<&str> = (0..count).map(|_| KEYS[self.random.random_range(0..KEYS.len())]).collect();
-        let mut transaction = Transaction::new(self.new_value(), is_plain, now_ms());
-        for key in keys {
-            transaction.add(key, writes && self.random.random_bool(0.8));
-        }
-        let (commands, at) = (transaction.commands(), self.history.transactions.borrow().len());
-        self.history.transactions.borrow_mut().push(transaction);
-        let asked = self.ask_all(&commands).await;
-        let transaction = &mut self.history.transactions.borrow_mut()[at];
-        match asked {
-            Asked::Replied(_, reply) => transaction.end(reply, now_ms()),
-            Asked::NotSent => transaction.outcome = Outcome::Refused("not sent".to_owned()),
-            Asked::NoReply(_) => {}
         }
     }
 
@@ -422,10 +387,6 @@ impl Client {
     }
 
     async fn ask(&mut self, words: &[String]) -> Asked {
-        self.ask_all(&[words.to_vec()]).await
-    }
-
-    async fn ask_all(&mut self, commands: &[Vec<String>]) -> Asked {
         let (node, mut connection) = match self.at.take() {
             Some(at) => at,
             None => {
@@ -438,10 +399,10 @@ impl Client {
             }
         };
         let from_ms = now_ms() - self.start_ms;
-        let result = timeout(REPLY_TIMEOUT, connection.ask_all(commands)).await;
-        if availability::merges(&commands[0]) {
+        let result = timeout(REPLY_TIMEOUT, connection.ask(words)).await;
+        if availability::merges(words) {
             let has_succeeded = matches!(&result, Ok(Ok(reply)) if !reply.is_error());
-            let error = (!has_succeeded).then(|| format!("{commands:?}: {result:?}"));
+            let error = (!has_succeeded).then(|| format!("{words:?}: {result:?}"));
             let time_ms = (from_ms, now_ms() - self.start_ms);
             self.history.merging_writes.borrow_mut().push(MergingWrite { node, time_ms, error });
         }

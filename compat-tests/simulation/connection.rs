@@ -32,14 +32,20 @@ impl Connection {
 
     /// Sends commands as one pipeline, and returns the reply to the last.
     pub async fn ask_all(&mut self, commands: &[Vec<String>]) -> Result<Value> {
-        self.stream.write_all(&commands.iter().flat_map(|words| request(words)).collect::<Vec<u8>>()).await?;
+        self.write(&commands.iter().flat_map(|words| request(words)).collect::<Vec<u8>>()).await?;
         for _ in 1..commands.len() {
             self.receive().await?;
         }
         self.receive().await
     }
 
-    async fn receive(&mut self) -> Result<Value> {
+    /// Writes encoded requests.
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        self.stream.write_all(bytes).await
+    }
+
+    /// Waits for the next reply. Cancelling this loses no input.
+    pub async fn receive(&mut self) -> Result<Value> {
         loop {
             if let Some(reply) = self.take_reply() {
                 return Ok(reply);
@@ -75,11 +81,10 @@ pub fn split(line: &str) -> Vec<String> {
     line.split(' ').map(str::to_owned).collect()
 }
 
-/// Simulated clients speak RESP2, store only text, and send no command that returns a null array.
+/// Simulated clients speak RESP2.
 fn is_expected(frame: &Frame) -> bool {
     match frame {
-        Frame::Line(b'+' | b'-' | b':', _) | Frame::Nil(b'$') => true,
-        Frame::Bulk(b'$', bytes) => std::str::from_utf8(bytes).is_ok(),
+        Frame::Line(b'+' | b'-' | b':', _) | Frame::Nil(b'$' | b'*') | Frame::Bulk(b'$', _) => true,
         Frame::Items(b'*', items) => items.iter().all(is_expected),
         _ => false,
     }

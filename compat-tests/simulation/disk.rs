@@ -1,7 +1,8 @@
 //! A simulated disk. A crash may lose data that was not fsynced, and sometimes fsynced data as well.
 
 use bytes::Bytes;
-use dynamis::storage::engine::{Engine, Keyspace, Visit, Write};
+use dynamis::storage::derived::{MemoryDerived, is_journal};
+use dynamis::storage::engine::{DerivedRequest, Engine, Keyspace, Visit, Write};
 use dynamis::storage::error::StorageError;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -19,11 +20,16 @@ struct State {
     spaces: [BTreeMap<Bytes, Bytes>; 3],
     /// The undo writes of each recent commit, and whether it has been synced.
     log: VecDeque<(Vec<Write>, bool)>,
+    derived: MemoryDerived,
+    commits: u64,
 }
 
 impl State {
     /// Applies a write and returns the write that undoes it.
     fn apply(&mut self, write: &Write) -> Write {
+        if is_journal(write) {
+            return self.derived.apply(write);
+        }
         let space = &mut self.spaces[write.space.index()];
         let old = match write.value() {
             Some(value) => space.insert(Bytes::copy_from_slice(write.key()), Bytes::copy_from_slice(value)),
@@ -45,6 +51,11 @@ impl State {
 impl Disk {
     fn state(&self) -> std::sync::MutexGuard<'_, State> {
         self.0.lock().expect("no engine call panics")
+    }
+
+    /// How many commits the disk has received.
+    pub fn commits(&self) -> u64 {
+        self.state().commits
     }
 
     /// How many commits are not synced.
@@ -102,6 +113,7 @@ impl Engine for Disk {
     fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
         let mut state = self.state();
         let undo = writes.iter().map(|write| state.apply(write)).collect();
+        state.commits += 1;
         state.log.push_back((undo, false));
         if sync {
             state.sync();
@@ -115,6 +127,10 @@ impl Engine for Disk {
     fn sync(&self) -> Result<(), StorageError> {
         self.state().sync();
         Ok(())
+    }
+
+    fn derived(&self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
+        self.state().derived.serve(request)
     }
 
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {

@@ -1,6 +1,6 @@
 //! Scripted histories for the rules that make a write in one round trip safe.
 
-use crate::faults::Fault;
+use crate::faults::{End, Fault};
 use crate::histories::{History, a_set_runs_at_a_first_home_that_missed_a_write, run_history, with_defaults};
 use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands};
@@ -16,6 +16,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::WriteIgnoresDraft, a_sibling_is_added_during_a_draft),
     (Mutation::DraftInDoubtRetried, the_only_acceptance_is_lost),
     (Mutation::AbandonedDraftKeepsActor, an_abandoned_draft_returns_after_a_later_write),
+    (Mutation::DraftsNotLogged, a_drafter_is_killed_and_returns_without_its_voter),
 ];
 
 fn homes(run: &Run) -> [usize; 3] {
@@ -138,13 +139,60 @@ fn an_abandoned_draft_returns_after_a_later_write() -> Result<(), String> {
     run.reply(&abandoned)?;
     run.end(&cut);
     run.pass(5_000)?;
-    run.ask(first, &["HSET", "k", "g", "1"])?;
+    if run.ask(first, &["HSET", "k", "g", "1"]).is_ok() {
+        return Err("a majority wrote the key without the draft's only holder".to_owned());
+    }
+    let weak = run.send_all(first, commands(&["DYN.QUORUM R 1 W 1", "HSET k g 1"]));
+    run.reply(&weak)?;
     run.end(&isolation);
     run.pass(5_000)?;
     match run.ask(second, &["HGET", "k", "f"])? {
         Value::Nil => Err("a field was lost".to_owned()),
         _ => Ok(()),
     }
+}
+
+fn a_drafter_is_killed_and_returns_without_its_voter() -> Result<(), String> {
+    let mut run = cluster(3)?;
+    let [first, second, third] = homes(&run);
+    run.ask(first, &["SET", "k", "secret"])?;
+    run.pass(ROUND_TRIP_MS)?;
+    let (cut, kill, absence) =
+        (Fault::Split(vec![third]), Fault::Down(first, End::Crashed(0.0)), Fault::Down(second, End::Crashed(0.0)));
+    run.begin(&cut);
+    send_until_accepted(&mut run, &["APPEND", "k", "+"])?;
+    run.pass(ROUND_TRIP_MS / 8)?;
+    run.begin(&kill);
+    run.begin(&absence);
+    run.end(&cut);
+    run.end(&kill);
+    // No timeout may end the wait for the voter.
+    run.pass(35_000)?;
+    run.ask(third, &["APPEND", "other", "keys stay available"])?;
+    let is_deleted = run.ask(third, &["DEL", "k"]).is_ok();
+    run.end(&absence);
+    run.pass(10_000)?;
+    match run.ask(third, &["APPEND", "k", "!"])? {
+        length if length == Value::Integer(if is_deleted { 1 } else { 8 }) => Ok(()),
+        length => Err(format!("the deleted value has returned, or the draft is lost: {length:?}")),
+    }
+}
+
+#[test]
+fn write_does_not_wait_for_the_higher_quorum_of_another_in_its_draft() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let [first, _, third] = homes(&run);
+        run.ask(first, &["SET", "k", "a"])?;
+        run.send(first, &["SET", "k", "the others queue behind this draft"]);
+        run.pass(ROUND_TRIP_MS / 4)?;
+        silence(&mut run, third);
+        let strict = run.send_all(first, commands(&["DYN.QUORUM W 3", "SET k b"]));
+        assert_eq!(run.ask(first, &["SET", "k", "c"])?.text(), "OK");
+        assert!(run.reply(&strict)?.is_error());
+        Ok(())
+    };
+    run_history(history, None).unwrap();
 }
 
 /// Makes the two other nodes' links to a node carry nothing, without closing them.

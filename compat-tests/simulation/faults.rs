@@ -21,9 +21,6 @@ const COUNTING_EACH: u64 = 8;
 /// In one of this many seeds, clients add to and remove from sets.
 const GATHERING_EACH: u64 = 8;
 
-/// In one of this many seeds, clients run transactions.
-const TRANSACTING_EACH: u64 = 8;
-
 /// In one of this many seeds, crashes lose increments. All these seeds have counters.
 const FORGETTING_COUNTS_EACH: u64 = 4 * COUNTING_EACH;
 
@@ -41,7 +38,7 @@ pub enum End {
 }
 
 /// A failure of the network, a node or a clock.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Fault {
     /// All messages between two machines are dropped, including those in transit.
     Cut(usize, usize),
@@ -91,11 +88,9 @@ pub struct Plan {
     pub counting: usize,
     /// The number of additional clients that add to and remove from sets.
     pub gathering: usize,
-    /// The number of additional clients that run transactions.
-    pub transacting: usize,
     /// The number of additional clients that probe the permanent keys and add to collections of every type.
     pub probing: usize,
-    /// The number of additional clients that use field expiry, JSON documents and Bloom filters.
+    /// The number of additional clients that use field expiry and Bloom filters.
     pub redis_8: usize,
     /// The percentage of string operations that are replaced by a `DYN.SET` without a context.
     pub blind: u32,
@@ -130,7 +125,6 @@ impl Plan {
             // These choices draw no random numbers, so they do not affect the rest of the plan.
             counting: if seed % COUNTING_EACH == COUNTING_EACH - 1 { 3 } else { 0 },
             gathering: if seed % GATHERING_EACH == GATHERING_EACH - 3 { 3 } else { 0 },
-            transacting: if has_transactions(seed) { 6 } else { 0 },
             probing: usize::from(seed.is_multiple_of(2)),
             redis_8: if has_redis_8(seed) { 4 } else { 0 },
             blind: 0,
@@ -144,26 +138,10 @@ impl Plan {
             moves: Vec::new(),
         };
         match random.random_range(0..10) {
-            // Default settings and a long network partition. Half of these seeds have transactions.
-            _ if matches!(seed % (2 * TRANSACTING_EACH), 6 | 12) => {
+            // Default settings and a long network partition.
+            _ if matches!(seed % 16, 6 | 12) => {
                 (plan.nodes, plan.clients, plan.appendfsync, plan.sloppy) = (plan.nodes.max(4), 2, "everysec", true);
                 plan.split(random);
-                if has_transactions(seed) {
-                    plan.interrupt(random);
-                }
-            }
-            _ if has_transactions(seed) => {
-                plan.clients = 1;
-                match random.random_range(0..6) {
-                    0 => return Plan { doubled: 0, ..plan },
-                    1 => {
-                        // This checker allows no lost transaction; `atomicity_histories` covers `everysec`.
-                        plan.appendfsync = "always";
-                        plan.cut(random);
-                        plan.end(random, 5_000);
-                    }
-                    _ => plan.interrupt(random),
-                }
             }
             // A node loses increments, and takes new ones before it has been repaired.
             _ if seed % FORGETTING_COUNTS_EACH == FORGETTING_COUNTS_EACH - 1 => {
@@ -279,39 +257,6 @@ impl Plan {
         }
     }
 
-    /// Many short crashes and network faults, so that some hit a transaction between two of its rounds.
-    fn interrupt(&mut self, random: &mut StdRng) {
-        let healed_ms = self.faults.last().map_or(0, |planned| planned.until_ms);
-        let (mut at_ms, mut up_at_ms) = (healed_ms + random.random_range(300..1_000), vec![0; self.nodes]);
-        while at_ms < self.load_ms {
-            let ((a, b), until_ms) = (self.pair(random), at_ms + random.random_range(100..1_500));
-            let fault = match random.random_range(0..5) {
-                0 => Fault::Cut(a, b),
-                1 => Fault::CutOneWay(a, b),
-                2 => Fault::Split(vec![a]),
-                _ => Fault::Hold(a, b),
-            };
-            self.faults.push(Planned { at_ms, until_ms, fault });
-            let mut crash_ms = random.random_range(at_ms..until_ms);
-            let (first, count) = (random.random_range(0..self.nodes), pick(random, &[0, 1, 1, 2, 3]));
-            for node in (first..first + count).map(|node| node % self.nodes) {
-                let back_ms = crash_ms + random.random_range(20..300);
-                // A machine cannot be killed while its node starts.
-                if crash_ms < up_at_ms[node] {
-                    continue;
-                }
-                up_at_ms[node] = back_ms + 700;
-                self.faults.push(Planned {
-                    at_ms: crash_ms,
-                    until_ms: back_ms,
-                    fault: Fault::Down(node, End::Crashed(0.0)),
-                });
-                crash_ms += random.random_range(0..10);
-            }
-            at_ms = until_ms.max(crash_ms + 300) + random.random_range(300..1_200);
-        }
-    }
-
     /// Plans shutdowns and crashes, each of which lasts less than `away_ms_max`.
     fn end(&mut self, random: &mut StdRng, away_ms_max: u64) {
         let mut at_ms = random.random_range(500..4_000);
@@ -363,14 +308,9 @@ impl Plan {
     }
 }
 
-/// Whether a seed has clients that run transactions.
-pub fn has_transactions(seed: u64) -> bool {
-    seed % TRANSACTING_EACH == TRANSACTING_EACH / 2
-}
-
-/// Whether a seed has field expiry, JSON documents and Bloom filters. A third of these have a long network partition.
+/// Whether a seed has field expiry and Bloom filters. A third of these have a long network partition.
 pub fn has_redis_8(seed: u64) -> bool {
-    matches!(seed % (2 * TRANSACTING_EACH), 6 | 9 | 10)
+    matches!(seed % 16, 6 | 9 | 10)
 }
 
 fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {

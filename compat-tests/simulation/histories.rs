@@ -266,22 +266,24 @@ fn a_long_partition_frees_expired_values_and_keeps_extended_ones() {
     run_history(keys_expire_during_a_long_partition, None).unwrap();
 }
 
-/// One home node is cut off with a fallback node, and misses that the others make a key permanent. They replace another
-/// key's expired value with a tombstone meanwhile.
+/// One home node is cut off with a fallback node, and misses that the others make a key permanent. They replace an
+/// expired value with a tombstone meanwhile, but only the one that it has never received and so cannot have extended.
 fn keys_expire_during_a_long_partition() -> Result<(), String> {
     let mut run = with_defaults(5)?;
     let nodes = run.preference_list("{k}");
     run.ask(nodes[0], &["SET", "{k}kept", "v", "PX", "6000"])?;
-    run.ask(nodes[0], &["SET", "{k}gone", "v", "PX", "6000"])?;
+    run.ask(nodes[0], &["SET", "{k}older", "v", "PX", "6000"])?;
     run.pass(500)?;
     let partition = Fault::Split(vec![nodes[2], nodes[3]]);
     run.begin(&partition);
     run.pass(3_000)?;
     run.ask(nodes[0], &["PERSIST", "{k}kept"])?;
-    run.pass(68_000)?;
+    run.pass(30_000)?;
+    run.ask(nodes[0], &["SET", "{k}gone", "v", "PX", "1000"])?;
+    run.pass(38_000)?;
     let info = run.ask(nodes[0], &["INFO", "dynamo"])?;
     if !matches!(&info, Value::Bulk(text) if String::from_utf8_lossy(text).contains("\ntombstones:1\r")) {
-        return Err("the expired value was not replaced during the partition".to_owned());
+        return Err("exactly one expired value should be replaced during the partition".to_owned());
     }
     run.end(&partition);
     run.pass(10_000)?;

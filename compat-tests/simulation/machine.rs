@@ -7,6 +7,7 @@ use dynamis::config::Config;
 use dynamis::coordinator::Coordinator;
 use dynamis::node::{Exit, Node, StartError};
 use dynamis::runtime::env::simulation::{self, Host};
+use dynamis::runtime::throttle::task::Task;
 use dynamis::storage::open::EngineChoice;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -31,6 +32,10 @@ pub struct Machine {
     pub gone: Cell<bool>,
     /// Whether the node has ended, and asked to be started again.
     pub restarts: Cell<bool>,
+    /// Whether anti-entropy and hinted handoff stand still, as they do for most keys behind a large backlog.
+    pub lags: Cell<bool>,
+    /// How many times a process has been killed on the machine.
+    pub kills: Cell<u64>,
     config: Config,
     dir: tempfile::TempDir,
 }
@@ -80,6 +85,8 @@ impl Machine {
             waits: Cell::new(number >= plan.nodes),
             gone: Cell::new(false),
             restarts: Cell::new(false),
+            lags: Cell::new(false),
+            kills: Cell::new(0),
             config,
             dir,
         })
@@ -92,8 +99,7 @@ impl Machine {
         while self.waits.get() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        let engine = EngineChoice::Given(self.disk.clone());
-        let node = match Node::start_on(engine, self.config.clone(), None, &BTreeSet::new(), None).await {
+        let node = match self.start().await {
             Err(StartError::Dismissed(exit)) => {
                 self.note(&exit);
                 return Ok(());
@@ -103,7 +109,13 @@ impl Machine {
         *self.life.borrow_mut() = Arc::downgrade(node.coordinator());
         *self.node.borrow_mut() = Some(node.coordinator().clone());
         let stopping = async {
+            let mut lagged = false;
             while !self.stopping.get() {
+                if std::mem::replace(&mut lagged, self.lags.get()) != lagged {
+                    for task in [Task::Exchange, Task::Handoff] {
+                        node.coordinator().replica().throttle.pause(task, lagged.then_some(Duration::from_secs(3_600)));
+                    }
+                }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
@@ -121,6 +133,26 @@ impl Machine {
         *self.node.borrow_mut() = None;
         node.stop().await;
         Ok(())
+    }
+
+    /// A forgotten node sets its files aside before it opens its store, which has to empty the simulated disk too.
+    async fn start(&self) -> Result<Node, StartError> {
+        let (engine, given) = (EngineChoice::Given(self.disk.clone()), BTreeSet::new());
+        let mut starting = Box::pin(Node::start_on(engine, self.config.clone(), None, &given, None));
+        let mut former = self.former_nodes();
+        std::future::poll_fn(|context| {
+            let polled = starting.as_mut().poll(context);
+            if std::mem::replace(&mut former, self.former_nodes()) < former {
+                self.disk.wipe();
+            }
+            polled
+        })
+        .await
+    }
+
+    /// How many forgotten nodes have set their files aside on this machine.
+    pub fn former_nodes(&self) -> usize {
+        self.files().filter(|file| file.file_name().to_string_lossy().starts_with("former-member-")).count()
     }
 
     fn note(&self, exit: &Exit) {
@@ -163,6 +195,17 @@ impl Machine {
         std::fs::write(self.dir.path().join("lease"), lease).expect("the lease file is writable");
     }
 
+    /// The machine's node, even while it shuts down.
+    pub fn latest_node(&self) -> Option<Arc<Coordinator>> {
+        self.life.borrow().upgrade()
+    }
+
+    /// Reboots the machine, which loses the one file that a node never fsyncs.
+    pub fn reboot(&self) {
+        self.host.reboot();
+        let _ = std::fs::remove_file(self.dir.path().join("drafts"));
+    }
+
     /// Asks the node to shut down.
     pub fn stop(&self) {
         self.stopping.set(true);
@@ -177,8 +220,10 @@ impl Machine {
     pub fn kill(&self, crash: impl FnOnce()) {
         *self.node.borrow_mut() = None;
         crash();
+        self.kills.set(self.kills.get() + 1);
+        // A node that is killed while it starts may stay in memory, and would then keep its directory locked.
+        let _ = std::fs::remove_file(self.dir.path().join("lock"));
         let Some(life) = self.life.take().upgrade() else { return };
         life.view().nodes.iter().filter_map(|node| node.link.as_ref()).for_each(|link| link.forget());
-        assert_eq!(Arc::strong_count(&life), 1, "a killed node is still referenced");
     }
 }

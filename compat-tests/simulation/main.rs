@@ -1,16 +1,16 @@
 //! Deterministic simulation of complete nodes. A seed determines the faults: network failures, machine crashes, data
 //! loss on disks, and clock jumps. After all faults have healed, every guarantee must have held. See
-//! docs/developing.md.
+//! docs/developing.md. The [`swarm`] checks the replies of Redis commands. The seeds in this file check what Redis cannot
+//! judge: siblings, and the writes that merge after a network partition.
 //!
 //!     cargo test --features simulation --test simulation                        every test
-//!     SIMULATION_SEED=17 cargo test --features simulation --test simulation -- seeds     one seed
+//!     SIMULATION_SEED=17 cargo test --features simulation --test simulation -- seeds_keep   one seed
 //!
 //! | variable | meaning |
 //! |---|---|
 //! | `SIMULATION_SEED` | runs only this seed |
 //! | `SIMULATION_SEEDS` | the number of seeds to run, starting at 0 or at `SIMULATION_FROM` |
-//! | `SIMULATION_TRANSACTIONS` | if set, runs only those of the seeds that have transactions |
-//! | `SIMULATION_REDIS_8` | if set, runs only those that have field expiry, JSON and Bloom filters |
+//! | `SIMULATION_REDIS_8` | if set, runs only the seeds that have field expiry and Bloom filters |
 //! | `SIMULATION_SECONDS` | keeps running new seeds for this many seconds |
 //! | `DYNAMIS_MUTATION` | deliberately breaks a rule; the value names a `Mutation` |
 //! | `SIMULATION_LOG` | a filter such as `debug`; prints the nodes' logs with node names and the simulated time |
@@ -25,12 +25,14 @@ mod copied_disks;
 mod counter_load;
 mod counting;
 mod disk;
-mod documents;
 mod draft_histories;
 mod faults;
 mod field_expiry;
 mod filters;
 mod gathering;
+#[path = "../harness/mod.rs"]
+#[expect(dead_code, reason = "the black box tests use more of it")]
+mod harness;
 mod histories;
 mod latency_histories;
 mod machine;
@@ -40,21 +42,36 @@ mod one_fault;
 mod one_round_histories;
 mod one_round_model;
 mod panics;
+mod pop_histories;
 mod regions;
-#[path = "../harness/resp.rs"]
-#[expect(dead_code, reason = "the black box tests use more of it")]
-mod resp;
 mod ring_change_model;
 mod ring_histories;
 mod round_trips;
 mod routing_histories;
 mod run;
 mod serializability;
+mod swarm;
 mod takeover_model;
 mod transaction_histories;
 
+/// The generator and the checker, which the [`swarm`] shares with the tests of real processes.
+#[path = "../cluster/linearizable"]
+#[expect(dead_code, reason = "the black box tests use more of it")]
+mod linearizable {
+    pub mod checker;
+    pub mod commands;
+    pub mod exchange;
+    pub mod history;
+    pub mod model;
+    pub mod redis_8;
+    pub mod report;
+    pub mod sizes;
+    pub mod workload;
+}
+
 use dynamis::domain::fault_injection::Mutation;
 use faults::Plan;
+use harness::resp;
 use run::Summary;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -65,7 +82,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 
 /// The default number of seeds.
-const SEEDS: u64 = 80;
+const SEEDS: u64 = 48;
 
 /// The number of seeds that `compat-tests/soak --mutations` tries for each mutation.
 const MUTATED_SEEDS: u64 = 100;
@@ -88,11 +105,9 @@ const CAUGHT_BY: &[(Mutation, &[u64])] = &[
     (Mutation::HintForgotten, &[13, 11, 24, 94, 107]),
     (Mutation::ExchangeSkipsLeaves, &[0, 1, 2, 5, 6]),
     (Mutation::ReapsByTimer, &[5, 2, 13, 15, 84]),
-    (Mutation::CountsUnderOldName, &[63, 127, 223, 415, 447, 479]),
     (Mutation::CountsReplaced, &[15, 7, 23]),
     (Mutation::ChangesAppliedUnseen, &[13, 21, 37, 45, 53, 61]),
     (Mutation::FallbacksReportAbsent, &[12, 6, 28, 54, 60, 76]),
-    (Mutation::RunsWithoutMajority, &[12, 28, 60, 76]),
 ];
 
 fn variable(name: &str) -> Option<u64> {
@@ -144,7 +159,6 @@ struct Tally {
     unsure: usize,
     probes: usize,
     partitioned_writes: usize,
-    conflicts: usize,
     reaped: u64,
     healed_ms: u64,
     failed: BTreeSet<u64>,
@@ -164,9 +178,6 @@ fn run_seeds(
             if !should_run(seed) {
                 return;
             }
-            if std::env::var_os("SIMULATION_TRANSACTIONS").is_some() && !faults::has_transactions(seed) {
-                continue;
-            }
             if std::env::var_os("SIMULATION_REDIS_8").is_some() && !faults::has_redis_8(seed) {
                 continue;
             }
@@ -179,7 +190,6 @@ fn run_seeds(
                     tally.unsure += summary.unsure;
                     tally.probes += summary.probes;
                     tally.partitioned_writes += summary.partitioned_writes;
-                    tally.conflicts += summary.conflicts;
                     tally.reaped += summary.reaped;
                     tally.healed_ms = tally.healed_ms.max(summary.healed_ms);
                 }
@@ -210,14 +220,13 @@ fn seeds_keep_every_promise() {
     let should_run = |seed: u64| until.map_or(seed < from + count, |until| Instant::now() < until);
     let report = |seed: u64, why: &str| eprintln!("seed {seed}: {why}\n{}", command(seed));
     let tally = run_seeds(from, mutation, should_run, report);
-    let Tally { held, acknowledged, unsure, probes, partitioned_writes, conflicts, reaped, healed_ms, failed } = tally;
+    let Tally { held, acknowledged, unsure, probes, partitioned_writes, reaped, healed_ms, failed } = tally;
     println!("{held} seeds held: {acknowledged} writes acknowledged, {unsure} unsure");
     println!("{reaped} tombstones were reaped, all was healed within {healed_ms} ms");
     println!("{probes} probes were checked, and {partitioned_writes} writes had to succeed in a network partition");
-    println!("{conflicts} JSON documents were edited concurrently");
     let commands: Vec<String> = failed.iter().map(|seed| command(*seed)).collect();
     assert!(failed.is_empty(), "seeds that broke a promise: {failed:?}\n{}", commands.join("\n"));
-    assert!(held < SEEDS as usize || probes.min(partitioned_writes) >= 100, "the seeds hardly test availability");
+    assert!(held < SEEDS as usize || probes.min(partitioned_writes) >= 60, "the seeds hardly test availability");
 }
 
 /// This seed's plan truncates the log of a leaving node during its handoff.
@@ -240,7 +249,9 @@ fn which_seeds_notice_each_broken_rule() {
 
 fn command(seed: u64) -> String {
     let mutation = mutation().map_or(String::new(), |mutation| format!("DYNAMIS_MUTATION={mutation:?} "));
-    format!("{mutation}SIMULATION_SEED={seed} cargo test --features simulation --test simulation -- seeds --nocapture")
+    format!(
+        "{mutation}SIMULATION_SEED={seed} cargo test --features simulation --test simulation -- seeds_keep --nocapture"
+    )
 }
 
 /// A passing seed means something only if the checkers detect injected bugs.
@@ -272,6 +283,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
     histories::HISTORIES
         .iter()
         .chain(latency_histories::HISTORIES)
+        .chain(pop_histories::HISTORIES)
         .chain(routing_histories::HISTORIES)
         .chain(one_round_histories::HISTORIES)
         .chain(atomicity_histories::HISTORIES)

@@ -1,6 +1,7 @@
 //! Clusters with regions. Simulated time is exact, so a pause below the round trip shows that a command has stayed local.
 
 pub mod local;
+mod collecting;
 mod expiry;
 mod merging;
 

@@ -408,16 +408,24 @@ fn an_old_home_reads_with_one_that_has_copied_nothing() -> Result<(), String> {
 /// While any node may still write only to the old ring, the data that a new home node copies may be stale at once.
 fn a_member_has_not_heard_that_there_are_new_homes() -> Result<(), String> {
     let (mut run, heavy) = (filled(5, &[])?, 0);
-    let gained = gained(&run, heavy);
     weigh(&mut run, heavy, HEAVY)?;
     let first = first_in(&mut run, Phase::Transfer)?;
     let unaware = all_but(&run, &[heavy, first])[0];
     run.begin(&Fault::Split(vec![unaware]));
     // A transfer from an unresponsive node takes a while to time out.
-    run.wait(CHANGE_MS, |run| gained.iter().any(|place| on_disk(run, heavy, &place.key).is_some()))?;
-    match gained.iter().find(|place| on_disk(&run, heavy, &place.key).is_some()) {
-        Some(place) => Err(format!("n{heavy} copies {} and n{unaware} writes without it", place.key)),
-        None => Ok(()),
+    let own = id(&run, heavy);
+    let is_complete = |run: &Run| {
+        node(run, heavy)
+            .membership()
+            .change()
+            .progress
+            .get(&own)
+            .is_some_and(|progress| progress.complete && progress.partitions > 0)
+    };
+    run.wait(CHANGE_MS, is_complete)?;
+    match is_complete(&run) {
+        true => Err(format!("n{heavy} is complete and n{unaware} writes without it")),
+        false => Ok(()),
     }
 }
 
@@ -427,6 +435,8 @@ fn one_old_home_has_missed_everything() -> Result<(), String> {
     let (mut run, heavy) = (filled(5, &[])?, 0);
     let gained = gained(&run, heavy);
     let Some(missed) = gained.first().map(|place| place.old[0]) else { return no_such_key() };
+    // Repair would otherwise bring that node up to date before the new home node asks it.
+    (0..5).try_for_each(|node| run.ask(node, &["DYN.BACKGROUND", "PAUSE", "exchange"]).map(drop))?;
     let cut = Fault::Split(vec![missed]);
     run.begin(&cut);
     run.pass(3_000)?;

@@ -115,6 +115,27 @@ fn pipeline_takes_a_constant_number_of_round_trips() {
     run_history(history, None).unwrap();
 }
 
+/// Many libraries send the requests of all their threads through one connection.
+#[test]
+fn messages_and_tracking_do_not_split_a_pipeline() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let tracking = "CLIENT TRACKING ON OPTIN";
+        for (first, each, most) in [
+            ("PING", "SET a# v;PUBLISH changed #", 3),
+            (tracking, "CLIENT CACHING YES;MULTI;PTTL a#;GET a#;EXEC", 6),
+            (tracking, "INCR n;GET n", 4),
+            (tracking, "EVAL return(redis.call('INCR',KEYS[1])) 1 b#", 6),
+        ] {
+            let rest = (0..20).flat_map(|at| each.split(';').map(move |line| line.replace('#', &at.to_string())));
+            let (counted, _) = count(&mut run, 0, &[first.to_owned()].into_iter().chain(rest).collect::<Vec<_>>())?;
+            assert!(counted <= most, "{each} took {counted} round trips");
+        }
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
+
 #[test]
 fn refused_sequence_runs_once_after_the_repair() {
     let history = || {

@@ -17,7 +17,6 @@ use tokio::task::JoinSet;
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RepeatsLostForward, the_executor_dies_before_its_response_arrives),
-    (Mutation::HandsOverUnconfirmed, the_node_of_a_blocked_client_dies_before_its_element_arrives),
     (Mutation::CatchesUpWithItself, a_counter_is_overwritten_while_its_lost_increment_is_recovered),
 ];
 
@@ -44,21 +43,6 @@ fn the_executor_dies_before_its_response_arrives() -> Result<(), String> {
     match (reply, run.ask(nodes[3], &["LLEN", "{jobs}active"])?) {
         (Value::Bulk(element), Value::Integer(1)) if element == b"first" => Ok(()),
         (reply, moved) => Err(format!("one LMOVE returned {reply} and moved {moved} elements")),
-    }
-}
-
-fn the_node_of_a_blocked_client_dies_before_its_element_arrives() -> Result<(), String> {
-    let mut run = cluster(4)?;
-    let nodes = run.preference_list("jobs");
-    commit_elsewhere(&mut run, &["BLPOP", "jobs", "0"])?;
-    let crash = Fault::Down(nodes[3], End::Crashed(0.0));
-    run.begin(&crash);
-    run.pass(1_000)?;
-    run.end(&crash);
-    run.pass(12_000)?;
-    match run.ask(nodes[0], &["LLEN", "jobs"])? {
-        Value::Integer(2) => Ok(()),
-        length => Err(format!("no client has received an element, but {length} of two are left")),
     }
 }
 

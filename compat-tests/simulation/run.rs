@@ -7,9 +7,10 @@ use crate::faults::{CLIENTS, End, Fault, Plan};
 use crate::machine::{Machine, name};
 use crate::moves::{self, Asked, Move};
 use crate::resp::Value;
-use crate::{availability, counting, documents, field_expiry, gathering, panics, serializability};
+use crate::{availability, counting, field_expiry, gathering, panics};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
+use dynamis::peer::link::Link;
 use dynamis::runtime::env::simulation;
 use dynamis::storage::engine::Engine;
 use rand::rngs::StdRng;
@@ -19,6 +20,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 use turmoil::Sim;
+
+/// The Unix time at which every simulation begins.
+pub const EPOCH_S: u64 = 1_800_000_000;
 
 /// Simulated time advances in steps of this length.
 const TICK: Duration = Duration::from_millis(1);
@@ -50,8 +54,6 @@ pub struct Summary {
     pub probes: usize,
     /// The number of writes that had to succeed during a network partition.
     pub partitioned_writes: usize,
-    /// The number of JSON documents that were edited concurrently.
-    pub conflicts: usize,
     /// Reads that were answered.
     pub reads: u64,
     /// Tombstones that nodes running at the end have deleted.
@@ -94,7 +96,7 @@ impl Run {
     /// Starts the nodes and waits until they have formed a cluster.
     pub fn new(plan: Plan) -> Result<Run, String> {
         dynamis::util::simulated::simulate();
-        let epoch = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+        let epoch = SystemTime::UNIX_EPOCH + Duration::from_secs(EPOCH_S);
         let mut sim = turmoil::Builder::new()
             .rng_seed(plan.seed + TIMING.get())
             .epoch(epoch)
@@ -143,12 +145,11 @@ impl Run {
         self.sync_disks()
     }
 
-    /// Creates the documents and the checked hashes. A hash gets a permanent field, because recreating an expired hash
+    /// Creates the checked hashes. A hash gets a permanent field, because recreating an expired hash
     /// removes the fields that the other side of a network partition has extended.
     fn store_redis_8_keys(&mut self) -> Result<(), String> {
         let hashes = field_expiry::KEYS.into_iter().take(2).map(|key| format!("HSET {key} permanent 1"));
-        let lines = documents::names().map(|key| format!("JSON.SET {key} $ []")).chain(hashes);
-        let stored = self.send_all(0, lines.map(|line| split(&line)).collect());
+        let stored = self.send_all(0, hashes.map(|line| split(&line)).collect());
         self.reply(&stored)?;
         self.sync_disks()
     }
@@ -175,8 +176,7 @@ impl Run {
             self.store_redis_8_keys()?;
         }
         let (plan, history) = (self.plan.clone(), self.history.clone());
-        self.sim.client(CLIENTS_NAME, clients::run(plan.clone(), history.clone()));
-        self.has_clients = true;
+        self.start_clients(clients::run(plan.clone(), history.clone()));
         let start_ms = self.now_ms;
         let mut events: Vec<(u64, usize, bool)> = Vec::new();
         for (at, planned) in plan.faults.iter().enumerate() {
@@ -203,20 +203,14 @@ impl Run {
         self.history.stop();
         self.heal();
         self.until(HEALED_MS_MAX, "the ring changes were not accepted", |run| {
-            run.asked.iter().all(Asked::is_granted).then_some(()).ok_or_else(String::new)
+            run.are_moves_granted().then_some(()).ok_or_else(String::new)
         })?;
         self.until(10_000, "the clients did not stop", |run| {
             run.history.is_over().then_some(()).ok_or_else(String::new)
         })?;
         let (keys, counters) = (self.keys(), self.counters());
-        let all: Vec<StorageKey> = keys
-            .iter()
-            .chain(&counters)
-            .chain(&self.sets())
-            .chain(&self.transacted())
-            .cloned()
-            .chain(self.redis_8_keys())
-            .collect();
+        let all: Vec<StorageKey> =
+            keys.iter().chain(&counters).chain(&self.sets()).cloned().chain(self.redis_8_keys()).collect();
         let healed_at_ms = self.now_ms;
         self.until(HEALED_MS_MAX, "the replicas did not converge", |run| {
             checker::unsettled(&run.machines, &all).map_or(Ok(()), Err)
@@ -239,7 +233,7 @@ impl Run {
     }
 
     /// Starts the next ring change that is due, if it can be requested now.
-    fn make(&mut self, moves: &mut Vec<moves::Planned>, start_ms: u64) {
+    pub fn make(&mut self, moves: &mut Vec<moves::Planned>, start_ms: u64) {
         let now_ms = self.now_ms - start_ms;
         let Some(at) = moves.iter().position(|(at_ms, _)| *at_ms <= now_ms) else { return };
         let (_, what) = moves[at];
@@ -279,14 +273,9 @@ impl Run {
         names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
     }
 
-    fn transacted(&self) -> Vec<StorageKey> {
-        let names = serializability::KEYS.iter().filter(|_| self.plan.transacting > 0);
-        names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
-    }
-
     fn redis_8_keys(&self) -> Vec<StorageKey> {
         let filters = self.history.filters.borrow();
-        let names = documents::names().chain(field_expiry::KEYS.map(str::to_owned)).chain(filters.0.keys().cloned());
+        let names = field_expiry::KEYS.map(str::to_owned).into_iter().chain(filters.0.keys().cloned());
         let names = names.filter(|_| self.plan.redis_8 > 0);
         names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
     }
@@ -316,6 +305,22 @@ impl Run {
             Ok(())
         });
         reply
+    }
+
+    /// Runs a task on the machine [`CLIENTS`], to which a killed node sends nothing more.
+    pub fn start_clients(&mut self, task: impl Future<Output = turmoil::Result> + 'static) {
+        self.sim.client(CLIENTS_NAME, task);
+        self.has_clients = true;
+    }
+
+    /// The simulated time.
+    pub fn now(&self) -> Duration {
+        Duration::from_millis(self.now_ms)
+    }
+
+    /// Whether the nodes have accepted every ring change that was requested.
+    pub fn are_moves_granted(&self) -> bool {
+        self.asked.iter().all(Asked::is_granted)
     }
 
     /// Runs a task on a new client machine.
@@ -441,12 +446,17 @@ impl Run {
     /// Resets the connections that crossed a network partition. Simulated connections never retransmit, so they would
     /// otherwise hang forever, whereas a kernel would retransmit or time out.
     fn break_links(&self, crosses: impl Fn(usize, usize) -> bool) {
+        self.for_links(crosses, Link::break_off);
+    }
+
+    /// Acts on the links of running nodes that `crosses` selects by the numbers of their machines.
+    pub fn for_links(&self, crosses: impl Fn(usize, usize) -> bool, act: fn(&Link)) {
         for (from, machine) in self.machines.iter().enumerate() {
             let Some(node) = machine.node.borrow().clone() else { continue };
             for to in &node.view().nodes {
                 let number = (0..self.machines.len()).find(|number| name(*number) == to.host);
                 if let Some(link) = to.link.as_ref().filter(|_| number.is_some_and(|number| crosses(from, number))) {
-                    link.break_off();
+                    act(link);
                 }
             }
         }
@@ -465,7 +475,7 @@ impl Run {
                 let lost = if unsynced == 0 { 0 } else { self.random.random_range(0..=unsynced) };
                 machine.disk.lose_unsynced(lost);
                 if share > 0.0 {
-                    machine.host.reboot();
+                    machine.reboot();
                 }
             }
             End::Wiped => machine.disk.wipe(),
@@ -522,29 +532,22 @@ impl Run {
         faults.extend(counting::faults(&counted, &self.history.additions.borrow()));
         let sets = checker::copies(&self.machines, &self.sets());
         faults.extend(gathering::faults(&sets, &self.history.gathered.borrow()));
-        let (transacted, is_healthy) = (
-            checker::copies(&self.machines, &self.transacted()),
-            self.plan.faults.is_empty() && self.plan.moves.is_empty(),
-        );
-        faults.extend(serializability::faults(&transacted, &self.history.transactions.borrow(), is_healthy));
         faults.extend(self.history.probes.borrow().iter().find_map(|checked| checked.clone().err()));
         faults.extend(availability::faults(&self.plan, &self.history.merging_writes.borrow()));
         faults.extend(checker::wrong_sums(&self.machines));
         if faults.is_empty() { Ok(()) } else { Err(faults.join("\n\n")) }
     }
 
-    /// Reads the hashes, documents and filters as a client does, and compares them with the clients' records.
+    /// Reads the hashes and filters as a client does, and compares them with the clients' records.
     fn check_redis_8(&mut self) -> Result<(), String> {
         let node = self.machines.iter().position(|machine| !machine.gone.get()).expect("some node is left");
         let fields = self.history.fields.borrow().clone();
-        let documents = self.history.documents.borrow().clone();
         let filters = self.history.filters.borrow().clone();
         let found = Rc::new(RefCell::new(None::<Vec<String>>));
         let slot = found.clone();
         self.spawn_client(async move {
             let mut connection = Connection::open((name(node), PORT)).await?;
-            let mut faults = documents.faults(&mut connection).await?;
-            faults.extend(filters.faults(&mut connection).await?);
+            let mut faults = filters.faults(&mut connection).await?;
             faults.extend(fields.faults(&mut connection).await?);
             *slot.borrow_mut() = Some(faults);
             Ok(())
@@ -570,15 +573,7 @@ impl Run {
         let additions = self.history.additions.borrow();
         additions.iter().for_each(|addition| format!("{addition:?}").hash(&mut hash));
         self.history.gathered.borrow().iter().for_each(|one| format!("{one:?}").hash(&mut hash));
-        let transactions = self.history.transactions.borrow();
-        transactions.iter().for_each(|one| format!("{one:?}").hash(&mut hash));
-        let all = || {
-            writes
-                .iter()
-                .map(|write| &write.outcome)
-                .chain(additions.iter().map(|added| &added.outcome))
-                .chain(transactions.iter().map(|one| &one.outcome))
-        };
+        let all = || writes.iter().map(|write| &write.outcome).chain(additions.iter().map(|added| &added.outcome));
         let ended = |wanted: fn(&clients::Outcome) -> bool| all().filter(|outcome| wanted(outcome)).count();
         let merging = self.history.merging_writes.borrow();
         Summary {
@@ -587,7 +582,6 @@ impl Run {
             unsure: ended(|outcome| matches!(outcome, clients::Outcome::Unsure(_))),
             probes: self.history.probes.borrow().len(),
             partitioned_writes: merging.iter().filter(|write| availability::must_succeed(&self.plan, write)).count(),
-            conflicts: self.history.documents.borrow().conflicts(),
             reads: self.history.reads.get(),
             reaped: self.reaped(),
             healed_ms,

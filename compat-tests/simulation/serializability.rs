@@ -1,4 +1,4 @@
-//! Checks that transactions are atomic and strictly serializable, by the list-append method.
+//! Checks that the transactions of scripted histories are atomic and strictly serializable, by the list-append method.
 //!
 //! Each transaction reads some keys and appends its own token to some of them. The final contents of a key therefore
 //! show the order of its writers, and every read shows which of them came first. These dependencies, together with the
@@ -13,9 +13,6 @@ use dynamis::domain::collection::Held;
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::Object;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Lists, which soon grow into paged collections, and strings.
-pub const KEYS: [&str; 6] = ["list0", "list1", "list2", "text0", "text1", "text2"];
 
 /// A client's record of a transaction or a plain command.
 #[derive(Clone, Debug)]

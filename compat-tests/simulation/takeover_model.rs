@@ -5,30 +5,38 @@
 //! any call can time out, a node can restart, and one that takes no further step is paused or dead. Repair can run at
 //! any time.
 //!
-//! The [voter](crate::model_node), the count of a draft's votes, the ledger, the test of a second offer and the origin's
-//! conclusion are the server's own code.
+//! The [voter](crate::model_node), the ledger, and the parts of a [plain write](dynamis::dynamo::plain_write) at its
+//! origin, its drafter and its voters are the server's own code.
 //!
 //! # Messages that need no step
 //! - An early outcome of a shared batch is a copy of one final outcome in the response. The origin uses whichever comes
 //!   first: that copy, the response or its conclusion. [`TRUE_CONCLUSION`] and [`RETRIED_ONCE`] hold in every state, so
 //!   the three cannot disagree about whether the write has run.
 //! - `Request::Reserve` only delays other writers. The executor discards its responses, and then locks the keys as usual.
-//!
-//! # Assumption
-//! A draft is not logged, so a node that restarts or abandons an open draft loses its own vote. The model keeps that node
-//! cut off until the other two agree on the draft, and have ended the writes that they began without it. The server relies
-//! on timing for this, and [`Bug::RejoinsBeforeOthersAgree`] shows what happens otherwise.
 
 use crate::model_node::{Node, SharedNode, Writes, group, recover, summary, with_mutation};
-use dynamis::domain::causality::Hlc;
+use dynamis::domain::causality::{Hlc, NodeTag};
 use dynamis::domain::fault_injection::Mutation;
-use dynamis::dynamo::ledger::{Ledger, conclude};
-use dynamis::dynamo::message::failover::Fate;
+use dynamis::domain::key::StorageKey;
+use dynamis::dynamo::ledger::Ledger;
+use dynamis::dynamo::message::data::{Refusal, Response};
+use dynamis::dynamo::message::data_plane::RequestKind;
+use dynamis::dynamo::message::failover::{Fate, Report};
 use dynamis::dynamo::message::transaction::{GroupHeader, Record, RequestId};
-use dynamis::dynamo::quorum::draft::{Decision, Effect, Vote, Votes, is_superseded, may_accept};
+use dynamis::dynamo::plain_write::attempts::Limits;
+use dynamis::dynamo::plain_write::draft::{Draft, Event, Poll};
+use dynamis::dynamo::plain_write::lost_vote::LostVote;
+use dynamis::dynamo::plain_write::outstanding::{Effects, Forwarded, Outstanding};
+use dynamis::dynamo::plain_write::voting::{Obstacles, SecondOffer, vote_of};
+use dynamis::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use stateright::{Checker, HasDiscoveries, Model, Property};
+use std::time::Duration;
 
-const ID: RequestId = RequestId { stream: 1, number: 1, floor: 1 };
+const ID: RequestId = RequestId { stream: 1, number: 0, floor: 0 };
+
+/// Time stands still, and separate steps stand for the timeouts.
+const NOW: Duration = Duration::ZERO;
+const LATER: Duration = Duration::from_secs(1);
 
 /// The key's home nodes. Node 3 is down, except in [`Scenario::SharedGroup`].
 const HOMES: [usize; 3] = [0, 1, 2];
@@ -67,7 +75,9 @@ enum Bug {
     Server(Mutation),
     RestartLosesFence,
     TrustsRestartedNode,
-    RejoinsBeforeOthersAgree,
+    ForgetsOwnVote,
+    ComparesWithOneVoter,
+    AcceptsWithdrawnOffer,
     FencesOnlyHomes,
     FirstOfferIgnoresExpiry,
     SecondOfferIgnoresExpiry,
@@ -89,7 +99,11 @@ struct State {
     copies: [Writes; 3],
     /// The copy from which each write was computed.
     bases: [Option<Writes>; 3],
-    open: [Option<Votes>; 3],
+    open: [Option<Draft>; 3],
+    /// While node 0 has a lost vote, the nodes that may have its draft.
+    lost: Option<[bool; 3]>,
+    /// The nodes at which it has withdrawn that draft, and whose copies it has merged.
+    compared: [bool; 3],
     has_reoffered: [bool; 2],
     is_retried: [bool; 2],
     offers: Vec<Offer>,
@@ -132,7 +146,8 @@ enum Step {
     Restart(usize),
     /// Node 0 gives up its draft, and reports an unknown outcome.
     Abandon,
-    Rejoin(usize),
+    /// Node 0 withdraws its lost draft at this node.
+    Compare(usize),
     Expire,
 }
 
@@ -153,7 +168,11 @@ impl State {
 
     /// Whether a node takes part in plain reads and writes.
     fn is_free(&self, at: usize) -> bool {
-        !self.nodes[at].is_locked() && !self.nodes[at].condition.is_cut_off
+        !self.nodes[at].is_locked() && !self.has_lost_vote(at)
+    }
+
+    fn has_lost_vote(&self, at: usize) -> bool {
+        at == 0 && self.lost.is_some()
     }
 
     fn stop_waiting(&mut self, node: usize, voter: usize) {
@@ -162,19 +181,12 @@ impl State {
         offers.for_each(|offer| offer.is_awaited = false);
     }
 
-    /// Drops a node's open draft without a decision.
-    fn lose_draft(&mut self, at: usize) {
-        if self.open.get_mut(at).and_then(Option::take).is_some() {
-            (0..3).for_each(|voter| self.stop_waiting(at, voter));
-            self.nodes[at].change(|node| node.condition.is_cut_off = true);
-        }
-    }
-
-    /// Whether both other nodes have a draft and no open lock or draft on an older copy, or neither will ever have it.
-    fn is_settled(&self, draft: usize) -> bool {
-        let in_use = |at: usize| if self.open[at].is_some() { self.bases[at] } else { self.grants[at] };
-        (0..3).all(|at| at == draft || in_use(at).unwrap_or(self.copies[at]) & 1 << draft != 0)
-            || (!self.is_stored(draft) && self.offers.iter().all(|offer| offer.from != draft))
+    fn is_settled(&self, holders: [bool; 3]) -> bool {
+        let tags = |is_wanted: [bool; 3]| (1..3).filter(move |at| is_wanted[*at]).map(|at| NodeTag(at as u64));
+        let (key, base) = (StorageKey::any(0, b"key"), summary(self.bases[0].unwrap()).digest);
+        let vote = LostVote { key, base, timestamp: Hlc(1), is_renewal: true, voters: tags(holders).collect() };
+        let absent = Vec::from_iter(tags(self.compared.map(|has| !has)));
+        vote.is_settled(&summary(self.copies[0]), (2 - absent.len(), &absent), Hlc(0))
     }
 
     fn has_run_at_target(&self) -> bool {
@@ -220,54 +232,89 @@ impl Takeover {
 
     fn vote(&self, state: &mut State, Offer { from, to, is_second, .. }: Offer) -> Vote {
         let (own, base) = (state.copies[to], state.bases[from].unwrap());
-        let is_busy = !state.is_free(to) || (state.open[to].is_some() && !self.has(Bug::VotesDespiteOwnDraft));
-        if is_busy || (!is_second && own != base) {
-            return Vote::Deferred;
-        }
-        if own & 1 << from == 0 {
-            if is_superseded(&summary(own), &summary(base), Hlc(0)) {
-                return Vote::Superseded;
+        let obstacles = Obstacles {
+            is_late: state.has_expired
+                && !self.has(if is_second { Bug::SecondOfferIgnoresExpiry } else { Bug::FirstOfferIgnoresExpiry }),
+            is_taken: !state.is_free(to) || (state.open[to].is_some() && !self.has(Bug::VotesDespiteOwnDraft)),
+            is_unsure: false,
+            is_withdrawn: from == 0 && state.compared[to] && !self.has(Bug::AcceptsWithdrawnOffer),
+        };
+        if is_second && !obstacles.is_taken {
+            let (ordered, base) = (&summary(own), &summary(base));
+            match (SecondOffer { base, ordered, deciding: ordered, is_traceable: true, collected: Hlc(0) }).check() {
+                _ if own & 1 << from != 0 => return Vote::Accepted,
+                Err(vote) if !self.has(Bug::AcceptsAnySecondOffer) => return vote,
+                _ => {}
             }
-            let is_ahead = !may_accept(&summary(own), &summary(base), Hlc(0)) && !self.has(Bug::AcceptsAnySecondOffer);
-            let ignores_expiry =
-                self.has(if is_second { Bug::SecondOfferIgnoresExpiry } else { Bug::FirstOfferIgnoresExpiry });
-            if is_ahead || (state.has_expired && !ignores_expiry) || !self.admit_draft(state, to) {
-                return Vote::Refused;
-            }
-            state.store(to, from);
-            self.end_draft(state, to, Some(true));
         }
+        if let Some(refusal) = obstacles.check().err().or((!is_second && own != base).then_some(Refusal::Ahead)) {
+            return vote_of(&Response::Refused(refusal));
+        }
+        if !self.admit_draft(state, to) {
+            return Vote::Refused;
+        }
+        state.store(to, from);
+        self.end_draft(state, to, Some(true));
         Vote::Accepted
     }
 
-    fn count(&self, state: &mut State, (node, voter): (usize, usize), vote: Vote) -> Option<()> {
-        let votes = state.open[node].as_mut().filter(|votes| votes.of(voter as u16) == Vote::Pending)?;
-        votes.record(voter as u16, vote);
-        let decision = votes.decision(Effect::Computes);
-        let is_closed = decision.is_some() || (self.has(Bug::DiscardsDraftInDoubt) && votes.count(Vote::Pending) == 0);
-        for other in (0..3).filter(|other| is_closed || *other == voter) {
-            state.stop_waiting(node, other);
+    /// Passes an event to a node's draft, and performs the effects.
+    fn drive(&self, state: &mut State, node: usize, event: Event<'_>) -> Option<()> {
+        let draft = state.open[node].as_mut()?;
+        let effects = draft.step(event);
+        let discards = self.has(Bug::DiscardsDraftInDoubt) && draft.votes().count(Vote::Pending) == 0;
+        if effects.loses_vote && !self.has(Bug::ForgetsOwnVote) {
+            state.lost = Some(HOMES.map(|at| draft.holders().any(|holder| usize::from(holder) == at)));
         }
-        if is_closed {
-            (state.open[node], state.is_retried[node]) = (None, decision != Some(Decision::Commit));
-            self.end_draft(state, node, Some(decision == Some(Decision::Commit)));
+        state.has_reoffered[node] |= !effects.reoffers.is_empty();
+        let again = |to: u16| Offer { from: node, to: to.into(), is_second: true, is_awaited: true };
+        state.offers.extend(effects.reoffers.into_iter().map(again));
+        if let Event::Voted(voter, _) = event {
+            state.stop_waiting(node, voter.into());
         }
-        if decision == Some(Decision::Commit) {
-            state.store(node, node);
+        if let Some(decision) = effects.decision.or(discards.then_some(Decision::Retry)) {
+            (0..3).for_each(|voter| state.stop_waiting(node, voter));
+            (state.open[node], state.is_retried[node], state.has_reoffered[node]) =
+                (None, decision == Decision::Retry, false);
+            self.end_draft(state, node, (decision != Decision::Abandon).then_some(decision == Decision::Commit));
+            if decision == Decision::Commit {
+                state.store(node, node);
+            }
         }
         Some(())
     }
 
+    /// The fate with which the origin would end the forward, given the reports so far.
+    fn conclude(&self, state: &State) -> Option<Fate> {
+        let (mut origin, absent) = (Outstanding::new(ID.stream), self.has(Bug::TrustsOneReport).then_some(NodeTag(1)));
+        origin.send((1, Effects::Recorded(RequestKind::TaggedForward)), Vec::from_iter(absent), (), NOW);
+        let (fence, _) = origin.choose_fence(|_| true)?;
+        let report = |fate| (NOW, Report { complete_for: NOW, fates: vec![(ID.number, fate)] });
+        let reports =
+            self.fenced_nodes().map(|at| (NodeTag(at as u64), state.reports[at].clone().map(report))).to_vec();
+        let ((), Forwarded::Lost(mut fates, _)) = origin.resolve((NodeTag(0), fence), &reports, (NOW, LATER)).pop()?
+        else {
+            return None;
+        };
+        fates.pop()
+    }
+
     fn take(&self, before: &State, step: Step) -> Option<State> {
         let mut state = before.clone();
-        let offer = |from, to: u16, is_second| Offer { from, to: to.into(), is_second, is_awaited: true };
         let accepted = || before.accepted.iter().filter(|has| **has).count();
         match step {
             Step::Draft(at) if state.is_free(at) && !state.has_expired => {
                 self.admit_draft(&mut state, at).then_some(())?;
                 state.bases[at] = Some(state.copies[at]);
-                let votes = state.open[at].insert(Votes::new((0..3).filter(|other| usize::from(*other) != at)));
-                state.offers.extend(votes.nodes().map(|to| offer(at, to, false)));
+                let votes = Votes::new((0..3).filter(|other| usize::from(*other) != at));
+                state.offers.extend(votes.nodes().map(|to| Offer {
+                    from: at,
+                    to: to.into(),
+                    is_second: false,
+                    is_awaited: true,
+                }));
+                state.open[at] = Some(Draft::new(Effect::Computes, votes));
+                self.drive(&mut state, at, Event::Logged)?;
             }
             Step::Deliver(offer) => {
                 state.offers.retain(|other| *other != offer);
@@ -276,15 +323,26 @@ impl Takeover {
                     state.responses[offer.from][offer.to] = Some(vote);
                 }
             }
-            Step::Respond(at, voter) => self.count(&mut state, (at, voter), before.responses[at][voter]?)?,
-            Step::TimeOut(at, voter) => self.count(&mut state, (at, voter), Vote::Unknown)?,
+            Step::Respond(at, voter) => {
+                self.drive(&mut state, at, Event::Voted(voter as u16, before.responses[at][voter]?))?
+            }
+            Step::TimeOut(at, voter) => self.drive(&mut state, at, Event::Voted(voter as u16, Vote::Unknown))?,
             Step::Reoffer(at) if !state.has_reoffered[at] => {
-                let nodes = state.open[at].as_mut()?.reoffer(|_| true);
-                state.has_reoffered[at] = !nodes.is_empty();
-                state.offers.extend(nodes.into_iter().map(|to| offer(at, to, true)));
+                let limits = Limits { round: LATER, lock_wait: LATER, partition_wait: LATER };
+                let poll = Poll {
+                    elapsed: NOW,
+                    limits,
+                    responds: &|_| true,
+                    has_fallback: false,
+                    is_split: false,
+                    cannot_call: false,
+                };
+                self.drive(&mut state, at, Event::Polled(poll))?;
             }
             Step::Repair(from, to) => state.copies[to] |= state.copies[from],
-            Step::Lock(at) if state.open[at].is_none() || self.has(Bug::LocksDespiteDraft) => {
+            Step::Lock(at)
+                if !state.has_lost_vote(at) && (state.open[at].is_none() || self.has(Bug::LocksDespiteDraft)) =>
+            {
                 state.nodes[at].try_change(|node| node.lock(&group(LOCKED_WRITE, HOMES)))?;
                 state.grants[at] = Some(state.copies[at]);
             }
@@ -305,9 +363,7 @@ impl Takeover {
                 state.reports[at] = (state.restarted != Some(at) || self.has(Bug::TrustsRestartedNode)).then_some(fate);
             }
             Step::Conclude => {
-                let [target, others @ ..] = self.fenced_nodes().map(|at| before.reports[at].as_ref());
-                let fate = conclude(target, &others[usize::from(self.has(Bug::TrustsOneReport))..]);
-                state.conclusion = Some(matches!(fate, Fate::NotRun | Fate::Ran(_)).then_some(fate)?);
+                state.conclusion = Some(self.conclude(before)?);
                 state.reports = Default::default();
             }
             Step::Propose => {
@@ -331,15 +387,19 @@ impl Takeover {
                 if self.has(Bug::RestartLosesFence) {
                     state.nodes[at].change(|node| node.ledger = Ledger::default());
                 }
-                state.lose_draft(at);
+                if at == 0 {
+                    self.drive(&mut state, 0, Event::Interrupted);
+                    // The log names all voters, including those that have refused since.
+                    state.lost = state.lost.map(|_| [false, true, true]);
+                }
                 state.restarted = self.fences().then_some(at);
             }
-            Step::Abandon => {
-                state.lose_draft(0);
-                self.end_draft(&mut state, 0, None);
-            }
-            Step::Rejoin(at) if state.is_settled(at) || self.has(Bug::RejoinsBeforeOthersAgree) => {
-                state.nodes[at].change(|node| node.condition.is_cut_off = false);
+            Step::Abandon => self.drive(&mut state, 0, Event::Interrupted)?,
+            Step::Compare(at) => {
+                (state.copies[0], state.compared[at]) = (state.copies[0] | state.copies[at], true);
+                if state.is_settled(before.lost?) || self.has(Bug::ComparesWithOneVoter) {
+                    state.lost = None;
+                }
             }
             Step::Expire => state.has_expired = true,
             _ => return None,
@@ -371,13 +431,12 @@ impl Model for Takeover {
         steps.extend(state.offers.iter().copied().map(Step::Deliver));
         for at in 0..drafters {
             steps.extend(state.bases[at].is_none().then_some(Step::Draft(at)));
-            steps.extend(state.nodes[at].condition.is_cut_off.then_some(Step::Rejoin(at)));
-            let Some(votes) = &state.open[at] else { continue };
+            steps.extend((1..3).filter(|_| state.has_lost_vote(at)).map(Step::Compare));
+            let Some(votes) = state.open[at].as_ref().map(Draft::votes) else { continue };
             let pending = votes.nodes().filter(|voter| votes.of(*voter) == Vote::Pending).map(usize::from);
             steps.extend(pending.flat_map(|voter| [Step::Respond(at, voter), Step::TimeOut(at, voter)]));
             steps.push(Step::Reoffer(at));
-            // Without records, abandoning a draft has the same effect as a restart.
-            steps.extend(self.fences().then_some(Step::Abandon));
+            steps.extend((at == 0).then_some(Step::Abandon));
         }
         for to in HOMES {
             let is_ahead = |from: &usize| state.copies[*from] & !state.copies[to] != 0;
@@ -463,7 +522,9 @@ fn each_broken_rule_has_a_counterexample() {
         (Scenario::RivalTransaction, Bug::Server(Mutation::LocksNotLogged), ONE_ORDER),
         (Scenario::FencedDraft, Bug::RestartLosesFence, TRUE_CONCLUSION),
         (Scenario::FencedDraft, Bug::TrustsRestartedNode, TRUE_CONCLUSION),
-        (Scenario::RivalTransaction, Bug::RejoinsBeforeOthersAgree, ONE_ORDER),
+        (Scenario::RivalTransaction, Bug::ForgetsOwnVote, ONE_ORDER),
+        (Scenario::RivalTransaction, Bug::ComparesWithOneVoter, ONE_ORDER),
+        (Scenario::RivalTransaction, Bug::AcceptsWithdrawnOffer, ONE_ORDER),
         (Scenario::SharedGroup, Bug::FencesOnlyHomes, TRUE_CONCLUSION),
         (Scenario::Renewal, Bug::FirstOfferIgnoresExpiry, STAYS_EXPIRED),
         (Scenario::Renewal, Bug::SecondOfferIgnoresExpiry, STAYS_EXPIRED),

@@ -1,6 +1,6 @@
 //! Scripted histories that test the rules of transactions. A is the executor, and the faults strike between its rounds.
 //!
-//! Every history ends with the [checker](crate::serializability) of the random runs. Two of them also assert their rule
+//! Every history ends with a check of [serializability](crate::serializability). Two of them also assert their rule
 //! directly, because a violation would need a coincidence of several more faults to become visible to a client.
 
 mod early_replies;

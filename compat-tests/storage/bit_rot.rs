@@ -223,13 +223,7 @@ fn tables_and_blobs_are_repaired() {
 
 #[test]
 fn the_log_and_the_small_files_are_repaired() {
-    heals(
-        2,
-        &[
-            &["objects/log/"],
-            &["identity", "cluster", "lease", "mark", "clean", "protected", "trees", "counts", "seen"],
-        ],
-    );
+    heals(2, &[&["objects/log/"], &["identity", "cluster", "lease", "mark", "clean", "protected", "seen"]]);
 }
 
 /// Keyspace 0 is fjall's own, and keyspace 2 is the metadata.

@@ -1,6 +1,7 @@
 //! Tests that acknowledged writes survive `kill -9` under load and restarts, and that a node that refuses to start
 //! explains why.
 
+mod checkpoints;
 mod damage;
 pub mod writers;
 mod loss;
@@ -63,10 +64,10 @@ fn killing_all_nodes_loses_no_acknowledged_write() {
     assert_eq!(cluster.connect(0).run("SET goes-on v").to_string(), "+OK");
 }
 
-/// After kill -9, a node must recount its keys. Clients still get the correct count while the recount runs and writes
+/// Without a checkpoint, a node must recount its keys. Clients still get the correct count while the recount runs and writes
 /// continue, even if the node crashes again.
 #[test]
-fn a_killed_node_recounts_its_keys_in_the_background() {
+fn a_node_without_a_checkpoint_recounts_its_keys_in_the_background() {
     const KEYS: i64 = 20_000;
     let mut cluster = Cluster::single(&[("background-bytes-per-s-max", "64kb")]);
     let write = |cluster: &Cluster, from: i64, to: i64| {
@@ -79,6 +80,9 @@ fn a_killed_node_recounts_its_keys_in_the_background() {
     write(&cluster, 0, KEYS);
     for round in 0..3 {
         cluster.nodes[0].kill9();
+        if round == 0 {
+            std::fs::remove_dir_all(checkpoints::folder(&cluster)).expect("there is a checkpoint");
+        }
         cluster.nodes[0].restart();
         let mut connection = cluster.connect(0);
         assert!(connection.run("RANDOMKEY").text().starts_with("key:"));

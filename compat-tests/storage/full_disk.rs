@@ -39,6 +39,25 @@ fn a_full_disk_accepts_writes_that_free_space() {
 }
 
 #[test]
+fn a_transaction_changes_nothing_on_full_disks_unless_it_only_frees_space() {
+    for cluster in [Cluster::single(&[]), Cluster::start(3, &[])] {
+        let mut subscriber = cluster.connect(0);
+        subscriber.done("ZADD scheduled 1 job");
+        subscriber.done("SUBSCRIBE news");
+        (0..cluster.nodes.len()).for_each(|node| fill(&cluster, node));
+        for node in 0..cluster.nodes.len() {
+            let lines = ["MULTI", "ZREM scheduled job", "PUBLISH news moved", "RPUSH queue job", "EXEC"];
+            let [.., reply] = cluster.connect(node).run_lines(lines);
+            assert!(reply.error().starts_with("MISCONF ") && reply.error().contains("nothing was changed"), "{reply}");
+        }
+        let lines = ["MULTI", "ZREM scheduled job", "PUBLISH news dropped", "DEL queue", "EXEC"];
+        let [.., reply] = cluster.connect(0).run_lines(lines);
+        assert_eq!(reply.to_string(), "[:1, :1, :0]");
+        assert_eq!(subscriber.receive().unwrap().items()[2].text(), "dropped");
+    }
+}
+
+#[test]
 fn pops_deletes_and_expiries_succeed_when_all_disks_are_full() {
     for nodes in [1, 3] {
         let cluster = if nodes == 1 { Cluster::single(&[]) } else { Cluster::start(nodes, &[]) };

@@ -57,6 +57,8 @@ fn key_and_expiry_commands_do_not_read_large_values() {
         let written = writer.ask(&[&b"SET"[..], format!("key:{key}").as_bytes(), &value(key, 8 * MIB)]);
         assert_eq!(written, Value::Simple("OK".into()));
     }
+    // Repairing a replica that has missed the last write would read its value.
+    writer.done("DYN.STABLE 30000");
     drop(writer);
     cluster.nodes.iter_mut().for_each(|node| assert!(node.sigterm().success()));
     cluster.start_all();

@@ -148,6 +148,39 @@ fn fallback_nodes_drop_the_expired_values_of_a_full_node_and_all_nodes_name_it()
 }
 
 #[test]
+fn a_session_that_the_minority_has_extended_survives_while_newer_ones_free_their_space() {
+    let cluster = Cluster::start_linked(5, &[("maxmemory-policy", "allkeys-lru"), ("maxdisk", "1gb")], 0);
+    let homes = cluster.homes(0, 0, "{a}");
+    let others: Vec<usize> = (0..5).filter(|at| !homes.contains(at)).collect();
+    let (majority, minority) = ([homes[0], homes[1], others[0]], [homes[2], others[1]]);
+    let (mut here, mut there) = (cluster.connect(majority[0]), cluster.connect(minority[0]));
+    here.done("SET {a}extended value EX 12");
+    assert_eq!(here.done("WAIT 2 20000").integer(), 2);
+    cluster.links().cut(&majority, &minority);
+    wait::until("the minority extends it", SOON_SECONDS, || there.run("EXPIRE {a}extended 600").to_string() == ":1");
+    wait::until("it expires at the majority", SOON_SECONDS, || here.run("GET {a}extended").to_string() == "nil");
+    wait::until("a newer session is deleted", SOON_SECONDS, || {
+        here.run(&format!("SET {{a}}{} value PX 1", stored_values(&cluster, majority[0])));
+        info::number(&cluster, majority[0], "tombstones") > 1
+    });
+    cluster.links().heal(&majority, &minority);
+    wait::until("the extension arrives", SOON_SECONDS, || here.run("EXISTS {a}extended").to_string() == ":1");
+}
+
+#[test]
+fn an_operator_can_compact_a_node() {
+    let cluster = Cluster::single(&[]);
+    let mut client = cluster.connect(0);
+    for _ in 0..2 {
+        write_sessions(&mut client, &mut Random::new(5), 100, "3600000");
+        client.done("DYN.BACKGROUND COMPACT");
+    }
+    wait::until("the compaction ends", SOON_SECONDS, || info::number(&cluster, 0, "compaction_backlog_bytes") == 0);
+    assert_eq!(["compactions", "sorted_runs_max"].map(|name| info::number(&cluster, 0, name)), [1, 1]);
+    assert_eq!(stored_values(&cluster, 0), 100);
+}
+
+#[test]
 fn full_nodes_compare_collect_and_compact() {
     let mut cluster = Cluster::start(3, &[]);
     let (mut client, mut random) = (cluster.connect(0), Random::new(3));

@@ -245,6 +245,7 @@ fn one_client_wins_each_conditional_write_in_a_pipeline() {
 fn without_a_majority_a_transaction_is_refused_unless_its_own_quorums_can_be_met() {
     let mut cluster = Cluster::start(4, &[]);
     cluster.set_policy(0, 1, "SLOPPY no");
+    cluster.set_policy(0, 2, "BEST-EFFORT yes");
     let homes = cluster.homes(0, 0, "key");
     let up = [homes[0], (0..4).find(|node| !homes.contains(node)).unwrap()];
     homes[1..].iter().for_each(|home| cluster.nodes[*home].kill9());
@@ -253,6 +254,15 @@ fn without_a_majority_a_transaction_is_refused_unless_its_own_quorums_can_be_met
     assert_eq!(exec(&mut connection, &["SET key 1"]).to_string(), "[+OK]");
     assert_eq!(info::number(&cluster, up[0], "transactions_unisolated"), 1);
     assert!(connection.ask(&["EVAL", "return 1", "1", "key"]).error().starts_with("NOREPLICAS "));
+    connection.done("MSET {key}a 1 {key}b 2");
+    assert_eq!(connection.done("DEL {key}a {key}b").integer(), 2);
+    for computed in ["COPY key {key}a", "BITOP NOT {key}a key", "SUNIONSTORE key {key}a"] {
+        let reply = connection.run(computed);
+        assert!(reply.error().starts_with("NOREPLICAS "), "{computed}: {reply}");
+    }
+    connection.done("SELECT 2");
+    connection.done("SET key 1");
+    assert_eq!(connection.done("COPY key {key}a").integer(), 1);
     connection.done("SELECT 1");
     for refusal in [exec(&mut connection, &["SET key 1"]), connection.run("SET key 1 NX")] {
         assert!(

@@ -56,15 +56,12 @@ fn assert_undeclared_keys_share_commits(nodes: usize, script: &str) {
     const RUNS: usize = 15;
     let cluster = Cluster::start_linked(nodes, &[], 2);
     let mut counts: Vec<i64> = Vec::new();
-    let mut run_clients = |attempts: usize| {
+    let mut run_clients = || {
         scope(|scope| {
             let clients: [_; CLIENTS] = std::array::from_fn(|client| {
                 let mut connection = cluster.connect(client % nodes);
                 let run = move |at: usize| {
-                    let mut replies = (0..attempts)
-                        .map(|_| connection.ask(&["EVAL", script, "0", "news", &format!("{client}-{at}")]));
-                    let is_busy = |reply: &Value| reply.is_error() && reply.error().starts_with("BUSY ");
-                    replies.find(|reply| !is_busy(reply)).expect("the script gets its keys").integer()
+                    connection.ask(&["EVAL", script, "0", "news", &format!("{client}-{at}")]).integer()
                 };
                 scope.spawn(move || (0..RUNS).map(run).collect::<Vec<i64>>())
             });
@@ -72,8 +69,8 @@ fn assert_undeclared_keys_share_commits(nodes: usize, script: &str) {
         });
         ["transaction_groups", "transactions_aborted"].map(|field| info::total(&cluster, field) as usize)
     };
-    // The nodes learn the keys during the first half. Until then the scripts compete, and one may wait too long.
-    let (before, after) = (run_clients(3), run_clients(1));
+    // The nodes learn the keys during the first half. Until then the scripts compete.
+    let (before, after) = (run_clients(), run_clients());
     let (groups, aborts, scripts) = (after[0] - before[0], after[1] - before[1], CLIENTS * RUNS);
     assert!(groups < scripts / 2 && aborts < scripts / 3, "{scripts} scripts, {groups} groups, {aborts} aborts");
     counts.sort_unstable();
@@ -192,8 +189,7 @@ fn a_script_that_is_stopped_changes_and_publishes_nothing() {
 
 #[test]
 fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
-    // A takeover would start the script again on another node, where one SCRIPT KILL could miss it.
-    let cluster = Cluster::start(3, &[("slowlog-log-slower-than", "50000"), ("first-home-timeout-ms", "60000")]);
+    let cluster = Cluster::start(3, &[("slowlog-log-slower-than", "50000")]);
     let (mut slow, mut other) = (cluster.connect(0), cluster.connect(1));
     assert!(other.run("SCRIPT KILL").error().starts_with("NOTBUSY "));
     slow.send(&["EVAL", "redis.call('SET', KEYS[1], 'new') while true do end", "1", "held"]).unwrap();
@@ -208,6 +204,26 @@ fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
     assert_eq!(eval(&mut other, "return redis.call('GET', KEYS[1])", &["held"]), Value::Nil);
     assert!(slow.done("SLOWLOG GET").to_string().contains("while true do end"));
     assert!(info::total(&cluster, "transactions_aborted") >= 1);
+}
+
+#[test]
+fn a_killed_script_stays_killed_when_another_node_takes_over() {
+    let cluster = Cluster::start(3, &[]);
+    let key = cluster.key_where("held", |homes| homes[0] == 2);
+    let (mut slow, mut other, mut executor) = (cluster.connect(0), cluster.connect(1), cluster.connect(2));
+    let library = "#!lua name=slow\nredis.register_function('spin', function() while true do end end)";
+    assert_eq!(slow.ask(&["FUNCTION", "LOAD", library]).text(), "slow");
+    slow.send(&["FCALL", "spin", "1", &key]).unwrap();
+    wait::until("the function runs long", 10, || {
+        [&mut executor, &mut cluster.connect(0)]
+            .into_iter()
+            .any(|node| node.done("FUNCTION STATS").to_string().contains("spin"))
+    });
+    cluster.nodes[2].freeze();
+    other.run("FUNCTION KILL");
+    let reply = slow.receive().unwrap();
+    assert!(reply.error().contains("killed by user"), "{reply}");
+    cluster.nodes[2].thaw();
 }
 
 #[test]

@@ -148,10 +148,11 @@ pub fn command() -> Command {
             .args(connecting("to", timeout_s))
             .args(selecting())
     };
-    let migrate = with_source("migrate", "Copy a running Redis, Valkey or Redis Cluster into a cluster", "600")
-        .arg(flag("follow", "Follow the source's changes until Enter or SIGUSR1 asks for the cut-over"))
-        .arg(flag("mirror", "Allow a target that is not empty, and DELETE the keys that the source lacks"))
-        .arg(skip);
+    let migrate =
+        with_source("migrate", "Copy a running Redis, Valkey or Redis Cluster into a cluster, or back", "600")
+            .arg(flag("follow", "Follow the source's changes until Enter or SIGUSR1 asks for the cut-over"))
+            .arg(flag("mirror", "Allow a target that is not empty, and DELETE the keys that the source lacks"))
+            .arg(skip);
     let compare = with_source("compare", "List the keys and function libraries that differ between two servers", "30")
         .arg(option("skip", "KIND", "What to leave out").value_parser(["functions"]));
     let convert = Command::new("convert-config")
@@ -168,6 +169,12 @@ pub fn command() -> Command {
     Command::new("dynamis-server")
         .arg(flag("json", "Print the summary as JSON").global(true))
         .subcommands([backup, restore, import, migrate, compare, convert, call])
+}
+
+/// The options of `--watch URL`.
+pub fn watch() -> Command {
+    let node = option("watch", "URL", "The node, as redis://[user@]host[:port] or rediss://…").required(true);
+    Command::new("dynamis-server").about("Follow a ring change until the ring is stable").arg(node).args(logging_in())
 }
 
 /// The value of a string option.

@@ -77,8 +77,6 @@ pub struct Cluster {
     /// How long to wait for nodes that are down.
     pub timeout: Duration,
     pub pace: Arc<Pace>,
-    /// Whether a node of an older release has refused `DYN.DUMP … SMALL`.
-    pub dumps_whole: bool,
     id: Arc<OnceLock<String>>,
     snapshot: Option<Arc<Snapshot>>,
     /// The N of each database that has been selected.
@@ -134,7 +132,6 @@ impl Cluster {
             current: 0,
             timeout,
             pace,
-            dumps_whole: false,
             id,
             snapshot: None,
             replicas: Default::default(),
@@ -356,6 +353,21 @@ impl Cluster {
             Ok(page.items().get(1).map(Shapes::to_text).unwrap_or_default())
         };
         (0..DATABASES).map(generation).collect()
+    }
+
+    /// Estimates the number of keys from one node's share. Unlike an exact count, this never scans the store.
+    pub fn estimated_key_count(&mut self) -> Result<u64, String> {
+        self.poll()?;
+        let (members, mut total) = (self.info("members").parse::<u64>().unwrap_or(1).max(1), 0);
+        let keyspace = self.call(self.selected(), &["INFO", "keyspace"])?.info_fields();
+        for database in 0..DATABASES {
+            let counts = keyspace.get(&format!("db{database}")).and_then(|line| line.strip_prefix("keys="));
+            if let Some(keys) = counts.and_then(|counts| counts.split(',').next()?.parse::<u64>().ok()) {
+                let policy = self.call(self.selected(), &["DYN.DATABASE", &database.to_string()])?;
+                total += keys * members / policy.field("n").integer().unsigned_abs().clamp(1, members);
+            }
+        }
+        Ok(total)
     }
 
     /// The number of keys in all databases.

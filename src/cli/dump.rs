@@ -24,8 +24,8 @@ impl Cluster {
         database: u8,
         keys: impl Iterator<Item = &'a Bytes>,
     ) -> Result<io::Result<()>, String> {
-        let (mut requests, length) = (Vec::new(), if self.dumps_whole { 2 } else { 3 });
-        keys.for_each(|key| encode(&mut requests, &[&b"DYN.DUMP"[..], key, b"SMALL"][..length]));
+        let mut requests = Vec::new();
+        keys.for_each(|key| encode(&mut requests, &[&b"DYN.DUMP"[..], key, b"SMALL"]));
         Ok(self.connection(database)?.send(&requests))
     }
 
@@ -42,10 +42,6 @@ impl Cluster {
         match reply {
             Err(error) => Ok(Dumped::Failed(error.to_string())),
             Ok(Reply::Error(line)) if is_transient(&line) => Ok(Dumped::Failed(line)),
-            Ok(Reply::Error(line)) if line.starts_with("ERR wrong number") && !self.dumps_whole => {
-                self.dumps_whole = true;
-                Ok(Dumped::Failed(line))
-            }
             Ok(Reply::Error(line)) => Err(line),
             Ok(Reply::Null) => Ok(Dumped::Absent),
             Ok(reply) => match (reply.items(), large) {

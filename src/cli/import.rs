@@ -221,14 +221,17 @@ impl<'a> Import<'a> {
 
     /// Writes everything.
     pub fn load(&self, mut loader: Loader, started: Instant) -> Result<Summary, String> {
-        let progress = Progress::new("importing", self.bytes);
+        let (progress, mut selected) = (Progress::new("importing", self.bytes), 0);
         for input in &self.inputs {
-            input
-                .read(&self.selection, &progress, &mut |item, _| load(&mut loader, item, &self.skipped))
-                .map_err(interrupted)?;
+            let read = input.read(&self.selection, &progress, &mut |item, _| {
+                selected += 1;
+                load(&mut loader, item, &self.skipped)
+            });
+            read.map_err(interrupted)?;
             // The next file may have the same keys.
             loader.settle().map_err(interrupted)?;
         }
+        self.selection.warn_if_none(selected, "the files");
         loader.finish(started)
     }
 }

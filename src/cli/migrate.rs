@@ -1,10 +1,10 @@
-//! `migrate`: copies a live Redis into a cluster, and follows its changes until the cut-over.
+//! `migrate`: copies a live Redis into a cluster, or a cluster into Redis, and follows the changes until the cut-over.
 //!
-//! Replaying the source's commands would apply some twice after a failure. The replication stream therefore only says
-//! which keys are *dirty*, and their current values are copied, which is safe to repeat.
+//! Replaying the source's commands would apply some twice after a failure. The source therefore only says which keys
+//! are *dirty*, and their current values are copied, which is safe to repeat. The two directions differ in their [ends].
 //!
 //! # Contract
-//! - A pass starts only while every primary is being followed, and starts again whenever changes may have been missed.
+//! - A pass starts only while the source is being followed, and starts again whenever changes may have been missed.
 //! - Every key that differs is dirty, is waiting, is set aside, or lies ahead of a pass. The exception is a stream
 //!   whose pending entries were delivered again, which Redis does not replicate. The cut-over checks such streams.
 //! - The cut-over needs a verifying pass that has found no other difference, and no second primary among the
@@ -12,31 +12,38 @@
 
 mod changes;
 mod copier;
+mod ends;
+mod from_dynamis;
+mod from_redis;
 mod link;
 mod listener;
 mod prompt;
+mod to_dynamis;
+mod to_redis;
 
 use super::arguments;
 use super::cluster::RetryBudget;
-use super::connection::Shapes;
+use super::connection::Endpoint;
 use super::pass::{Page, Pass};
 use super::progress::{StatusLine, Summary, notice, seconds, shown};
-use super::side::{Cursor, Side};
+use super::side::Cursor;
 use super::skipped::Skipped;
-use super::source::Source;
-use super::source::identity::require_one_data_set;
+use super::source::{self, Source};
 use bytes::Bytes;
 use changes::{Keys, contains, count};
 use clap::ArgMatches;
 use copier::Copier;
-use link::Offsets;
+use ends::{SHORT_WAIT, SourceEnd, TargetEnd};
+use from_dynamis::FromDynamis;
+use from_redis::FromRedis;
 use listener::Shared;
 use prompt::Prompt;
 use serde_json::json;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
+use to_dynamis::ToDynamis;
+use to_redis::ToRedis;
 
 /// A changed key above `LARGE_BYTES` is queued. After copying one, the copier spends `LARGE_PAUSE_FACTOR` times as long
 /// on other keys.
@@ -49,9 +56,6 @@ const ROUND: Duration = Duration::from_millis(20);
 /// How long the source must be quiet before the cut-over.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// How long the migration waits for the listeners or for `DYN.STABLE` before it resumes copying.
-const SHORT_WAIT: Duration = Duration::from_secs(3);
-
 /// Once this many keys are set aside, the migration waits for the node that is down.
 const ASIDE_KEYS_MAX: usize = 100_000;
 
@@ -60,7 +64,7 @@ const FAILED_PASSES_MAX: u32 = 3;
 
 /// What the migration is doing in addition to copying the dirty keys.
 enum Phase {
-    /// Waiting for the listeners to connect, so that a pass can start.
+    /// Waiting until the source is being followed, so that a pass can start.
     Connecting,
     Copying(Pass),
     /// A verifying pass, with the number of keys that it has repaired and one example.
@@ -71,7 +75,6 @@ enum Phase {
 struct Migration<'a> {
     copier: Copier<'a>,
     shared: Shared,
-    listeners: HashMap<String, Arc<Offsets>>,
     phase: Phase,
     /// Whether the target has no keys other than those of the current pass, so that it need not be read.
     is_fresh: bool,
@@ -93,9 +96,11 @@ struct Migration<'a> {
 
 /// Whether the selected part of the target has neither keys nor function libraries.
 fn is_empty(copier: &mut Copier<'_>) -> Result<bool, String> {
-    for database in copier.target.databases()?.into_iter().filter(|database| copier.selection.has_target(*database)) {
+    for database in
+        copier.target.side().databases()?.into_iter().filter(|database| copier.selection.has_target(*database))
+    {
         let mut cursor = Cursor::default();
-        while let Some(mut keys) = copier.target.page(database, &mut cursor)? {
+        while let Some(mut keys) = copier.target.side().page(database, &mut cursor)? {
             keys.retain(|key| copier.selection.matches(key));
             // A scan also lists keys that have just been flushed.
             if copier.target.has_any(database, &keys)? {
@@ -103,7 +108,27 @@ fn is_empty(copier: &mut Copier<'_>) -> Result<bool, String> {
             }
         }
     }
-    Ok(!copier.copies_functions() || copier.target_functions()?.is_empty())
+    Ok(!copier.copies_functions() || !copier.target.has_functions()?)
+}
+
+/// Whether the data moves from Dynamis to another kind of server.
+fn is_way_back(sources: &[Endpoint], targets: &[Endpoint]) -> Result<bool, String> {
+    let info = |server: &Endpoint| source::open(server, None).map(|(_, info)| info);
+    if !sources.iter().find_map(|server| info(server).ok()).is_some_and(|info| info.contains_key("dynamis_version")) {
+        return Ok(false);
+    }
+    // If no target responds, connecting to it reports the reason.
+    if targets.iter().find_map(|server| info(server).ok()).is_none_or(|info| info.contains_key("dynamis_version")) {
+        return Ok(false);
+    }
+    let is_view =
+        |server: &&Endpoint| info(server).is_ok_and(|info| info.get("cluster_enabled").is_some_and(|flag| flag == "1"));
+    match sources.iter().find(is_view) {
+        Some(view) => Err(format!(
+            "{view} is a cluster view, which lists only some keys. Nothing was changed; name the node's port"
+        )),
+        None => Ok(true),
+    }
 }
 
 /// Runs the subcommand.
@@ -112,11 +137,19 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let prompt = if follows { Prompt::listen().map_err(|error| error.to_string())? } else { Arc::default() };
     let shared =
         Shared { changes: Arc::default(), history: Arc::default(), selection, timeout: arguments::timeout(options) };
-    let sources = arguments::source_endpoints(options)?;
-    require_one_data_set(&sources)?;
+    let (sources, targets) = (arguments::source_endpoints(options)?, arguments::endpoints(options, "to")?);
+    let is_way_back = is_way_back(&sources, &targets)?;
+    let source: Box<dyn SourceEnd> = match is_way_back {
+        true => Box::new(FromDynamis::connect(sources, shared.clone())?),
+        false => Box::new(FromRedis::connect(sources, shared.clone())?),
+    };
+    let target: Box<dyn TargetEnd> = match is_way_back {
+        true => Box::new(ToRedis::connect(targets, shared.timeout, arguments::pace(options))?),
+        false => Box::new(ToDynamis(arguments::cluster(options, "to")?)),
+    };
     let mut copier = Copier {
-        source: Source::connect(sources, shared.timeout, Some(shared.history.clone()))?,
-        target: arguments::cluster(options, "to")?,
+        source,
+        target,
         selection: shared.selection.clone(),
         skipped_kinds: Skipped::of(options),
         aside: Keys::new(),
@@ -124,6 +157,8 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         written: 0,
         deleted: 0,
         skipped: Default::default(),
+        refused: Default::default(),
+        with_siblings: Default::default(),
     };
     // An earlier run may have left writes in doubt.
     copier.target.require_stable()?;
@@ -138,7 +173,6 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let mut migration = Migration {
         copier,
         shared,
-        listeners: HashMap::new(),
         phase: Phase::Connecting,
         is_fresh,
         large: (VecDeque::new(), started),
@@ -152,17 +186,27 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         failed_passes: 0,
         repaired: 0,
     };
-    if follows { migration.follow() } else { migration.copy_once() }.map_err(|error| {
+    let result = match follows {
+        true => migration.follow(),
+        false if is_way_back => migration.copy_once().and_then(|()| migration.verify_once()),
+        false => migration.copy_once(),
+    };
+    result.map_err(|error| {
         format!("{error}\nThe source is unchanged, and the target is incomplete. To continue, run the command again with --mirror.")
     })?;
-    let Migration { copier: Copier { written, deleted, skipped, .. }, passes, repaired, .. } = migration;
-    let (skipped, seconds) = (skipped.len(), seconds(started));
+    let Migration { copier: Copier { written, deleted, skipped, with_siblings, .. }, passes, repaired, .. } = migration;
+    let (skipped, siblings, seconds) = (skipped.len(), with_siblings.len(), seconds(started));
+    let mut text = format!(
+        "The migration is complete after {seconds} s, with {written} writes, {deleted} deletions and {skipped} skipped keys."
+    );
+    if siblings > 0 {
+        text += &format!(" {siblings} keys have siblings, of which the target has only the values that readers see.");
+    }
     Ok(Summary {
-        text: format!(
-            "The migration is complete after {seconds} s, with {written} writes, {deleted} deletions and {skipped} skipped keys."
-        ),
+        text,
         fields: json!({
             "written": written, "deleted": deleted, "skipped": skipped, "passes": passes, "repaired": repaired, "seconds": seconds,
+            "keys_with_siblings": siblings,
         }),
         status: 0,
     })
@@ -170,17 +214,38 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
 
 impl Migration<'_> {
     fn copy_once(&mut self) -> Result<(), String> {
+        self.copier.source.require_stable()?;
         let mut pass = self.new_pass()?;
         while self.copy_page(&mut pass)?.is_some() {
             self.resolve_doubts()?;
             self.status.show(|| format!("copying: {} keys checked", self.listed));
         }
+        self.copier.require_none_refused()?;
         self.copier.copy_functions(true)?;
         let mut patience = RetryBudget::new(self.shared.timeout);
         while !self.settle()? {
             patience.wait("the nodes keep failing to confirm some writes; check their logs")?;
         }
         self.copier.source.require_no_split()
+    }
+
+    /// Compares all keys, and fails at the first difference.
+    fn verify_once(&mut self) -> Result<(), String> {
+        let mut pass = self.new_pass()?;
+        while let Some((_, differing)) = self.copy_page(&mut pass)? {
+            if let Some(key) = differing.first() {
+                return Err(format!(
+                    "the key {} changed during the copy; stop all writers, or use --follow",
+                    shown(key)
+                ));
+            }
+            self.status.show(|| format!("verifying: {} keys checked", self.listed));
+        }
+        self.copier.target.require_stable()?;
+        if self.copier.target.may_have_lost_writes()? {
+            return Err("the target has restarted, failed over or moved slots during the copy".to_owned());
+        }
+        self.copier.require_none_refused()
     }
 
     fn follow(&mut self) -> Result<(), String> {
@@ -190,7 +255,7 @@ impl Migration<'_> {
             if is_ending && !std::mem::replace(&mut is_announced, true) {
                 notice("cutting over as soon as all keys are verified and the source is quiet");
             }
-            self.watch_primaries()?;
+            self.watch()?;
             self.copy_dirty()?;
             self.resolve_doubts()?;
             if (is_ending && self.is_quiet()) || Instant::now() >= self.large.1 {
@@ -199,8 +264,11 @@ impl Migration<'_> {
             // A pass gets at least a third of the time, so that it finishes under any load.
             let deadline = Instant::now() + started.elapsed() / 2;
             while self.advance()? && Instant::now() < deadline {}
+            if matches!(self.phase, Phase::Verifying(..) | Phase::Ready) {
+                self.copier.require_none_refused()?;
+            }
             if is_ending && self.is_quiet() && self.is_complete() && self.cut_over()? {
-                return Ok(());
+                return self.copier.require_none_refused();
             }
             self.show();
             if matches!(self.phase, Phase::Connecting | Phase::Ready) {
@@ -209,23 +277,13 @@ impl Migration<'_> {
         }
     }
 
-    /// Keeps one listener on each primary, and acts on what they have reported.
-    fn watch_primaries(&mut self) -> Result<(), String> {
-        let (primaries, mut has_changed) = (self.copier.source.primaries()?, false);
-        for (_, offsets) in self.listeners.extract_if(|address, _| !primaries.contains(address)) {
-            offsets.is_cancelled.store(true, SeqCst);
-            has_changed = true;
-        }
-        for address in primaries {
-            let start = |address: &String| listener::start(self.shared.clone(), self.copier.source.endpoint(address));
-            has_changed |= !self.listeners.contains_key(&address);
-            self.listeners.entry(address).or_insert_with_key(start);
-        }
+    /// Acts on what the two ends have reported.
+    fn watch(&mut self) -> Result<(), String> {
+        self.copier.source.watch()?;
+        self.watch_target()?;
         let mut changes = self.shared.changes.lock();
         changes.failure.take().map_or(Ok(()), Err)?;
-        if (has_changed || changes.needs_pass)
-            && !matches!(std::mem::replace(&mut self.phase, Phase::Connecting), Phase::Connecting)
-        {
+        if changes.needs_pass && !matches!(std::mem::replace(&mut self.phase, Phase::Connecting), Phase::Connecting) {
             notice("changes may have been missed, so all keys are compared again");
         }
         let has_new_functions = std::mem::take(&mut changes.has_new_functions);
@@ -233,8 +291,11 @@ impl Migration<'_> {
         if has_new_functions { self.copier.copy_functions(false) } else { Ok(()) }
     }
 
-    fn is_connected(&self) -> bool {
-        self.listeners.values().all(|offsets| offsets.is_connected.load(SeqCst))
+    fn watch_target(&mut self) -> Result<(), String> {
+        if self.copier.target.may_have_lost_writes()? {
+            self.shared.changes.lock().needs_pass = true;
+        }
+        Ok(())
     }
 
     fn is_quiet(&self) -> bool {
@@ -251,7 +312,6 @@ impl Migration<'_> {
 
     /// Copies all dirty keys, except that the large ones are queued.
     fn copy_dirty(&mut self) -> Result<(), String> {
-        let received: Vec<u64> = self.listeners.values().map(|offsets| offsets.received.load(SeqCst)).collect();
         let (dirty, since) = self.shared.changes.lock().take();
         self.round = (count(&dirty), since);
         for (database, keys) in dirty {
@@ -262,17 +322,23 @@ impl Migration<'_> {
                         self.large.0.push_back((database, key, since.unwrap_or_else(Instant::now)));
                     }
                 }
-                Source::batches(&sized).try_for_each(|(keys, _)| self.copier.copy(database, &keys, false).map(drop))?;
-                self.round.0 -= keys.len();
+                Source::batches(&sized).try_for_each(|(keys, _)| self.copy_changed(database, &keys, false))?;
                 self.show();
+                self.round.0 -= keys.len();
             }
         }
         self.round.1 = None;
         if self.is_complete() {
-            self.listeners
-                .values()
-                .zip(received)
-                .for_each(|(offsets, received)| offsets.copied.store(received, SeqCst));
+            self.copier.source.acknowledge();
+        }
+        Ok(())
+    }
+
+    /// Copies keys that the source has reported.
+    fn copy_changed(&mut self, database: u64, keys: &[Bytes], compares: bool) -> Result<(), String> {
+        let looks_for_writes = !self.copier.source.identifies_writes();
+        if !self.copier.copy(database, keys, compares || looks_for_writes)?.is_empty() && looks_for_writes {
+            self.shared.changes.lock().written_at = Some(Instant::now());
         }
         Ok(())
     }
@@ -283,7 +349,7 @@ impl Migration<'_> {
 
     fn copy_large(&mut self) -> Result<(), String> {
         let (Some((database, key, _)), started) = (self.large.0.pop_front(), Instant::now()) else { return Ok(()) };
-        self.copier.copy(database, &[key], true)?;
+        self.copy_changed(database, &[key], true)?;
         self.large_cost = started.elapsed();
         self.large.1 = Instant::now() + self.large_cost * LARGE_PAUSE_FACTOR;
         Ok(())
@@ -294,8 +360,7 @@ impl Migration<'_> {
         if count(&self.copier.aside) >= ASIDE_KEYS_MAX {
             self.settle()?;
         } else if !self.copier.aside.is_empty() && self.stable_tried_at.elapsed() >= SHORT_WAIT {
-            self.copier.target.poll()?;
-            if self.copier.target.members_down() == 0 && self.copier.target.wait_until_stable(SHORT_WAIT)?.is_ok() {
+            if self.copier.target.is_stable()? {
                 self.copy_aside()?;
             }
             self.stable_tried_at = Instant::now();
@@ -303,7 +368,7 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Waits for `DYN.STABLE`. Returns true if no key was set aside, and otherwise copies those keys.
+    /// Waits until the target is stable. Returns true if no key was set aside, and otherwise copies those keys.
     fn settle(&mut self) -> Result<bool, String> {
         self.copier.target.require_stable()?;
         let is_settled = self.copier.aside.is_empty();
@@ -318,14 +383,14 @@ impl Migration<'_> {
     fn new_pass(&mut self) -> Result<Pass, String> {
         (self.is_fresh, self.passes, self.listed) = (self.is_fresh && self.passes == 0, self.passes + 1, 0);
         self.copier.copy_functions(false)?;
-        Pass::new(&mut self.copier.source, &mut self.copier.target, &self.copier.selection)
+        Pass::new(self.copier.source.side(), self.copier.target.side(), &self.copier.selection)
     }
 
     /// Copies the differing keys of the next page, and returns them with their database. Returns `None` at the end.
     fn copy_page(&mut self, pass: &mut Pass) -> Result<Option<(u64, Vec<Bytes>)>, String> {
         let Copier { source, target, selection, .. } = &mut self.copier;
         let Some(Page { databases: (database, _), is_of_target, mut keys }) =
-            pass.next_page(source, target, selection)?
+            pass.next_page(source.side(), target.side(), selection)?
         else {
             return Ok(None);
         };
@@ -343,7 +408,7 @@ impl Migration<'_> {
     /// Takes one step of the current phase. Returns whether a pass is in progress.
     fn advance(&mut self) -> Result<bool, String> {
         self.phase = match std::mem::replace(&mut self.phase, Phase::Connecting) {
-            Phase::Connecting if self.is_connected() => {
+            Phase::Connecting if self.copier.source.is_connected() => {
                 self.shared.changes.lock().needs_pass = false;
                 Phase::Copying(self.new_pass()?)
             }
@@ -365,13 +430,12 @@ impl Migration<'_> {
 
     /// Returns the differing keys that no known change on the source explains.
     fn unexplained(&mut self, database: u64, mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, String> {
-        if keys.is_empty() || !self.catch_up()? {
+        keys.retain(|key| !self.is_waiting(database, key));
+        if keys.is_empty() || !self.copier.source.await_reports(database, &keys)? {
             return Ok(Vec::new());
         }
         let changes = self.shared.changes.lock();
-        keys.retain(|key| {
-            !changes.needs_pass && !contains(&changes.dirty, database, key) && !self.is_waiting(database, key)
-        });
+        keys.retain(|key| !changes.needs_pass && !contains(&changes.dirty, database, key));
         Ok(keys)
     }
 
@@ -394,28 +458,11 @@ impl Migration<'_> {
         Ok(Phase::Verifying(self.new_pass()?, 0, None))
     }
 
-    /// Waits until the listeners have received all of the source's changes so far. Returns false on a timeout or
-    /// disconnect.
-    fn catch_up(&mut self) -> Result<bool, String> {
-        let (primaries, deadline) =
-            (self.copier.source.ask_all(&["INFO", "replication"])?, Instant::now() + SHORT_WAIT);
-        for (address, info) in &primaries {
-            let offset = info.info_fields().get("master_repl_offset").and_then(|offset| offset.parse::<u64>().ok());
-            let (Some(offsets), Some(offset)) = (self.listeners.get(address), offset) else { return Ok(false) };
-            while offsets.received.load(SeqCst) < offset && offsets.is_connected.load(SeqCst) {
-                if Instant::now() >= deadline {
-                    return Ok(false);
-                }
-                std::thread::sleep(Duration::from_millis(1));
-            }
-        }
-        Ok(self.is_connected())
-    }
-
     /// Copies the last changes. Returns false if the source has turned out not to be quiet.
     fn cut_over(&mut self) -> Result<bool, String> {
         let written_at = self.shared.changes.lock().written_at;
-        if !self.catch_up()? {
+        self.copier.source.require_stable()?;
+        if !self.copier.source.catch_up()? {
             return Ok(false);
         }
         self.copy_dirty()?;
@@ -423,12 +470,19 @@ impl Migration<'_> {
         self.copier.copy_functions(true)?;
         let is_settled = self.settle()?;
         self.copier.source.require_no_split()?;
-        Ok(is_settled && self.catch_up()? && self.is_complete() && self.shared.changes.lock().written_at == written_at)
+        if !is_settled || !self.copier.source.catch_up()? {
+            return Ok(false);
+        }
+        if !self.copier.source.identifies_writes() {
+            self.copy_dirty()?;
+        }
+        self.watch_target()?;
+        Ok(self.is_complete() && self.shared.changes.lock().written_at == written_at)
     }
 
     fn show(&mut self) {
         let phase = match self.phase {
-            _ if !self.is_connected() => "connecting".to_owned(),
+            _ if !self.copier.source.is_connected() => "connecting".to_owned(),
             Phase::Copying(_) => format!("copying (pass {}, {} keys checked)", self.passes, self.listed),
             Phase::Verifying(..) => format!("verifying (pass {}, {} keys checked)", self.passes, self.listed),
             Phase::Ready if self.prompt.is_answered() => "cutting over".to_owned(),

@@ -1,5 +1,6 @@
 //! `--db` and `--match`: which keys are copied, and into which databases.
 
+use super::progress::notice;
 use crate::domain::key::DATABASES;
 use crate::util::glob;
 use std::collections::BTreeMap;
@@ -51,6 +52,17 @@ impl Selection {
     /// Whether keys are copied into this database.
     pub fn has_target(&self, database: u64) -> bool {
         self.databases.is_empty() || self.databases.values().any(|to| u64::from(*to) == database)
+    }
+
+    /// Warns if the options have selected no key of `source`, which usually means that they have a typo.
+    pub fn warn_if_none(&self, selected: u64, source: &str) {
+        if selected > 0 || self.is_everything() {
+            return;
+        }
+        let pattern = self.pattern.iter().map(|pattern| format!(" --match '{}'", pattern.escape_ascii()));
+        let options: String =
+            self.named_databases().map(|database| format!(" --db {database}")).chain(pattern).collect();
+        notice(&format!("warning: no key in {source} matches{options}; check the spelling and the quoting"));
     }
 
     pub fn matches(&self, key: &[u8]) -> bool {

@@ -5,7 +5,9 @@ use super::connection::Shapes;
 use super::dump::Dumped;
 use super::progress::shown;
 use crate::command::rdb::file_reader::{Unsupported, read_record};
+use crate::command::rdb::libraries;
 use crate::command::rdb::record::Record;
+use crate::command::script::catalog;
 use crate::domain::collection::Held;
 use crate::domain::key::DATABASES;
 use bytes::Bytes;
@@ -81,14 +83,10 @@ pub fn pipelines(keys: &[Bytes]) -> impl Iterator<Item = &[Bytes]> {
 }
 
 impl Cluster {
-    /// Whether at least one of the keys exists.
-    pub fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String> {
-        for keys in pipelines(keys) {
-            if self.call(index(database)?, &[&[Bytes::from("EXISTS")], keys].concat())?.integer() > 0 {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    /// The sources of the function libraries.
+    pub fn functions(&mut self) -> Result<BTreeSet<Bytes>, String> {
+        let payload = self.call(0, &["FUNCTION", "DUMP"])?.bulk();
+        Ok(libraries::open(&payload, catalog::BYTES_MAX)?.into_iter().collect())
     }
 
     /// Passes the value of each key to `visit` as it arrives, so that only one is in memory.

@@ -1,7 +1,7 @@
 //! Reads any server that speaks the Redis protocol: Redis or Valkey with its replicas, a Redis Cluster, or Dynamis.
 //!
 //! # Contract
-//! - It never writes.
+//! - Only [`writing`] changes anything there.
 //! - A failed read is retried or is an error. It never counts as an absent key.
 //! - With a [`History`], it reads only from primaries that continue that history, and checks this on every connection.
 
@@ -9,6 +9,7 @@ mod documents;
 pub mod history;
 pub mod identity;
 mod topology;
+pub mod writing;
 
 use super::cluster::RetryBudget;
 use super::connection::{Connection, Endpoint, Shapes, encode, is_permanent};
@@ -48,7 +49,7 @@ const LIBRARY_BYTES_MAX: usize = 256 << 20;
 pub type Libraries = BTreeMap<Bytes, BTreeSet<Bytes>>;
 
 /// Returns the name in a library's first line, which looks like `#!lua name=mylib`.
-fn library_name(code: &Bytes) -> Bytes {
+pub fn library_name(code: &Bytes) -> Bytes {
     let line = code.slice_ref(code.split(|byte| *byte == b'\n').next().unwrap_or_default());
     let name = |word: Bytes| word.get(..5)?.eq_ignore_ascii_case(b"name=").then(|| word.slice(5..));
     inline::split(&line).into_iter().flatten().find_map(name).unwrap_or(line)
@@ -79,7 +80,7 @@ pub fn open(
         Some(_) if info.get("loading").is_some_and(|flag| flag == "1") => {
             Err(io::Error::other("it is loading its data"))
         }
-        Some(_) if is_replica(&info) => Err(io::Error::other("it is a replica; name its primary with --from too")),
+        Some(_) if is_replica(&info) => Err(io::Error::other("it is a replica; name its primary too")),
         Some(history) if !history.lock().admit(&endpoint.address, &info) => Err(io::Error::new(
             ErrorKind::InvalidData,
             "it has restarted without its replication history, so it may have lost data. Check it, and if its data is right, \
@@ -98,6 +99,8 @@ struct Server {
     database: u64,
     is_cluster: bool,
     has_expiry_time: bool,
+    /// Whether the connection has been prepared for writes.
+    is_writer: bool,
 }
 
 /// The connections to a source.
@@ -110,8 +113,12 @@ pub struct Source {
     /// The server that last reported the topology, and when. A time of `None` marks the topology as outdated.
     reported: (String, Option<Instant>),
     run_ids: BTreeMap<String, String>,
+    /// The client ID of the connection that has last written to each server.
+    writers: BTreeMap<String, i64>,
     /// Grows whenever the primaries change or one restarts, which invalidates scan cursors.
     epoch: u64,
+    /// How often the topology has changed.
+    reshardings: u64,
 }
 
 impl Source {
@@ -121,9 +128,10 @@ impl Source {
         timeout: Duration,
         history: Option<Arc<Mutex<History>>>,
     ) -> Result<Source, String> {
-        let (servers, topology, run_ids) = Default::default();
+        let (servers, topology, run_ids, writers) = Default::default();
         let reported = (seeds[0].address.clone(), None);
-        let mut source = Source { seeds, timeout, history, servers, topology, reported, run_ids, epoch: 0 };
+        let mut source =
+            Source { seeds, timeout, history, servers, topology, reported, run_ids, writers, epoch: 0, reshardings: 0 };
         source.discover().map_err(|error| match error.to_string() {
             error if error.contains("NOAUTH") => format!("cannot use {error} See --help for the password options."),
             error => format!("cannot use {error}"),
@@ -151,9 +159,16 @@ impl Source {
         let field = |name: &str| info.get(name).cloned().unwrap_or_default();
         if self.run_ids.insert(address.to_owned(), field("run_id")).is_some_and(|old| old != field("run_id")) {
             self.epoch += 1;
+            self.writers.remove(address);
         }
         let major: u32 = field("redis_version").split('.').next().and_then(|major| major.parse().ok()).unwrap_or(0);
-        Ok(Server { connection, database: 0, is_cluster: field("cluster_enabled") == "1", has_expiry_time: major >= 7 })
+        Ok(Server {
+            connection,
+            database: 0,
+            is_cluster: field("cluster_enabled") == "1",
+            has_expiry_time: major >= 7,
+            is_writer: false,
+        })
     }
 
     /// Asks each server in turn for the topology, starting with the one that last reported it.
@@ -166,6 +181,7 @@ impl Source {
             match self.ask_for_topology(&address) {
                 Ok(topology) => {
                     self.epoch += u64::from(topology.primaries != self.topology.primaries);
+                    self.reshardings += u64::from(topology != self.topology);
                     self.servers.retain(|other, _| *other == address || topology.primaries.contains(other));
                     (self.topology, self.reported) = (topology, (address, Some(Instant::now())));
                     return Ok(());
@@ -193,7 +209,7 @@ impl Source {
                 if needs_primary
                     && is_replica(&accepted(server.connection.call(&["INFO", "replication"])?)?.info_fields()) =>
             {
-                Err(io::Error::other("it has become a replica; name its primary with --from too"))
+                Err(io::Error::other("it has become a replica; name its primary too"))
             }
             false => Ok(Topology::single(address)),
         });
@@ -213,8 +229,8 @@ impl Source {
             let is_current = self.reported.1.is_some_and(|at| at.elapsed() < TOPOLOGY_AGE_MAX);
             match if is_current { Ok(()) } else { self.discover() }.and_then(|()| attempt(self)) {
                 Ok(value) => return Ok(value),
-                Err(error) if is_permanent(&error) => return Err(format!("cannot read from {error}")),
-                Err(error) => patience.wait(&format!("cannot read from {error}"))?,
+                Err(error) if is_permanent(&error) => return Err(format!("cannot use {error}")),
+                Err(error) => patience.wait(&format!("cannot use {error}"))?,
             }
             self.reported.1 = None;
         }
@@ -226,7 +242,7 @@ impl Source {
     }
 
     /// The reply of each primary to a request. It is an error reply if the primary lacks the command.
-    pub fn ask_all(&mut self, request: &[&str]) -> Result<Vec<(String, Reply)>, String> {
+    pub fn ask_all(&mut self, request: &[impl AsRef<[u8]>]) -> Result<Vec<(String, Reply)>, String> {
         self.retry(|source| {
             let ask = |server: &mut Server| match server.connection.call(request)? {
                 Reply::Error(line) if !line.starts_with("ERR unknown") => Err(refusal(line)),
@@ -254,12 +270,23 @@ impl Source {
     fn exchange(&mut self, database: u64, keys: &[Bytes], commands: Commands) -> Result<Vec<Vec<Reply>>, String> {
         let mut all = Vec::with_capacity(keys.len());
         for keys in pipelines(keys) {
-            all.extend(self.retry(|source| source.route(database, keys, commands))?);
+            let send = |source: &mut Source, address: &str, positions: &[usize], asks| {
+                source.with(address, |server| {
+                    server.pipeline(database, positions.iter().map(|at| &keys[*at]), commands, asks)
+                })
+            };
+            all.extend(self.retry(|source| source.route(keys, send))?);
         }
         Ok(all)
     }
 
-    fn route(&mut self, database: u64, keys: &[Bytes], commands: Commands) -> io::Result<Vec<Vec<Reply>>> {
+    /// Calls `send` with each server's address, the positions of its keys and whether they need `ASKING`, and follows
+    /// the redirections in the replies.
+    fn route(
+        &mut self,
+        keys: &[Bytes],
+        send: impl Fn(&mut Source, &str, &[usize], bool) -> io::Result<Vec<Vec<Reply>>>,
+    ) -> io::Result<Vec<Vec<Reply>>> {
         // Group the keys' positions by server and by whether they need `ASKING`.
         let (mut all, mut routes) = (vec![Vec::new(); keys.len()], BTreeMap::<(String, bool), Vec<usize>>::new());
         for (at, key) in keys.iter().enumerate() {
@@ -267,8 +294,7 @@ impl Source {
         }
         for _ in 0..=REDIRECTIONS_MAX {
             for ((address, asks), positions) in std::mem::take(&mut routes) {
-                let own = positions.iter().map(|at| &keys[*at]);
-                let answered = self.with(&address, |server| server.pipeline(database, own, commands, asks))?;
+                let answered = send(self, &address, &positions, asks)?;
                 for (at, replies) in positions.into_iter().zip(answered) {
                     match replies.iter().find_map(redirection) {
                         Some((to, asks)) => {

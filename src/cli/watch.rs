@@ -1,13 +1,16 @@
 //! `--watch host:port`: follows a ring change until the ring is stable, with a progress bar for each node that is
-//! copying.
+//! copying. `--watch URL` does the same, and takes the subcommands' options for users, passwords and TLS.
 //!
 //! It is an ordinary client that sends `DYN.RING CHANGE` twice a second. If the output is not a terminal, it prints a
 //! line whenever something has changed.
 
+use super::arguments::endpoints;
 use super::connection::{Connection, Endpoint, Shapes, is_permanent};
 use crate::resp::reply::Reply;
+use clap::ArgMatches;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal, stdout};
 use std::time::Duration;
 
@@ -47,11 +50,31 @@ struct Member {
 pub fn run(address: &str, password: &str) -> io::Result<()> {
     let password = Some(password.to_owned()).filter(|password| !password.is_empty());
     let endpoint = Endpoint { address: address.to_owned(), password, ..Endpoint::default() };
+    follow(&endpoint).map_err(|error| match error.kind() {
+        ErrorKind::PermissionDenied | ErrorKind::ConnectionRefused => error,
+        kind => io::Error::new(kind, format!("{error}; for a TLS port, use --watch rediss://HOST:PORT --cacert FILE")),
+    })
+}
+
+/// Whether a command line gives `--watch` a URL.
+pub(super) fn has_url(arguments: &[OsString]) -> bool {
+    let separate = arguments.windows(2).filter(|pair| pair[0] == "--watch").filter_map(|pair| pair[1].to_str());
+    let attached = arguments.iter().filter_map(|argument| argument.to_str()?.strip_prefix("--watch="));
+    separate.chain(attached).any(|value| value.contains("://"))
+}
+
+/// Runs `--watch URL`.
+pub(super) fn run_with_url(options: &ArgMatches) -> Result<(), String> {
+    let node = endpoints(options, "watch")?.pop().expect("clap requires it");
+    follow(&node).map_err(|error| format!("cannot watch {node}: {error}"))
+}
+
+fn follow(endpoint: &Endpoint) -> io::Result<()> {
     let mut shown = Shown::new();
     let (mut failures, mut stable) = (0, 0);
     let mut connection = None;
     loop {
-        match ask(&mut connection, &endpoint) {
+        match ask(&mut connection, endpoint) {
             Ok(change) => {
                 failures = 0;
                 shown.update(&change);

@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! - Rules, replies and errors match Redis 7.0. `OK` after a change means that every reachable node has saved and
-//!   applied it. An error that begins with `NOQUORUM` means that the change applies on this node and will reach the
-//!   others. Any other error means that nothing changed.
+//!   applied it, and that no concurrent or stale change will undo it. An error that begins with `NOQUORUM` means that
+//!   the change applies on this node and will reach the others, but may lose to another change of the same user. Any
+//!   other error means that nothing changed.
 //! - Replies, log lines and errors never contain a password, only its SHA-256 hash.
 
 pub mod categories;
@@ -24,11 +25,13 @@ use super::step::Step;
 use super::table::{Found, find, table};
 use super::{CommandContext, Server, done, failure, help_lines, text};
 use crate::dynamo::gossip::registers::Registers;
+use crate::dynamo::gossip::registers::turn::Edits;
 use crate::resp::reply::Reply;
 use crate::runtime::env::{random_bytes, spawn_blocking};
 use crate::session::user::{DEFAULT_USER, Rules, Selector, User};
 use bytes::Bytes;
 use check::Denied;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -60,21 +63,15 @@ pub fn follow(server: &Arc<Server>) {
     }));
 }
 
-/// Changes the registers on all nodes, and returns `reply` on success. If `change` fails, its edits are rolled back.
+/// Gives users the rules that `change` computes, on all nodes, and returns `reply` on success.
 async fn change_on_all_nodes(
     server: Arc<Server>,
     reply: impl FnOnce() -> Reply,
-    change: impl FnOnce(&mut Registers) -> Result<(), String>,
+    mut change: impl FnMut(&Registers) -> Result<Edits, String>,
 ) -> Reply {
     let mut refusal = None;
-    let changed = server.coordinator.registers.change(|registers| {
-        let before = registers.clone();
-        if let Err(why) = change(registers) {
-            refusal = Some(why);
-            *registers = before;
-        }
-    });
-    let changed = changed.await;
+    let edit = |registers: &Registers| change(registers).map_err(|why| refusal = Some(why)).unwrap_or_default();
+    let changed = server.coordinator.registers.edit(PREFIX, server.coordinator.now_ms(), edit).await;
     match (refusal, changed) {
         (Some(why), _) => Reply::Error(format!("ERR {}", why.replace(char::is_control, " "))),
         (None, Ok(())) => reply(),
@@ -101,40 +98,31 @@ pub fn setuser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// Changes a user's rules on all nodes.
 pub async fn set(server: Arc<Server>, name: &str, arguments: &[Bytes]) -> Reply {
-    let (config, now_ms) = (server.config.load_full(), server.coordinator.now_ms());
-    let by = server.coordinator.view().own().tag;
-    let change = |registers: &mut Registers| {
+    let config = server.config.load_full();
+    let change = |registers: &Registers| {
         let manner = users::manner(&config);
         let before = users::rules_of(registers, &config, name).unwrap_or_else(|| manner.user());
         let after = rules::describe(&rules::change(&before, arguments, manner)?);
-        let register = format!("{PREFIX}{name}");
-        if registers.get(&register) != Some(&*after) {
-            registers.set(&register, Some(after), now_ms, by);
-        }
-        Ok(())
+        Ok(vec![(name.to_owned(), Some(after))])
     };
     change_on_all_nodes(server.clone(), || Reply::Ok, change).await
 }
 
 /// `ACL DELUSER name …`
 pub fn deluser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let names: Vec<String> = arguments[2..].iter().map(|name| text(name).into_owned()).collect();
-    if names.iter().any(|name| name == DEFAULT_USER) {
+    let names: BTreeSet<String> = arguments[2..].iter().map(|name| text(name).into_owned()).collect();
+    if names.contains(DEFAULT_USER) {
         return done(Reply::error("ERR The 'default' user cannot be removed"));
     }
     let (server, spared) = (context.server.clone(), context.session.client.share().spare());
     Step::Wait(Box::pin(async move {
         let _spared = spared;
-        let (now_ms, by) = (server.coordinator.now_ms(), server.coordinator.view().own().tag);
         let deleted = AtomicI64::new(0);
-        let delete = |registers: &mut Registers| {
-            for register in names.iter().map(|name| format!("{PREFIX}{name}")) {
-                if registers.get(&register).is_some() {
-                    registers.set(&register, None, now_ms, by);
-                    deleted.fetch_add(1, Ordering::Relaxed);
-                }
-            }
-            Ok(())
+        let delete = |registers: &Registers| {
+            let existing = registers.with_prefix(PREFIX).filter(|(name, _)| names.contains(*name));
+            deleted.store(existing.count() as i64, Ordering::Relaxed);
+            let known = names.iter().filter(|name| registers.is_known(&format!("{PREFIX}{name}")));
+            Ok(known.map(|name| (name.clone(), None)).collect())
         };
         change_on_all_nodes(server.clone(), || Reply::Integer(deleted.load(Ordering::Relaxed)), delete).await
     }))
@@ -329,19 +317,10 @@ pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             Ok(Err(why)) => return Reply::Error(format!("ERR {}", why.replace(char::is_control, " "))),
             Err(_) => return Reply::error("ERR the node is stopping; nothing was changed"),
         };
-        let (now_ms, by) = (server.coordinator.now_ms(), server.coordinator.view().own().tag);
-        let replace = |registers: &mut Registers| {
-            let known: Vec<String> = registers.with_prefix(PREFIX).map(|(name, _)| name.to_owned()).collect();
-            for name in known.iter().filter(|name| !wanted.iter().any(|(wanted, _)| wanted == *name)) {
-                registers.set(&format!("{PREFIX}{name}"), None, now_ms, by);
-            }
-            for (name, rules) in &wanted {
-                let (register, rules) = (format!("{PREFIX}{name}"), rules::describe(rules));
-                if registers.get(&register) != Some(&*rules) {
-                    registers.set(&register, Some(rules), now_ms, by);
-                }
-            }
-            Ok(())
+        let replace = |registers: &Registers| {
+            let known = registers.with_prefix(PREFIX).map(|(name, _)| (name.to_owned(), None));
+            let removed = known.filter(|(name, _)| wanted.iter().all(|(kept, _)| kept != name));
+            Ok(removed.chain(wanted.iter().map(|(name, rules)| (name.clone(), Some(rules::describe(rules))))).collect())
         };
         let reply = change_on_all_nodes(server.clone(), || Reply::Ok, replace).await;
         if reply == Reply::Ok {

@@ -13,3 +13,4 @@ pub mod lolwut;
 pub mod debug;
 pub mod flush;
 pub mod swapdb;
+pub mod upgrade;

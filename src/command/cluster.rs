@@ -4,6 +4,7 @@
 //! - `SLOTS`, `SHARDS` and `NODES` are rendered from the cluster map ([`cluster_map`]), which is the same in the
 //!   standalone view and the cluster view. Every node is the master of the slots for which it is the first choice.
 //!   Tools that compare the replies of different nodes find them equal.
+//! - With `slot-map-on-port no`, the standalone view refuses those three as a standalone Redis does.
 //! - `cluster_state` is `fail` while this node is [cut off](crate::membership::contact). It still attempts every request.
 //!
 //! Slot assignment depends only on the cluster's membership. [`super::dynamis::ring`] has the commands that change it.
@@ -22,6 +23,7 @@ use crate::membership::view::Node;
 use crate::replica::Replica;
 use crate::resp::reply::Reply;
 use crate::runtime::env::spawn_blocking;
+use crate::session::PortKind;
 use bytes::Bytes;
 use cluster_map::ClusterMap;
 use std::net::SocketAddr;
@@ -35,11 +37,12 @@ pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Verbatim(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{failed}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n\
-         cluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\ncluster_stats_messages_sent:0\r\n\
+         cluster_current_epoch:{}\r\ncluster_my_epoch:{}\r\ncluster_stats_messages_sent:0\r\n\
          cluster_stats_messages_received:0\r\ntotal_cluster_links_buffer_limit_exceeded:0\r\n",
         view.nodes.len(),
         cluster_map.masters(),
-        epoch = view.epoch,
+        view.epoch,
+        cluster_map.own_epoch(),
     )))
 }
 
@@ -61,27 +64,26 @@ pub fn keyslot(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `CLUSTER NODES`
 pub fn nodes(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Verbatim(
-        context.server.cluster_map().nodes(own_host(context).as_deref(), context.session.cluster_session.is_tls),
-    ))
+    slot_map(context, |map, own_host, is_tls| Reply::Verbatim(map.nodes(own_host, is_tls)))
 }
 
 /// `CLUSTER SLOTS`
 pub fn slots(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Encoded(context.server.cluster_map().slots(
-        context.session.protocol,
-        own_host(context).as_deref(),
-        context.session.cluster_session.is_tls,
-    )))
+    slot_map(context, |map, own_host, is_tls| Reply::Encoded(map.slots(context.session.protocol, own_host, is_tls)))
 }
 
 /// `CLUSTER SHARDS`
 pub fn shards(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Encoded(context.server.cluster_map().shards(
-        context.session.protocol,
-        own_host(context).as_deref(),
-        context.session.cluster_session.is_tls,
-    )))
+    slot_map(context, |map, own_host, is_tls| Reply::Encoded(map.shards(context.session.protocol, own_host, is_tls)))
+}
+
+/// Replies with one form of the slot map, unless the client's port hides it.
+fn slot_map(context: &CommandContext, render: impl FnOnce(&ClusterMap, Option<&str>, bool) -> Reply) -> Step {
+    if context.session.port_kind == PortKind::Plain && !context.server.config.load().slot_map_on_port {
+        // Libraries recognize a standalone server by this text.
+        return done(Reply::error("ERR This instance has cluster support disabled"));
+    }
+    done(render(&context.server.cluster_map(), own_host(context).as_deref(), context.session.cluster_session.is_tls))
 }
 
 /// The address to report for this node if no setting names one. As in Redis, it is the one that the client connected
@@ -177,7 +179,7 @@ fn read_local(
     read_local: impl FnOnce(&Replica) -> Result<Reply, crate::storage::error::StorageError> + Send + 'static,
 ) -> Step {
     let (replica, run) = (context.server.coordinator.replica().clone(), key::Slots { first: slot, last: slot });
-    if let Some(slots) = replica.fenced_in(0, std::iter::once(run)) {
+    if let Some(slots) = replica.lost_slots_in(0, std::iter::once(run)) {
         return done(failure::reply_to_read(Failure::DataLost { slots }));
     }
     if replica.is_incomplete_in(1, &[run]) {

@@ -17,6 +17,7 @@
 //!   `DYN.EXPLAIN`.
 
 pub mod backup;
+pub mod changes;
 pub mod cluster;
 mod document;
 mod field;

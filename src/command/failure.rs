@@ -134,6 +134,7 @@ fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
         Failure::NoReplicas { .. } | Failure::ReadShort { .. } | Failure::DataLost { .. } => too_few,
         Failure::WriteUnsure { .. } | Failure::ForwardLost | Failure::NotHome | Failure::InPart(_) => too_few,
         Failure::Aborted | Failure::InDoubt | Failure::Interrupted(_) | Failure::ValueUnknown => too_few,
+        Failure::ClocksDisagree => too_few,
         Failure::TransactionTooLarge | Failure::OutdatedNode(_) | Failure::ScriptStopped => "ERR",
         Failure::ClockSpent | Failure::Storage(_) => "MISCONF",
         Failure::SiblingsFull { .. } | Failure::ContextFull { .. } => "ERR",
@@ -178,6 +179,9 @@ fn known(failure: &Failure) -> String {
             format!("the key's context would exceed the limit of {limit} entries")
         }
         Failure::ContextFromFuture => "the context is more than a day ahead of this node's clock".to_owned(),
+        Failure::ClocksDisagree => {
+            "the nodes' clocks disagree, and too few nodes are up to settle when the key expires".to_owned()
+        }
         Failure::ClockSpent => "this node could not renew its clock lease".to_owned(),
         Failure::Damaged => "this node's record of the key is damaged and no other replica could repair it".to_owned(),
         Failure::Storage(reason) => {
@@ -225,6 +229,7 @@ fn advice(failure: &Failure) -> &'static str {
         }
         Failure::ContextFull { .. } => "write it with SET or DEL, without CONTEXT and ID",
         Failure::ContextFromFuture => "check the nodes' clocks, or read the key again for a new context",
+        Failure::ClocksDisagree => "correct the wrong clock (see clock_drift_node0 in INFO), or start the other nodes",
         Failure::ClockSpent => {
             "try again in a second; if that does not help, check this node's disk and the nodes' clocks"
         }
@@ -272,6 +277,7 @@ mod tests {
             Failure::SiblingsFull { limit: 100 },
             Failure::ContextFromFuture,
             Failure::ClockSpent,
+            Failure::ClocksDisagree,
             Failure::Damaged,
             Failure::Storage("disk full\r\nreally".to_owned()),
             Failure::Storage(StorageError::Stalled { waited_ms: 1000 }.to_string()),

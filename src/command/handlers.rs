@@ -3,7 +3,9 @@
 //! Contract: every runnable command appears here exactly once, under its full name (`client|id`). There are no other
 //! entries.
 
-use super::admin::{command_info, config, debug, flush, lolwut, module, replication, save, server, shutdown, swapdb};
+use super::admin::{
+    command_info, config, debug, flush, lolwut, module, replication, save, server, shutdown, swapdb, upgrade,
+};
 use super::generic::{dump, expiry, keys, object, rename, scan};
 use super::observe::{background, info, latency, memory, monitor, slowlog, status};
 use super::run::collection::{self, blocking_pops};
@@ -264,6 +266,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.restore", dynamis::restore::restore),
     ("dyn.restoring", dynamis::restore::restoring),
     ("dyn.snapshot", dynamis::snapshot::snapshot),
+    ("dyn.changes", dynamis::changes::changes),
     ("dyn.stable", dynamis::backup::stable),
     ("dyn.backedup", dynamis::backup::backed_up),
     ("dyn.restoredfrom", dynamis::backup::restored_from),
@@ -278,12 +281,14 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.split", dynamis::ring::split),
     ("dyn.cancel", dynamis::ring::cancel),
     ("dyn.acceptloss", dynamis::cluster::accept_loss),
+    ("dyn.confirmupgrade", upgrade::confirm_now),
     ("dyn.plan", dynamis::ring::plan),
     ("dyn.slowlog", status::slow_log),
     ("dyn.status", status::status),
     ("dyn.traffic", status::traffic),
     ("dyn.background", background::list),
     ("dyn.background|client", background::client),
+    ("dyn.background|compact", background::compact),
     ("dyn.background|help", background::help),
     ("dyn.background|pause", background::pause),
     ("dyn.background|rate", background::rate),

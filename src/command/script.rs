@@ -188,7 +188,12 @@ pub fn load(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     Step::Wait(Box::pin(async move {
         match compiled(&server, &source).await {
             Ok(script) => {
-                everywhere(&server, ScriptRequest::Load(source)).await;
+                // Some libraries load their scripts on every new connection. A node that has missed one fetches it.
+                let members = server.coordinator.view().membership_fingerprint;
+                if server.scripts.broadcast.get(&script.sha) != Some(members) {
+                    everywhere(&server, ScriptRequest::Load(source)).await;
+                    server.scripts.broadcast.insert(script.sha, members);
+                }
                 Reply::Bulk(Bytes::copy_from_slice(&script.sha))
             }
             Err(line) => Reply::Error(line),

@@ -26,7 +26,7 @@ pub enum Step {
     /// commands of the connection have their replies, and blocks the later ones. After a command's first step, it may
     /// only compute (as LCS does), and must not touch shared state.
     Wait(Waiting),
-    /// Like [`Step::Wait`], but later commands start as soon as this one has started. PUBLISH uses it to send messages
+    /// Like [`Step::Wait`], but later commands wait at most for its start. PUBLISH uses it to send messages
     /// in order without waiting for the number of receivers.
     Start(Box<dyn FnOnce() -> Waiting + Send>),
 }

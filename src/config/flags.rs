@@ -224,7 +224,8 @@ fn command() -> Command {
     ));
     let watch = Arg::new(WATCH).long(WATCH).value_name("host:port").help(
         "Instead of starting a node, connect to the node at this client address and show the progress of its \
-         cluster's ring change until the ring is stable; --requirepass gives that node's password",
+         cluster's ring change until the ring is stable; --requirepass gives that node's password. For TLS or \
+         another user, give a URL such as rediss://user@host:port, with the options of `call`, such as --cacert",
     );
     Command::new("dynamis-server")
         .version(version())
@@ -256,7 +257,7 @@ fn flag(setting: &'static Setting) -> Arg {
 /// The text of `--version`. The format version rises with each release that stores data that the previous release
 /// cannot read.
 fn version() -> &'static str {
-    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 6)")
+    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 7)")
 }
 
 #[cfg(test)]
@@ -341,6 +342,6 @@ mod tests {
         }
         assert!(!long.contains("--appendonly"));
         assert_eq!(read("--version"), Ok(Flags::Print(format!("dynamis-server {}\n", version()))));
-        assert!(version().ends_with(", format version 6)") && version().contains(env!("DYNAMIS_COMMIT")));
+        assert!(version().ends_with(", format version 7)") && version().contains(env!("DYNAMIS_COMMIT")));
     }
 }

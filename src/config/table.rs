@@ -465,6 +465,10 @@ settings! {
              master of; requests for other slots get MOVED; and only database 0 exists. CLUSTER SLOTS, SHARDS and \
              NODES announce this port on both ports, or announce port if this is 0. Firewalls must let cluster \
              clients reach it.";
+        slot_map_on_port("slot-map-on-port"): bool = "yes", "", Range::YesNo, mutable,
+            "Whether port, tls-port and unixsocket answer CLUSTER SLOTS, SHARDS and NODES. With no, they refuse them \
+             as a standalone Redis does, so that rueidis and StackExchange.Redis do not take them for a cluster. \
+             Cluster clients must then be given the addresses of the cluster view.";
         cluster_view_events("cluster-view-events"): ClusterViewEvents = "all", "", Range::OneOf(ClusterViewEvents::WORDS),
             mutable,
             "Which keyspace events the subscribers of this node's cluster view receive. all: those of the whole \
@@ -548,12 +552,17 @@ settings! {
             "How long a node may be down before the others forget it and restore its copies. 0 means never. They do \
              so only if no other node is down, it is not the last of its zone, no acknowledged write is lost, and N \
              nodes with enough disk space remain. A forgotten node returns as a new, empty node and copies its share \
-             again, so allow for your longest maintenance. Use the same value on all nodes.";
+             again, so allow for your longest maintenance. Use the same value on all nodes. If every database has \
+             strict quorums, two dead nodes that share no partition are forgotten too.";
         auto_forget_below_n("auto-forget-below-n"): bool = "no", "", Range::YesNo, mutable,
             "Whether auto-forget-after-ms may also leave N - 1 nodes, or remove the last node of a zone. This lets a \
              cluster of three nodes heal. It never lowers R, W or a majority, and does not apply to a cluster with \
              regions. The forgotten node can no longer restore a quorum if a second node fails. Use the same value on \
              all nodes.";
+        auto_confirm_upgrade("auto-confirm-upgrade"): bool = "yes", "", Range::YesNo, mutable,
+            "Whether an upgrade is confirmed as soon as every node runs the new release. Until it is confirmed, any \
+             node can return to the previous release. If one node has no, the whole cluster waits for \
+             DYN.CONFIRMUPGRADE, and does not use the features that need the new release's formats.";
         hint_ttl_ms("hint-ttl-ms"): u64 = "10800000", "ms", Range::Between(100, 2_592_000_000), mutable,
             "How long this node keeps a hint, the per-key record of a copy that it holds for a home node that is \
              down. The copy itself stays after its hint expires, but must be found by scanning all copies when the \

@@ -5,9 +5,11 @@
 use super::Coordinator;
 use crate::config::BestEffort;
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Operation;
 use crate::dynamo::transaction::homes::majority;
+use crate::membership::view::View;
 
 /// The name of the register that holds the setting of a stored database.
 pub fn register_name(database: u8) -> String {
@@ -32,6 +34,16 @@ impl Coordinator {
             BestEffort::Auto => usize::from(policy.r.min(policy.w)) < majority(policy.n.into()),
             setting => setting == BestEffort::Yes,
         }
+    }
+
+    /// Whether this node's copy, which may have lost writes or votes, has to be compared before a quorum read uses it.
+    #[inline]
+    pub(super) fn needs_comparison(&self, view: &View, key: &StorageKey, policy: Policy, writes: bool) -> bool {
+        self.participant.has_doubts()
+            && policy.n > 1
+            && policy.uses_majorities()
+            && self.participant.doubts(view, key, writes)
+            && !self.is_best_effort(key.database(), policy)
     }
 
     /// Whether a write is refused unless it reaches a majority of its home nodes.

@@ -6,6 +6,7 @@ use super::request::acks::AckLog;
 use super::request::shared_batch::Backoff;
 use super::snapshot::Snapshot;
 use super::transaction::open::Open;
+use crate::domain::causality::NodeId;
 use crate::dynamo::message::publish::{MessageId, Published, Sender};
 use crate::dynamo::message::transaction::RequestId;
 use crate::dynamo::message_order::Marks;
@@ -106,10 +107,10 @@ impl CallerState {
     }
 
     /// Waits until the messages of another node cannot overtake those that this node has sent for the connection.
-    pub async fn flush_messages(&self, pubsub: &PubSub) {
-        let marks = std::mem::take(&mut *self.marks.lock());
-        if !marks.is_empty() {
-            Box::pin(pubsub.delivered(&marks)).await;
+    pub async fn flush_messages(&self, pubsub: &Arc<PubSub>, node: NodeId) {
+        let awaited = pubsub.awaited_before(node, &mut self.marks.lock());
+        if !awaited.is_empty() {
+            Box::pin(pubsub.delivered(&awaited)).await;
         }
     }
 

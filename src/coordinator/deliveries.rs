@@ -1,77 +1,64 @@
-//! The journal of elements that a blocking pop has removed but not yet sent to its client.
+//! Puts back the elements that a blocking pop has removed but not sent to its client.
 //!
-//! A job must not be lost because its worker's node fails between the commit and the reply. The worker's node therefore
-//! logs the elements before the commit, and puts them back unless it has written them to the socket.
-//!
-//! If another node executes the pop, that node logs the elements. It keeps them until the client's node has logged them
-//! too. If the confirmation is late, it asks that node, which may also have got the reply from the
-//! [ledger](crate::dynamo::ledger). It asks at once, because a later failure of that node would leave only a guess.
+//! Several nodes *hold* the elements, but only one decides. The executor logs them before the commit, and sends them to
+//! the group's acceptors ahead of its proposal. An acceptor thus logs them before its vote, which makes them as durable
+//! as the pop, without an fsync or a round trip. The client's node *owns* the pop. It logs that the pop is *settled* once
+//! it has sent the elements, has put them back, or knows that none were taken. The holders then forget them, and one
+//! that misses that notice [inquires](crate::dynamo::message::pops).
 //!
 //! # Contract
-//! - Elements are put back if the client has gone, or if the node restarts. After a restart, a client may already have
-//!   received them, so they can be delivered twice.
+//! - Only the owner puts elements back, and never those of a settled pop. Holders wait for an owner or executor that is
+//!   down, until it is removed from the cluster.
+//! - An owner that crashes may not have logged its last replies, so their elements can be delivered twice.
 //! - A pop whose commit is in doubt waits for its group's recovery, as the key's lock does. An aborted pop has removed
 //!   nothing, and another client may have taken its elements since, so they are not put back.
 //! - They go back to their old positions, by a plain write that is repeated until it succeeds. That write replaces an
 //!   element that is still there, so it never leaves two copies in the key.
-//!
-//! # Format
-//! The `Meta` keyspace holds a [`Popped`], encoded with postcard, under `delivery/`, a random number for each start of
-//! the process, and a counter (both big-endian). The name of a forwarded pop continues with its origin and request ID.
+//! - A node of release 0.6 takes no part. Pops are not forwarded between the two releases.
 
-use super::ledger::Ticket;
+mod journal;
+mod legacy;
+
 use super::peers::Peers;
+use super::transaction::calls::frame_body;
 use super::transaction::participant::Participant;
 use crate::domain::causality::NodeTag;
 use crate::domain::collection::Write;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::data_plane::{DATA, RequestKind};
-use crate::dynamo::message::failover::Request;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
-use crate::dynamo::message::transaction::{GroupId, RequestId, decode, encode};
+use crate::dynamo::message::pops::{Message, Pop, PopId};
+use crate::dynamo::message::transaction::{GroupHeader, decode, encode};
+use crate::peer::handshake::Level;
 use crate::peer::link::Link;
 use crate::replica::Replica;
+use crate::replica::gc::in_flight::EpochGuard;
 use crate::runtime::env::{random_u64, spawn};
-use crate::storage::commit::batch::Batch;
-use crate::storage::engine::Keyspace;
+use crate::runtime::ticks;
 use bytes::Bytes;
-use foldhash::HashMap;
+use journal::{Held, Journal};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::ops::ControlFlow;
-use std::pin::{Pin, pin};
-use std::sync::atomic::Ordering::Relaxed;
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
-
-const PREFIX: &[u8] = b"delivery/";
 
 /// The pause after a failure to put elements back.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause between two attempts to learn what has become of a pop.
-const ASK_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause between two rounds of inquiries.
+const INQUIRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The wait for a confirmation has this many steps, so that a pause of this process cannot use all of it.
-const HANDOVER_STEPS: u32 = 10;
+/// Elements of this size are fsynced instead of copied. A proposal could overtake a much larger frame.
+const FSYNCED_BYTES_MIN: usize = 64 << 10;
 
-/// An entry that moves from the journal of a pop's executor to that of the client's node.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Handover {
-    name: Bytes,
-    popped: Popped,
-}
-
-impl Handover {
-    /// The handover of elements that were found in a record. The executor learns of it when it asks.
-    pub fn recovered(popped: Popped) -> Handover {
-        Handover { name: Bytes::new(), popped }
-    }
-}
+/// A node that holds this many pops takes no copies of further ones. Each client has at most one pop in progress.
+const HELD_MAX: usize = 16_384;
 
 /// The elements that a pop has removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -82,207 +69,305 @@ pub struct Popped {
     pub undo: Write,
 }
 
-/// An entry of the journal. Dropping it puts its elements back.
+/// A pop that its owner is working on. If it is dropped before it is settled, its elements are put back.
 pub struct Delivery {
     deliveries: Arc<Deliveries>,
-    name: Bytes,
-    popped: Option<Popped>,
+    /// The pop's identifier.
+    pub id: PopId,
+    executor: NodeTag,
+    /// The elements, once the pop is known to be committed. Without them, the owner waits for a holder's offer.
+    pub popped: Option<Popped>,
 }
 
 impl Delivery {
-    /// Offers the entry to the client's node, and keeps it until that node confirms. A shutdown waits for the handover
-    /// to end.
-    pub fn hand_over(self) -> Option<Handover> {
-        let handover = Handover { name: self.name.clone(), popped: self.popped.clone()? };
-        let (confirm, confirmed) = oneshot::channel();
-        self.deliveries.offered.lock().insert(self.name.clone(), confirm);
-        let epoch = self.deliveries.replica.in_flight.enter();
-        spawn(async move {
-            let (_epoch, step) = (epoch, self.deliveries.peers.lock_wait_max() / HANDOVER_STEPS);
-            let is_settled = {
-                let asking = async {
-                    // An origin that says no may still be about to read the reply.
-                    while self.deliveries.ask_origin(&self.name).await != Some(true) {}
-                };
-                let mut settled = pin!(async {
-                    tokio::select! { biased; _ = confirmed => {}, () = asking => {} }
-                });
-                let mut steps = 0;
-                while steps < HANDOVER_STEPS
-                    && !is_broken(Mutation::HandsOverUnconfirmed)
-                    && timeout(step, &mut settled).await.is_err()
-                {
-                    steps += 1;
-                }
-                steps < HANDOVER_STEPS
-            };
-            self.deliveries.offered.lock().remove(&self.name);
-            if is_settled {
-                self.settle();
-            }
-        });
-        Some(handover)
-    }
-
-    /// Keeps the entry until a recovery has decided the pop's group, which this node has left in doubt. The elements are
-    /// then put back, unless the group was aborted.
-    pub fn await_recovery(self, participant: Arc<Participant>, group: GroupId) {
-        spawn(async move {
-            loop {
-                match participant.was_aborted(group) {
-                    None => sleep(ASK_INTERVAL).await,
-                    Some(true) => return self.settle(),
-                    Some(false) => return,
-                }
-            }
-        });
-    }
-
-    /// Deletes the entry, because the client has the elements or the pop has certainly changed nothing.
+    /// Records that the client has the elements, or that the pop has certainly taken none.
     pub fn settle(mut self) {
-        self.popped = None;
-        self.deliveries.forget(self.name.clone());
+        self.deliveries.settle(self.id, false);
+        if self.popped.take().is_some() {
+            self.deliveries.send(self.executor, Message::Forget(self.id));
+        }
     }
 }
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        if let Some(popped) = self.popped.take() {
-            spawn(self.deliveries.clone().put_back(self.name.clone(), popped));
+        match self.popped.take() {
+            Some(popped) => self.deliveries.undo(self.id, popped),
+            None => _ = self.deliveries.state.lock().active.remove(&self.id),
         }
     }
 }
 
 impl std::fmt::Debug for Delivery {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.popped.fmt(formatter)
+        (self.id, &self.popped).fmt(formatter)
     }
 }
 
 /// Runs a plain write. It yields `None` once the node has stopped.
 type RunWrite = Box<dyn Fn(Operation) -> Pin<Box<dyn Future<Output = Option<Outcome>> + Send>> + Send + Sync>;
 
-/// A node's journal.
+struct State {
+    journal: Journal,
+    /// The pops that this node is running, delivering or putting back as their owner.
+    active: BTreeSet<PopId>,
+}
+
+/// A node's part in blocking pops, as their owner, executor or holder.
 pub struct Deliveries {
     peers: Peers,
     replica: Arc<Replica>,
+    participant: Arc<Participant>,
     run_write: RunWrite,
-    /// The name prefix of the entries that this process writes.
-    prefix: OnceLock<Vec<u8>>,
+    process: OnceLock<u64>,
     count: AtomicU64,
-    is_restored: AtomicBool,
-    /// The entries that wait for another node to log them, by name.
-    offered: Mutex<HashMap<Bytes, oneshot::Sender<()>>>,
+    state: Mutex<State>,
+    /// Notified when this node starts to hold elements.
+    filled: Notify,
+    is_stopping: AtomicBool,
     /// The number of pops that were undone.
     pub put_back: AtomicU64,
 }
 
 impl Deliveries {
-    pub(super) fn new(peers: Peers, replica: Arc<Replica>, run_write: RunWrite) -> Arc<Deliveries> {
-        let (prefix, count, is_restored, offered, put_back) = Default::default();
-        Arc::new(Deliveries { peers, replica, run_write, prefix, count, is_restored, offered, put_back })
+    pub(super) fn new(
+        peers: Peers,
+        replica: Arc<Replica>,
+        participant: Arc<Participant>,
+        run_write: RunWrite,
+    ) -> Arc<Deliveries> {
+        let state = Mutex::new(State { journal: Journal::open(&replica), active: BTreeSet::new() });
+        let (process, count, filled, is_stopping, put_back) = Default::default();
+        Arc::new(Deliveries {
+            peers,
+            replica,
+            participant,
+            run_write,
+            process,
+            count,
+            state,
+            filled,
+            is_stopping,
+            put_back,
+        })
     }
 
-    fn prefix(&self) -> &[u8] {
-        self.prefix.get_or_init(|| [PREFIX, &random_u64().to_be_bytes()].concat())
+    /// Starts a pop for a client of this node, which runs here unless it has another executor.
+    pub fn begin(self: &Arc<Self>, executor: Option<NodeTag>) -> Delivery {
+        let (process, number) = (*self.process.get_or_init(random_u64), self.count.fetch_add(1, Relaxed));
+        let id = PopId { origin: self.me(), process, number };
+        self.state.lock().active.insert(id);
+        Delivery { deliveries: self.clone(), id, executor: executor.unwrap_or(id.origin), popped: None }
     }
 
-    /// Logs a pop that is about to commit. If the entry cannot be written, the pop goes ahead anyway, because it may
-    /// free disk space.
-    pub async fn begin(self: &Arc<Self>, popped: Popped, ticket: Option<&Ticket>) -> Delivery {
-        let number = self.count.fetch_add(1, Relaxed);
-        let request = ticket.map(|ticket| encode(&(ticket.origin, ticket.id))).unwrap_or_default();
-        let name = Bytes::from([self.prefix(), &number.to_be_bytes(), &request].concat());
-        let (mut batch, (report, logged)) = (Batch::new(), oneshot::channel());
-        self.replica.store().put_meta(&mut batch, Keyspace::Meta, name.clone(), Some(encode(&popped).into()));
-        self.replica.submit(batch, false, move |_| _ = report.send(()));
+    /// Logs a pop that this node is about to commit. If that fails, the pop goes ahead anyway, because it may free disk
+    /// space.
+    pub async fn log(&self, id: PopId, group: Option<GroupHeader>, popped: &Popped) {
+        let (pop, elements) = (Pop { id, group }, Bytes::from(encode(popped)));
+        let is_in_cluster = pop.group.is_some();
+        let sync = pop.other_acceptors().next().is_some() && !self.copy_to_acceptors(&pop, &elements);
+        let (report, logged) = oneshot::channel();
+        self.state.lock().journal.hold(pop, elements, id.origin == self.me(), sync, move || _ = report.send(()));
+        self.filled.notify_one();
         // On a single node, the commit follows in the same log.
-        if self.peers.glance().nodes.len() > 1 {
+        if is_in_cluster {
             let _ = timeout(self.peers.request_timeout(), logged).await;
         }
-        Delivery { deliveries: self.clone(), name, popped: Some(popped) }
     }
 
-    /// Logs a pop that another node has executed, and then tells that node to delete its own entry.
-    pub async fn take_over(self: &Arc<Self>, executor: &Link, handover: Handover) -> Delivery {
-        let delivery = self.begin(handover.popped, None).await;
-        executor.tell([&[DATA, RequestKind::DeliveryLogged as u8][..], &handover.name[..]].concat());
-        delivery
+    /// Returns false if the acceptors that can vote now would not all get the elements.
+    fn copy_to_acceptors(&self, pop: &Pop, elements: &Bytes) -> bool {
+        let links: Vec<_> =
+            pop.other_acceptors().filter_map(|node| self.link(node)).filter(|link| link.is_up()).collect();
+        let can_copy = elements.len() < FSYNCED_BYTES_MIN
+            && !links.is_empty()
+            && links.iter().all(|link| link.supports(Level::V7));
+        if can_copy && !is_broken(Mutation::PopsAreNotCopied) {
+            let body = Message::Hold(pop.clone(), elements.clone()).body();
+            links.iter().for_each(|link| link.tell(frame_body(body.clone())));
+        }
+        can_copy
     }
 
-    /// Ends a [handover](Delivery::hand_over), because the client's node has logged the entry.
-    pub(super) fn confirm_handover(&self, name: &[u8]) {
-        if let Some(confirm) = self.offered.lock().remove(name) {
-            // This fails only if the wait has just ended.
-            let _ = confirm.send(());
+    /// Records that this node does not know whether a pop that it has logged was committed.
+    pub fn note_doubt(&self, id: PopId) {
+        self.state.lock().journal.note_doubt(id);
+    }
+
+    /// Deletes the elements of a pop that is settled or has certainly changed nothing.
+    pub fn forget(self: &Arc<Self>, id: PopId) {
+        let held = self.state.lock().journal.forget(id);
+        self.release_copies(held);
+    }
+
+    fn settle(self: &Arc<Self>, id: PopId, sync: bool) {
+        let held = self.state.lock().journal.settle(id, sync);
+        self.release_copies(held);
+    }
+
+    /// The executor sends these notices, so that they follow the copies on the same links.
+    fn release_copies(self: &Arc<Self>, pop: Option<Pop>) {
+        if let Some(pop) = pop.filter(|pop| pop.executor() == self.me()) {
+            pop.other_acceptors().for_each(|node| self.send(node, Message::Forget(pop.id)));
         }
     }
 
-    fn forget(&self, name: Bytes) {
-        let mut batch = Batch::new();
-        self.replica.store().put_meta(&mut batch, Keyspace::Meta, name, None);
-        self.replica.submit(batch, false, drop);
+    fn me(&self) -> NodeTag {
+        self.peers.glance().own().tag
     }
 
-    /// The origin and the request of a forwarded pop.
-    fn request_of(&self, name: &[u8]) -> Option<(NodeTag, RequestId)> {
-        name.get(self.prefix().len() + size_of::<u64>()..).and_then(decode)
+    fn link(&self, node: NodeTag) -> Option<Arc<Link>> {
+        let view = self.peers.glance();
+        view.index_of_tag(node).map(|at| &view.nodes[at]).filter(|node| !node.is_dead)?.link.clone()
     }
 
-    /// Pauses, and asks whether the origin of a pop has taken care of an entry. Returns `None` if that is not known yet.
-    /// An origin that is down has not.
-    async fn ask_origin(&self, name: &[u8]) -> Option<bool> {
-        sleep(ASK_INTERVAL).await;
-        let Some((origin, id)) = self.request_of(name) else { return Some(false) };
-        let view = self.peers.view();
-        let node = view.index_of_tag(origin).map(|at| &view.nodes[at]).filter(|node| !node.standing().is_lost());
-        let Some(link) = node.and_then(|node| node.link.as_ref()) else { return Some(false) };
-        decode(&link.ask(Request::IsPopSettled(id).body(), self.peers.request_timeout()).await.ok()?)?
+    /// Whether a node is worth waiting for: it has neither been removed nor gone back to release 0.6.
+    fn exists(&self, node: NodeTag) -> bool {
+        node == self.me() || self.link(node).is_some_and(|link| link.level().is_none_or(|level| level >= Level::V7))
     }
 
-    async fn put_back(self: Arc<Self>, name: Bytes, Popped { key, undo }: Popped) {
-        let mut is_settled = self.request_of(&name).is_none().then_some(false);
-        while is_settled.is_none() {
-            is_settled = self.ask_origin(&name).await;
+    fn owner(&self, pop: &Pop) -> NodeTag {
+        pop.owner(|node| self.exists(node)).unwrap_or_else(|| self.me())
+    }
+
+    fn send(self: &Arc<Self>, node: NodeTag, message: Message) {
+        if node == self.me() {
+            self.receive(message);
+        } else if let Some(link) = self.link(node).filter(|link| link.supports(Level::V7)) {
+            link.tell(frame_body(message.body()));
         }
-        if is_settled == Some(true) {
-            return self.forget(name);
+    }
+
+    /// Handles a message before the next frame of its link.
+    pub(super) fn receive(self: &Arc<Self>, message: Message) {
+        let mut state = self.state.lock();
+        let State { journal, active } = &mut *state;
+        let (node, next) = match message {
+            Message::Hold(pop, elements) => {
+                if journal.held.len() < HELD_MAX && !self.replica.is_stalled() {
+                    let is_own = pop.id.origin == self.me();
+                    journal.hold(pop, elements, is_own, false, || {});
+                    self.filled.notify_one();
+                }
+                return;
+            }
+            Message::Forget(id) => {
+                drop(state);
+                return self.forget(id);
+            }
+            Message::Inquire(pop, holder) | Message::Offer(pop, holder) if journal.settled.contains(pop.id) => {
+                (holder, Message::Forget(pop.id))
+            }
+            Message::Inquire(pop, holder) => {
+                let is_in_doubt = journal.held.get(&pop.id).is_some_and(|held| held.is_in_doubt);
+                drop(state);
+                return self.offer_if_committed(pop, holder, is_in_doubt);
+            }
+            Message::Offer(pop, _) if active.contains(&pop.id) => return,
+            Message::Offer(pop, holder) => (holder, Message::Want(pop.id)),
+            Message::Want(id) => {
+                let Some(Held { pop, elements, .. }) = journal.held.get(&id) else { return };
+                (self.owner(pop), Message::Return(pop.clone(), elements.clone()))
+            }
+            Message::Return(pop, elements) => {
+                if self.owner(&pop) == self.me()
+                    && !journal.settled.contains(pop.id)
+                    && let Some(popped) = decode(&elements)
+                    && active.insert(pop.id)
+                {
+                    drop(state);
+                    self.undo(pop.id, popped);
+                }
+                return;
+            }
+        };
+        drop(state);
+        self.send(node, next);
+    }
+
+    fn offer_if_committed(self: &Arc<Self>, pop: Pop, holder: NodeTag, is_in_doubt: bool) {
+        match pop.group.as_ref().map_or(Some(false), |group| self.participant.was_aborted(group.id)) {
+            None => {}
+            // A late recovery also aborts a committed group, but not one that its executor has left in doubt.
+            Some(true) if is_in_doubt => self.settle(pop.id, false),
+            Some(_) => self.send(self.owner(&pop), Message::Offer(pop, holder)),
         }
+    }
+
+    /// Inquires about the elements that stay here for long. It never returns.
+    pub(super) async fn watch(self: &Arc<Self>) {
+        self.restore_legacy();
+        loop {
+            let is_overdue = |held: &mut Held| std::mem::replace(&mut held.is_overdue, true).then(|| held.pop.clone());
+            let overdue: Vec<Pop> = self.state.lock().journal.held.values_mut().filter_map(is_overdue).collect();
+            for pop in overdue {
+                let asked = if self.exists(pop.executor()) { pop.executor() } else { self.me() };
+                self.send(asked, Message::Inquire(pop, self.me()));
+            }
+            if self.state.lock().journal.held.is_empty() {
+                self.filled.notified().await;
+            }
+            ticks::pause(INQUIRY_INTERVAL).await;
+        }
+    }
+
+    fn restore_legacy(self: &Arc<Self>) {
+        let records = std::mem::take(&mut self.state.lock().journal.legacy);
+        for (name, elements) in records {
+            let (own, Some(popped)) = (self.clone(), decode::<Popped>(&elements)) else { continue };
+            spawn(async move {
+                let forget = || own.state.lock().journal.forget_legacy(name.clone());
+                match legacy::is_settled(&own.peers, &name).await {
+                    true => forget(),
+                    false => own.write_back(own.delay_stop(), popped, forget).await,
+                }
+            });
+        }
+    }
+
+    /// Puts back the elements of an active pop, and settles it.
+    fn undo(self: &Arc<Self>, id: PopId, popped: Popped) {
+        let (own, guard) = (self.clone(), self.delay_stop());
+        spawn(async move {
+            // Without the fsync, a power failure would let the next holder return the elements again.
+            own.write_back(guard, popped, || own.settle(id, true)).await;
+            own.state.lock().active.remove(&id);
+        });
+    }
+
+    /// Writes the elements and calls `done`, unless the node stops first.
+    async fn write_back(&self, mut guard: Option<EpochGuard>, Popped { key, undo }: Popped, done: impl FnOnce()) {
         let kind = Edit::kind(Work::Write { writes: vec![undo], expiry: None, if_absent: false });
         let operation = Operation::new(key, kind);
-        loop {
+        while let Some(epoch) = guard {
             match (self.run_write)(operation.clone()).await {
                 None => return,
-                Some(Outcome::Edited(_)) => break,
+                Some(Outcome::Edited(_)) => {}
                 Some(Outcome::Failed(Failure::WrongType)) => {
                     tracing::warn!(
                         "dropped the elements of an undelivered pop, because their key now has another type"
                     );
-                    break;
                 }
-                _ => sleep(RETRY_INTERVAL).await,
+                _ => {
+                    drop(epoch);
+                    sleep(RETRY_INTERVAL).await;
+                    guard = self.delay_stop();
+                    continue;
+                }
             }
+            self.put_back.fetch_add(1, Relaxed);
+            return done();
         }
-        self.put_back.fetch_add(1, Relaxed);
-        self.forget(name);
     }
 
-    /// Puts back the elements that earlier processes of this node have not delivered.
-    pub(super) fn restore(self: &Arc<Self>) {
-        if self.is_restored.swap(true, Relaxed) {
-            return;
-        }
-        let scanned = self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |name, entry| {
-            if !name.starts_with(PREFIX) {
-                return ControlFlow::Break(());
-            }
-            if let Some(popped) = decode(entry).filter(|_| !name.starts_with(self.prefix())) {
-                spawn(self.clone().put_back(Bytes::copy_from_slice(name), popped));
-            }
-            ControlFlow::Continue(())
-        });
-        if let Err(error) = scanned {
-            tracing::warn!(%error, "could not read the journal of undelivered pops; check this node's disk and restart it");
-        }
+    /// A guard for which a shutdown waits, or `None` if it is too late for that.
+    fn delay_stop(&self) -> Option<EpochGuard> {
+        let epoch = self.replica.in_flight.enter();
+        (!self.is_stopping.load(SeqCst)).then_some(epoch)
+    }
+
+    /// Starts no more writes. If a shutdown came between such a write and its record, the next start would repeat it.
+    pub fn stop(&self) {
+        self.is_stopping.store(true, SeqCst);
     }
 }

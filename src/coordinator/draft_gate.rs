@@ -7,12 +7,21 @@
 //! - A key has one open draft or any number of direct writers, never both. A vote on another node's draft
 //!   excludes both.
 //! - A draft usually closes within a round trip. One that is in doubt may take as long as a wait for a lock.
+//! - A key with a [lost vote](crate::dynamo::plain_write::lost_vote) gets neither a draft nor a vote. Each lost vote
+//!   keeps its place in the log, which limits their number.
 
+use super::draft_log::{DraftLog, Logged};
 use crate::domain::causality::Hlc;
-use crate::domain::key::Token;
+use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::message::transaction::Withdrawal;
+use crate::dynamo::plain_write::lost_vote::LostVote;
+use crate::storage::data_dir::checksummed_file::FileError;
 use foldhash::HashMap;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -24,12 +33,18 @@ const SUSPENSION: Duration = Duration::from_millis(100);
 /// The maximum number of suspended keys. Forgetting one costs at most a refused draft.
 const SUSPENDED_MAX: usize = 4096;
 
-/// The maximum number of abandoned drafts that are remembered. The oldest are forgotten first.
-const ABANDONED_MAX: usize = 65_536;
+/// The maximum number of keys whose withdrawn drafts are remembered. The oldest are forgotten first.
+const WITHDRAWN_MAX: usize = 65_536;
 
 /// The open drafts of one node.
 #[derive(Default)]
-pub struct DraftGate(Mutex<State>);
+pub struct DraftGate {
+    state: Mutex<State>,
+    /// The length of [`State::lost`], for checks without the lock.
+    lost_keys: AtomicUsize,
+    /// The votes for the drafts that are open or lost.
+    pub log: DraftLog,
+}
 
 #[derive(Default)]
 struct State {
@@ -37,8 +52,9 @@ struct State {
     open: HashMap<Token, Option<Arc<Notify>>>,
     /// The number of threads that are writing each key to the store.
     writing: HashMap<Token, usize>,
-    /// The keys with an abandoned draft, and a timestamp above that draft's.
-    abandoned: HashMap<Token, Hlc>,
+    lost: BTreeMap<Token, Vec<(LostVote, Logged)>>,
+    /// The drafts of other nodes that must be refused. A restart may forget them, because it also drops their offers.
+    withdrawn: HashMap<Token, Vec<Withdrawal>>,
     /// The keys that get no draft before the given time.
     suspended: HashMap<Token, Instant>,
     /// The keys that are suspended if a replica differs again before the given time.
@@ -64,11 +80,12 @@ pub struct DirectWrite<'a>(&'a DraftGate, Token);
 impl DraftGate {
     /// Opens a draft. The caller must hold a pass for the key, so that a later transaction finds the draft.
     pub fn open(self: &Arc<Self>, key: Token, now: Instant) -> Result<OpenKey, NotOpened> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         if state.open.contains_key(&key) {
             return Err(NotOpened::Occupied);
         }
         if state.is_shut
+            || state.lost.contains_key(&key)
             || state.writing.contains_key(&key)
             || state.suspended.get(&key).is_some_and(|until| now < *until)
         {
@@ -80,57 +97,101 @@ impl DraftGate {
 
     /// Admits a write to the store, unless the key has an open draft.
     pub fn try_write(&self, key: Token) -> Option<DirectWrite<'_>> {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         (!state.open.contains_key(&key)).then(|| {
             *state.writing.entry(key).or_default() += 1;
             DirectWrite(self, key)
         })
     }
 
-    /// Admits a vote on another node's draft, unless that would compete with a draft or write of this node.
-    pub fn try_vote(&self, key: Token, gc_watermark: Hlc) -> Option<DirectWrite<'_>> {
-        let mut state = self.0.lock();
-        let is_busy = state.open.contains_key(&key)
-            || state.writing.contains_key(&key)
-            || state.abandoned.get(&key).is_some_and(|timestamp| *timestamp > gc_watermark);
+    /// Admits a vote on another node's draft, unless that would compete with a draft or write of this node. Also returns
+    /// whether one of the key's withdrawals names that draft.
+    pub fn try_vote(&self, key: Token, is_named: impl Fn(&Withdrawal) -> bool) -> Option<(DirectWrite<'_>, bool)> {
+        let mut state = self.state.lock();
+        let is_busy =
+            state.open.contains_key(&key) || state.writing.contains_key(&key) || state.lost.contains_key(&key);
         (!is_busy).then(|| {
             state.writing.insert(key, 1);
-            DirectWrite(self, key)
+            (DirectWrite(self, key), state.withdrawn.get(&key).is_some_and(|all| all.iter().any(is_named)))
         })
     }
 
-    /// Records that another node may hold a draft that this node has discarded. That draft would hide any write with a
-    /// lower timestamp, so this node does not vote for one.
-    pub fn abandon(&self, key: Token, timestamp: Hlc) {
-        let abandoned = &mut self.0.lock().abandoned;
-        if abandoned.len() >= ABANDONED_MAX {
-            let mut timestamps: Vec<Hlc> = abandoned.values().copied().collect();
-            let median = *timestamps.select_nth_unstable(ABANDONED_MAX / 2).1;
-            abandoned.retain(|_, timestamp| *timestamp > median);
+    /// Refuses some drafts from now on. Returns false if a vote that was admitted earlier may still store one.
+    pub fn withdraw(&self, withdrawals: Vec<Withdrawal>) -> bool {
+        let State { withdrawn, writing, .. } = &mut *self.state.lock();
+        if withdrawn.len() >= WITHDRAWN_MAX {
+            let mut timestamps: Vec<Hlc> = withdrawn.values().flatten().map(|one| one.timestamp).collect();
+            let median = *timestamps.select_nth_unstable(WITHDRAWN_MAX / 2).1;
+            withdrawn.retain(|_, all| all.iter().any(|one| one.timestamp > median));
         }
-        abandoned.insert(key, timestamp);
+        for withdrawal in &withdrawals {
+            let all = withdrawn.entry(withdrawal.key).or_default();
+            all.extend((!all.contains(withdrawal)).then_some(withdrawal));
+        }
+        !withdrawals.iter().any(|withdrawal| writing.contains_key(&withdrawal.key))
     }
 
-    /// Whether an abandoned draft of one of these keys would hide a write with this timestamp.
-    pub fn would_hide(&self, mut keys: impl Iterator<Item = Token>, timestamp: Hlc) -> bool {
-        let abandoned = &self.0.lock().abandoned;
-        !abandoned.is_empty() && keys.any(|key| abandoned.get(&key).is_some_and(|draft| *draft >= timestamp))
+    /// Opens the log, and restores the votes for the drafts that were open before a restart. Call it before peers are
+    /// served.
+    pub fn restore(&self, dir: &Path, gc_watermark: Hlc) -> Result<(), FileError> {
+        self.log.open(dir, |vote, logged| self.lose(vote, logged))?;
+        self.collect_garbage(gc_watermark);
+        Ok(())
+    }
+
+    /// Records that another node may hold a draft that this node lacks.
+    pub fn lose(&self, vote: LostVote, logged: Logged) {
+        let lost = &mut self.state.lock().lost;
+        lost.entry(vote.key.token()).or_default().push((vote, logged));
+        self.lost_keys.store(lost.len(), SeqCst);
+    }
+
+    /// Forgets a lost vote that is [settled](LostVote::is_settled).
+    pub fn settle(&self, vote: &LostVote) {
+        let lost = &mut self.state.lock().lost;
+        let mut others = lost.remove(&vote.key.token()).unwrap_or_default();
+        others.retain(|(other, _)| other != vote);
+        lost.extend((!others.is_empty()).then_some((vote.key.token(), others)));
+        self.lost_keys.store(lost.len(), SeqCst);
+    }
+
+    /// Forgets the drafts about which all home nodes agree, and returns the keys that still have a lost vote.
+    pub fn collect_garbage(&self, gc_watermark: Hlc) -> Vec<StorageKey> {
+        let State { lost, withdrawn, .. } = &mut *self.state.lock();
+        withdrawn.retain(|_, all| all.iter().any(|one| one.timestamp > gc_watermark));
+        lost.values_mut().for_each(|votes| votes.retain(|(vote, _)| vote.timestamp > gc_watermark));
+        lost.retain(|_, votes| !votes.is_empty());
+        self.lost_keys.store(lost.len(), SeqCst);
+        lost.values().flatten().map(|(vote, _)| vote.key.clone()).collect()
+    }
+
+    /// The number of keys with a lost vote.
+    #[inline]
+    pub fn lost_votes(&self) -> usize {
+        self.lost_keys.load(SeqCst)
+    }
+
+    /// The lost votes of a key.
+    pub fn lost_votes_on(&self, key: &StorageKey) -> Vec<LostVote> {
+        let state = self.state.lock();
+        let votes = state.lost.get(&key.token()).into_iter().flatten();
+        votes.filter(|(vote, _)| vote.key == *key).map(|(vote, _)| vote.clone()).collect()
     }
 
     /// Whether the key has an open draft.
     pub fn is_open(&self, key: Token) -> bool {
-        self.0.lock().open.contains_key(&key)
+        self.state.lock().open.contains_key(&key)
     }
 
     /// Whether no key has an open draft.
     pub fn is_empty(&self) -> bool {
-        self.0.lock().open.is_empty()
+        self.state.lock().open.is_empty()
     }
 
     /// Waits for the draft that is open now, if there is one.
     pub async fn closed(&self, key: Token) {
         let closed =
-            self.0.lock().open.get_mut(&key).map(|notify| notify.get_or_insert_default().clone().notified_owned());
+            self.state.lock().open.get_mut(&key).map(|notify| notify.get_or_insert_default().clone().notified_owned());
         if let Some(closed) = closed {
             closed.await;
         }
@@ -138,12 +199,13 @@ impl DraftGate {
 
     /// Whether the writes of a key have to lock it first.
     pub fn is_suspended(&self, key: Token, now: Instant) -> bool {
-        self.0.lock().suspended.get(&key).is_some_and(|until| now < *until)
+        let state = self.state.lock();
+        state.lost.contains_key(&key) || state.suspended.get(&key).is_some_and(|until| now < *until)
     }
 
     /// Refuses new drafts of a key for a while.
     pub fn suspend(&self, key: Token, round_trip: Duration) {
-        let (until, mut state) = (Instant::now() + SUSPENSION + 4 * round_trip, self.0.lock());
+        let (until, mut state) = (Instant::now() + SUSPENSION + 4 * round_trip, self.state.lock());
         if state.suspended.len() >= SUSPENDED_MAX {
             state.suspended.clear();
         }
@@ -153,7 +215,7 @@ impl DraftGate {
     /// Records that a replica's copy was not a draft's base, and returns whether that has just happened before. The
     /// replica gets the draft as an ordinary write, which is enough unless the next draft overtakes it.
     pub fn differs_again(&self, key: Token, now: Instant, round_trip: Duration) -> bool {
-        let differing = &mut self.0.lock().differing;
+        let differing = &mut self.state.lock().differing;
         if differing.len() >= SUSPENDED_MAX {
             differing.clear();
         }
@@ -162,13 +224,13 @@ impl DraftGate {
 
     /// Refuses all new drafts, because the node is stopping.
     pub fn shut(&self) {
-        self.0.lock().is_shut = true;
+        self.state.lock().is_shut = true;
     }
 }
 
 impl Drop for OpenKey {
     fn drop(&mut self) {
-        let waiters = self.0.0.lock().open.remove(&self.1);
+        let waiters = self.0.state.lock().open.remove(&self.1);
         if let Some(Some(waiters)) = waiters {
             waiters.notify_waiters();
         }
@@ -177,7 +239,7 @@ impl Drop for OpenKey {
 
 impl Drop for DirectWrite<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.0.lock();
+        let mut state = self.0.state.lock();
         if let Some(count @ 2..) = state.writing.remove(&self.1) {
             state.writing.insert(self.1, count - 1);
         }

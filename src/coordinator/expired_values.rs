@@ -2,11 +2,10 @@
 //! they free their space although a node is down.
 //!
 //! # Contract
-//! - A value is replaced only if a majority of its home nodes has no live value of the key. With N = 2, the reachable
-//!   home nodes suffice. An extension that only the other nodes have is therefore lost. That needs W nodes behind a
-//!   network partition, so values wait [longer](SPLIT_PATIENCE) while one is possible.
-//! - A regional database has [a stricter rule](regions), which loses no extension. It gives way only if keys may be
-//!   evicted, and eviction cannot free enough space.
+//! - A value is replaced only after the other nodes have [confirmed](confirmation) that none of them can have extended
+//!   it. That rule gives way only if keys may be evicted, and eviction cannot free enough space.
+//! - A majority of the home nodes must be reachable. With N = 2, or within a region, fewer suffice.
+//! - Nothing is replaced while the nodes' clocks dispute the time.
 //! - The tombstone is an ordinary write, which takes effect only if the key is still absent when its first home node
 //!   runs it. It therefore never replaces a value or an extension that was written meanwhile.
 //! - A collection that is too large to load is deleted by its context instead, which also spares later writes.
@@ -16,7 +15,7 @@
 //!   live when the first home node runs it.
 //! - The work does not use the background budget, because it has to keep up with the clients.
 
-mod regions;
+mod confirmation;
 
 use super::Coordinator;
 use super::caller::CallerState;
@@ -34,10 +33,14 @@ use crate::dynamo::message::operation::{
     Basis, Edit, EditResult, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome, Put, Work,
 };
 use crate::membership::view::View;
+use crate::replica::clock::RESTART_GAP_MS;
 use crate::replica::gc::expired::ExpiredCopy;
+use crate::replica::summary::due_index::Consumer;
 use crate::runtime::env::{spawn_blocking, yield_to_ready};
 use crate::runtime::throttle::task::Task;
 use crate::runtime::ticks;
+use crate::storage::error::StorageError;
+use confirmation::absent_nodes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -46,9 +49,8 @@ use tokio::time::{Instant, sleep};
 /// The pause between two searches.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// How long expired values stay while the unreachable nodes could acknowledge writes by themselves, and how long that
-/// rule outlasts their return. It does not apply if the disk is nearly full, or if the keys may be evicted anyway.
-const SPLIT_PATIENCE: Duration = Duration::from_secs(60);
+/// For this long after a network partition, fallback nodes may still be handing off the extensions that they stored.
+const HANDOFF_TIME: Duration = Duration::from_secs(60);
 
 /// How much longer each home node waits than the one before it. A node that is not a home node comes last.
 const TURN_MS: u64 = 1_000;
@@ -56,20 +58,19 @@ const TURN_MS: u64 = 1_000;
 /// How long a copy waits after it could not be replaced.
 const RETRY_MS: u64 = 10_000;
 
-/// The number of leaves that are searched at a time.
-const LEAVES: usize = 256;
-
 /// The limits of one batch of writes.
 const BATCH_KEYS: usize = 256;
 const BATCH_BYTES: usize = 4 << 20;
 
 /// How a search makes sure that an expired value has not been extended.
 #[derive(Clone, Copy)]
-enum Rule<'a> {
-    /// A majority of the home nodes confirms it, possibly only after [`SPLIT_PATIENCE`].
-    Majority { is_patient: bool },
-    /// All but the absent home nodes confirm it. With `keeps_older`, the values that those may have received stay.
-    Regional { absent: &'a [NodeTag], keeps_older: bool },
+struct Rule<'a> {
+    /// The nodes that cannot be asked.
+    absent: &'a [NodeTag],
+    /// Whether the values that those may have received stay.
+    keeps_older: bool,
+    /// Whether the nodes that are not home nodes are asked too.
+    asks_all: bool,
 }
 
 impl Coordinator {
@@ -77,45 +78,43 @@ impl Coordinator {
     pub async fn replace_expired_values(self: Arc<Self>) {
         let (replica, caller) = (&self.replica, CallerState::default());
         caller.set_background();
-        let mut patient_until = [Instant::now(); DATABASES as usize];
+        let mut handed_off_at = [Instant::now(); DATABASES as usize];
         let mut must_evict = false;
         loop {
             ticks::pause(PAUSE).await;
             self.note_contacts();
             let view = self.view();
-            let absent = view.nodes.iter().filter(|node| !node.is_dead && !node.standing().is_heard());
-            let absent: Vec<NodeTag> = absent.map(|node| node.tag).collect();
-            for (policy, until) in view.policies.iter().zip(&mut patient_until) {
-                if absent.len() >= usize::from(policy.w) {
-                    *until = Instant::now() + SPLIT_PATIENCE;
-                }
-            }
-            let is_urgent = replica.store().is_low_on_space() || self.eviction.is_enabled();
+            let absent = absent_nodes(&view);
             let lacks_space = replica.store().is_low_on_space() || self.eviction.is_over_limit();
             let had_to_evict = std::mem::replace(&mut must_evict, lacks_space && self.eviction.is_enabled());
-            if must_evict && !had_to_evict && view.has_regions() {
-                // The values that were kept for another region may not be due for hours.
-                replica.mark_all_gc_candidates();
+            if must_evict && !had_to_evict {
+                // The values that were kept for the absent nodes may not be due for hours.
+                replica.rewind(Consumer::Replacer);
             }
-            for (database, patient_until) in (0..DATABASES).zip(patient_until) {
-                let policy = view.policies[usize::from(database)];
-                let rule = match view.is_regional(policy) {
-                    true => Rule::Regional {
-                        absent: &absent,
-                        keeps_older: absent.len() >= usize::from(policy.w) && !must_evict,
-                    },
-                    false => Rule::Majority { is_patient: !is_urgent && Instant::now() < patient_until },
-                };
-                if self.may_replace_expired() {
-                    self.replace_in(database, rule, &caller).await;
+            let mut rules = Vec::with_capacity(DATABASES.into());
+            for (database, handed_off_at) in (0..DATABASES).zip(&mut handed_off_at) {
+                let may_be_split = absent.len() >= usize::from(view.policies[usize::from(database)].w);
+                if may_be_split {
+                    *handed_off_at = Instant::now() + HANDOFF_TIME;
                 }
+                let asks_all = !may_be_split && Instant::now() < *handed_off_at;
+                rules.push(Rule { absent: &absent, keeps_older: may_be_split && !must_evict, asks_all });
+            }
+            if !self.may_replace_expired() {
+                replica.rest(Consumer::Replacer).await;
+            } else if let Err(error) = self.replace_due(&rules, &caller).await {
+                tracing::warn!(%error, "could not search for expired values; will retry; check this node's disk");
+                sleep(Duration::from_millis(RETRY_MS)).await;
             }
         }
     }
 
     fn may_replace_expired(&self) -> bool {
         let (replica, view) = (&self.replica, self.glance());
-        self.stability.status().is_stalled
+        // After a wrong clock, the watermark waits in the future, and passes no further deadlines.
+        let is_ahead = replica.gc_watermark().ms() > self.now_ms() + RESTART_GAP_MS;
+        (self.stability.status().is_stalled || is_ahead)
+            && replica.clock.time.dispute().is_none()
             && view.is_in_ring(view.me)
             && replica.store().takes_removals()
             && !replica.is_rebuilding()
@@ -123,58 +122,66 @@ impl Coordinator {
             && !replica.throttle.is_paused(Task::Reap)
     }
 
-    /// Replaces the expired values of one database.
-    async fn replace_in(self: &Arc<Self>, database: u8, rule: Rule<'_>, caller: &CallerState) {
-        let patience = if let Rule::Majority { is_patient: true } = rule { SPLIT_PATIENCE } else { Duration::ZERO };
-        let age_ms = patience.as_millis() as u64 + self.replica.clock.drift_ms_max();
-        let until_ms = || self.now_ms().saturating_sub(age_ms);
-        let (due, mut fixed_bounds) = (self.replica.gc_candidates.expired_leaves(database, until_ms()), None);
-        if let Rule::Regional { absent, keeps_older: true } = rule
-            && !due.is_empty()
-        {
+    /// Replaces the values that have expired so far, by the rule of each database.
+    async fn replace_due(self: &Arc<Self>, rules: &[Rule<'_>], caller: &CallerState) -> Result<(), StorageError> {
+        let until_ms = self.now_ms().saturating_sub(self.replica.clock.drift_ms_max());
+        let (mut has_more, mut contact) = (self.replica.is_due(Consumer::Replacer, [until_ms + 1; 3]), None);
+        if has_more && let Some(rule) = rules.iter().find(|rule| rule.keeps_older) {
             // A later contact is harmless for what has expired by now, because that arrives too late to be extended.
-            let until_ms = until_ms();
-            let Some(last_contact) = self.last_contact_with(&self.view(), absent).await else { return };
-            fixed_bounds = Some(DisposalBounds { until_ms, last_contact });
+            contact = self.last_contact_with(&self.view(), rule.absent).await;
         }
-        for leaves in due.chunks(LEAVES) {
-            if !self.may_replace_expired() {
-                return;
-            }
+        while has_more && self.may_replace_expired() {
             self.replica.writable().await;
-            let bounds = fixed_bounds.unwrap_or(DisposalBounds { until_ms: until_ms(), last_contact: Hlc(0) });
-            let (replica, view, leaves, until_ms) =
-                (self.replica.clone(), self.view(), leaves.to_vec(), bounds.until_ms);
-            let timeout_ms = self.peers.request_timeout().as_millis() as u64;
-            let search = move || {
-                let due_ms = |copy: &ExpiredCopy| match confirming_r(&view, &copy.key) {
-                    None => until_ms + RETRY_MS,
-                    // Such a value usually stays for the whole outage, so the pauses double.
-                    Some(_) if !copy.is_disposable => until_ms + (until_ms - copy.expired_ms).max(RETRY_MS),
-                    // A delete by context is not ordered after an `EXPIRE` that is still in flight.
-                    Some(_) if large_summary(&view, copy).is_some() => turn_ms(&view, copy) + 2 * timeout_ms,
-                    Some(_) => turn_ms(&view, copy),
-                };
-                replica.expired_copies((database, &leaves), bounds, &due_ms)
-            };
-            let mut found = match spawn_blocking(search).await {
-                Ok(Ok(found)) => found,
-                Ok(Err(error)) => {
-                    tracing::warn!(%error, "could not search for expired values; will retry; check this node's disk");
-                    return sleep(Duration::from_millis(RETRY_MS)).await;
+            let replica = self.replica.clone();
+            let taking = spawn_blocking(move || replica.take_due(Consumer::Replacer, [until_ms + 1; 3]));
+            let due;
+            (due, has_more) = taking.await.map_err(|_| StorageError::Stopped)??;
+            for (database, rule) in (0..DATABASES).zip(rules) {
+                let keys = Vec::from_iter(due.iter().filter(|key| key.database() == database).cloned());
+                match if rule.keeps_older { contact } else { Some(Hlc(0)) } {
+                    Some(last_contact) if !keys.is_empty() => {
+                        let replaced =
+                            self.replace_keys(keys, DisposalBounds { until_ms, last_contact }, *rule, caller).await;
+                        replaced.inspect_err(|_| self.replica.rewind(Consumer::Replacer))?;
+                    }
+                    _ => keys.iter().for_each(|key| self.replica.remind(Consumer::Replacer, until_ms + TURN_MS, key)),
                 }
-                Err(_) => return,
-            };
-            while !found.is_empty() {
-                let mut batch = found.drain(..batch_len(&found)).collect();
-                let retry = |key: &StorageKey| self.replica.gc_candidates.note_expiry(key, until_ms + RETRY_MS);
-                if let Rule::Regional { absent, .. } = rule {
-                    batch = self.confirm_disposal(batch, (bounds, absent), |copy| retry(&copy.key)).await;
-                }
-                self.replace(batch, caller).await.iter().for_each(retry);
-                yield_to_ready().await;
             }
         }
+        Ok(())
+    }
+
+    /// Replaces the expired values among some keys of one database.
+    async fn replace_keys(
+        self: &Arc<Self>,
+        keys: Vec<StorageKey>,
+        bounds: DisposalBounds,
+        rule: Rule<'_>,
+        caller: &CallerState,
+    ) -> Result<(), StorageError> {
+        let (replica, view, until_ms) = (self.replica.clone(), self.view(), bounds.until_ms);
+        let timeout_ms = self.peers.request_timeout().as_millis() as u64;
+        let search = move || {
+            let due_ms = |copy: &ExpiredCopy| match confirming_r(&view, &copy.key) {
+                None => until_ms + RETRY_MS,
+                // Such a value usually stays for the whole outage, so the pauses double.
+                Some(_) if !copy.is_disposable => until_ms + (until_ms - copy.expired_ms).max(RETRY_MS),
+                // A delete by context is not ordered after an `EXPIRE` that is still in flight.
+                Some(_) if large_summary(&view, copy).is_some() => turn_ms(&view, copy) + 2 * timeout_ms,
+                Some(_) => turn_ms(&view, copy),
+            };
+            replica.expired_copies(&keys, bounds, &due_ms)
+        };
+        let mut found = spawn_blocking(search).await.map_err(|_| StorageError::Stopped)??;
+        while !found.is_empty() {
+            let batch = found.drain(..batch_len(&found)).collect();
+            let retry = |key: &StorageKey| self.replica.remind(Consumer::Replacer, until_ms + RETRY_MS, key);
+            let batch =
+                self.confirm_disposal(batch, bounds, (rule.absent, rule.asks_all), |copy| retry(&copy.key)).await;
+            self.replace(batch, caller).await.iter().for_each(retry);
+            yield_to_ready().await;
+        }
+        Ok(())
     }
 
     /// Confirms the expiries and writes the tombstones. Returns the keys that have to be examined again.

@@ -19,6 +19,7 @@ use crate::domain::object::value::Metadata;
 use crate::dynamo::expiry_events::{Expired, Expiry, ExpiryEvents};
 use crate::dynamo::message::keys::State;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::replica::summary::due_index::Consumer;
 use crate::runtime::ticks;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,9 +27,6 @@ use tokio::time::{Instant, sleep};
 
 /// The pause between two searches.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// The number of slot ranges that are searched between two pauses.
-const RUNS: usize = 16;
 
 /// The maximum number of keys whose expiry is confirmed in one batch.
 const ASKED: usize = 1_000;
@@ -44,6 +42,7 @@ impl Coordinator {
             ticks::pause(PAUSE).await;
             if !self.replica.expired.is_watched() {
                 watching = None;
+                self.replica.rest(Consumer::Events).await;
                 continue;
             }
             let events = watching.get_or_insert_with(|| ExpiryEvents::new(self.replica.expired.from_ms()));
@@ -52,12 +51,13 @@ impl Coordinator {
     }
 
     async fn look(self: &Arc<Self>, events: &mut ExpiryEvents, now_ms: u64, on_expired: &OnExpired) {
-        for runs in self.replica.slots_with_expired(now_ms).chunks(RUNS) {
-            let (replica, runs, began) = (self.replica.clone(), runs.to_vec(), Instant::now());
-            let looked = self.local_keys.scans.run(move || replica.look_for_expired(&runs, now_ms)).await;
-            if let Some(Err(error)) = looked {
-                tracing::warn!(%error, "could not search for expired keys; will retry");
-                return;
+        let mut has_more = self.replica.is_due(Consumer::Events, self.replica.expired_before(now_ms));
+        while has_more {
+            let (replica, began) = (self.replica.clone(), Instant::now());
+            match self.local_keys.scans.run(move || replica.look_for_expired(now_ms)).await {
+                Some(Ok(is_cut)) => has_more = is_cut,
+                Some(Err(error)) => return tracing::warn!(%error, "could not search for expired keys; will retry"),
+                None => return,
             }
             sleep(began.elapsed()).await;
         }

@@ -99,7 +99,7 @@ impl Drop for TakeoverGuard {
 
 impl Assignment {
     /// Assigns a key unless it has a first home already, and returns whether `node` is this node.
-    fn add(&mut self, key: &StorageKey, node: NodeTag) -> bool {
+    pub(super) fn add(&mut self, key: &StorageKey, node: NodeTag) -> bool {
         self.keys.entry((key.token(), key.database())).or_insert(node);
         Some(node) == self.me
     }

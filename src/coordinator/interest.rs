@@ -1,4 +1,4 @@
-//! Tells blocked clients and client-side caches that keys have changed. It drives [`crate::dynamo::interest`].
+//! Tells blocked clients, client-side caches and [feeds](feed) that keys have changed. It drives [`crate::dynamo::interest`].
 //!
 //! # Contract
 //! - A change is reported after its write has ended or its transaction has committed, and before its client gets a
@@ -9,6 +9,7 @@
 //! - A key may be reported although it has not changed, but a pop that finds nothing is never reported.
 //! - While no node is interested, a batch of writes costs two relaxed loads, and no timer runs.
 
+pub mod feed;
 mod isolation;
 pub(super) mod writes;
 
@@ -16,9 +17,10 @@ use super::peers::Peers;
 use crate::domain::causality::NodeId;
 use crate::domain::key::databases::Databases;
 use crate::domain::key::{DATABASES, StorageKey};
-use crate::dynamo::interest::{Changes, Subscriber, Subscriptions};
-use crate::dynamo::message::interest::{Report, Subscribe, Topic, body};
+use crate::dynamo::interest::{Changes, Subscriber, Subscriptions, Unread};
+use crate::dynamo::message::interest::{Report, Subscribe, Topic, WakeUp, body};
 use crate::dynamo::message::transaction::decode;
+use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::runtime::env::random_u64;
 use bytes::Bytes;
@@ -30,9 +32,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 /// The time between two renewals of a subscription.
 const TICK: Duration = Duration::from_secs(1);
+
+/// A response is late if it takes this much longer than two round trips.
+const LATE_AFTER: Duration = Duration::from_millis(40);
 
 /// The maximum number of keys that wait to be reported a second time. Beyond that, all keys are reported.
 const UNSETTLED_MAX: usize = 10_000;
@@ -49,8 +55,8 @@ pub struct Interests {
     is_active: AtomicBool,
     activated: Notify,
     state: Mutex<State>,
-    /// The latest [`Subscriber::settled`].
-    settled: watch::Sender<u64>,
+    /// The latest [`Subscriber::settled`] and [`Subscriber::settled_at_prompt_nodes`].
+    settled: watch::Sender<(u64, u64)>,
     listener: OnceLock<Listener>,
 }
 
@@ -58,7 +64,9 @@ pub struct Interests {
 struct State {
     subscriber: Subscriber,
     subscriptions: Subscriptions,
-    waiters: HashMap<StorageKey, SmallVec<[Arc<Notify>; 1]>>,
+    waiters: HashMap<StorageKey, SmallVec<[Arc<Inbox>; 1]>>,
+    /// The changes for each open feed, by its number.
+    feeds: HashMap<usize, Unread>,
     /// The keys to report again at the next tick, and at the one after it.
     unsettled: [Vec<StorageKey>; 2],
     /// The flushes and swaps that have been reported.
@@ -67,11 +75,18 @@ struct State {
     publishes_field_expiry: bool,
 }
 
+struct Inbox {
+    topic: Topic,
+    changed: Notify,
+    /// The latest wake-up that no attempt has used yet.
+    wake_up: Mutex<Option<WakeUp>>,
+}
+
 /// A registered interest in one key. Dropping it ends the registration.
 pub struct Interest {
     interests: Arc<Interests>,
     key: StorageKey,
-    wake: Arc<Notify>,
+    inbox: Arc<Inbox>,
     version: u64,
 }
 
@@ -80,14 +95,26 @@ impl Interest {
     pub async fn registered(&self) {
         self.interests.topics_registered(self.version).await;
     }
+
+    /// Waits until the key has changed through any node, or a change may have been missed.
+    pub async fn changed(&self) {
+        self.inbox.changed.notified().await;
+    }
+
+    /// Ends the wake-up that this node holds, if any. Unless a client has used it, it goes to the next node.
+    pub fn end_wake_up(&self, is_used: bool) {
+        let wake_up = self.inbox.wake_up.lock().take();
+        wake_up.into_iter().filter(|_| !is_used).for_each(|wake_up| self.interests.pass_on(wake_up));
+    }
 }
 
 impl Drop for Interest {
     fn drop(&mut self) {
+        self.end_wake_up(false);
         let state = &mut *self.interests.state.lock();
-        state.subscriber.release(Topic::of(self.key.token()));
+        state.subscriber.release(self.inbox.topic);
         let Some(waiters) = state.waiters.get_mut(&self.key) else { return };
-        if let Some(at) = waiters.iter().position(|wake| Arc::ptr_eq(wake, &self.wake)) {
+        if let Some(at) = waiters.iter().position(|inbox| Arc::ptr_eq(inbox, &self.inbox)) {
             waiters.swap_remove(at);
         }
         if waiters.is_empty() {
@@ -107,12 +134,35 @@ impl Interests {
         interests
     }
 
-    /// Notifies `wake` after each change to a key through any node, and whenever a change may have been missed.
-    pub fn register(self: &Arc<Self>, key: StorageKey, wake: Arc<Notify>) -> Interest {
-        self.state.lock().waiters.entry(key.clone()).or_default().push(wake.clone());
-        let version = self.hold_topics([Topic::of(key.token())]);
-        self.request_topics();
-        Interest { interests: self.clone(), key, wake, version }
+    /// Registers an interest in a key. The nodes that name the same `line` share its changes, instead of each getting all.
+    pub fn register(self: &Arc<Self>, key: StorageKey, line: Option<u32>) -> Interest {
+        let topic = line.map_or(Topic::of(key.token()), |line| Topic::line(key.token(), line));
+        let inbox = Arc::new(Inbox { topic, changed: Notify::new(), wake_up: Mutex::default() });
+        self.state.lock().waiters.entry(key.clone()).or_default().push(inbox.clone());
+        Interest { interests: self.clone(), key, inbox, version: self.hold_topics([topic]) }
+    }
+
+    /// Handles a wake-up from another node.
+    pub(super) fn take_wake_up(&self, wake_up: WakeUp) {
+        let waiters = self.state.lock().waiters.get(&wake_up.key).cloned();
+        let Some(inbox) = waiters.iter().flatten().find(|inbox| inbox.topic == wake_up.topic) else {
+            return self.pass_on(wake_up);
+        };
+        *inbox.wake_up.lock() = Some(wake_up);
+        inbox.changed.notify_one();
+    }
+
+    /// Sends a wake-up to the next node that can be relied on. The doubtful ones before it get one that ends with them.
+    fn pass_on(&self, mut wake_up: WakeUp) {
+        let view = self.peers.view();
+        while let Some(tag) = wake_up.candidates.pop() {
+            let Some(node) = view.index_of_tag(tag).map(|at| &view.nodes[at]) else { continue };
+            let Some(link) = &node.link else { continue };
+            if node.is_in_service() && node.responds() {
+                return link.tell(wake_up.body());
+            }
+            link.tell(WakeUp { candidates: Vec::new(), ..wake_up.clone() }.body());
+        }
     }
 
     /// Sets the listener for the changes of all held topics. A second call changes nothing.
@@ -136,11 +186,20 @@ impl Interests {
 
     /// Waits until every later change of the topics up to this version will be reported.
     pub async fn topics_registered(self: &Arc<Self>, version: u64) {
-        if *self.settled.borrow() < version {
+        self.wait_until_settled(|(everywhere, _)| *everywhere >= version).await;
+    }
+
+    /// Like [`Interests::topics_registered`], but does not wait for slow nodes. Returns false if it has left one out.
+    pub async fn topics_registered_promptly(self: &Arc<Self>, version: u64) -> bool {
+        self.wait_until_settled(|(_, at_prompt_nodes)| *at_prompt_nodes >= version).await;
+        self.settled.borrow().0 >= version
+    }
+
+    async fn wait_until_settled(self: &Arc<Self>, is_enough: impl Fn(&(u64, u64)) -> bool) {
+        if !is_enough(&self.settled.borrow()) {
             self.request_topics();
             // The sender lives in `self`, so waiting cannot fail.
-            let mut settled = self.settled.subscribe();
-            let _ = settled.wait_for(|settled| *settled >= version).await;
+            let _ = self.settled.subscribe().wait_for(is_enough).await;
         }
     }
 
@@ -178,12 +237,14 @@ impl Interests {
             self.show_settled(&state.subscriber);
             requests
         };
-        for (id, request) in requests {
+        for (id, mut request) in requests {
+            let late_at = Instant::now() + LATE_AFTER + 2 * self.peers.round_trip();
             let (interests, session) = (self.clone(), request.session);
             let done = move |response: Option<Bytes>| {
                 let sent = response.and_then(|response| decode::<Option<u64>>(&response)).flatten();
                 let has_missed = {
                     let subscriber = &mut interests.state.lock().subscriber;
+                    subscriber.timed(id, session, Instant::now() > late_at);
                     let has_missed = subscriber.responded(id, session, sent);
                     interests.show_settled(subscriber);
                     has_missed
@@ -193,9 +254,14 @@ impl Interests {
                 }
                 interests.request_topics();
             };
-            let link = others().find(|node| node.id == id && node.is_reachable()).and_then(|node| node.link.as_ref());
-            match link {
-                Some(link) => {
+            let node = others().find(|node| node.id == id && node.is_reachable());
+            match node.and_then(|node| Some((node.link.as_ref()?, node.is_distant))) {
+                Some((link, is_distant)) => {
+                    // A wake-up that crossed the regions would delay the workers of its own.
+                    let is_too_narrow = |topic: &&mut Topic| {
+                        !link.supports(Level::V7) || (is_distant && matches!(topic, Topic::Line(..)))
+                    };
+                    request.topics.iter_mut().filter(is_too_narrow).for_each(|topic| *topic = topic.widened());
                     link.call(body(&request), self.peers.request_timeout(), Box::new(move |got| done(got.ok())))
                 }
                 None => done(None),
@@ -240,6 +306,9 @@ impl Interests {
 
     /// Serves the subscription of another node.
     pub(super) fn serve_subscribe(&self, from: NodeId, request: Subscribe) -> Option<u64> {
+        if request.topics.contains(&Topic::Unsettled) {
+            self.report_unsettled();
+        }
         let state = &mut *self.state.lock();
         let sent = state.subscriptions.subscribe(from, request);
         self.follow_interests(state);
@@ -248,15 +317,17 @@ impl Interests {
 
     /// Handles a report from another node.
     pub(super) fn take_report(&self, from: NodeId, report: &Report) {
-        self.state.lock().subscriber.received(from, report.session);
         self.deliver(report.keys.as_deref(), 0);
+        // A feed relies on having the keys of every report that is counted.
+        self.state.lock().subscriber.received(from, report.session);
     }
 
     /// Notifies this node's waiters and its listener of a change.
     fn deliver(&self, keys: Option<&[StorageKey]>, writer: u64) {
         {
             let state = &mut *self.state.lock();
-            let wake = |wake: &Arc<Notify>| wake.notify_one();
+            state.feeds.values_mut().for_each(|unread| unread.add(keys));
+            let wake = |inbox: &Arc<Inbox>| inbox.changed.notify_one();
             if let Some(keys) = keys {
                 keys.iter().filter_map(|key| state.waiters.get(key)).flatten().for_each(wake);
             } else {
@@ -276,6 +347,8 @@ impl Interests {
         for (id, report) in reports {
             view.index_of(&id).and_then(|at| view.nodes[at].link.as_ref()).inspect(|link| link.tell(body(&report)));
         }
+        let wake_ups = self.state.lock().subscriptions.wake_ups(keys.unwrap_or_default());
+        wake_ups.into_iter().for_each(|wake_up| self.pass_on(wake_up));
         self.deliver(keys, writer);
     }
 
@@ -284,6 +357,14 @@ impl Interests {
         if !keys.is_empty() && self.is_active.load(Relaxed) {
             let waiting = &mut self.state.lock().unsettled[1];
             waiting.extend(keys.iter().take(UNSETTLED_MAX - waiting.len()).cloned());
+        }
+    }
+
+    /// Reports the keys that wait for a tick. They are still reported at that tick too.
+    fn report_unsettled(&self) {
+        let unsettled = self.state.lock().unsettled.clone();
+        for keys in &unsettled {
+            self.report((keys.len() < UNSETTLED_MAX).then_some(&keys[..]), 0);
         }
     }
 
@@ -300,7 +381,7 @@ impl Interests {
     /// Publishes the settled version. It can decrease, because a node that was unreachable may lack the latest topics
     /// when it responds again.
     fn show_settled(&self, subscriber: &Subscriber) {
-        let now = subscriber.settled();
-        self.settled.send_if_modified(|settled| now > std::mem::replace(settled, now));
+        let now = (subscriber.settled(), subscriber.settled_at_prompt_nodes());
+        self.settled.send_if_modified(|settled| now != std::mem::replace(settled, now));
     }
 }

@@ -13,7 +13,6 @@ use crate::dynamo::message::failover::{IN_DOUBT, Report, Request, take_trailer};
 use crate::dynamo::message::forward::answer_body;
 use crate::dynamo::message::operation::{Operation, Outcome};
 use crate::dynamo::message::transaction::{Record, RequestId, decode, encode};
-use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
@@ -67,8 +66,8 @@ impl Ticket {
     }
 
     /// Marks a response if the origin should ask the other nodes about the request.
-    pub(super) fn mark(&self, response: &mut Vec<u8>, peers: &Peers) {
-        if self.is_in_doubt() && !response.is_empty() && peers.membership.all_support(Level::V6) {
+    pub(super) fn mark(&self, response: &mut Vec<u8>) {
+        if self.is_in_doubt() && !response.is_empty() {
             response.insert(0, IN_DOUBT);
         }
     }

@@ -63,13 +63,16 @@ impl Service for PeerService {
                 let early = forward::EarlyOutcomes::read(body.slice(2..));
                 warn_if_unreadable(from, early.map(|early| coordinator.forwards.take_early(from.tag(), early)));
             }
-            [DATA, kind, name @ ..] if *kind == RequestKind::DeliveryLogged as u8 => {
-                coordinator.deliveries.confirm_handover(name)
+            [DATA, kind, rest @ ..] if *kind == RequestKind::Pop as u8 => {
+                decode(rest).into_iter().for_each(|message| coordinator.deliveries.receive(message));
             }
             [DATA, kind, rest @ ..] if *kind == RequestKind::Detour as u8 => {
                 if let Some((key, executor)) = decode(rest) {
                     coordinator.routing.add_detour(Token(key), executor);
                 }
+            }
+            [DATA, kind, rest @ ..] if *kind == RequestKind::WakeUp as u8 => {
+                decode(rest).into_iter().for_each(|wake_up| coordinator.interests.take_wake_up(wake_up));
             }
             [DATA, kind, rest @ ..] if *kind == RequestKind::Interest as u8 => {
                 decode(rest).into_iter().for_each(|report| coordinator.interests.take_report(from, &report));
@@ -128,7 +131,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
         }
         // These requests have no response that declines them.
         Some(RequestKind::Exchange | RequestKind::Durable | RequestKind::Publish | RequestKind::Subscriptions) => {}
-        Some(RequestKind::DeliveryLogged | RequestKind::Detour | RequestKind::EarlyOutcomes) | None => {}
+        Some(RequestKind::Pop | RequestKind::Detour | RequestKind::EarlyOutcomes) | None => {}
         Some(_) => answer.send(Vec::new()),
     }
 }
@@ -137,6 +140,14 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
     match Control::decode(body) {
         Ok(Control::Report(report)) => coordinator.stability.heard(from, report),
         Ok(Control::Position(position)) => coordinator.stability.heard_position(from, position),
+        Ok(Control::RoundProgress(progress)) => coordinator.stability.heard_round_progress(from, progress),
+        Ok(Control::Flush(incarnation)) => {
+            let stability = coordinator.stability.clone();
+            spawn(async move {
+                let is_flushed = stability.flush(from, incarnation).await;
+                answer(if is_flushed { Control::Same } else { Control::Refused(Refusal::Busy) }.encode());
+            });
+        }
         Ok(Control::Unable) => coordinator.stability.heard_unable(from),
         Ok(message @ (Control::Registers(_) | Control::SetRegisters(_))) => {
             coordinator.registers.handle(from, message, answer)
@@ -163,16 +174,16 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         node.write_gate.note_writer(from.tag());
     }
     match kind {
-        Kind::Draft => drafts::serve(node, read_requests(&body)?, trailer, answer),
+        Kind::Draft => drafts::serve(node, from.tag(), read_requests(&body)?, trailer, answer),
         Kind::Failover => serve_failover(node, from, read(&body)?, answer),
         Kind::Put | Kind::ReadOnly => {
-            replicate_when_unlocked(node, read_requests(&body)?, kind == Kind::ReadOnly, answer)
+            replicate_when_unlocked(node, from.tag(), read_requests(&body)?, kind == Kind::ReadOnly, answer)
         }
         Kind::Replicate | Kind::PutLocked => replicate(&node, read_requests(&body)?, kind == Kind::PutLocked, answer),
         Kind::Forward | Kind::ForwardLocked => {
             run_forwarded(node, forward::read_request(&body)?, kind == Kind::ForwardLocked, ticket, answer)
         }
-        Kind::SharedRead => read_without_waiting(&node, read_requests(&body)?, answer),
+        Kind::SharedRead => read_without_waiting(&node, from.tag(), read_requests(&body)?, answer),
         Kind::SharedForward => {
             node.write_gate.note_writer(from.tag());
             let ticket = Ticket::take(from.tag(), &mut body)?;
@@ -186,7 +197,7 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
             let copy = if kind == Kind::Publish { None } else { Some(take_trailer(&mut body)?) };
             answer.send(node.pubsub.publish_here(&Published::read(&body)?, copy).to_le_bytes().to_vec())
         }
-        Kind::Audience => answer.send(node.pubsub.serve(from, read(&body)?)),
+        Kind::Audience => node.pubsub.serve(from, read(&body)?, answer),
         Kind::Script => answer.send(node.inquiries.serve_scripts(read(&body)?)),
         Kind::Interest => answer.send(encode(&node.interests.serve_subscribe(from, read(&body)?))),
         Kind::Accesses => answer.send(encode(&node.eviction.own_access_scores(&read::<Vec<u64>>(&body)?))),
@@ -257,7 +268,8 @@ async fn serve_slow(
 fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Request, answer: Responder) {
     match request {
         failover::Request::Claim(id) => answer.send(encode(&node.forwards.grant_claim(from.tag(), id))),
-        failover::Request::IsPopSettled(id) => answer.send(encode(&node.forwards.is_pop_settled(from.tag(), id))),
+        // Release 0.6 kept the answer only in memory.
+        failover::Request::IsPopSettled(_) => answer.send(encode(&Some(false))),
         failover::Request::Fence(last) => send_later(answer, async move {
             let report = timeout(node.lock_wait_max(), node.participant.ledger.fence(last)).await.ok()??;
             Some(encode(&report))
@@ -291,7 +303,7 @@ fn run_forwarded(
         let outcomes =
             answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks, ticket.as_ref()))).await;
         let mut response = forward::answer_body(&outcomes);
-        ticket.inspect(|ticket| ticket.mark(&mut response, &coordinator.peers));
+        ticket.inspect(|ticket| ticket.mark(&mut response));
         answer.send(response);
     });
 }
@@ -303,7 +315,7 @@ fn run_shared(coordinator: Arc<Coordinator>, operations: Vec<Operation>, ticket:
         let _epoch = epoch;
         let outcomes = answer.with_progress(std::pin::pin!(coordinator.run_shared_here(operations, &ticket))).await;
         let mut response = forward::answer_body(&outcomes);
-        ticket.mark(&mut response, &coordinator.peers);
+        ticket.mark(&mut response);
         answer.send(response);
     });
 }

@@ -1,5 +1,6 @@
 //! The coordinator's view of the other nodes, and the time limits that depend on its distance from them.
 
+use crate::dynamo::plain_write::attempts::Limits;
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::peer::link::time_to_move;
@@ -61,6 +62,15 @@ impl Peers {
     /// How long a node without a majority waits for its links to return, or for a peer to confirm that they will not.
     pub fn partition_wait_max(&self) -> Duration {
         2 * self.request_timeout()
+    }
+
+    /// The time limits of a plain write.
+    pub fn limits(&self) -> Limits {
+        Limits {
+            round: self.request_timeout(),
+            lock_wait: self.lock_wait_max(),
+            partition_wait: self.partition_wait_max(),
+        }
     }
 
     /// [`STRAGGLER_WAIT`], plus the time that the most distant node needs.

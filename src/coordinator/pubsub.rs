@@ -9,12 +9,13 @@
 //! - Delivery is at most once, as in Redis. A node that is unreachable, or whose link is full, misses the message.
 //!   Nothing is stored for later, and nothing is delivered twice.
 //! - After [`PubSub::delivered`], the messages of other nodes cannot overtake the caller's. That waits for at most half of
-//!   `request-timeout-ms`.
+//!   `request-timeout-ms`. With [relays](relay), the same [within a region](PubSub::within_region) needs no other region.
 //! - The receivers on a node that does not respond within `request-timeout-ms` are not counted. Delivery of the message
 //!   never waits for a response.
 
 mod counting;
 pub mod held;
+mod relay;
 
 use super::peers::Peers;
 use crate::domain::causality::NodeId;
@@ -29,6 +30,7 @@ use crate::dynamo::message_order::{Delivered, Marks, Unconfirmed};
 use crate::membership::view::{Node, View};
 use crate::peer::handshake::Level;
 use crate::peer::link::{CallError, Link};
+use crate::peer::listener::Responder;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -61,6 +63,9 @@ pub trait Subscribers: Send + Sync {
 
 /// The number of subscribers that have received a message.
 pub type Received = Pin<Box<dyn Future<Output = u64> + Send>>;
+
+/// Takes a node's response to a message, which is its number of receivers.
+type Receivers = Box<dyn FnOnce(Result<Bytes, CallError>) + Send>;
 
 /// The pending result of a survey: the number of subscribers for each name.
 pub type Found = Pin<Box<dyn Future<Output = BTreeMap<Bytes, u64>> + Send>>;
@@ -130,15 +135,14 @@ impl PubSub {
         let mut counts = Vec::new();
         for node in view.nodes.iter().filter(|node| node.is_reachable()) {
             let Some(link) = &node.link else { continue };
-            if !self.audience.lock().may_want(node.id, contact(node), slot) {
+            if !self.audience.lock().may_want(node.id, contact(node), slot, &published.channel) {
                 continue;
             }
             let ((sender, count), pubsub, id) = (oneshot::channel(), self.clone(), node.id);
             let number = self.unconfirmed.lock().send(id, Instant::now() + self.patience());
             marks.insert(id, number);
             let done = move |response: Result<Bytes, CallError>| {
-                pubsub.unconfirmed.lock().end(id, number);
-                pubsub.responded.notify_waiters();
+                pubsub.confirm(id, number);
                 let count = response.ok().and_then(|count| count.as_ref().try_into().ok()).map(u64::from_le_bytes);
                 if count == Some(0) {
                     pubsub.audience.lock().wasted(id);
@@ -146,11 +150,10 @@ impl PubSub {
                 // The caller may have stopped waiting.
                 let _ = sender.send(count.unwrap_or(0));
             };
-            let mut body = Body::from(published.body());
-            if let Some(copy) = copy.filter(|_| link.supports(Level::V6)) {
-                put_trailer(&mut body, RequestKind::RecordedPublish, &copy);
+            match self.relay_for(&view, node) {
+                Some(relay) => self.send_through(relay, id, (published, copy), Box::new(done)),
+                None => self.send_on(link, (published, copy), Box::new(done)),
             }
-            link.call(body, self.peers.request_timeout(), Box::new(done));
             counts.extend((!node.is_distant).then_some(count));
             self.update_list(node, link);
         }
@@ -161,6 +164,27 @@ impl PubSub {
             }
             received
         })
+    }
+
+    fn send_to(&self, node: NodeId, message: (&Published, Option<(MessageId, Sender)>), done: Receivers) {
+        match link_to(&self.peers.view(), &node) {
+            Some(link) => self.send_on(link, message, done),
+            None => done(Err(CallError::NotSent)),
+        }
+    }
+
+    fn send_on(&self, link: &Link, (published, copy): (&Published, Option<(MessageId, Sender)>), done: Receivers) {
+        let mut body = Body::from(published.body());
+        if let Some(copy) = copy {
+            put_trailer(&mut body, RequestKind::RecordedPublish, &copy);
+        }
+        link.call(body, self.peers.request_timeout(), done);
+    }
+
+    /// Records that a request is no longer worth waiting for.
+    fn confirm(&self, node: NodeId, number: u64) {
+        self.unconfirmed.lock().end(node, number);
+        self.responded.notify_waiters();
     }
 
     /// Waits until the other nodes have queued some messages for their subscribers, or are behind.
@@ -177,11 +201,6 @@ impl PubSub {
         self.peers.request_timeout() / 2
     }
 
-    /// Whether every node recognizes the second copy of a recorded message. Until then, only its origin may publish it.
-    pub fn drops_copies(&self) -> bool {
-        self.peers.membership.all_support(Level::V6)
-    }
-
     /// Whether a subscriber on a reachable node may receive keyspace events.
     pub fn has_event_subscribers(self: &Arc<Self>) -> bool {
         if self.subscribers.get().is_some_and(|subscribers| subscribers.wants_events()) {
@@ -190,7 +209,7 @@ impl PubSub {
         let (view, mut is_found) = (self.peers.glance(), false);
         for node in view.nodes.iter().filter(|node| node.is_reachable()) {
             let Some(link) = &node.link else { continue };
-            if self.audience.lock().may_want(node.id, contact(node), EVENTS) {
+            if self.audience.lock().may_want(node.id, contact(node), EVENTS, &[]) {
                 // The subscriber may have left, and no message shows that if its own keys are not written.
                 self.audience.lock().wasted(node.id);
                 self.update_list(node, link);
@@ -202,7 +221,7 @@ impl PubSub {
 
     /// Whether a message on this channel would be sent to another node.
     pub fn may_send_to(&self, node: &Node, channel: &[u8]) -> bool {
-        self.audience.lock().may_want(node.id, contact(node), slot(channel))
+        self.audience.lock().may_want(node.id, contact(node), slot(channel), channel)
     }
 
     /// Asks a node for the list of its channels, if that is due.
@@ -222,13 +241,17 @@ impl PubSub {
     }
 
     /// Serves another node's request about channels.
-    pub(super) fn serve(&self, from: NodeId, request: Request) -> Vec<u8> {
-        match request {
+    pub(super) fn serve(&self, from: NodeId, request: Request, answer: Responder) {
+        let response = match request {
+            Request::Relay(to, published, copy) => return self.serve_relay(to, (&published, copy), answer),
+            Request::Barrier => Vec::new(),
             // Announcements can reach only the nodes in the view, so any other node has to keep sending all messages.
             Request::List if self.peers.glance().index_of(&from).is_none() => Vec::new(),
             Request::List => {
                 self.announcer.lock().lists_for(from);
-                encode(&self.subscribers.get().map_or_else(Channels::default, |subscribers| subscribers.channels()))
+                let channels =
+                    self.subscribers.get().map_or_else(Channels::default, |subscribers| subscribers.channels());
+                encode(&readable_by(link_to(&self.peers.glance(), &from), channels))
             }
             Request::Count(count) => encode(
                 &self.subscribers.get().map_or(Counted::Receivers(0), |subscribers| subscribers.serve_count(&count)),
@@ -237,7 +260,8 @@ impl PubSub {
                 self.audience.lock().announced(from, &channels);
                 Vec::new()
             }
-        }
+        };
+        answer.send(response);
     }
 
     /// Tells the other nodes about channels that the [registry](Subscribers) already has. Unless they all know them, it
@@ -286,7 +310,11 @@ impl PubSub {
                 }
             };
             if let Some(link) = link_to(&view, &node) {
-                link.call(Request::Add(channels).body(), self.peers.request_timeout(), Box::new(done));
+                link.call(
+                    Request::Add(readable_by(Some(link), channels)).body(),
+                    self.peers.request_timeout(),
+                    Box::new(done),
+                );
             }
         }
     }
@@ -320,6 +348,14 @@ impl PubSub {
             }
             counts
         })
+    }
+}
+
+fn readable_by(link: Option<&Link>, channels: Channels) -> Channels {
+    if link.is_some_and(|link| link.is_up() && link.supports(Level::V7)) {
+        channels
+    } else {
+        channels.without_prefixes()
     }
 }
 

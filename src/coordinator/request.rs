@@ -38,4 +38,5 @@ pub mod chunked_write;
 pub mod waits;
 mod heavy;
 mod ordered_write;
+mod uncertain_time;
 mod validated_read;

@@ -19,7 +19,7 @@ mod range_quorum;
 use super::request::read_budget::ReadBudget;
 use super::snapshot::{Snapshot, flush_digest};
 use super::{Caller, Coordinator};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{SLOTS, StorageKey};
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::scan::Position;
@@ -28,7 +28,6 @@ use crate::dynamo::scan::page::PAGE_KEYS;
 use crate::dynamo::scan::range_quorum::RangeRequest;
 use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges, joined};
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use crate::runtime::memory_budget::policy::Lane;
 use range_quorum::{policy, slots, survey};
 use std::sync::Arc;
@@ -102,8 +101,7 @@ impl Scan {
 
     /// Advances by about `keys_max` keys. After an error, the scan keeps its position and continues in small steps.
     pub async fn step(&mut self, keys_max: usize) -> Result<ScanResult, Failure> {
-        let is_sparse = self.coordinator.membership().all_support(Level::V6);
-        let (before, merged) = (self.at.clone(), self.advance(keys_max, is_sparse).await?);
+        let (before, merged) = (self.at.clone(), self.advance(keys_max, true).await?);
         self.resolve(merged).await.inspect_err(|_| (self.at, self.window) = (before, Some(1)))
     }
 
@@ -127,8 +125,13 @@ impl Scan {
             Some(partitions) => ahead.by_ref().take(partitions).collect(),
             None => {
                 let last = self.coordinator.replica.slot_after(self.database, at.slot(), u64::from(keys_max));
-                let first = ahead.next();
-                first.into_iter().chain(std::iter::from_fn(|| ahead.next_if(|next| next.slots.first <= last))).collect()
+                // The partitions that this node does not store are about as full as those that it has counted.
+                let n = usize::from(view.policies[usize::from(self.database)].n);
+                let is_stored =
+                    |range: &PartitionRange| view.ring.homes(range.partition, n).contains(&(view.me as u16));
+                let counted = self.cover.ahead(&at, partitions).take_while(|range| range.slots.first <= last);
+                let count = counted.filter(|range| last == SLOTS - 1 || is_stored(range)).count();
+                ahead.by_ref().take(count.max(1)).collect()
             }
         };
         let end = ahead.peek().map(|next| Position::before(next.slots.range().0.to_vec().into()));
@@ -196,7 +199,7 @@ impl Scan {
 
     /// Fails if data was lost in one of these ranges, and no operator has accepted that yet.
     fn check_not_lost(&self, ranges: &[PartitionRange]) -> Result<(), Failure> {
-        let lost = self.coordinator.replica.fenced_in(self.database, ranges.iter().map(|range| range.slots));
+        let lost = self.coordinator.replica.lost_slots_in(self.database, ranges.iter().map(|range| range.slots));
         lost.map_or(Ok(()), |slots| Err(Failure::DataLost { slots }))
     }
 
@@ -224,7 +227,14 @@ impl Scan {
                 }
             }
         };
-        let pages = survey(view, policy(view, database, self.r), ranges, deadline, ask).await?;
+        let pages = survey(
+            (view, self.coordinator.stability.status().in_round),
+            policy(view, database, self.r),
+            ranges,
+            deadline,
+            ask,
+        )
+        .await?;
         let pages = pages.into_iter().map(|(asked, page)| {
             let sparse = if may_skip(&asked) { slots_of(&asked) } else { Vec::new() };
             NodePage { page, from_fallback: asked.from_fallback, sparse }

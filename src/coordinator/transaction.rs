@@ -53,9 +53,8 @@ use crate::dynamo::ledger::REPLY_BYTES_MAX;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::RecordedReplies;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::dynamo::message::transaction::{GroupId, Record, encode};
+use crate::dynamo::message::transaction::{GroupHeader, Record, encode};
 use crate::dynamo::transaction::queue::Sharing;
-use crate::peer::handshake::Level;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
@@ -253,7 +252,7 @@ impl Coordinator {
             // Most of the memory is left for the drafts.
             Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
         }
-        let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named, ticket));
+        let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named, ticket, &self.replica));
         caller.set_transaction(Some(open.clone()));
         let transaction = Transaction { coordinator: self.clone(), caller: caller.clone(), open, records: Vec::new() };
         if mode == Mode::InPlace {
@@ -269,10 +268,10 @@ impl Coordinator {
     }
 
     /// The group to which a connection's open transaction belongs.
-    pub async fn group_of(&self, caller: &CallerState) -> Option<GroupId> {
+    pub async fn group_of(&self, caller: &CallerState) -> Option<GroupHeader> {
         let open = caller.transaction()?;
         let State::Member(turn, _) = &mut *open.state.lock().await else { return None };
-        Some(turn.group().id())
+        Some(turn.group().header().clone())
     }
 
     /// The policy of a stored database's transactions under a connection's R and W. Its N is the number of voters.
@@ -287,8 +286,6 @@ impl Coordinator {
         let view = self.glance();
         view.nodes.len() == 1
             || ((policy.n == 1 || policy.uses_majorities())
-                // An executor of release 0.5 would run them as an `EXEC`.
-                && self.peers.membership.all_support(Level::V6)
                 && !keys.any(|key| self.locks.is_locked(key) && self.participant.is_stuck(&view, key)))
     }
 

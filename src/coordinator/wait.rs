@@ -1,17 +1,22 @@
 //! Confirms the replicas of a connection's transactions for `WAIT`, and makes its writes durable for `WAITAOF`.
 //!
-//! A connection records how many replicas have acknowledged its writes, but not which. The coordinator therefore asks
-//! every node to fsync, and assumes that every node that fails to confirm the fsync was one of those replicas. The
-//! result is a lower bound.
+//! A connection records how many replicas have acknowledged its writes, but not which. The coordinator asks their home
+//! nodes to fsync, or all nodes if a fallback node may have been counted. It assumes that every node that fails to confirm
+//! the fsync was one of those replicas, so the result is a lower bound.
 
 use super::Coordinator;
 use super::request::acks::AckLog;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::transaction::{Request, Response};
-use bytes::Bytes;
+use crate::membership::view::Node;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long the nodes have for their fsyncs before the coordinator looks for further copies.
+const HEDGE_AFTER: Duration = Duration::from_millis(20);
 
 /// A node that was disconnected this long before a write ended cannot have acknowledged it.
 const ABSENT_MS: u64 = 2000;
@@ -43,29 +48,74 @@ impl Coordinator {
     }
 
     /// Waits up to `patience` until `wanted` copies of each of the connection's writes exist, and has them fsynced.
-    /// Returns the number of fsynced copies; `all` if the connection has never written.
-    pub async fn fsync_writes(&self, acks: &AckLog, wanted: usize, patience: Duration, all: usize) -> usize {
-        let Some(since_ms) = acks.begin_fsync() else { return all };
-        let patience = self.confirm_receipts(acks, wanted.saturating_sub(1), Some(patience)).await.unwrap_or_default();
-        let copies = acks.wait_unsynced(wanted.saturating_sub(1), patience, all.saturating_sub(1)).await + 1;
-        let (view, mut responses) = (self.view(), Vec::new());
-        let present =
-            view.nodes.iter().filter(|node| !node.health.is_link_down_since(since_ms.saturating_sub(ABSENT_MS)));
-        for (node, link) in present.filter_map(|node| Some((node, node.link.as_ref()?))) {
-            let (report, response) = oneshot::channel();
-            if node.is_reachable() {
-                let done = move |response: Result<Bytes, _>| {
-                    let _ = report.send(response.is_ok_and(|body| body[..] == [1]));
-                };
-                link.call(vec![DATA, RequestKind::Fsync as u8], self.request_timeout(), Box::new(done));
+    /// Raises `fsynced` as the nodes respond, so that the caller can stop at any count. A connection that has never
+    /// written has `all` copies.
+    pub async fn fsync_writes(
+        &self,
+        acks: &AckLog,
+        (wanted, all): (usize, usize),
+        patience: Duration,
+        fsynced: &watch::Sender<usize>,
+    ) {
+        let Some(since_ms) = acks.begin_fsync() else { return raise(fsynced, all) };
+        let copies = self.count_copies(acks, (wanted, all), patience).await;
+        // A slow node counts as one of the copies, so only a further copy can make up for it. That copy may be newer
+        // than its node's first fsync.
+        let hedge = async {
+            if (wanted..all).contains(&copies) && !patience.is_zero() {
+                sleep(HEDGE_AFTER).await;
+                let more = self.count_copies(acks, (all, all), patience).await;
+                if more > copies {
+                    self.fsync_copies(acks, (more, all), since_ms, fsynced).await;
+                }
             }
-            responses.push(response);
-        }
-        let mut unconfirmed =
-            usize::from(timeout(self.request_timeout(), self.stability.fsync_now()).await != Ok(true));
-        for response in responses {
-            unconfirmed += usize::from(response.await != Ok(true));
-        }
-        copies.saturating_sub(unconfirmed)
+        };
+        tokio::join!(self.fsync_copies(acks, (copies, all), since_ms, fsynced), hedge);
     }
+
+    /// Waits up to `patience` for `wanted` copies of each write, and returns how many exist.
+    async fn count_copies(&self, acks: &AckLog, (wanted, all): (usize, usize), patience: Duration) -> usize {
+        let patience = self.confirm_receipts(acks, wanted.saturating_sub(1), Some(patience)).await.unwrap_or_default();
+        acks.wait_unsynced(wanted.saturating_sub(1), patience, all.saturating_sub(1)).await + 1
+    }
+
+    /// Asks every node that may hold one of the copies to fsync.
+    async fn fsync_copies(
+        &self,
+        acks: &AckLog,
+        (copies, all): (usize, usize),
+        since_ms: u64,
+        fsynced: &watch::Sender<usize>,
+    ) {
+        let (view, mut responses) = (self.view(), FuturesUnordered::new());
+        let replicas = match view.nodes.len() > all {
+            true => timeout(HEDGE_AFTER + self.peers.round_trip(), acks.replicas()).await.ok().flatten(),
+            false => None,
+        };
+        let may_hold = |node: &Node| replicas.as_ref().is_none_or(|replicas| replicas.contains(&node.tag));
+        for (at, node) in view.nodes.iter().enumerate().filter(|(_, node)| may_hold(node)) {
+            if at == view.me
+                || (node.link.is_some() && !node.health.is_link_down_since(since_ms.saturating_sub(ABSENT_MS)))
+            {
+                responses.push(self.fsync_at(node));
+            }
+        }
+        let mut unconfirmed = responses.len();
+        while let Some(is_confirmed) = responses.next().await {
+            unconfirmed -= usize::from(is_confirmed);
+            raise(fsynced, copies.saturating_sub(unconfirmed));
+        }
+    }
+
+    async fn fsync_at(&self, node: &Node) -> bool {
+        let (request, limit) = (vec![DATA, RequestKind::Fsync as u8], self.request_timeout());
+        match &node.link {
+            Some(link) => node.is_reachable() && link.ask(request, limit).await.is_ok_and(|body| body[..] == [1]),
+            None => timeout(limit, self.stability.fsync_now()).await == Ok(true),
+        }
+    }
+}
+
+fn raise(fsynced: &watch::Sender<usize>, count: usize) {
+    fsynced.send_modify(|known| *known = count.max(*known));
 }

@@ -378,6 +378,9 @@ pub struct Request {
     pub needs: AccessPattern,
     /// Whether the request only adds members, so that it may run without knowing what the key holds.
     pub merges: bool,
+    /// Whether the command changes a stream. Only its transaction's executor needs to know that.
+    #[serde(skip)]
+    pub writes_stream: bool,
     /// The allowance from which the request claims memory. The node that evaluates the request sets this.
     #[serde(skip)]
     pub allowance: Allowance,
@@ -394,6 +397,7 @@ impl Request {
             frees_space: false,
             needs,
             merges: false,
+            writes_stream: false,
             allowance: Allowance::default(),
         }
     }
@@ -512,6 +516,8 @@ pub struct Evaluator {
     pub reply_in_place: fn(&Request, &dyn Elements) -> Option<Bytes>,
     /// Returns the access pattern of a request with these arguments.
     pub needs: fn(&[Bytes]) -> AccessPattern,
+    /// Whether a request with these arguments sets the deadline of a key or a field.
+    pub sets_deadline: fn(&[Bytes]) -> bool,
     /// Evaluates a command that changes a key as a whole.
     pub update: update::Evaluate,
 }

@@ -156,10 +156,14 @@ pub enum Mutation {
     TransactionUnderOwnActor,
     /// The transactions of all regions write a key of a local database under one actor.
     RegionsShareActor,
-    /// A region with two home nodes asks its distant voter even if both respond.
-    SparesAlwaysAsked,
     /// Each region orders its own writes to a stream.
     StreamsStayLocal,
+    /// Removing a number in a local database also discards the increments that it has not seen.
+    RemovalDiscardsUnseen,
+    /// The locks that a spare holds for another region block its own.
+    SparesShareLocks,
+    /// A transaction in a local database unlocks its keys before its messages have reached their relays.
+    RelaysNotAwaited,
     /// Keys are unlocked before their writes are sent.
     UnlocksBeforeApply,
     /// A home node that has missed a write unlocks its key at once.
@@ -196,8 +200,10 @@ pub enum Mutation {
     WritesWithoutLocks,
     /// A forwarded transaction runs again if its response is lost.
     RepeatsLostForward,
-    /// An executor forgets popped elements before the client's node has logged them.
-    HandsOverUnconfirmed,
+    /// Only the executor logs popped elements, and without an fsync.
+    PopsAreNotCopied,
+    /// A node that restarts forgets which pops it has settled or left in doubt.
+    RestartForgetsPops,
     /// A node fails to catch up with its own earlier copy of a counter that has been overwritten since.
     CatchesUpWithItself,
     /// A node accepts a proposal that carries its lock request, although the executor has read a different copy.
@@ -221,6 +227,10 @@ pub enum Mutation {
     DraftInDoubtRetried,
     /// The first home keeps its actor after it has discarded a draft that a replica may have stored.
     AbandonedDraftKeepsActor,
+    /// A node that restarts forgets its open drafts.
+    DraftsNotLogged,
+    /// Self-healing forgets a node although the others may have lost writes.
+    HealingIgnoresLostWrites,
     /// Fallback nodes alone can make a key look absent.
     FallbacksReportAbsent,
     /// Every transaction that has no majority runs as plain commands.
@@ -229,7 +239,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 107] = [
+    pub const ALL: [Mutation; 112] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -303,8 +313,10 @@ impl Mutation {
         Mutation::ChangesOnLoneCopy,
         Mutation::TransactionUnderOwnActor,
         Mutation::RegionsShareActor,
-        Mutation::SparesAlwaysAsked,
         Mutation::StreamsStayLocal,
+        Mutation::RemovalDiscardsUnseen,
+        Mutation::SparesShareLocks,
+        Mutation::RelaysNotAwaited,
         Mutation::UnlocksBeforeApply,
         Mutation::UnlocksWithoutCatchUp,
         Mutation::LocksInOneRing,
@@ -323,7 +335,8 @@ impl Mutation {
         Mutation::RecoversForgottenWrites,
         Mutation::WritesWithoutLocks,
         Mutation::RepeatsLostForward,
-        Mutation::HandsOverUnconfirmed,
+        Mutation::PopsAreNotCopied,
+        Mutation::RestartForgetsPops,
         Mutation::CatchesUpWithItself,
         Mutation::ProposalBaseUnchecked,
         Mutation::VotesWithoutAcceptance,
@@ -335,6 +348,8 @@ impl Mutation {
         Mutation::WriteIgnoresDraft,
         Mutation::DraftInDoubtRetried,
         Mutation::AbandonedDraftKeepsActor,
+        Mutation::DraftsNotLogged,
+        Mutation::HealingIgnoresLostWrites,
         Mutation::FallbacksReportAbsent,
         Mutation::RunsWithoutMajority,
     ];

@@ -6,7 +6,7 @@
 //!
 //! # Contract
 //! - [`merge`](Object::merge) is idempotent, commutative and associative. It drops a value only if a write that had
-//!   seen that value overwrote it.
+//!   seen that value overwrote it. Of a number, it keeps the [tracked] increments that the write had not seen.
 //! - [`put`](Object::put) is not a merge: it drops what the writer had seen and keeps everything else.
 //! - Objects are sent and stored whole ([`encode`]), so replication is state-based. Large collections are the exception
 //!   and use deltas.
@@ -51,6 +51,7 @@ pub mod record;
 pub mod request;
 pub mod sum;
 pub mod summary;
+pub mod tracked;
 mod union;
 pub mod value;
 pub mod value_patch;
@@ -110,7 +111,8 @@ pub struct Sibling<V = Bytes> {
     pub expiry: Register,
     /// A hash field's own expiry.
     pub field_expiry: FieldExpiry,
-    /// For each actor, the time of its last increment and the sum of its increments. Sorted by actor.
+    /// For each actor, the time of its last increment and the sum of its increments. Sorted by actor. [`tracked`] adds
+    /// entries of its own.
     pub increments: Vec<(Actor, Hlc, Sum)>,
     /// Whether this is a counter sibling. These start from 0, and readers see their sum.
     pub counter: bool,

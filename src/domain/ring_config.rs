@@ -45,8 +45,7 @@ pub enum Phase {
     Transfer,
     /// Reads use the new ring, and writes still go to both.
     Switched,
-    /// Precedes [`Phase::Transfer`], and differs from it only in that a draft needs no quorum in the new ring. Release
-    /// 0.5 cannot decode this phase.
+    /// Precedes [`Phase::Transfer`], and differs from it only in that a draft needs no quorum in the new ring.
     PreCopy,
 }
 

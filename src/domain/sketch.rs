@@ -104,12 +104,18 @@ impl Run {
     }
 }
 
+/// Whether a string starts with the bytes that mark a sketch.
+#[inline]
+pub fn has_header(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"HYLL")
+}
+
 impl Sketch {
     /// Decodes a value written by `PFADD` in Dynamis or in Redis.
     pub fn read(bytes: &[u8]) -> Result<Sketch, Invalid> {
         let (header, registers) = bytes.split_at_checked(HEADER_BYTES).ok_or(Invalid::OtherString)?;
         let encoding = match header[4] {
-            _ if !header.starts_with(b"HYLL") => return Err(Invalid::OtherString),
+            _ if !has_header(header) => return Err(Invalid::OtherString),
             0 if bytes.len() == DENSE_BYTES => Encoding::Dense(Packed(registers.to_vec())),
             1 => Encoding::Sparse(runs(registers).ok_or(Invalid::Corrupted)?),
             _ => return Err(Invalid::OtherString),

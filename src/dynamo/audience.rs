@@ -42,9 +42,12 @@ impl Listener {
 }
 
 impl Audience {
-    /// Whether a node may have subscribers for the channels of a slot.
-    pub fn may_want(&self, node: NodeId, contact: Contact, slot: u16) -> bool {
-        self.0.get(&node).and_then(|listener| listener.list(contact)).is_none_or(|channels| channels.has_slot(slot))
+    /// Whether a node may have subscribers for a channel, which is in this slot.
+    pub fn may_want(&self, node: NodeId, contact: Contact, slot: u16, channel: &[u8]) -> bool {
+        self.0
+            .get(&node)
+            .and_then(|listener| listener.list(contact))
+            .is_none_or(|channels| channels.has_slot(slot) || channels.has_prefix_of(channel))
     }
 
     /// Whether to request a node's list now. The request must end with a call of [`Audience::listed`].
@@ -239,7 +242,7 @@ mod tests {
                     },
                 }
                 for name in NAMES {
-                    let is_sent = audience.may_want(SUBSCRIBER, CONTACT, slot(name.as_bytes()));
+                    let is_sent = audience.may_want(SUBSCRIBER, CONTACT, slot(name.as_bytes()), name.as_bytes());
                     let has_replied =
                         |version: &Option<u64>| version.is_none_or(|at| announcer.awaited(at).count() == 0);
                     let is_in_force = subscribed.get(name).is_some_and(has_replied);
@@ -256,7 +259,7 @@ mod tests {
         let mut audience = Audience::default();
         assert!(audience.requests_list(SUBSCRIBER, CONTACT) && !audience.requests_list(SUBSCRIBER, CONTACT));
         audience.listed(SUBSCRIBER, CONTACT, Some(Channels::default()));
-        assert!(!audience.may_want(SUBSCRIBER, CONTACT, 0) && audience.may_want(SUBSCRIBER, (2, (0, 0)), 0));
+        assert!(!audience.may_want(SUBSCRIBER, CONTACT, 0, b"") && audience.may_want(SUBSCRIBER, (2, (0, 0)), 0, b""));
         for _ in 0..WASTED_MAX {
             assert!(!audience.requests_list(SUBSCRIBER, CONTACT));
             audience.wasted(SUBSCRIBER);

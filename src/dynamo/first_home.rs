@@ -53,6 +53,11 @@ const IN_USE_FOR: Duration = Duration::from_secs(1);
 /// A node that renews any lease also probes this many peers, so that it has response times to compare.
 const REFERENCE_PEERS: usize = 4;
 
+/// With more peers than this, only requests renew the leases of those within [`NEARBY`]. Each lease is then used so rarely
+/// that a round trip before its use costs less than twenty probes a second.
+const RENEWED_PEERS_MAX: usize = 8;
+const NEARBY: Duration = Duration::from_millis(5);
+
 /// A home node of a key, as the membership sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Home {
@@ -394,7 +399,11 @@ impl Leases {
             if let Some(lease) = peer.lease.as_mut().filter(|_| is_broken(Mutation::LeaseRenewedWithoutReply)) {
                 lease.until = now + renewal::RENEW_FOR_MAX;
             }
-            if (!home.is_distant && (asks_all || local_peers <= REFERENCE_PEERS)) || now < peer.renewal.until {
+            let is_on_demand =
+                peers.len() > RENEWED_PEERS_MAX && home.is_near() && peer.round_trip < NEARBY && !peer.is_silent;
+            if (!home.is_distant && (asks_all || local_peers <= REFERENCE_PEERS))
+                || (now < peer.renewal.until && !is_on_demand)
+            {
                 self.probe_after(home.tag, Duration::ZERO, now);
             }
         }

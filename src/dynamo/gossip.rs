@@ -6,6 +6,7 @@
 //! - [`join_check`]: decides whether a node may join the cluster.
 //! - [`identity`]: decides whether a node is the current one, or runs on a copy of its directory.
 //! - [`bootstrap`]: decides whether a node without a cluster creates one, joins one, or waits.
+//! - [`lone_node`]: decides whether a node that has run alone keeps its cluster when it gets seeds.
 //! - [`detector`]: SWIM failure detection (§4.8.3) as a state machine.
 //! - [`median_clock`]: the median of all clocks that can be read.
 //! - [`vote`], [`change`]: how nodes agree on the next ring configuration, and how they compute it.
@@ -25,6 +26,7 @@ pub mod membership_fingerprint;
 pub mod join_check;
 pub mod identity;
 pub mod bootstrap;
+pub mod lone_node;
 pub mod detector;
 pub mod median_clock;
 pub mod vote;

@@ -10,20 +10,60 @@
 //!   some node, and when it has one again.
 //! - The exception is a node that is *isolated*, because no peer reaches it. Its writes can arrive only by repair, which
 //!   reports them, so the subscriber assumes changes just once more.
+//! - Of the nodes whose clients compete for a key's elements, each change [wakes](WakeUp) one. Its pop is a change too, so
+//!   the wake-ups continue until a client finds nothing. A lost one is not noticed here.
 //! - A topic that is no longer held stays subscribed for a few ticks, so holding it again costs no round trip.
 
-use crate::domain::causality::NodeId;
+use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::interest::{Report, Subscribe, Topic};
+use crate::dynamo::message::interest::{Report, Subscribe, Topic, WakeUp, prefix_hashes};
 use foldhash::HashSet;
 use indexmap::IndexMap;
 use std::collections::{BTreeMap, BTreeSet};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The number of ticks after which an unrenewed subscription ends. Unused topics are also removed at this interval.
 const TICKS_MAX: u64 = 10;
 
+/// A node is slow once it has been late this much more often than prompt.
+const LATENESS_MAX: u8 = 4;
+
 /// The most keys in one report. Even the longest keys then fit into a frame.
 const REPORT_KEYS_MAX: usize = 256;
+
+/// The most memory for the [`Unread`] keys of one reader, and what each key needs besides its bytes.
+const UNREAD_BYTES_MAX: usize = 32 << 20;
+const UNREAD_KEY_BYTES: usize = 64;
+
+/// The changed keys that a reader has yet to fetch. At first, any key may have changed.
+#[derive(Debug, Default)]
+pub struct Unread {
+    keys: Option<HashSet<StorageKey>>,
+    bytes: usize,
+}
+
+impl Unread {
+    /// Adds some keys; `None` stands for all keys.
+    pub fn add(&mut self, keys: Option<&[StorageKey]>) {
+        let Some(unread) = &mut self.keys else { return };
+        for key in keys.into_iter().flatten() {
+            if !unread.contains(key) {
+                // A clone could keep a whole frame in memory.
+                unread.insert(StorageKey::any(key.database(), key.user_key()));
+                self.bytes += key.as_bytes().len() + UNREAD_KEY_BYTES;
+            }
+        }
+        if keys.is_none() || self.bytes > UNREAD_BYTES_MAX {
+            self.keys = None;
+        }
+    }
+
+    /// Removes the keys. Returns `None` if any key may have changed.
+    pub fn take(&mut self) -> Option<HashSet<StorageKey>> {
+        self.bytes = 0;
+        self.keys.replace(HashSet::default())
+    }
+}
 
 /// The keys that some writes have changed.
 #[derive(Debug, Default)]
@@ -76,6 +116,8 @@ struct Source {
     is_due: bool,
     is_lost: bool,
     has_unused_topics: bool,
+    /// Rises with each late response, and falls with each prompt one.
+    lateness: u8,
     received: u64,
     /// The number of reports that the other node had sent, according to its latest response.
     sent: u64,
@@ -121,6 +163,20 @@ impl Subscriber {
     pub fn settled(&self) -> u64 {
         let live = self.sources.iter().flat_map(BTreeMap::values).filter(|source| !source.is_lost);
         live.map(|source| source.confirmed).min().unwrap_or(self.version)
+    }
+
+    /// Like [`Subscriber::settled`], but leaves out the nodes that keep responding late.
+    pub fn settled_at_prompt_nodes(&self) -> u64 {
+        let sources = self.sources.iter().flat_map(BTreeMap::values);
+        let prompt = sources.filter(|source| !source.is_lost && source.lateness < LATENESS_MAX);
+        prompt.map(|source| source.confirmed).min().unwrap_or(self.version)
+    }
+
+    /// Records whether a node has responded late.
+    pub fn timed(&mut self, node: NodeId, session: u64, is_late: bool) {
+        if let Some(Source { lateness, .. }) = self.source(node, session) {
+            *lateness = if is_late { (*lateness + 1).min(2 * LATENESS_MAX) } else { lateness.saturating_sub(1) };
+        }
     }
 
     /// The requests to send now, given the other nodes. `session` must differ from all earlier values.
@@ -169,6 +225,12 @@ impl Subscriber {
         }
     }
 
+    /// The session of the confirmed subscription at a node, and the number of reports that have arrived for it.
+    pub fn progress(&self, node: &NodeId) -> Option<(u64, u64)> {
+        let source = self.sources.as_ref()?.get(node).filter(|source| !source.is_lost && source.confirmed > 0)?;
+        Some((source.session, source.received))
+    }
+
     fn source(&mut self, node: NodeId, session: u64) -> Option<&mut Source> {
         self.sources.as_mut()?.get_mut(&node).filter(|source| source.session == session)
     }
@@ -209,11 +271,14 @@ impl Subscriber {
 
 /// The subscriptions of the other nodes at this one.
 #[derive(Default)]
-pub struct Subscriptions(BTreeMap<NodeId, Subscription>);
+pub struct Subscriptions {
+    nodes: BTreeMap<NodeId, Subscription>,
+    wake_ups: u64,
+}
 
 struct Subscription {
     session: u64,
-    topics: HashSet<Topic>,
+    topics: BTreeSet<Topic>,
     sent: u64,
     idle_ticks: u64,
 }
@@ -222,12 +287,12 @@ impl Subscriptions {
     /// Serves a request, and returns its response.
     pub fn subscribe(&mut self, from: NodeId, request: Subscribe) -> Option<u64> {
         let Subscribe { session, is_first, is_complete, topics } = request;
-        if is_first && self.0.get(&from).is_none_or(|old| old.session != session) {
-            self.0.insert(from, Subscription { session, topics: HashSet::default(), sent: 0, idle_ticks: 0 });
+        if is_first && self.nodes.get(&from).is_none_or(|old| old.session != session) {
+            self.nodes.insert(from, Subscription { session, topics: BTreeSet::new(), sent: 0, idle_ticks: 0 });
         }
-        let subscription = self.0.get_mut(&from).filter(|subscription| subscription.session == session)?;
+        let subscription = self.nodes.get_mut(&from).filter(|subscription| subscription.session == session)?;
         if is_complete {
-            subscription.topics = HashSet::default();
+            subscription.topics.clear();
         }
         subscription.topics.extend(topics);
         subscription.idle_ticks = 0;
@@ -237,7 +302,7 @@ impl Subscriptions {
     /// The reports to send for some changed keys; `None` stands for all keys.
     pub fn reports(&mut self, keys: Option<&[StorageKey]>) -> Vec<(NodeId, Report)> {
         let mut reports = Vec::new();
-        for (node, Subscription { session, topics, sent, .. }) in &mut self.0 {
+        for (node, Subscription { session, topics, sent, .. }) in &mut self.nodes {
             let mut report = |keys| {
                 *sent += 1;
                 reports.push((*node, Report { session: *session, keys }));
@@ -247,8 +312,13 @@ impl Subscriptions {
                 continue;
             };
             let wants_all = topics.contains(&Topic::AllKeys);
+            let has_prefixes = topics.range(Topic::Prefix(0)..=Topic::Prefix(u32::MAX)).next().is_some();
+            let matches =
+                |key: &StorageKey| prefix_hashes(key.user_key()).any(|hash| topics.contains(&Topic::Prefix(hash)));
             for keys in keys.chunks(REPORT_KEYS_MAX) {
-                let wanted = keys.iter().filter(|key| wants_all || topics.contains(&Topic::of(key.token())));
+                let wanted = keys.iter().filter(|key| {
+                    wants_all || topics.contains(&Topic::of(key.token())) || (has_prefixes && matches(key))
+                });
                 let wanted: Vec<StorageKey> = wanted.cloned().collect();
                 if !wanted.is_empty() {
                     report(Some(wanted));
@@ -258,19 +328,40 @@ impl Subscriptions {
         reports
     }
 
+    /// One wake-up for each line of each changed key. Successive ones start at different nodes.
+    pub fn wake_ups(&mut self, keys: &[StorageKey]) -> Vec<WakeUp> {
+        let mut wake_ups = Vec::new();
+        for key in keys {
+            let (mut lines, token) = (BTreeMap::<Topic, Vec<NodeTag>>::new(), key.token());
+            for (node, subscription) in &self.nodes {
+                for line in subscription.topics.range(Topic::line(token, 0)..=Topic::line(token, u32::MAX)) {
+                    lines.entry(*line).or_default().push(node.tag());
+                }
+            }
+            for (topic, mut candidates) in lines {
+                // A plain rotation could fall into step with a workload's pushes and pops.
+                self.wake_ups += 1;
+                let first = xxh3_64(&self.wake_ups.to_le_bytes()) as usize % candidates.len();
+                candidates.rotate_left(first);
+                wake_ups.push(WakeUp { key: key.clone(), topic, candidates });
+            }
+        }
+        wake_ups
+    }
+
     /// Whether any node is subscribed to a topic.
     pub fn has(&self, topic: Topic) -> bool {
-        self.0.values().any(|subscription| subscription.topics.contains(&topic))
+        self.nodes.values().any(|subscription| subscription.topics.contains(&topic))
     }
 
     /// Whether there are no subscriptions.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.nodes.is_empty()
     }
 
     /// Ends the subscriptions that are no longer renewed.
     pub fn tick(&mut self) {
-        self.0.retain(|_, subscription| {
+        self.nodes.retain(|_, subscription| {
             subscription.idle_ticks += 1;
             subscription.idle_ticks <= TICKS_MAX
         });
@@ -300,6 +391,43 @@ mod tests {
         assert!(!exchange(&mut subscriber, &mut source, 1));
         assert_eq!(subscriber.settled(), version);
         (subscriber, source)
+    }
+
+    #[test]
+    fn too_many_unread_keys_count_as_all_keys() {
+        let (mut unread, key) =
+            (Unread::default(), |number: u64| StorageKey::any(0, &number.to_le_bytes().repeat(1024)));
+        assert_eq!(unread.take(), None);
+        unread.add(Some(&vec![key(0); 5000]));
+        assert_eq!(unread.take().map(|keys| keys.len()), Some(1));
+        (0..5000).for_each(|number| unread.add(Some(&[key(number)])));
+        assert_eq!(unread.take(), None);
+    }
+
+    #[test]
+    fn a_change_wakes_one_node_of_each_line_and_is_reported_only_for_its_prefixes() {
+        let (mut source, keys) = (Subscriptions::default(), [StorageKey::any(0, b"jobs:mail")]);
+        let line = |line| Topic::line(keys[0].token(), line);
+        for (node, topic) in (0..).zip([line(1), line(1), line(2), Topic::prefix(b"jobs:"), Topic::prefix(b"users:")]) {
+            source.subscribe(
+                NodeId([node; 20]),
+                Subscribe { session: 1, is_first: true, is_complete: true, topics: vec![topic] },
+            );
+        }
+        assert_eq!(Vec::from_iter(source.reports(Some(&keys)).iter().map(|(node, _)| node.0[0])), [3]);
+        assert_eq!(Vec::from_iter(source.wake_ups(&keys).iter().map(|one| one.candidates.len())), [2, 1]);
+        assert_eq!(BTreeSet::from_iter((0..20).map(|_| source.wake_ups(&keys)[0].candidates[1])).len(), 2);
+    }
+
+    #[test]
+    fn only_a_node_that_keeps_responding_late_is_left_out() {
+        let (mut subscriber, _) = subscribed();
+        let version = subscriber.hold(Topic::Expiry);
+        for _ in 0..LATENESS_MAX {
+            assert!(subscriber.settled_at_prompt_nodes() < version);
+            subscriber.timed(SOURCE, 1, true);
+        }
+        assert!(subscriber.settled_at_prompt_nodes() == version && subscriber.settled() < version);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The lock table: a first-in, first-out queue of requests for each locked key.
 //!
 //! A request joins the queues of all its keys at once, and is granted when it is first in each of them. The order of
-//! any two requests is therefore the same in every queue, which rules out deadlock and starvation.
+//! any two requests is therefore the same in every queue, which rules out deadlock and starvation. Only a
+//! transaction that [extends](LockTable::extend) its lock passes others, namely those that are waiting for it anyway.
 //!
 //! A *wide* request would block the table for too long if it joined the queue of each key. It is compared with the
 //! other requests instead, which gives the same order.
@@ -11,7 +12,7 @@
 //! Keys are identified by their token, so keys with the same name in different databases share a lock.
 
 use crate::domain::key::Token;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use smallvec::SmallVec;
 use std::sync::Arc;
 
@@ -80,7 +81,7 @@ pub struct Request {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// The requests for the key, oldest first. It is never empty.
+    /// The requests for the key, in the order in which they get it. It is never empty.
     tickets: SmallVec<[Ticket; 2]>,
     /// How many of them belong to transactions.
     transactions: usize,
@@ -104,6 +105,25 @@ pub struct LockTable {
 impl LockTable {
     /// Adds a request for all these keys.
     pub fn request(&mut self, owner: Owner, keys: Keys) -> Request {
+        self.enqueue(owner, keys, None)
+    }
+
+    /// Adds a request for further keys, which is released together with `first`. It goes ahead of the requests that are
+    /// queued behind `first`, because waiting for them would be a deadlock.
+    pub fn extend(&mut self, first: &Request, keys: Keys) -> Request {
+        let is_contended =
+            !first.keys.is_wide() && !keys.is_wide() && keys.iter().any(|key| self.queues.contains_key(key));
+        let passed: Option<HashSet<Ticket>> = is_contended.then(|| {
+            let queues = first.keys.iter().filter_map(|key| self.queues.get(key));
+            queues
+                .flat_map(|queue| queue.tickets.iter().copied().skip_while(|one| *one != first.ticket).skip(1))
+                .collect()
+        });
+        self.enqueue(first.owner, keys, passed.as_ref())
+    }
+
+    /// Adds a request ahead of the `passed` ones, none of which is granted.
+    fn enqueue(&mut self, owner: Owner, keys: Keys, passed: Option<&HashSet<Ticket>>) -> Request {
         let ticket = self.ticket_behind(self.conflicts_outside_queues(&keys));
         if keys.is_wide() {
             self.wide.push(Request { ticket, owner, keys: keys.clone() });
@@ -111,10 +131,11 @@ impl LockTable {
         }
         for key in keys.iter() {
             let queue = self.queues.entry(*key).or_default();
-            if !queue.tickets.is_empty() {
-                *self.waiting.entry(ticket).or_default() += 1;
+            let place = passed.and_then(|passed| queue.tickets.iter().position(|other| passed.contains(other)));
+            if let Some(&head) = queue.tickets.first() {
+                *self.waiting.entry(if place == Some(0) { head } else { ticket }).or_default() += 1;
             }
-            queue.tickets.push(ticket);
+            queue.tickets.insert(place.unwrap_or(queue.tickets.len()), ticket);
             queue.transactions += usize::from(owner == Owner::Transaction);
         }
         Request { ticket, owner, keys }
@@ -189,7 +210,7 @@ impl LockTable {
         let mut unblocked = self.followers.remove(&ticket).unwrap_or_default();
         for &key in keys.iter().take_while(|_| !keys.is_wide()) {
             let Some(queue) = self.queues.get_mut(&key) else { continue };
-            let Ok(place) = queue.tickets.binary_search(&ticket) else { continue };
+            let Some(place) = queue.tickets.iter().position(|other| *other == ticket) else { continue };
             queue.tickets.remove(place);
             queue.transactions -= usize::from(owner == Owner::Transaction);
             let Some(first) = queue.tickets.first().copied() else {
@@ -221,6 +242,19 @@ mod tests {
         let conflicts = |one: &Request, other: &Request| one.keys.iter().any(|key| other.keys.contains(key));
         let is_first = |at: &usize| !requests[..*at].iter().any(|earlier| conflicts(earlier, &requests[*at]));
         (0..requests.len()).filter(is_first).map(|at| requests[at].ticket).collect()
+    }
+
+    #[test]
+    fn further_keys_pass_only_the_requests_that_wait_for_the_first_ones() {
+        let (mut table, keys) = (LockTable::default(), |keys: &[u64]| Keys(keys.iter().copied().map(Token).collect()));
+        let [first, unrelated, second, third] =
+            [&[1][..], &[3], &[1, 2], &[1, 3]].map(|wanted| table.request(Owner::Transaction, keys(wanted)));
+        let (free, taken) = (table.extend(&first, keys(&[2])), table.extend(&first, keys(&[3])));
+        assert!(table.is_granted(&free) && !table.is_granted(&taken));
+        assert_eq!(table.release(unrelated), [taken.ticket]);
+        assert!(table.release(first).is_empty() && table.release(taken).is_empty());
+        assert_eq!(table.release(free), [second.ticket]);
+        assert_eq!(table.release(second), [third.ticket]);
     }
 
     proptest! {

@@ -19,6 +19,7 @@ pub mod forward;
 pub mod interest;
 pub mod keys;
 pub mod operation;
+pub mod pops;
 pub mod probe;
 pub mod publish;
 pub mod audience;

@@ -46,6 +46,11 @@ impl<T: Copy + Ord> Unconfirmed<T> {
         self.deadlines.remove(&(node, number));
     }
 
+    /// Whether a node has yet to confirm a message up to this number.
+    pub fn has_pending(&self, node: NodeId, last: u64) -> bool {
+        self.oldest(node, last).is_some()
+    }
+
     /// Whether a node has an overdue message.
     pub fn is_behind(&self, node: NodeId, now: T) -> bool {
         self.oldest(node, u64::MAX).is_some_and(|deadline| deadline <= now)

@@ -24,6 +24,7 @@
 //!   watermarks stop until a *round* completes. First, every node closes the connections of older incarnations and
 //!   finishes all requests read from them. Second, every pair of home nodes compares and fsyncs. Third, no node holds
 //!   copies for another node any longer.
+//! - If that takes too long, a [`resumable`] round raises the watermarks without ending the ordinary one.
 //! - A watermark never decreases, regardless of the content and order of the reports.
 //!
 //! # Invariants
@@ -37,6 +38,7 @@
 //! partition: a node that is down would block all of them anyway, and copies only have to carry a single number.
 
 pub mod lag;
+pub mod resumable;
 #[cfg(test)]
 mod tests;
 
@@ -132,6 +134,8 @@ pub struct StabilityTracker {
     upto: Hlc,
     missed: BTreeSet<NodeTag>,
     watermark: Hlc,
+    /// The highest result of a resumable round.
+    settled: Hlc,
     reports: BTreeMap<NodeTag, Report>,
 }
 
@@ -148,6 +152,7 @@ impl StabilityTracker {
             upto: Hlc(0),
             missed: BTreeSet::new(),
             watermark: Hlc(0),
+            settled: Hlc(0),
             reports: BTreeMap::new(),
         }
     }
@@ -194,6 +199,14 @@ impl StabilityTracker {
             State::Syncing(left) if left.is_empty() => self.raise_watermark(),
             State::Compared => self.step_compared(),
             _ => {}
+        }
+    }
+
+    /// Takes the result of a resumable round, unless the tag has changed. A new member may have relied on a report since.
+    pub fn settle(&mut self, tag: u64, cluster_watermark: Hlc) {
+        if tag == self.tag {
+            self.settled = self.settled.max(cluster_watermark);
+            self.watermark = self.watermark.max(cluster_watermark);
         }
     }
 
@@ -336,7 +349,7 @@ impl StabilityTracker {
     /// Returns the cluster watermark, raised to the highest reported GC watermark.
     pub fn cluster_watermark(&self) -> Hlc {
         let least = self.others.iter().map(|node| self.watermark_of(*node)).fold(self.watermark, Hlc::min);
-        self.gc_watermarks().fold(least, Hlc::max)
+        self.gc_watermarks().fold(least.max(self.settled), Hlc::max)
     }
 
     /// The node that the cluster watermark waits for. A node that is down or cannot store copies stops the watermarks of

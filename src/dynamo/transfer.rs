@@ -14,6 +14,7 @@
 //! - Data that is new to this node is first [streamed](Effect::Stream) from one source, so that the comparisons find
 //!   few differences. An interrupted stream resumes after its last key, from another source if necessary; the
 //!   comparisons supply whatever a source lacked.
+//! - A source in this node's region goes before a distant one, both for streams and for comparisons.
 //! - At most [`Settings::streams_max`] streams and one comparison run at a time.
 //!
 //! # Non-goals
@@ -174,8 +175,14 @@ impl Transfer {
         self.done == self.shares.len()
     }
 
-    /// Returns the effects to start now. `reachable` returns whether a node appears to be up.
-    pub fn next(&mut self, now_ms: u64, reachable: impl Fn(NodeTag) -> bool) -> Vec<Effect> {
+    /// Returns the effects to start now. `reachable` returns whether a node appears to be up, and `is_near` whether it is
+    /// in this node's region.
+    pub fn next(
+        &mut self,
+        now_ms: u64,
+        reachable: impl Fn(NodeTag) -> bool,
+        is_near: impl Fn(NodeTag) -> bool,
+    ) -> Vec<Effect> {
         self.retry_at.retain(|_, until_ms| *until_ms > now_ms);
         let retry_at = self.retry_at.clone();
         let serves = |node: &NodeTag| !retry_at.contains_key(node) && reachable(*node);
@@ -197,19 +204,23 @@ impl Transfer {
             let partition = u64::from(self.shares[at].partition.0);
             let busy =
                 |node: &NodeTag| (load.get(node).copied().unwrap_or_default(), node.0.rotate_left(7) ^ partition);
-            let Some(source) = sources.min_by_key(busy) else { continue };
+            let Some(source) = sources.min_by_key(|node| (!is_near(*node), busy(node))) else { continue };
             effects.push(Effect::Stream { share: at, source, after: after.clone() });
             self.states[at] = State::Streaming(source);
             *load.entry(source).or_default() += 1;
             streams += 1;
         }
-        effects.extend(self.next_comparison(serves));
+        effects.extend(self.next_comparison(serves, is_near));
         effects
     }
 
     /// Once streaming has finished, picks the source that the most shares still need. All those shares are compared
     /// together, because a comparison spends most of its time waiting.
-    fn next_comparison(&mut self, serves: impl Fn(&NodeTag) -> bool) -> Option<Effect> {
+    fn next_comparison(
+        &mut self,
+        serves: impl Fn(&NodeTag) -> bool,
+        is_near: impl Fn(NodeTag) -> bool,
+    ) -> Option<Effect> {
         let streams = |state: &State| matches!(state, State::Waiting(_) | State::Streaming(_));
         if self.comparing.is_some() || self.states.iter().any(streams) {
             return None;
@@ -220,7 +231,7 @@ impl Transfer {
             let sources = share.sources.iter().filter(|source| !with.contains(source) && serves(source));
             sources.for_each(|source| lacking.entry(*source).or_default().push(at));
         }
-        let (source, shares) = lacking.into_iter().max_by_key(|(_, shares)| shares.len())?;
+        let (source, shares) = lacking.into_iter().max_by_key(|(source, shares)| (is_near(*source), shares.len()))?;
         self.comparing = Some(source);
         Some(Effect::Compare { shares, source })
     }

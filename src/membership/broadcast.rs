@@ -6,9 +6,8 @@ use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::Peer;
 use crate::membership::{Command, Done, Membership, NotDone, Responder};
 use crate::peer::link::{CallError, Link};
-use crate::replica::clock::NodeClock;
 use crate::runtime::env::boxed;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -49,16 +48,6 @@ pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Member
     if let Some(membership) = membership.upgrade() {
         // An error means that the node is stopping.
         drop(membership.commands.send(command).await);
-    }
-}
-
-/// Reads another node's clock. A missing response is ignored.
-pub(super) async fn sample_peer_clock(member: Peer, clock: Arc<NodeClock>) {
-    let asked = Instant::now();
-    if let Ok(Control::ClockShows(wall_ms)) = ask(&member.link, Control::Clock, TIMEOUT).await {
-        let took_ms = u64::try_from(asked.elapsed().as_millis()).unwrap_or(u64::MAX);
-        clock.record_peer_clock(member.id, wall_ms, took_ms);
-        member.link.record_round_trip(asked.elapsed());
     }
 }
 

@@ -22,7 +22,6 @@ use crate::dynamo::message::change::{
     Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteRequest, VoteResponse,
 };
 use crate::dynamo::message::control::{Control, Refusal};
-use crate::peer::handshake::Level;
 use crate::runtime::env::{boxed, random_u64, spawn};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -164,14 +163,8 @@ impl Driver {
         let state = self.state.as_ref()?;
         let members: BTreeSet<NodeId> = state.present().map(|member| member.id).collect();
         let configuration = &state.configuration();
-        let may_pre_copy = match configuration.phase {
-            // A node that has just started may not know the cluster's level yet.
-            Phase::PreCopy => self.peers.iter().filter_map(|peer| peer.link.level()).all(|level| level >= Level::V6),
-            _ => self.membership.upgrade()?.all_support(Level::V6),
-        };
         let due = change::next(Facts {
             configuration,
-            may_pre_copy,
             desired_state: &state.desired_state,
             members: &members,
             reports: &self.changes.reports,

@@ -24,7 +24,7 @@ impl Membership {
         match message {
             Control::Ping => return answer(Control::Pong.encode()),
             Control::Disk(state) => return answer(self.heard_disk(from, state).encode()),
-            Control::AskOutage => return answer(Control::Outage(*self.outage.lock()).encode()),
+            Control::AskOutage => return answer(self.outage_response(from).encode()),
             Control::Heartbeat => {
                 let unheard = self
                     .glance()
@@ -37,6 +37,7 @@ impl Membership {
             }
             // Bypass the queue, because a delay would distort the clock reading.
             Control::Clock => return answer(Control::ClockShows(wall_ms()).encode()),
+            Control::Time => return answer(Control::TimeIs(wall_ms(), self.clock.time.settled_ms()).encode()),
             _ => {}
         }
         let command = Command::Message { from, message, answer };
@@ -167,7 +168,7 @@ fn name(message: &Control) -> &'static str {
         Control::State(_) => "state",
         Control::Taken(_) => "taken",
         Control::Pong => "pong",
-        Control::ClockShows(_) => "clock",
+        Control::ClockShows(_) | Control::TimeIs(..) => "clock",
         Control::Holding(_) => "holding",
         Control::Refused(_) => "refused",
         Control::Reached(_) => "reached",

@@ -18,7 +18,6 @@ use crate::domain::ring_config::{Configuration, Phase, Quorums};
 use crate::dynamo::gossip::loss::Loss;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::control::{Control, PlaceRequest, Refusal};
-use crate::peer::handshake::Level;
 use crate::runtime::env::spawn;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -59,13 +58,7 @@ impl Membership {
         if list.regions.0.len() < 2 {
             return Err("KIND needs at least two regions; name them with DYN.REGIONS".to_owned());
         }
-        let quorums = match (kind, self.node_below(Level::V6)) {
-            (DatabaseKind::Local, Some(node)) => {
-                return Err(format!("KIND local needs release 0.6 on every node; upgrade or start {node}"));
-            }
-            (DatabaseKind::Regional, Some(_)) => Quorums::two_in_each(&list.regions),
-            _ => kind.quorums(list),
-        };
+        let quorums = kind.quorums(list);
         list.broken_promises_of(kind, quorums.n).first().map_or(Ok(quorums), |broken| Err(broken.to_string()))
     }
 

@@ -13,7 +13,7 @@ use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::{Peer, PeerTable};
 use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
-use crate::membership::{Command, Counters, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
+use crate::membership::{Command, Counters, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast, clocks};
 use crate::peer::own_address::OwnAddress;
 use crate::runtime::env::{catch_panic, restart_on_panic, spawn};
 use crate::runtime::ticks;
@@ -92,6 +92,7 @@ impl Membership {
             cut_off: watch::Sender::new(false),
             progress: Mutex::default(),
             outage: Mutex::default(),
+            clock: hooks.clock.clone(),
             detector: settings.detector,
             counters: Counters::default(),
             leaving: AtomicBool::new(false),
@@ -100,7 +101,8 @@ impl Membership {
             round_trip_ms: Default::default(),
             is_network_local: AtomicBool::new(true),
             lowest_level: u32::MAX.into(),
-            confirmed_level: Default::default(),
+            confirmed_level: settings.peers.confirmed_level.clone(),
+            has_raised_format: Default::default(),
         });
         start(membership.clone(), settings, hooks, saved, queue).await?;
         Ok(membership)
@@ -238,6 +240,8 @@ impl Driver {
         membership.is_network_local.store(is_local, Ordering::Relaxed);
         let lowest = links().filter_map(|link| link.level()).min();
         membership.lowest_level.store(lowest.map_or(u32::MAX, |level| level.0), Ordering::Relaxed);
+        let highest = links().filter_map(|link| link.level()).max().map_or(0, |level| level.0);
+        self.settings.peers.highest_level.store(highest, Ordering::Relaxed);
     }
 
     fn stretched(&self, timer: Duration) -> Duration {
@@ -252,6 +256,7 @@ impl Driver {
             membership.counters.packets_refused.store(self.detector.refused(), Ordering::Relaxed);
         }
         self.peers.iter().for_each(|peer| peer.health.age());
+        self.hooks.clock.time.review_dispute();
         let partners = self.peers.some(GOSSIP_PARTNERS, &mut self.random);
         self.compare_with(partners);
     }
@@ -260,7 +265,7 @@ impl Driver {
     fn compare_with(&self, partners: Vec<Peer>) {
         let Some(ours) = self.state.as_ref().map(ClusterState::summary) else { return };
         for peer in partners {
-            spawn(broadcast::sample_peer_clock(peer.clone(), self.hooks.clock.clone()));
+            spawn(clocks::read(peer.link.clone(), self.hooks.clock.clone()));
             spawn(broadcast::compare(peer, ours, self.membership.clone()));
         }
     }
@@ -495,7 +500,7 @@ impl Driver {
                 self.settings.peers.remove(&configuration.removed);
             }
             self.peers.follow(&state, &self.membership);
-            self.hooks.clock.time.follow(self.peers.iter().map(|peer| peer.id));
+            self.hooks.clock.set_peers(self.peers.iter().map(|peer| peer.id));
         }
         if before.is_some_and(|before| before.cluster_id != state.cluster_id) {
             // This node has moved to another cluster, and waits for a place there.
@@ -533,6 +538,7 @@ impl Driver {
         let witness = &self.settings.peers.witness;
         match refusal {
             Refusal::OlderIncarnation { known, .. } => witness.dismiss(Dismissal::Outdated(*known)),
+            Refusal::WasToldToLeave(id) if self.settings.peers.is_forced_out(id) => witness.dismiss(Dismissal::Removed),
             Refusal::WasToldToLeave(_) => witness.dismiss(Dismissal::Forgotten),
             _ => {}
         }

@@ -8,14 +8,15 @@ use super::Membership;
 use super::call::ask;
 use super::ring_request::RingRequest;
 use super::view::{Node, View};
-use crate::domain::causality::NodeId;
-use crate::dynamo::gossip::healing::{Outages, check};
-use crate::dynamo::message::change::OutageReport;
+use crate::domain::causality::{Hlc, NodeId};
+use crate::dynamo::gossip::healing::{Outages, check, pairs_need_homes};
+use crate::dynamo::message::change::{Observation, OutageReport};
 use crate::dynamo::message::control::Control;
+use crate::peer::handshake::Level;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::ticks;
 use futures_util::future::join_all;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,12 +26,14 @@ const TICK: Duration = Duration::from_secs(1);
 /// How long a node may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// This node's setting and disk space.
+/// This node's settings, copies and disk space.
 pub struct HealingInputs {
     /// `auto-forget-after-ms`. Zero disables self-healing.
     pub delay: Duration,
     /// `auto-forget-below-n`.
     pub below_n: bool,
+    /// Whether this node may lack writes that it has acknowledged.
+    pub is_incomplete: bool,
     /// The size of the store.
     pub used_bytes: u64,
     /// By how much the store can grow before it refuses writes.
@@ -38,26 +41,33 @@ pub struct HealingInputs {
 }
 
 impl Membership {
-    /// Forgets a node that has been down for too long. It never returns.
-    pub async fn heal(self: Arc<Self>, inputs: impl Fn() -> HealingInputs) {
+    /// Forgets a node that has been down for too long. It never returns. `times` returns this node's clock and the cluster
+    /// watermark.
+    pub async fn heal(self: Arc<Self>, inputs: impl Fn() -> HealingInputs, times: impl Fn() -> (Hlc, Hlc)) {
         let (mut outages, mut logged) = (Outages::default(), None);
         for tick in 0usize.. {
             ticks::pause(TICK).await;
             let view = self.view();
             let is_down = |node: &&Node| !node.is_dead && !node.is_reachable();
-            let down: Vec<NodeId> = view.nodes.iter().filter(is_down).map(|node| node.id).collect();
-            let Some((dead, lasted)) = outages.observe(&down, TICK) else {
-                (*self.outage.lock(), logged) = (OutageReport::default(), None);
+            let mut down: Vec<NodeId> = view.nodes.iter().filter(is_down).map(|node| node.id).collect();
+            down.sort_unstable();
+            let up = view.nodes.iter().filter(|node| node.responds()).map(|node| node.id);
+            let (now, watermark) = times();
+            outages.observe_quorums(up, pairs_need_homes(&view.policies), now, watermark);
+            let Some(lasted) = outages.observe(&down, TICK) else {
+                (*self.outage.lock(), logged) = (Observation::default(), None);
                 continue;
             };
-            let HealingInputs { delay, below_n, used_bytes, spare_bytes } = inputs();
+            let HealingInputs { delay, below_n, is_incomplete, used_bytes, spare_bytes } = inputs();
             let is_overdue = !delay.is_zero() && lasted > delay;
-            *self.outage.lock() = OutageReport { missing: Some(dead), is_overdue, used_bytes, spare_bytes };
+            let report = OutageReport { missing: Some(down[0]), is_overdue, used_bytes, spare_bytes };
+            *self.outage.lock() = Observation { report, also_missing: down.get(1).copied(), is_incomplete };
             // The nodes take turns, because each attempt involves all of them.
             if !is_overdue || tick % view.nodes.len() != view.me {
                 continue;
             }
-            match self.forget_if_safe(view, dead, below_n).await {
+            let dead = down.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
+            match self.forget_if_safe(view, &down, below_n).await {
                 Ok(()) => {
                     tracing::warn!(member = %dead, "forgetting a node that has been down for auto-forget-after-ms")
                 }
@@ -70,27 +80,47 @@ impl Membership {
         }
     }
 
-    async fn forget_if_safe(&self, view: Arc<View>, dead: NodeId, below_n: bool) -> Result<(), String> {
-        let reports = join_all(view.nodes.iter().map(|node| self.outage_report_of(node))).await;
-        let reports: BTreeMap<NodeId, OutageReport> = reports.into_iter().flatten().collect();
-        let version = view.version;
+    async fn forget_if_safe(&self, view: Arc<View>, down: &[NodeId], below_n: bool) -> Result<(), String> {
+        let observed = join_all(view.nodes.iter().map(|node| self.outage_report_of(node))).await;
+        let reports: BTreeMap<NodeId, OutageReport> = observed
+            .iter()
+            .flatten()
+            .filter(|(_, of)| of.also_missing.as_ref() == down.get(1))
+            .map(|(id, of)| (*id, of.report))
+            .collect();
+        let incomplete: BTreeSet<NodeId> =
+            observed.iter().flatten().filter(|(_, of)| of.is_incomplete).map(|(id, _)| *id).collect();
+        let (version, dead) = (view.version, down.iter().copied().collect());
         // Computing the ring of a large cluster takes a while.
-        let checked =
-            spawn_blocking(move || check(dead, &view.configuration, (&view.ring, view.founded), &reports, below_n));
+        let checked = spawn_blocking(move || {
+            check(&dead, &view.configuration, (&view.ring, view.founded), (&reports, &incomplete), below_n)
+        });
         checked.await.map_err(|error| error.to_string())?.map_err(|obstacle| obstacle.to_string())?;
         if self.view().version != version {
             return Err("the ring has just changed".to_owned());
         }
-        self.requested_change(RingRequest::Forget { ids: [dead].into(), force: false }).await
+        self.requested_change(RingRequest::Forget { ids: down.iter().copied().collect(), force: false }).await
     }
 
-    async fn outage_report_of(&self, node: &Node) -> Option<(NodeId, OutageReport)> {
+    /// The response to [`Control::AskOutage`].
+    pub(super) fn outage_response(&self, to: NodeId) -> Control {
+        let (seen, view) = (*self.outage.lock(), self.view());
+        match view.index_of(&to).and_then(|at| view.nodes[at].link.as_ref()) {
+            Some(link) if link.supports(Level::V7) => Control::Observed(seen),
+            _ if !seen.is_incomplete && seen.also_missing.is_none() => Control::Outage(seen.report),
+            // Release 0.6 would count copies that are missing, so it gets no confirmation.
+            _ => Control::Outage(OutageReport::default()),
+        }
+    }
+
+    async fn outage_report_of(&self, node: &Node) -> Option<(NodeId, Observation)> {
         let Some(link) = &node.link else { return Some((node.id, *self.outage.lock())) };
         if !node.is_reachable() {
             return None;
         }
         match ask(link, Control::AskOutage, TIMEOUT).await {
-            Ok(Control::Outage(report)) => Some((node.id, report)),
+            Ok(Control::Outage(report)) => Some((node.id, Observation { report, ..Observation::default() })),
+            Ok(Control::Observed(seen)) => Some((node.id, seen)),
             _ => None,
         }
     }

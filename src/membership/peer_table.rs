@@ -107,6 +107,7 @@ fn start(settings: Arc<PeerSettings>, member: &Member, membership: Weak<Membersh
     let on_change: OnChange = Arc::new(move |id, up| {
         shared.link(up, wall_ms());
         if let Some(membership) = membership.upgrade().filter(|_| up) {
+            membership.check_clock_with(id);
             // If the queue is full, the failure detector notices the node by itself a second later.
             drop(membership.commands.try_send(Command::LinkUp(id)));
         }

@@ -3,6 +3,7 @@
 //! # Contract
 //! - [`SharedRegisters::change`] completes when every reachable node has saved the change. An unreachable node
 //!   learns of it when it returns.
+//! - [`SharedRegisters::edit`] also orders the change among concurrent ones, for which it needs a majority.
 //! - A local or received change is saved *before* it is published, acted on or acknowledged, unless the disk does not
 //!   respond. The change then takes effect and is saved later, so that a revoked password stops working here too. A
 //!   received change is still acknowledged, because its sender has saved it.
@@ -12,6 +13,8 @@
 //!   no node.
 //! - This module runs independently of the membership driver.
 
+mod editing;
+
 use super::call::ask;
 use super::{Membership, NotDone, Saving};
 use crate::domain::causality::NodeId;
@@ -19,13 +22,13 @@ use crate::dynamo::gossip::registers::{Registers, RegistersError};
 use crate::dynamo::message::control::{Control, DiskState, Refusal};
 use crate::membership::Responder;
 use crate::peer::link::Link;
-use crate::runtime::env::{boxed, spawn};
+use crate::runtime::env::spawn;
 use crate::runtime::ticks;
 use arc_swap::ArcSwap;
+use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// How often this node compares with another one.
@@ -53,6 +56,8 @@ pub struct SharedRegisters {
     current: ArcSwap<(u64, Arc<Registers>)>,
     /// Serializes changes to the registers.
     file: Mutex<File>,
+    /// Held during [`SharedRegisters::edit`], so that this node has one turn at a time.
+    editing: Mutex<()>,
     followers: parking_lot::Mutex<Vec<Follower>>,
 }
 
@@ -77,6 +82,28 @@ impl File {
     }
 }
 
+/// The other nodes that take part in one change.
+struct Audience {
+    /// The nodes that have answered every request so far.
+    nodes: Vec<(NodeId, Arc<Link>)>,
+    /// Why each of the remaining nodes has dropped out.
+    failures: Vec<String>,
+}
+
+impl Audience {
+    /// Sends a request to all nodes at once. Those that fail drop out, so that each delays a change only once.
+    async fn ask_each<F: Future<Output = Result<(), String>>>(&mut self, request: impl Fn(Arc<Link>) -> F) {
+        let requests: Vec<F> = self.nodes.iter().map(|(_, link)| request(link.clone())).collect();
+        let responses = join_all(requests).await;
+        for ((id, link), response) in std::mem::take(&mut self.nodes).into_iter().zip(responses) {
+            match response {
+                Ok(()) => self.nodes.push((id, link)),
+                Err(why) => self.failures.push(format!("{id}: {why}")),
+            }
+        }
+    }
+}
+
 impl SharedRegisters {
     /// Restores the registers that an earlier incarnation saved, if any.
     pub fn new(
@@ -84,20 +111,33 @@ impl SharedRegisters {
         saved: Option<&[u8]>,
         save: Save,
     ) -> Result<SharedRegisters, RegistersError> {
-        let saved = saved.map(|saved| saved.split_first_chunk().ok_or(RegistersError::Damaged)).transpose()?;
-        let current = match saved {
-            Some((cluster_id, registers)) => (u64::from_le_bytes(*cluster_id), Arc::new(Registers::decode(registers)?)),
-            None => Default::default(),
-        };
+        let current = saved.map(SharedRegisters::decode).transpose()?.unwrap_or_default();
         let (current, file) =
             (ArcSwap::from_pointee(current), Mutex::new(File { save, saving: None, is_behind: false }));
-        Ok(SharedRegisters { membership, current, file, followers: parking_lot::Mutex::default() })
+        Ok(SharedRegisters {
+            membership,
+            current,
+            file,
+            editing: Mutex::default(),
+            followers: parking_lot::Mutex::default(),
+        })
+    }
+
+    /// Decodes the saved file into the id of its cluster and the registers.
+    pub fn decode(saved: &[u8]) -> Result<(u64, Arc<Registers>), RegistersError> {
+        let (cluster_id, registers) = saved.split_first_chunk().ok_or(RegistersError::Damaged)?;
+        Ok((u64::from_le_bytes(*cluster_id), Arc::new(Registers::decode(registers)?)))
     }
 
     /// Returns a snapshot of all registers.
     pub fn get(&self) -> Arc<Registers> {
         let current = self.current.load();
         if current.0 == self.membership.glance().cluster_id { current.1.clone() } else { Arc::default() }
+    }
+
+    /// The contents of the file that holds a cluster's registers.
+    pub fn encode(cluster_id: u64, registers: &Registers) -> Vec<u8> {
+        [&cluster_id.to_le_bytes()[..], &registers.encode()].concat()
     }
 
     /// Calls `follower` now, and after each change before that change is acknowledged.
@@ -109,35 +149,47 @@ impl SharedRegisters {
 
     /// Changes the registers, and waits until every reachable node has saved them.
     pub async fn change(&self, change: impl FnOnce(&mut Registers)) -> Result<(), NotDone> {
-        let (encoded, is_unsaved) = {
-            let mut file = self.file.lock().await;
-            if self.membership.disk() == DiskState::Stalled {
-                return Err(NotDone::NothingChanged(Refusal::NotSaved("the disk has stalled".to_owned()).to_string()));
-            }
-            let before = self.get();
-            let mut registers = Registers::clone(&before);
-            change(&mut registers);
-            if registers == *before {
-                return Ok(());
-            }
-            registers.check().map_err(|error| NotDone::NothingChanged(error.to_string()))?;
-            let adopted = self.adopt(&mut file, registers, self.disk_stalled()).await;
-            (adopted.map_err(|refusal| NotDone::NothingChanged(refusal.to_string()))?, file.is_behind)
-        };
-        let mut tasks = JoinSet::new();
-        for (id, link) in self.others() {
-            let request = Control::SetRegisters(encoded.clone());
-            tasks.spawn(boxed(async move {
-                match ask(&link, request, TIMEOUT).await {
-                    Ok(Control::Same) => None,
-                    Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
-                    Ok(_) => Some(format!("{id}: unexpected response")),
-                    Err(reason) => Some(format!("{id}: {reason}")),
-                }
-            }));
+        if !self.change_here(change).await? {
+            return Ok(());
         }
-        let failed: Vec<String> = tasks.join_all().await.into_iter().flatten().collect();
-        if is_unsaved {
+        let mut audience = Audience { nodes: self.others(), failures: Vec::new() };
+        self.send(&mut audience).await;
+        self.outcome(&audience.failures).await
+    }
+
+    /// Changes and saves this node's registers, and returns whether they differ from before.
+    async fn change_here(&self, change: impl FnOnce(&mut Registers)) -> Result<bool, NotDone> {
+        let mut file = self.file.lock().await;
+        if self.membership.disk() == DiskState::Stalled {
+            return Err(NotDone::NothingChanged(Refusal::NotSaved("the disk has stalled".to_owned()).to_string()));
+        }
+        let before = self.get();
+        let mut registers = Registers::clone(&before);
+        change(&mut registers);
+        if registers == *before {
+            return Ok(false);
+        }
+        registers.check().map_err(|error| NotDone::NothingChanged(error.to_string()))?;
+        let adopted = self.adopt(&mut file, registers, self.disk_stalled()).await;
+        adopted.map(|()| true).map_err(|refusal| NotDone::NothingChanged(refusal.to_string()))
+    }
+
+    /// Has the audience merge and save this node's registers.
+    async fn send(&self, audience: &mut Audience) {
+        let request = &Control::SetRegisters(self.get().encode());
+        let save = |link: Arc<Link>| async move {
+            match ask(&link, request.clone(), TIMEOUT).await? {
+                Control::Same => Ok(()),
+                Control::Refused(refusal) => Err(refusal.to_string()),
+                _ => Err("unexpected response".to_owned()),
+            }
+        };
+        audience.ask_each(save).await;
+    }
+
+    /// The result of a change that is in effect on this node, given the failures of other nodes.
+    async fn outcome(&self, failed: &[String]) -> Result<(), NotDone> {
+        if self.file.lock().await.is_behind {
             let why = "the change is in effect and will spread, but this node has not saved it yet; check its disk";
             return Err(NotDone::NotEverywhere(why.to_owned()));
         }
@@ -157,10 +209,10 @@ impl SharedRegisters {
         }
     }
 
-    /// Publishes the registers once they are saved or `patience` has ended, and returns their encoding.
-    async fn adopt(&self, file: &mut File, registers: Registers, patience: impl Future) -> Result<Vec<u8>, Refusal> {
-        let (cluster_id, encoded) = (self.membership.glance().cluster_id, registers.encode());
-        let saved = [&cluster_id.to_le_bytes()[..], &encoded].concat();
+    /// Publishes the registers once they are saved or `patience` has ended.
+    async fn adopt(&self, file: &mut File, registers: Registers, patience: impl Future) -> Result<(), Refusal> {
+        let cluster_id = self.membership.glance().cluster_id;
+        let saved = SharedRegisters::encode(cluster_id, &registers);
         file.is_behind = tokio::select! {
             biased;
             written = file.write(saved) => written.map(|()| false)?,
@@ -169,7 +221,7 @@ impl SharedRegisters {
         let registers = Arc::new(registers);
         self.current.store(Arc::new((cluster_id, registers.clone())));
         self.followers.lock().iter().for_each(|follower| follower(&registers));
-        Ok(encoded)
+        Ok(())
     }
 
     /// Discards the registers if they belong to another cluster.

@@ -47,6 +47,8 @@ pub struct View {
     /// Identifies the membership that watermarks refer to ([`crate::dynamo::stability`]); 0 while the node is in no
     /// cluster.
     pub membership_fingerprint: u64,
+    /// The same without the incarnations.
+    pub ring_fingerprint: u64,
     /// The mapping from database indexes to stored databases.
     pub places: Places,
     /// The effective policy of each stored database in `ring`, capped by the number of nodes in that ring.
@@ -183,6 +185,7 @@ impl View {
             founded: partitions,
             epoch: 0,
             membership_fingerprint: 0,
+            ring_fingerprint: 0,
             places: Places::default(),
             policies: policies.map(|policy| policy.capped(1)),
             configured: *policies,
@@ -234,6 +237,7 @@ impl View {
             founded: rings.founded,
             epoch: state.epoch(),
             membership_fingerprint: state.membership_fingerprint(),
+            ring_fingerprint: state.ring_fingerprint(),
             places: state.swaps.places(),
             policies: policies(&configuration.ring, &rings.read),
             configured,
@@ -420,12 +424,47 @@ impl View {
             founded,
             epoch: 1,
             membership_fingerprint: 1,
+            ring_fingerprint: 1,
             places: Places::default(),
             policies,
             configured: policies,
             cluster_name: String::new(),
             cluster_id: 1,
         }
+    }
+
+    /// This view with the ring and the quorums of another list.
+    pub(crate) fn with_list(self, list: MemberList) -> View {
+        let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
+        let (ring, policies) =
+            (list.ring(self.founded, &ids), list.quorums.map(|sizes| sizes.put_into(Policy::default())));
+        View {
+            ring: Arc::new(ring),
+            policies,
+            configured: policies,
+            configuration: Arc::new(Configuration::first(list)),
+            ..self
+        }
+    }
+
+    /// The view of node `me` with N=5, if nodes 0 to 2 are in the region `a`, and nodes 3 and 4 in `b`.
+    pub(crate) fn two_regions(kind: DatabaseKind, me: usize) -> View {
+        let (mut view, regions) = (View { me, ..View::five() }, ["a", "a", "a", "b", "b"]);
+        let (mut list, quorum) = (view.configuration.ring.clone(), if kind == DatabaseKind::Exact { 3 } else { 2 });
+        list.regions.0 = vec!["a".to_owned(), "b".to_owned()];
+        list.quorums.fill(Quorums { n: 5, r: quorum, w: quorum, kind: Some(kind) });
+        for ((node, position), region) in view.nodes.iter_mut().zip(&mut list.positions).zip(regions) {
+            (position.zone, node.zone, node.region) = (region.to_owned(), region.to_owned(), region.to_owned());
+            node.is_distant = region != regions[me];
+        }
+        view.with_list(list)
+    }
+
+    /// This view during a ring change in which writes also go to the ring of `other`.
+    pub(crate) fn changing_to(mut self, other: &View, phase: Phase) -> View {
+        let configuration = Arc::make_mut(&mut self.configuration);
+        (configuration.other, configuration.phase) = (Some(other.configuration.ring.clone()), phase);
+        View { phase, other: Some(Placement { ring: other.ring.clone(), policies: other.policies }), ..self }
     }
 }
 

@@ -11,6 +11,7 @@ use crate::dynamo::gossip::identity::Lineage;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::control::{Incarnation, JoinRequest};
 use crate::membership::announced_address::AnnouncedAddress;
+use crate::membership::forced_removals;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::{Hooks, Membership, Saving, Settings as MembershipSettings};
 use crate::peer::settings::{Identity, Limits, PeerSettings};
@@ -34,7 +35,7 @@ pub(super) const CLUSTER_FILE: &str = "cluster";
 const VOTE_FILE: &str = "vote";
 
 /// The file that stores the registers that all nodes share.
-const REGISTERS_FILE: &str = "registers";
+pub(super) const REGISTERS_FILE: &str = "registers";
 
 /// The file that stores the directory's [`Lineage`], in postcard.
 const LINEAGE_FILE: &str = "lineage";
@@ -74,6 +75,11 @@ pub(super) fn peer_settings(
     peers.tls = tls;
     peers.protected_mode.store(config.protected_mode, Ordering::Relaxed);
     peers.witness = SharedWitness::load(&opened.data_dir)?;
+    // The handshake refuses removed nodes before the shared registers are running.
+    let registers = opened.data_dir.read_checksummed(REGISTERS_FILE)?;
+    if let Some(Ok((_, registers))) = registers.as_deref().map(SharedRegisters::decode) {
+        peers.set_forced_out(forced_removals::recorded(&registers));
+    }
     Ok(Arc::new(peers))
 }
 
@@ -95,6 +101,7 @@ pub(super) async fn start_membership(
     opened: &Opened,
     replica: &Arc<Replica>,
     peers: Arc<PeerSettings>,
+    seeds: Vec<String>,
     is_successor: bool,
 ) -> Result<Arc<Membership>, StartError> {
     let partitions = Partitions::new(config.partitions.into())
@@ -114,7 +121,7 @@ pub(super) async fn start_membership(
             start_number: opened.start_number,
             announced,
         },
-        seeds: config.seeds.clone(),
+        seeds,
         partitions,
         policies: policies(config),
         peers,

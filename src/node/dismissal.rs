@@ -6,17 +6,17 @@
 //! | `Duplicate` | `duplicate` | fails, unless `copied-from` moves the directory to a separate cluster |
 //! | `Forgotten` | `forgotten`, with the node's id | sets the files aside and joins as a new node, if self-healing is on |
 //! | `Removed` | `removed` | ends at once |
+//! | `Lone` | none | [joins its seeds' cluster, or fails](super::lone_node) |
 //!
 //! This module deletes no data.
 
-use super::cluster::{CLUSTER_FILE, saved_state};
 use super::error::{Exit, StartError};
+use super::separation;
 use crate::config::Config;
 use crate::dynamo::gossip::identity::Dismissal;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::error::OpenError;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// `--dev-cluster` and the containers of the Helm chart also look for this marker.
 pub(super) const REMOVED_FILE: &str = "removed";
@@ -24,7 +24,7 @@ const FORGOTTEN_FILE: &str = "forgotten";
 const DUPLICATE_FILE: &str = "duplicate";
 
 /// The files that describe the installation, and so stay when a new node takes over the directory.
-const KEPT_FILES: [&str; 2] = [FORGOTTEN_FILE, "redis-origin"];
+pub(super) const KEPT_FILES: [&str; 2] = [FORGOTTEN_FILE, "redis-origin"];
 
 /// A node that keeps failing stays out after this many returns, because each makes the cluster copy its share twice.
 const RETURNS_MAX: usize = 3;
@@ -39,6 +39,12 @@ pub(super) fn record(dismissal: Dismissal, config: &Config, data_dir: &DataDir) 
         Dismissal::Outdated(start_number) => {
             tracing::warn!("the data directory is an old copy; restarting to rebuild it from the other nodes");
             restart(data_dir.note_outdated(start_number))
+        }
+        Dismissal::Lone => {
+            tracing::warn!(
+                "this node runs alone, but a seed has another cluster; restarting to check whether it can join"
+            );
+            Exit::Restart
         }
         Dismissal::Duplicate => {
             mark(data_dir, DUPLICATE_FILE);
@@ -132,15 +138,11 @@ fn obstacle_to_return(config: &Config, data_dir: &DataDir) -> Result<Option<&'st
     })
 }
 
-/// Moves a copied directory to the cluster `cluster-name`. All copies derive the same new cluster id. The identity
-/// changes last, so an interrupted attempt is repeated.
+/// Moves a copied directory to the cluster `cluster-name`. The identity changes last, so an interrupted attempt is
+/// repeated.
 fn separate(config: &Config) -> Result<DataDir, StartError> {
     let mut data_dir = DataDir::open(&config.dir, &config.copied_from, None)?;
-    if let Some(mut state) = saved_state(&data_dir)?.filter(|state| state.cluster_name != config.cluster_name) {
-        state.cluster_id = xxh3_64_with_seed(config.cluster_name.as_bytes(), state.cluster_id).max(1);
-        state.cluster_name.clone_from(&config.cluster_name);
-        data_dir.write_checksummed(CLUSTER_FILE, &state.encode())?;
-    }
+    separation::rewrite_shared_state(config, &data_dir)?;
     data_dir.remove_checksummed(DUPLICATE_FILE)?;
     data_dir.remove_checksummed(REMOVED_FILE)?;
     data_dir.rename_cluster(&config.cluster_name)?;

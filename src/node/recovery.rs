@@ -1,7 +1,7 @@
 //! Opens a node's storage, and recovers the state that its last incarnation kept besides the records: the clock lease,
 //! actor epochs, the GC watermark, and the sums over the records.
 
-use super::cluster::CLUSTER_FILE;
+use super::cluster::{CLUSTER_FILE, saved_state};
 use super::error::StartError;
 use crate::config::{AppendFsync, Config, StorageEngine};
 use crate::domain::causality::Hlc;
@@ -23,14 +23,11 @@ use crate::storage::open::{self, EngineChoice, Opened};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The file in which a clean shutdown saves the key counters.
-const COUNTS_FILE: &str = "counts";
+/// The files in which releases up to 0.6 saved the summaries at a clean shutdown.
+const OBSOLETE_FILES: [&str; 2] = ["trees", "counts"];
 
 /// The file in which a clean shutdown saves each node's latest write, and the progress of purging flushed data.
 const FLUSHES_FILE: &str = "flushes";
-
-/// The file in which a clean shutdown saves the Merkle trees.
-const TREES_FILE: &str = "trees";
 
 /// The file that stores the timestamp from which actor epochs are valid, as a little-endian `u64`.
 const ACTOR_EPOCHS_FILE: &str = "births";
@@ -109,6 +106,9 @@ pub(super) fn fsync(setting: AppendFsync) -> Fsync {
 /// this node may have lost some of its own writes.
 pub(super) fn restore_clock(config: &Config, opened: &Opened) -> Result<(NodeClock, Hlc), StartError> {
     let clock = NodeClock::new(opened.lease, opened.lease, config.max_clock_drift_ms);
+    if !config.seeds.is_empty() || saved_state(&opened.data_dir)?.is_some_and(|state| state.present().count() > 1) {
+        clock.time.expect_peers();
+    }
     let lease = clock.next_lease();
     opened.data_dir.write_lease(lease)?;
     clock.extend(lease);
@@ -160,8 +160,8 @@ pub(super) fn take_gc_watermark(replica: &Replica, data_dir: &DataDir) -> Result
     Ok(())
 }
 
-/// Restores the summaries of the records that a clean shutdown saved. After a crash, each node's latest write is
-/// recomputed immediately, because a flush may need it. The rest is recomputed while the node serves.
+/// Restores the summaries of the records. After a crash, each node's latest write is recomputed from the log, because a
+/// flush may need it.
 pub(super) async fn take_sums(
     replica: &Arc<Replica>,
     opened: &Opened,
@@ -170,12 +170,17 @@ pub(super) async fn take_sums(
     let read = |name| absent_if_damaged(opened.data_dir.read_checksummed(name));
     let saved = |name| if opened.clean { read(name) } else { Ok(None) };
     let incarnation = opened.start_number.saturating_sub(1);
-    let trees = saved(TREES_FILE)?.is_some_and(|trees| replica.trees_restored(&trees, incarnation).is_ok());
-    let counts = trees && saved(COUNTS_FILE)?.is_some_and(|counts| replica.counts_restored(&counts).is_ok());
-    if counts {
-        replica.mark_all_gc_candidates();
-    } else if !opened.fresh {
-        replica.begin_backfill();
+    if !opened.fresh {
+        if opened.lost {
+            replica.begin_backfill();
+        }
+        let (replica, start_number) = (replica.clone(), opened.start_number);
+        spawn_blocking(move || replica.restore_summaries(start_number)).await?;
+    }
+    for name in OBSOLETE_FILES {
+        if opened.data_dir.dir().join(name).exists() {
+            checksummed_file::remove(opened.data_dir.dir(), name)?;
+        }
     }
     let is_known = saved(FLUSHES_FILE)?.is_some_and(|flushes| replica.flushes_restored(&flushes, incarnation).is_ok());
     if let Some(purged) = read(PURGED_FILE)?.filter(|_| !is_known && !opened.lost) {
@@ -199,13 +204,12 @@ pub(super) async fn take_sums(
     Ok(())
 }
 
-/// Saves the summaries of the records for the next incarnation. Incomplete counters and trees are not saved.
+/// Saves the summaries of the records for the next incarnation.
 pub(super) fn save_sums(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
-    data_dir.write_checksummed(FLUSHES_FILE, &replica.flushes_saved(data_dir.start_number()))?;
-    if replica.is_backfilling() {
-        return Ok(());
+    if replica.is_checkpoint_due(true)
+        && let Err(error) = replica.checkpoint(data_dir.start_number())
+    {
+        tracing::warn!(%error, "could not write a last checkpoint; no data is lost, but the next start may take longer");
     }
-    data_dir.write_checksummed(COUNTS_FILE, &replica.counts_saved())?;
-    // The trees carry the incarnation number that also validates the counters, so they are written last.
-    data_dir.write_checksummed(TREES_FILE, &replica.trees_saved(data_dir.start_number()))
+    data_dir.write_checksummed(FLUSHES_FILE, &replica.flushes_saved(data_dir.start_number()))
 }

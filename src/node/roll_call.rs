@@ -1,7 +1,7 @@
 //! Finds out whether a node that starts at a new address has moved or was copied, before it announces that address.
 //!
 //! The handshake would refuse a copy too. However, the copies of a whole cluster find each other through their seeds,
-//! and might stop dialing the original before it has objected. An original of release 0.5 never objects.
+//! and might stop dialing the original before it has objected.
 //!
 //! # Waits
 //! An address has [`TIMEOUT`] to respond. Nodes that still have a connection from the previous incarnation are asked

@@ -1,36 +1,41 @@
 //! Starts a node, step by step.
 
+use super::clock_lease::{persist_lease, renew_lease};
 use super::cluster::{CLUSTER_FILE, peer_settings, shared_registers, start_membership};
 use super::error::{Exit, StartError};
 use super::listen::{ListenError, listen};
 use super::logging::LogHandle;
+use super::lone_node::{self, LoneNode};
 use super::notify;
 use super::protection::{self, Protection, is_exposed};
-use super::recovery::{engine, fsync, open_storage, restore_clock, take_gc_watermark, take_sums};
+use super::recovery::{engine, open_storage, restore_clock, take_gc_watermark, take_sums};
+use super::settings::{apply_settings, hint_limits};
 use super::{Node, disk_watch, dismissal, roll_call, upgrade};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
 use crate::command::observe::{keyspace_events, latency, status};
 use crate::command::run::{batch, collection};
-use crate::command::{self, Apply, Server, acl};
+use crate::command::{self, Server, acl};
 use crate::config::Config;
 use crate::coordinator::Coordinator;
 use crate::coordinator::expiry_events::OnExpired;
 use crate::coordinator::peer_service::PeerService;
+use crate::domain::causality::Hlc;
 use crate::domain::collection::Evaluator;
 use crate::dynamo::gossip::identity::Dismissal;
-use crate::dynamo::handoff::hint_limits::HintLimits;
 use crate::membership::Membership;
 use crate::membership::healing::HealingInputs;
-use crate::membership::view;
+use crate::membership::{forced_removals, view};
 use crate::peer::listener;
 use crate::repair::rebuild::{self, Rebuilder};
 use crate::repair::stability::{self, StabilityDriver};
-use crate::repair::{backfill, damage, exchange, flush_purge, handoff, pauses, reap, reclaim, scrub, transfer};
+use crate::repair::{
+    backfill, checkpoints, damage, exchange, flush_purge, handoff, pauses, reap, reclaim, resumable_round, scrub,
+    transfer,
+};
 use crate::replica::Replica;
-use crate::replica::clock::LEASE_RENEW_MS;
-use crate::runtime::env::{restart_on_panic, spawn, spawn_blocking};
+use crate::runtime::env::{restart_on_panic, spawn};
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::sizes::Sizes;
 use crate::runtime::tls::Tls;
@@ -94,6 +99,7 @@ impl Node {
 
         let (checkpoint, is_volatile) = (engine.checkpoint(), matches!(engine, EngineChoice::Memory));
         let is_successor = dismissal::prepare_directory(&config)?;
+        let seeds = lone_node::prepare_directory(&config)?;
         let opened = open_storage(engine, &config).await?;
         let data_dir = opened.data_dir.clone();
         let is_exposed = is_exposed(entrances.iter().flat_map(|entrance| &entrance.listeners).chain(&nodes));
@@ -118,17 +124,15 @@ impl Node {
         peers.witness.is_checking_itself.store(false, Ordering::Relaxed);
         let stability = StabilityDriver::new(opened.node_id.tag(), peers.clone(), replica.clone());
         let protection = Protection::new(peers.clone(), data_dir.clone(), is_exposed);
-        let membership = start_membership(&config, given, &opened, &replica, peers.clone(), is_successor).await?;
-        // The simulated disk never hangs.
-        if !is_simulated() {
-            let (watched, members, place) = (replica.clone(), membership.clone(), data_dir.clone());
-            let peers = peers.clone();
-            tasks.push(spawn_supervised("watching the disk", move || {
-                disk_watch::run(watched.clone(), members.clone(), peers.clone(), place.clone())
-            }));
-        }
+        let membership =
+            start_membership(&config, given, &opened, &replica, peers.clone(), seeds, is_successor).await?;
+        let (watched, members, place, links) = (replica.clone(), membership.clone(), data_dir.clone(), peers.clone());
+        tasks.push(spawn_supervised("watching the disk", move || {
+            disk_watch::run(watched.clone(), members.clone(), links.clone(), place.clone())
+        }));
         let config = with_place(config, given, membership.view().own());
         let registers = shared_registers(&membership, &data_dir)?;
+        forced_removals::follow(&registers, peers.clone());
         let coordinator = Coordinator::new(
             membership.clone(),
             replica.clone(),
@@ -137,13 +141,14 @@ impl Node {
             config.request_timeout_ms,
             registers,
         );
-        upgrade::follow(&coordinator);
+        tasks.push(upgrade::follow(&coordinator, data_dir.clone()));
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         let is_outdated = data_dir.is_outdated()?;
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
         let restored = coordinator.participant.restore_groups(is_outdated && replica.is_rebuilding());
         restored.map_err(|error| StartError::of_store(&opened, error))?;
+        coordinator.locks.drafts.restore(data_dir.dir(), replica.gc_watermark())?;
         coordinator.participant.detect_reboot(&opened).map_err(|error| StartError::of_store(&opened, error))?;
         let watcher = coordinator.clone();
         tasks.push(spawn_supervised("watching requests", move || {
@@ -173,13 +178,18 @@ impl Node {
         // A joining node takes part too, because its join may be waiting for the dead node.
         let (healed, watched) = (membership.clone(), server.clone());
         tasks.push(spawn_supervised("self-healing", move || {
-            let watched = watched.clone();
-            healed.clone().heal(move || healing_inputs(&watched))
+            let (watched, replica) = (watched.clone(), watched.coordinator.replica().clone());
+            let times = move || (Hlc::from_ms(replica.clock.now_ms()), replica.collectable_up_to());
+            healed.clone().heal(move || healing_inputs(&watched), times)
         }));
 
+        let lone_node = LoneNode::detect(&coordinator, &peers, &configured).filter(|_| !newcomer);
         // A node that restarted while it was waiting to join also counts as new.
         let newcomer = newcomer || !membership.is_formed();
         let found = async {
+            if let Some(lone_node) = &lone_node {
+                lone_node.check(&data_dir).await?;
+            }
             find_cluster(&server, &users, newcomer.then_some(&*stability), &data_dir).await?;
             if peers.witness.dismissal().is_some() {
                 // Membership is about to report this, and no client may be served until then.
@@ -192,6 +202,7 @@ impl Node {
         shared_settings::found(&server, &configured, given).await;
         tracing::info!(%id, port, cluster_port, "ready");
 
+        tasks.extend(lone_node.map(|node| spawn_supervised("watching the seeds", move || node.clone().watch())));
         if !is_simulated() {
             tasks.extend(disk_tasks(&server, &data_dir));
         }
@@ -233,6 +244,8 @@ fn replica_tasks(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Vec<JoinHan
         spawn_supervised("controlling background work", move || steer_throttle(steered.clone())),
         spawn_supervised("counting records", move || backfill::run(counting.clone())),
     ];
+    let (saving, incarnation) = (replica.clone(), data_dir.start_number());
+    tasks.push(spawn_supervised("writing checkpoints", move || checkpoints::run(saving.clone(), incarnation)));
     let writing = replica.clone();
     tasks.push(spawn_supervised("writing back collections", move || writing.clone().write_back()));
     if !is_simulated() {
@@ -261,6 +274,16 @@ async fn cluster_tasks(
     let (driver, members, place, lost) = (stability.clone(), membership.clone(), data_dir.clone(), opened.lost);
     tasks.push(spawn_supervised("causal stability", move || {
         stability::run(driver.clone(), members.clone(), place.clone(), lost)
+    }));
+    let parts = resumable_round::Parts {
+        stability: stability.clone(),
+        membership: membership.clone(),
+        replica: replica.clone(),
+        data_dir: data_dir.clone(),
+    };
+    let (incarnation, has_lost_power) = (data_dir.start_number(), is_volatile || coordinator.participant.is_unsure());
+    tasks.push(spawn_supervised("resumable rounds", move || {
+        resumable_round::run(parts.clone(), incarnation, has_lost_power)
     }));
     // This starts before clients are served, because a new node takes part in the ring change that adds it.
     let (driver, members, copies) = (stability.clone(), membership.clone(), replica.clone());
@@ -296,6 +319,7 @@ fn register_callbacks(server: &Arc<Server>) {
         evaluate_stream: collection::evaluate_stream,
         reply_in_place: collection::reply_in_place,
         needs: collection::needs,
+        sets_deadline: crate::command::run::update::sets_deadline,
     });
     coordinator.routing.set_handler(batch::proxy::handler(server));
     coordinator.pubsub.set_subscribers(Box::new(LocalSubscribers::new(server)));
@@ -362,6 +386,7 @@ fn healing_inputs(server: &Server) -> HealingInputs {
     HealingInputs {
         delay: Duration::from_millis(config.auto_forget_after_ms),
         below_n: config.auto_forget_below_n,
+        is_incomplete: server.coordinator.may_lack_writes(),
         used_bytes: store.disk_bytes,
         spare_bytes: store.free_bytes.saturating_sub(config.free_space_min_bytes),
     }
@@ -427,8 +452,8 @@ async fn find_cluster(
     }
     // If no other node responds in time, a restarted node continues with its saved state.
     let _ = tokio::join!(membership.caught_up(CATCH_UP), timeout(CATCH_UP, registers.caught_up()));
-    upgrade::confirm(&server.coordinator).await;
-    acl::configured::apply(server, users, newcomer.is_some()).await;
+    command::admin::upgrade::confirm_if_due(server).await;
+    acl::configured::apply(server, users, newcomer.is_some()).await.map_err(StartError::Setting)?;
     if let Err(why) = tls_ports::publish(&server.coordinator, &server.config.load()).await {
         tracing::info!("not all nodes know this node's TLS port yet: {why}");
     }
@@ -538,41 +563,6 @@ async fn sentinel_addresses(config: &Config) -> Result<Option<Vec<SocketAddr>>, 
     Ok(Some(listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect()))
 }
 
-/// Persists a new lease immediately, which is needed after the clock has jumped forward.
-async fn persist_lease(replica: &Replica, data_dir: &Arc<DataDir>) -> Result<(), StartError> {
-    let (lease, data_dir) = (replica.clock.next_lease(), data_dir.clone());
-    spawn_blocking(move || data_dir.write_lease(lease)).await??;
-    replica.clock.extend(lease);
-    Ok(())
-}
-
-/// Keeps renewing the clock's lease before it runs out. If the disk stalls, the clock stops issuing timestamps at the
-/// end of the lease, and [`disk_watch`] makes the node unavailable.
-async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
-    let mut ticks = tokio::time::interval(Duration::from_millis(LEASE_RENEW_MS));
-    loop {
-        tokio::select! {
-            biased;
-            _ = ticks.tick() => {}
-            () = replica.clock.lease_wanted() => {}
-        }
-        let lease = replica.clock.next_lease();
-        let data_dir = data_dir.clone();
-        match spawn_blocking(move || data_dir.write_lease(lease)).await {
-            Ok(Ok(())) => replica.clock.extend(lease),
-            Ok(Err(error)) => {
-                replica.clock.renewal_failed();
-                tracing::error!(%error, "could not renew the clock lease; if this continues, writes will be refused within seconds; check \
-                     this node's disk")
-            }
-            Err(error) if error.is_panic() => {
-                tracing::error!("saving the clock lease panicked; will retry")
-            }
-            Err(_) => return,
-        }
-    }
-}
-
 async fn evict(server: Arc<Server>) {
     server
         .coordinator
@@ -583,33 +573,4 @@ async fn evict(server: Arc<Server>) {
 /// Runs the control loops for the repair throttle and for pauses. It never returns.
 async fn steer_throttle(replica: Arc<Replica>) {
     tokio::join!(replica.throttle.run(), pauses::run(&replica));
-}
-
-fn hint_limits(config: &Config) -> HintLimits {
-    HintLimits { ttl_ms: config.hint_ttl_ms, bytes_max: config.hint_bytes_max }
-}
-
-/// Returns the callback that applies `CONFIG SET` to the running components.
-fn apply_settings(
-    coordinator: Arc<Coordinator>,
-    exchange_interval: Arc<exchange::Interval>,
-    protection: Protection,
-    log: Option<LogHandle>,
-) -> Apply {
-    Box::new(move |config| {
-        protection.set(config);
-        coordinator.set_request_timeout_ms(config.request_timeout_ms);
-        coordinator.set_hedge_percentile(config.hedge_percentile);
-        coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
-        coordinator.replica().set_hint_limits(hint_limits(config));
-        coordinator.replica().set_siblings_max(config.max_siblings);
-        let throttle = &coordinator.replica().throttle;
-        throttle.set(config.background_latency_target_ms, config.background_bytes_per_s_max);
-        coordinator.replica().clock.set_drift_ms_max(config.max_clock_drift_ms);
-        exchange_interval.set(config.exchange_interval_ms);
-        coordinator.replica().store().set_fsync(fsync(config.appendfsync));
-        coordinator.replica().store().set_free_bytes_min(config.free_space_min_bytes);
-        coordinator.replica().store().set_stall_max(Duration::from_millis(config.request_timeout_ms));
-        log.iter().for_each(|log| log.set(config.loglevel, config.log_format));
-    })
 }

@@ -13,7 +13,7 @@
 
 use super::frame::{Kind, head_of_parts};
 use crate::util::codec::body::Body;
-use crate::util::simulated::is_simulated;
+use crate::util::simulated::{HAS_REAL_FRAMES, is_simulated};
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// The maximum size of a chunk. Other frames wait for at most one chunk.
 #[inline]
 pub fn chunk_bytes() -> usize {
-    if is_simulated() { 32 } else { 256 * 1024 }
+    if is_simulated() && !HAS_REAL_FRAMES.get() { 32 } else { 256 * 1024 }
 }
 
 /// The smallest window, in chunks. It also limits each frame until the receiver has found memory for it.

@@ -2,7 +2,7 @@
 //! addresses whose node id is unknown.
 
 use super::frame::{FrameError, FrameReader, Kind, encode_into};
-use super::handshake::{Acceptor, Dialer, HandshakeError, Hello, Refusal, refuse};
+use super::handshake::{Acceptor, Dialer, HandshakeError, Hello, Level, Refusal, refuse};
 use super::seal::SealKeys;
 use super::settings::{PeerSettings, PeerStats};
 use super::stream::{Reader, Writer, split};
@@ -25,6 +25,9 @@ const KEEPALIVE: Keepalive = Keepalive {
     probes: None,
     user_timeout: Some(Duration::from_secs(30)),
 };
+
+/// The suffix of host names that never resolve (RFC 6761). It marks a node whose address is unknown.
+pub const NOWHERE: &str = ".invalid";
 
 /// A connection after its handshake.
 pub struct Connection {
@@ -92,6 +95,11 @@ pub async fn dial(settings: &PeerSettings, address: &str, expect: Option<NodeId>
 }
 
 async fn dial_untimed(settings: &PeerSettings, address: &str, expect: Option<NodeId>) -> Result<Connection, DialError> {
+    if address.rsplit_once(':').is_some_and(|(host, _)| host.ends_with(NOWHERE)) {
+        return Err(
+            io::Error::new(io::ErrorKind::NotFound, "it is a placeholder until that node reaches a seed").into()
+        );
+    }
     let dialed = || async { prepared(TcpStream::connect(address).await?) };
     let stream = match settings.tls.connect_node(dialed().await?).await {
         Err(_) if settings.tls.is_optional_between_nodes() => Stream::Plain(dialed().await?),
@@ -113,8 +121,8 @@ async fn dial_untimed(settings: &PeerSettings, address: &str, expect: Option<Nod
     if let Some(expected) = expect.filter(|expected| *expected != hello.node_id) {
         return Err(DialError::OtherNode { expected, found: hello.node_id });
     }
-    if settings.is_removed(&hello.node_id) {
-        return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Removed)).await);
+    if let Some(refusal) = exclusion(settings, &hello) {
+        return Err(handshaker.refuse(HandshakeError::Ours(refusal)).await);
     }
     if let Err(objection) = settings.witness.check(hello.node_id, &hello.lineage) {
         return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Identity(objection))).await);
@@ -126,6 +134,7 @@ async fn dial_untimed(settings: &PeerSettings, address: &str, expect: Option<Nod
         // this far, so both keep running apart.
         let dismissal = match &error {
             HandshakeError::Theirs(Refusal::Removed) => Some(Dismissal::Forgotten),
+            HandshakeError::Theirs(Refusal::ForcedOut) => Some(Dismissal::Removed),
             HandshakeError::Theirs(Refusal::Identity(objection)) => objection.dismissal(),
             _ => None,
         };
@@ -133,6 +142,17 @@ async fn dial_untimed(settings: &PeerSettings, address: &str, expect: Option<Nod
         return Err(error.into());
     }
     Ok(handshaker.into_connection(hello, keys))
+}
+
+/// Why a node may not take part in the cluster, although it knows the secret.
+fn exclusion(settings: &PeerSettings, hello: &Hello) -> Option<Refusal> {
+    if settings.is_removed(&hello.node_id) {
+        return Some(Refusal::Removed);
+    }
+    // A node without upgraded peers accepts the previous release, because it may be about to join such a cluster.
+    let is_outdated = hello.level.0
+        < settings.confirmed_level.load(Ordering::Relaxed).min(settings.highest_level.load(Ordering::Relaxed));
+    is_outdated.then(|| Refusal::UpgradeConfirmed(format!("{}:{}", hello.host, hello.cluster_port)))
 }
 
 /// Performs the handshake on an inbound connection.
@@ -170,8 +190,14 @@ async fn accept_untimed(settings: &PeerSettings, stream: TcpStream) -> Result<Co
         Ok(proved) => proved,
         Err(error) => return Err(handshaker.refuse(error).await),
     };
-    if settings.is_removed(&hello.node_id) {
-        return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Removed)).await);
+    if let Some(refusal) = exclusion(settings, &hello) {
+        let refusal = match settings.is_forced_out(&hello.node_id) {
+            false => refusal,
+            true if hello.level >= Level::V7 => Refusal::ForcedOut,
+            // Release 0.6 would set its data aside if it learned of its removal.
+            true => return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into()),
+        };
+        return Err(handshaker.refuse(HandshakeError::Ours(refusal)).await);
     }
     // The source address is included, because a cloned machine may announce the same address as its original.
     let place = format!("{} {}:{}", handshaker.stream.tcp().peer_addr()?.ip(), hello.host, hello.cluster_port);

@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+/// A younger connection may still turn out to be one for bulk reads.
+const BULK_MARK_MS: u64 = 2000;
+
 struct Inbound {
     since_ms: u64,
     outbox: Arc<Outbox>,
@@ -67,6 +70,18 @@ impl InboundConnections {
             .range((node, 0, 0)..=(node, u64::MAX, u64::MAX))
             .filter(|(_, inbound)| !inbound.is_bulk)
             .count()
+    }
+
+    /// Closes the connections that a node has replaced. If their end was lost, only TCP keepalive would notice that.
+    pub fn close_replaced(&self, node: NodeId, now_ms: u64) {
+        let inbound = self.open.lock();
+        let mut links =
+            inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).filter(|(_, inbound)| !inbound.is_bulk);
+        if links.next_back().is_some_and(|(_, latest)| now_ms.abs_diff(latest.since_ms) >= BULK_MARK_MS) {
+            for (_, replaced) in links {
+                replaced.outbox.close();
+            }
+        }
     }
 
     /// Closes all connections of a node.

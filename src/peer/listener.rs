@@ -187,7 +187,9 @@ impl ListenerState {
             }
             // The outdated node cannot tell its operator which release to install, so this node logs that. Warn only
             // once, because the outdated node keeps retrying and is not authenticated.
-            Err(DialError::HandshakeError(HandshakeError::Ours(refusal @ Refusal::OldRelease(_)))) => {
+            Err(DialError::HandshakeError(HandshakeError::Ours(
+                refusal @ (Refusal::OldRelease(_) | Refusal::UpgradeConfirmed(_)),
+            ))) => {
                 self.old_release_warning.call_once(|| tracing::warn!("refused a connection: {refusal}"));
             }
             // Any host could flood the log with this. Refusals are counted, and the dialing node logs the failure.

@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 pub use super::stats::PeerStats;
@@ -106,10 +106,16 @@ pub struct PeerSettings {
     pub protected_mode: AtomicBool,
     /// The nodes that were removed from the cluster, and are refused permanently.
     removed: ArcSwap<BTreeSet<NodeId>>,
+    /// The nodes whose removal an operator has forced.
+    forced_out: Mutex<BTreeSet<NodeId>>,
     /// What this node and the others know about each other's directories.
     pub witness: SharedWitness,
     /// Whether this node reports no progress, so that its callers time out. Its work may be stuck on a stalled disk.
     pub withholds_progress: AtomicBool,
+    /// The protocol level that every node is known to have reached, including the unreachable ones.
+    pub confirmed_level: Arc<AtomicU32>,
+    /// The highest protocol level that another node of the cluster has reported.
+    pub highest_level: AtomicU32,
     random: Mutex<StdRng>,
 }
 
@@ -130,8 +136,11 @@ impl PeerSettings {
             tls,
             protected_mode,
             removed,
+            forced_out: Mutex::default(),
             witness,
             withholds_progress,
+            confirmed_level: Arc::default(),
+            highest_level: AtomicU32::new(0),
             random,
         }
     }
@@ -148,6 +157,16 @@ impl PeerSettings {
     /// Whether a node was removed from the cluster.
     pub(super) fn is_removed(&self, node: &NodeId) -> bool {
         self.removed.load().contains(node)
+    }
+
+    /// Sets the nodes whose removal was forced.
+    pub fn set_forced_out(&self, nodes: BTreeSet<NodeId>) {
+        *self.forced_out.lock() = nodes;
+    }
+
+    /// Whether a node's removal was forced.
+    pub fn is_forced_out(&self, node: &NodeId) -> bool {
+        self.forced_out.lock().contains(node)
     }
 
     /// A seed from the operating system.

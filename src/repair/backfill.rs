@@ -1,10 +1,11 @@
-//! Drives the online backfill of counts and trees after an unclean shutdown ([`crate::replica::summary::backfill`]).
+//! Drives the online backfill of the counts, the trees and the due index ([`crate::replica::summary::backfill`]).
 //!
 //! # Contract
 //! - Like all background work, it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each
 //!   page, unless a caller is waiting for it to finish.
 //! - If the store cannot be read, it retries later. The counts are treated as unknown meanwhile.
 
+use super::checkpoints::INDEX_BYTES_MAX;
 use crate::replica::Replica;
 use crate::runtime::env::{Instant, spawn_blocking};
 use crate::runtime::throttle::task::Task;
@@ -35,6 +36,10 @@ pub async fn run(replica: Arc<Replica>) {
 
 async fn read_all(replica: &Arc<Replica>) -> Result<(), StorageError> {
     loop {
+        // The checkpoints move the index to the disk.
+        while replica.unsaved_bytes().1 > INDEX_BYTES_MAX / 4 {
+            tokio::time::sleep(PAUSE / 10).await;
+        }
         let begun = Instant::now();
         let reader = replica.clone();
         let page = spawn_blocking(move || reader.backfill_page()).await.map_err(|_| StorageError::Stopped)??;

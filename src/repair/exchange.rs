@@ -5,6 +5,7 @@
 //! - In each interval this node compares with one other node, taking each in turn. It also compares immediately with
 //!   a node that has become reachable. One comparison runs at a time, and only one node of each pair initiates, so no
 //!   pair is compared twice.
+//! - Before it compares, a node sends the keys that it knows others to have [missed].
 //! - A database is compared over the partitions of which both nodes are home nodes under that database's N. Copies that
 //!   a node holds as a fallback node, or because another database has a larger N, do not count as differences.
 //! - An exchange only merges, in both directions. It can lose nothing, whatever runs concurrently, and a missing key
@@ -18,7 +19,7 @@
 //!   data.
 //! - No comparison runs while either node is in one of these states: rebuilding, which copies everything anyway;
 //!   having a failed disk, in which case the nodes are compared as soon as that ends; purging flushed data, which is
-//!   not worth comparing; or recomputing its Merkle sums after an unclean shutdown, because the sums are not valid yet.
+//!   not worth comparing; or recomputing its Merkle sums .
 //! - A node whose disk is full still compares, because garbage collection waits for that. The comparison ends at the
 //!   first copy that [does not fit](crate::replica::gc::reserve), and is retried later.
 //!
@@ -33,6 +34,7 @@ pub(super) mod peer;
 mod repair_keys;
 pub mod serve;
 pub(super) mod compare;
+mod missed;
 
 use crate::domain::causality::NodeId;
 use crate::dynamo::stability::begins;
@@ -100,7 +102,14 @@ pub async fn run(
             () = tokio::time::sleep_until(next) => next = tokio::time::Instant::now() + interval.pause(),
             () = stability.compare_wanted() => {
                 if !replica.throttle.is_paused(Task::Exchange) {
+                    missed::send_all(&membership, &replica).await;
                     compare_wanted(&membership, &stability, &replica).await;
+                }
+                continue;
+            }
+            () = replica.missed_keys.wanted.notified() => {
+                if !replica.throttle.is_paused(Task::Exchange) {
+                    missed::send_all(&membership, &replica).await;
                 }
                 continue;
             }
@@ -112,6 +121,7 @@ pub async fn run(
             round = Round::default();
             continue;
         }
+        missed::send_all(&membership, &replica).await;
         if let Err(error) = recount_dirty(&replica).await {
             tracing::warn!(%error, "could not compare some copies; a later exchange will find them again; check this node's disk");
         }

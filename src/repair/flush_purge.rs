@@ -1,7 +1,7 @@
 //! Purges flushed data. After FLUSHDB or FLUSHALL no reader sees the data, but its records still take up disk space.
 //!
 //! # Contract
-//! - Each flush causes one pass over all records; flushes that arrive during a pass share the next one. The end of a
+//! - Each flush causes one pass over its databases; flushes that arrive during a pass share the next one. The end of a
 //!   pass is recorded on disk, so a crash does not repeat a finished pass.
 //! - Like all background work, it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each
 //!   page.

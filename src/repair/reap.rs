@@ -3,25 +3,26 @@
 //!
 //! # Contract
 //! - It collects only at or below this node's GC watermark, and only keys of which this node is a complete home node.
-//!   It does not run while this node holds hinted copies, because such a copy may still need what would be collected.
+//!   It skips hinted copies, because such a copy may still need what would be collected.
 //! - It pauses during a ring change, because a new home node may still hold values whose tombstones would be collected
 //!   ([`crate::repair::transfer`]).
-//! - It pauses while the candidates are being recomputed after an unclean shutdown
+//! - It pauses while the due index is being rebuilt
 //!   ([`crate::replica::summary::backfill`]).
-//! - Each pass reads only the leaves that are [due](crate::replica::gc::candidates::state), so its cost follows the
+//! - Each pass reads only the keys that are [due](crate::replica::summary::due_index), so its cost follows the
 //!   garbage and not the number of keys. It uses the background budget, and sleeps for as long as it has worked.
 //! - It also runs on a full disk.
 
 use crate::domain::causality::{Actor, Hlc};
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::{DATABASES, StorageKey};
+use crate::domain::key::StorageKey;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::request::TRANSACTIONS;
 use crate::domain::ring_config::Phase;
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::replica::Replica;
-use crate::replica::gc::candidates::Reaped;
+use crate::replica::gc::candidates::{Reaped, collectable_before};
+use crate::replica::summary::due_index::Consumer;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::throttle::task::Task;
 use crate::runtime::ticks;
@@ -34,8 +35,6 @@ use tokio::time::{Instant, sleep};
 const PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a pass has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
-/// The number of leaves processed in one step.
-const LEAVES: usize = 256;
 /// How long a request id is kept after its write is causally stable, so that a late retry does not write twice.
 pub const ID_MEMORY_MS: u64 = 60 * 60 * 1000;
 
@@ -48,7 +47,7 @@ pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
         }
         let is_stable = membership.view().phase == Phase::Stable;
         let knows_all = is_stable && !replica.is_rebuilding() && !replica.is_backfilling();
-        if replica.gc_candidates.is_resting() || !knows_all || replica.keeps_copies() {
+        if replica.gc_candidates.is_resting() || !knows_all {
             continue;
         }
         if let Err(error) = pass(&membership, &replica, replica.gc_watermark()).await {
@@ -58,43 +57,40 @@ pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     }
 }
 
-/// Visits every due leaf once.
+/// Visits every due key once.
 async fn pass(membership: &Membership, replica: &Arc<Replica>, gc_watermark: Hlc) -> Result<(), StorageError> {
-    for database in 0..DATABASES {
-        for leaves in replica.gc_candidates.collectable_leaves(database, gc_watermark).chunks(LEAVES) {
-            replica.throttle.allowed(Task::Reap).await;
-            replica.writable().await;
-            let begun = Instant::now();
-            let (view, reaper, leaves) = (membership.view(), replica.clone(), leaves.to_vec());
-            let reaping = spawn_blocking(move || reap(&reaper, &view, database, &leaves, gc_watermark));
-            let reaped = reaping.await.map_err(|_| StorageError::Stopped)??;
-            replica.throttle.take(Task::Reap, reaped.bytes).await;
-            sleep(begun.elapsed()).await;
-        }
+    let before = collectable_before(gc_watermark, replica.clock.expiry_margin_ms(gc_watermark));
+    let mut has_more = replica.is_due(Consumer::Reaper, before);
+    while has_more {
+        replica.throttle.allowed(Task::Reap).await;
+        replica.writable().await;
+        let begun = Instant::now();
+        let (view, reaper) = (membership.view(), replica.clone());
+        let reaping = spawn_blocking(move || reap(&reaper, &view, gc_watermark));
+        let reaped = reaping.await.map_err(|_| StorageError::Stopped)??;
+        replica.throttle.take(Task::Reap, reaped.bytes).await;
+        sleep(begun.elapsed()).await;
+        has_more = reaped.has_more;
     }
     Ok(())
 }
 
-fn reap(
-    replica: &Arc<Replica>,
-    view: &View,
-    database: u8,
-    leaves: &[u32],
-    gc_watermark: Hlc,
-) -> Result<Reaped, StorageError> {
-    let n = usize::from(view.policies[usize::from(database)].n);
+fn reap(replica: &Arc<Replica>, view: &View, gc_watermark: Hlc) -> Result<Reaped, StorageError> {
     let may = |key: &StorageKey| {
+        let n = usize::from(view.policies[usize::from(key.database())].n);
         let homes = view.ring.homes(view.ring.partitions().of(key.token()), n);
         homes.iter().any(|home| usize::from(*home) == view.me)
+            && (!replica.keeps_copies() || matches!(replica.is_hinted(key, |_| true), Ok(Some(false))))
     };
     let is_member = |actor: &Actor| actor.node == TRANSACTIONS || view.index_of_tag(actor.node).is_some();
     let below = GcBounds {
         gc_watermark,
-        drift_ms_max: replica.clock.drift_ms_max(),
+        drift_ms_max: replica.clock.expiry_margin_ms(gc_watermark),
         is_member: &is_member,
         ids_from: Hlc::from_ms(gc_watermark.ms().saturating_sub(ID_MEMORY_MS)),
+        settled: replica.settled_watermark(),
     };
-    let (batch, reaped) = replica.reap(database, leaves, &below, &may)?;
+    let (batch, reaped) = replica.reap(&below, &may)?;
     replica.submit(batch, false, drop);
     Ok(reaped)
 }

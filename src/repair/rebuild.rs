@@ -16,11 +16,11 @@
 
 mod copy;
 pub mod report;
-mod verdict;
 
 use crate::domain::causality::NodeId;
 use crate::domain::key::Partition;
 use crate::domain::key::slot_set::{ALL_DATABASES, DatabaseMask, SlotSet, databases_in};
+use crate::dynamo::completeness::{Source, Verdict, verdict};
 use crate::dynamo::message::rebuild::{Page, RebuildRequest};
 use crate::membership::Membership;
 use crate::membership::registers::SharedRegisters;
@@ -38,7 +38,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use verdict::{Source, Verdict, verdict};
 
 /// The pause between two passes.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -208,7 +207,7 @@ impl Rebuilder {
     /// Neither needs another node, so even the first client can get a definitive reply.
     pub async fn decided_if_alone(&self) {
         let begun = Instant::now();
-        let is_open = || self.replica.is_rebuilding() && self.replica.fenced_slots() == 0;
+        let is_open = || self.replica.is_rebuilding() && self.replica.lost_slot_count() == 0;
         while is_open() && self.membership.view().nodes.len() == 1 && begun.elapsed() < PAUSE {
             sleep(Duration::from_millis(5)).await;
         }

@@ -3,13 +3,15 @@
 //! # Contract
 //! - A pass checks the small files, the log and the metadata, then every table against the checksum of its file, and
 //!   then every record with its blobs and pages. [`damage`](super::damage) repairs what it finds.
+//! - It also [audits](crate::replica::summary::audit) the index, and the summaries of the slots that it has just read.
 //! - It waits for its share of the background budget after each step, and an operator can pause it between steps.
 //! - Its position is saved every second, so a restart continues the pass.
 //! - A step that keeps failing is skipped, so that one unreadable sector does not hide the rest.
 
-use crate::domain::key::{SLOTS, Token};
+use crate::domain::key::{SLOTS, Slots, Token};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
+use crate::replica::summary::audit::Audit;
 use crate::runtime::env::{Instant, spawn_blocking};
 use crate::runtime::throttle::task::Task;
 use crate::runtime::ticks;
@@ -119,6 +121,8 @@ struct Scrub {
     tables: Vec<u64>,
     /// The check in progress for the first table of [`Step::Tables`].
     table: Option<TableCheck>,
+    /// The audit in progress, and the step that follows it.
+    audit: Option<(Audit, Step)>,
     failures: u32,
     saved: Instant,
 }
@@ -131,7 +135,8 @@ impl Scrub {
         };
         let progress = progress.unwrap_or(Progress { began_ms: 0, next: Step::Done });
         let tables = replica.store().engine().table_ids();
-        let scrub = Scrub { replica, data_dir, progress, tables, table: None, failures: 0, saved: Instant::now() };
+        let scrub =
+            Scrub { replica, data_dir, progress, tables, table: None, audit: None, failures: 0, saved: Instant::now() };
         scrub.publish();
         scrub
     }
@@ -177,6 +182,9 @@ impl Scrub {
                 0
             }
             Step::SmallFiles => {
+                if let (bytes, true) = replica.audit_index()? {
+                    return Ok(bytes);
+                }
                 checksummed_file::check_all(self.data_dir.dir()).map_err(|error| unreadable(&error))?;
                 engine.check_log_and_metadata()?
             }
@@ -192,8 +200,20 @@ impl Scrub {
                 0
             }
             Step::Records { from } => {
+                if let Some((audit, _)) = &mut self.audit {
+                    let (bytes, has_more) = replica.audit_page(audit)?;
+                    if let Some((_, next)) = self.audit.take_if(|_| !has_more) {
+                        self.progress.next = next;
+                    }
+                    return Ok(bytes);
+                }
                 let page = replica.check_page(&from, None)?;
-                self.progress.next = page.next.map_or(Step::Done, |from| Step::Records { from });
+                let (first, end) = (slot_of(&from), page.next.as_deref().map_or(SLOTS, slot_of));
+                let next = page.next.map_or(Step::Done, |from| Step::Records { from });
+                match end > first {
+                    true => self.audit = Some((replica.begin_audit(Slots { first, last: end - 1 }), next)),
+                    false => self.progress.next = next,
+                }
                 return Ok(page.bytes);
             }
         };
@@ -203,7 +223,7 @@ impl Scrub {
 
     /// Moves on to the next stage, table or slot.
     fn skip(&mut self) {
-        self.table = None;
+        (self.table, self.audit) = (None, None);
         let tables_from =
             |tables: &[u64], from: u64, last: u64| match tables.iter().find(|id| (from..=last).contains(id)) {
                 Some(from) => Step::Tables { from: *from, last },

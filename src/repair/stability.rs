@@ -17,12 +17,11 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::{Control, Position};
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
-use crate::dynamo::message::stability::{Report, Stage};
+use crate::dynamo::message::stability::{Report, RoundProgress, Stage};
 use crate::dynamo::stability::lag::{Lag, Lags};
 use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker, cycle};
 use crate::membership::Membership;
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use crate::peer::link::Link;
 use crate::peer::settings::PeerSettings;
 use crate::replica::Replica;
@@ -76,6 +75,8 @@ pub struct StabilityDriver {
     /// The status as of the driver's last step.
     status: Mutex<StabilityStatus>,
     lags: Mutex<Lags>,
+    /// What each node has last said about a resumable round, until its driver takes that.
+    round_progress: Mutex<BTreeMap<NodeTag, RoundProgress>>,
     /// The directory whose position is reported, once the driver runs.
     data_dir: OnceLock<Arc<DataDir>>,
 }
@@ -106,13 +107,38 @@ impl StabilityDriver {
         let machine = Mutex::new(StabilityTracker::new(me));
         let status =
             Mutex::new(StabilityStatus { cluster_watermark: Hlc(0), holder: me, is_stalled: false, in_round: true });
-        let (compare, asked, unable, lags, data_dir) = Default::default();
-        Arc::new(StabilityDriver { machine, peers, replica, compare, asked, unable, status, lags, data_dir })
+        let (compare, asked, unable, lags, round_progress, data_dir) = Default::default();
+        Arc::new(StabilityDriver {
+            machine,
+            peers,
+            replica,
+            compare,
+            asked,
+            unable,
+            status,
+            lags,
+            round_progress,
+            data_dir,
+        })
     }
 
     /// Records another node's report.
     pub fn heard(&self, from: NodeId, report: Report) {
         self.machine.lock().heard(from.tag(), report);
+    }
+
+    /// Records what another node knows about a resumable round.
+    pub fn heard_round_progress(&self, from: NodeId, progress: RoundProgress) {
+        self.round_progress.lock().insert(from.tag(), progress);
+    }
+
+    pub(super) fn take_round_progress(&self) -> BTreeMap<NodeTag, RoundProgress> {
+        std::mem::take(&mut self.round_progress.lock())
+    }
+
+    /// See [`StabilityTracker::settle`].
+    pub(super) fn settle(&self, tag: u64, cluster_watermark: Hlc) {
+        self.machine.lock().settle(tag, cluster_watermark);
     }
 
     /// Records how far another node's disk has come.
@@ -186,7 +212,19 @@ impl StabilityDriver {
     /// missed those writes have ended. Returns false while an older connection from that node is open, because it may
     /// still deliver writes.
     pub async fn make_durable(&self, from: NodeId) -> bool {
-        self.peers.inbound.count(from) == 1 && self.confirms(from).await
+        self.has_one_connection(from) && self.confirms(from).await
+    }
+
+    /// Serves [`Control::Flush`].
+    pub async fn flush(&self, from: NodeId, incarnation: u64) -> bool {
+        self.has_one_connection(from)
+            && !self.peers.inbound.has_older(from, incarnation)
+            && commit_nothing(&self.replica, false).await.is_some()
+    }
+
+    fn has_one_connection(&self, from: NodeId) -> bool {
+        self.peers.inbound.close_replaced(from, crate::runtime::env::wall_ms());
+        self.peers.inbound.count(from) == 1
     }
 
     /// Fsyncs everything that this node has applied. Returns false if that fails, or if the node has lost writes.
@@ -362,7 +400,7 @@ impl Driver {
             }
         }
         if machine.wanted() == Action::ReadClock {
-            let goal = machine.clock_goal(replica.gc_candidates.is_any());
+            let goal = machine.clock_goal(replica.may_have_garbage());
             let goal = match goal {
                 ClockGoal::Watermark(_)
                     if is_broken(Mutation::NewcomerTimestampsLow) || is_broken(Mutation::StableTimestampsAccepted) =>
@@ -372,11 +410,15 @@ impl Driver {
                 goal => goal,
             };
             let upto = match goal {
-                ClockGoal::Present => replica.clock.advance(view.nodes.len()),
+                ClockGoal::Present => replica.clock.advance(),
                 ClockGoal::Watermark(settled) => replica.clock.follow(settled),
             };
             self.earlier = replica.in_flight.advance();
             machine.clock_read(upto);
+        }
+        if machine.in_round() && !replica.missed_keys.counts().is_empty() {
+            // A node that has returned should have its keys before the round's comparisons search for them.
+            replica.missed_keys.wanted.notify_one();
         }
         match machine.wanted() {
             Action::Sync(generation, nodes) => self.sync(&view, generation, nodes),
@@ -400,7 +442,7 @@ impl Driver {
 
     fn update_status(&mut self, view: &View, machine: &StabilityTracker) {
         let cluster_watermark = machine.cluster_watermark();
-        let is_waiting = || self.progressed.elapsed() < self.cycle || self.stability.replica.gc_candidates.is_any();
+        let is_waiting = || self.progressed.elapsed() < self.cycle || self.stability.replica.may_have_garbage();
         if cluster_watermark > self.stability.status().cluster_watermark || !is_waiting() {
             self.progressed = Instant::now();
         }
@@ -474,7 +516,7 @@ impl Driver {
         let body = Control::Report(report).encode();
         let links = || view.nodes.iter().filter_map(|node| node.link.as_ref());
         if let Some(position) = self.stability.position_message() {
-            links().filter(|link| link.supports(Level::V6)).for_each(|link| link.tell(position.clone()));
+            links().for_each(|link| link.tell(position.clone()));
         }
         links().for_each(|link| link.tell(body.clone()));
         if self.is_unable() {
@@ -502,8 +544,7 @@ impl Driver {
             && self.written.elapsed() >= self.cycle
             && !replica.is_rebuilding();
         if wanted
-            && (replica.gc_candidates.is_any()
-                || of_all.is_some_and(|gc_watermark| gc_watermark > replica.gc_watermark()))
+            && (replica.may_have_garbage() || of_all.is_some_and(|gc_watermark| gc_watermark > replica.gc_watermark()))
         {
             self.written = Instant::now();
             self.write(cluster_watermark).await;

@@ -5,7 +5,6 @@ pub mod cluster_time;
 use crate::domain::causality::clock::LeaseSpent;
 use crate::domain::causality::{Hlc, HybridClock, NodeId};
 use crate::dynamo::disk_watch::LEASE_WAIT_MAX;
-use crate::dynamo::gossip::median_clock::MEMBERS_LEAST;
 use cluster_time::ClusterTime;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,9 +18,14 @@ pub use crate::runtime::env::wall_ms;
 /// end of the lease. After a clean one, they resume where they stopped.
 pub const LEASE_AHEAD_MS: u64 = 4_000;
 
-/// How far a timestamp may be ahead of the wall clock, in milliseconds. Neither a client's context nor another node's
-/// clock can push this clock further.
-pub const FUTURE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+/// How far a client's context may push the clock ahead of the time, in milliseconds.
+const FUTURE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
+
+/// How far a stored timestamp may push it. A key that was written under a wrong date has to stay writable.
+const STORED_FUTURE_MS_MAX: u64 = 100 * 365 * FUTURE_MS_MAX;
+
+/// A difference between the time and the timestamps that an ordinary restart explains, in milliseconds.
+pub const RESTART_GAP_MS: u64 = 60_000;
 
 /// How often the lease is renewed, in milliseconds.
 pub const LEASE_RENEW_MS: u64 = 1_000;
@@ -35,6 +39,8 @@ pub struct NodeClock {
     /// Whether timestamps are being refused, or soon will be, until the lease is renewed.
     needs_lease: AtomicBool,
     is_stalled: AtomicBool,
+    /// Whether the time was unchecked when the last lease was computed.
+    was_unchecked: AtomicBool,
     /// Wakes the task that renews the lease.
     wanted: Notify,
     /// Wakes the writers that are waiting for a renewal.
@@ -51,6 +57,7 @@ impl NodeClock {
             time: ClusterTime::new(drift_ms_max),
             needs_lease: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
+            was_unchecked: AtomicBool::new(false),
             wanted: Notify::new(),
             renewed: Notify::new(),
         }
@@ -60,17 +67,28 @@ impl NodeClock {
     /// and requests a renewal.
     pub fn timestamp(&self, now_ms: u64, above: Hlc) -> Result<Hlc, LeaseSpent> {
         let stamped = self.timestamps.lock().timestamp(now_ms, above);
-        if stamped.is_err() && above.ms() <= now_ms + FUTURE_MS_MAX {
+        if stamped.is_err() && above.ms() <= now_ms + STORED_FUTURE_MS_MAX {
             self.want_lease();
         }
         stamped
     }
 
-    /// Records a reading of another node's wall clock, whose round trip took `took_ms`.
-    pub fn record_peer_clock(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
-        self.time.record_peer_clock(member, their_wall_ms, took_ms);
-        if Hlc::from_ms(self.now_ms()) >= self.timestamps.lock().lease() {
-            // The lease was based on the local clock, which has turned out to be slow.
+    /// See [`ClusterTime::record_peer_clock`].
+    pub fn record_peer_clock(&self, member: NodeId, theirs: (u64, Option<u64>), took_ms: u32) {
+        self.time.record_peer_clock(member, theirs, took_ms);
+        self.check_lease();
+    }
+
+    /// Sets the other members, with whose clocks this one is compared.
+    pub fn set_peers(&self, others: impl IntoIterator<Item = NodeId>) {
+        self.time.follow(others);
+        self.check_lease();
+    }
+
+    /// Requests a renewal if the lease was based on a clock that was unchecked, or has turned out to be slow.
+    fn check_lease(&self) {
+        let now = Hlc::from_ms(self.trusted_ms());
+        if now >= self.timestamps.lock().lease() {
             self.want_lease();
         }
     }
@@ -115,6 +133,25 @@ impl NodeClock {
         self.time.now_ms()
     }
 
+    /// The time for leases and for timestamps that no write needs. Timestamps can never go back, so these ignore a wall
+    /// clock that has jumped ahead until another node has checked it.
+    pub fn trusted_ms(&self) -> u64 {
+        let now_ms = self.now_ms();
+        let last_ms = self.time.is_unchecked().then(|| self.last().ms());
+        last_ms.filter(|last_ms| last_ms + RESTART_GAP_MS < now_ms).unwrap_or(now_ms)
+    }
+
+    /// Whether a timestamp from a client is more than a day ahead, and beyond all that this node has seen.
+    pub fn is_from_future(&self, given: Hlc, now_ms: u64) -> bool {
+        given.ms() > now_ms + FUTURE_MS_MAX && given > self.timestamps.lock().highest_seen()
+    }
+
+    /// How far a GC watermark must be past a deadline before the value may be collected, in milliseconds. Timestamps
+    /// run ahead after a crash or a wrong clock, so the watermark alone does not prove that the deadline has passed.
+    pub fn expiry_margin_ms(&self, gc_watermark: Hlc) -> u64 {
+        self.drift_ms_max() + gc_watermark.ms().saturating_sub(self.now_ms())
+    }
+
     /// Observes another node's timestamp. Returns true if the caller should log that the timestamp is too far ahead,
     /// which happens on the first such timestamp and on every thousandth after it.
     pub fn hear(&self, now_ms: u64, heard: Hlc) -> bool {
@@ -122,11 +159,9 @@ impl NodeClock {
         heard > clock.last() && clock.hear(now_ms, heard) && clock.drifts() % 1000 == 1
     }
 
-    /// Advances the clock to the present. If the cluster is large enough to have a cluster time but that time is still
-    /// unknown, the clock does not move, because the local wall clock may be wrong. All later timestamps are greater
-    /// than the result.
-    pub fn advance(&self, members: usize) -> Hlc {
-        let now_ms = if self.time.is_known() || members < MEMBERS_LEAST { self.now_ms() } else { 0 };
+    /// Advances the clock to the present, unless the time is uncertain. All later timestamps are greater than the result.
+    pub fn advance(&self) -> Hlc {
+        let now_ms = if self.time.is_certain() { self.now_ms() } else { 0 };
         self.timestamps.lock().advance(now_ms)
     }
 
@@ -143,12 +178,12 @@ impl NodeClock {
         self.timestamps.lock().raise(above);
     }
 
-    /// Moves the clock past `settled`, which some node considers causally stable, unless that is more than a day ahead.
+    /// Moves the clock past `settled`, which some node considers causally stable, unless that is absurdly far ahead.
     /// Requests a renewal if the lease does not reach that far.
     pub fn pass(&self, settled: Hlc) {
         let lease = {
             let mut timestamps = self.timestamps.lock();
-            if settled <= timestamps.last() || settled.ms() > self.now_ms() + FUTURE_MS_MAX {
+            if settled <= timestamps.last() || settled.ms() > self.now_ms() + STORED_FUTURE_MS_MAX {
                 return;
             }
             timestamps.raise(settled);
@@ -164,15 +199,19 @@ impl NodeClock {
         self.timestamps.lock().last()
     }
 
-    /// Returns the next lease to persist. It is ahead of the wall clock, the latest timestamp, and any timestamp that
+    /// Returns the next lease to persist. It is ahead of the trusted time, the latest timestamp, and any timestamp that
     /// was refused because an object or context was beyond the current lease. It is not below the current lease, which
-    /// may still be used. However, once the cluster time is known, a lease that was based on a wrong clock is shortened
-    /// immediately.
+    /// may still be used. However, once another clock has been read, a lease that was based on a wrong clock is
+    /// shortened immediately.
     pub fn next_lease(&self) -> Hlc {
-        let (mut clock, now_ms) = (self.timestamps.lock(), self.now_ms());
-        let wanted_ms = clock.wanted().ms().min(now_ms + FUTURE_MS_MAX);
-        let enough = Hlc::from_ms(now_ms.max(clock.last().ms()).max(wanted_ms) + LEASE_AHEAD_MS);
-        if self.time.is_known() {
+        let (now_ms, mut clock) = (self.trusted_ms(), self.timestamps.lock());
+        if self.was_unchecked.swap(self.time.is_unchecked(), Ordering::Relaxed) && self.time.is_compared() {
+            // The refused timestamp may have come from a wrong clock. A write that still needs it asks again.
+            clock.forget_wanted();
+        }
+        let wanted_ms = Some(clock.wanted().ms()).filter(|ms| *ms <= self.now_ms() + STORED_FUTURE_MS_MAX);
+        let enough = Hlc::from_ms(now_ms.max(clock.last().ms()).max(wanted_ms.unwrap_or(0)) + LEASE_AHEAD_MS);
+        if self.time.is_compared() {
             clock.shorten(enough);
         }
         enough.max(clock.lease())
@@ -218,8 +257,8 @@ mod tests {
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + LEASE_AHEAD_MS), 500);
         clock.leased().await;
         clock.time.follow([1, 2].map(|n| NodeId([n; 20])));
-        clock.record_peer_clock(NodeId([1; 20]), now_ms + hour_ms, 0);
-        clock.record_peer_clock(NodeId([2; 20]), now_ms + hour_ms, 0);
+        clock.record_peer_clock(NodeId([1; 20]), (now_ms + hour_ms, None), 0);
+        clock.record_peer_clock(NodeId([2; 20]), (now_ms + hour_ms, None), 0);
         assert_eq!(clock.timestamp(clock.now_ms(), Hlc(0)), Err(LeaseSpent));
         let renewing = async {
             clock.lease_wanted().await;
@@ -260,14 +299,24 @@ mod tests {
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + hour_ms), 500);
         let members = [1, 2].map(|n| NodeId([n; 20]));
         clock.time.follow(members);
-        members.iter().for_each(|member| clock.time.record_peer_clock(*member, now_ms, 0));
+        members.iter().for_each(|member| clock.time.record_peer_clock(*member, (now_ms, None), 0));
         let lease = clock.next_lease();
         assert!(lease < Hlc::from_ms(now_ms + hour_ms), "the next incarnation starts at the shorter lease");
         assert_eq!(clock.timestamp(now_ms, lease), Err(LeaseSpent), "the shorter lease applies at once");
     }
 
     #[test]
-    fn the_lease_cannot_be_pushed_more_than_a_day_ahead() {
+    fn an_unchecked_jump_of_the_wall_clock_is_leased_only_for_a_write() {
+        let (now_ms, stopped) = (wall_ms(), Hlc::from_ms(wall_ms() - 3_600_000));
+        let clock = NodeClock::new(stopped, stopped, 500);
+        clock.time.expect_peers();
+        assert_eq!(clock.next_lease().ms(), stopped.ms() + LEASE_AHEAD_MS);
+        assert_eq!(clock.timestamp(now_ms, Hlc(0)), Err(LeaseSpent));
+        assert!(clock.next_lease().ms() > now_ms);
+    }
+
+    #[test]
+    fn an_absurd_timestamp_does_not_push_the_lease() {
         let now_ms = wall_ms();
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms), 500);
         assert_eq!(clock.timestamp(now_ms, Hlc(u64::MAX - 1)), Err(LeaseSpent));

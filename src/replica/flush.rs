@@ -6,7 +6,8 @@
 //!   accepts a flushed sibling, and [`Replica::count`](super::Replica::count) does not count one.
 //! - Older records may hold flushed siblings until the purge ([`Replica::purge_page`]) reaches them, and the key
 //!   counters and Merkle trees describe what the *records* hold. While a purge is pending, counting therefore examines
-//!   every key, and this node does not compare its copies with other home nodes.
+//!   every key, and this node does not compare its copies of that database with other home nodes.
+//! - The purge skips the leaves of the Merkle trees in which the flushed databases hold nothing.
 //! - If nothing was ever flushed, a command costs two extra atomic reads. After a flush it costs one comparison for
 //!   each sibling; only siblings below the highest flush timestamp are looked up in the vector.
 //!
@@ -27,6 +28,7 @@ use crate::domain::object::flush::{FlushVector, FlushVectors};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::root::writes_in;
 use crate::domain::object::record::Record;
+use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::control::Reached;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
@@ -46,6 +48,9 @@ const PAGE_KEYS: usize = 1024;
 /// A page of a purge ends after this many bytes of records.
 const PAGE_BYTES: usize = 1 << 20;
 
+/// A page also ends after this many records of other databases in a row, if the purge can skip the ones that follow.
+const SKIP_AFTER_KEYS: usize = 32;
+
 const VERSION: u8 = 1;
 
 /// The state of a running purge.
@@ -55,6 +60,8 @@ pub struct Purge {
     databases: u16,
     uncommitted: Vec<Bytes>,
     from: Option<Bytes>,
+    /// The next leaf in which each database was found to hold something, or `None` if no such leaf is left.
+    next_leaves: [Option<u32>; DATABASES as usize],
 }
 
 impl Replica {
@@ -127,6 +134,11 @@ impl Replica {
         *self.flushes.pending.borrow() != 0
     }
 
+    /// Like [`Replica::is_purging`], for one database.
+    pub fn is_purging_in(&self, database: u8) -> bool {
+        database < DATABASES && self.flushes.is_pending(database)
+    }
+
     /// The number of slots that the purge has yet to scan.
     pub fn slots_to_purge(&self) -> u16 {
         if self.is_purging() { self.flushes.slots_left.load(Ordering::Relaxed) } else { 0 }
@@ -168,7 +180,8 @@ impl Replica {
     pub fn begin_purge(&self) -> Purge {
         let (version, databases) = (self.flushes.version(), *self.flushes.pending.borrow());
         self.flushes.slots_left.store(SLOTS, Ordering::Relaxed);
-        Purge { version, databases, uncommitted: self.store.uncommitted_keys(), from: Some(Bytes::new()) }
+        let next_leaves = std::array::from_fn(|database| (databases >> database & 1 == 1).then_some(0));
+        Purge { version, databases, next_leaves, uncommitted: self.store.uncommitted_keys(), from: Some(Bytes::new()) }
     }
 
     /// Removes the flushed siblings from the next page of records. The changes go into `batch`, which the caller
@@ -181,6 +194,7 @@ impl Replica {
             .try_for_each(|key| self.drop_flushed_in(batch, &key))?;
         let Some(from) = purge.from.clone() else { return Ok(None) };
         let (mut found, mut last, mut looked, mut bytes) = (Vec::new(), None, 0, 0);
+        let mut others = 0;
         self.store.scan_objects(&from, None, Skip::Indexed, &mut |key, value| {
             if looked >= PAGE_KEYS || bytes >= PAGE_BYTES {
                 return ControlFlow::Break(());
@@ -190,7 +204,19 @@ impl Replica {
             // Appending a zero byte gives the smallest key after this one.
             last = Some(Bytes::from([key, &[0]].concat()));
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
+            let leaf = key.as_ref().map(|key| Run::leaf_of(key.token()));
             let key = key.filter(|key| purge.databases >> key.database() & 1 == 1);
+            others = if key.is_some() { 0 } else { others + 1 };
+            if others == SKIP_AFTER_KEYS
+                && let Some(leaf) = leaf
+            {
+                others = 0;
+                let next = self.next_leaf_to_purge(&mut purge.next_leaves, leaf);
+                if next != Some(leaf) {
+                    last = next.map(|next| Bytes::copy_from_slice(&Run::range_of_leaves(next, 1).0));
+                    return ControlFlow::Break(());
+                }
+            }
             // A large collection is checked through its index afterwards.
             let has_flushed = |key: &StorageKey| {
                 value.is_none_or(|value| {
@@ -211,6 +237,19 @@ impl Replica {
             .map_or(SLOTS, |head| u16::from_be_bytes(*head) >> 2);
         self.flushes.slots_left.store(SLOTS - slot, Ordering::Relaxed);
         Ok(purge.from.is_some().then_some(bytes))
+    }
+
+    /// The first leaf at or after `from` that may hold flushed siblings. A leaf that was empty after the flush gets none.
+    fn next_leaf_to_purge(&self, known: &mut [Option<u32>; DATABASES as usize], from: u32) -> Option<u32> {
+        let was_backfilling = self.is_backfilling();
+        for (database, next) in (0..DATABASES).zip(known.iter_mut()) {
+            if next.is_some_and(|next| next < from) {
+                let held = if was_backfilling { Some(from) } else { self.trees.next_held(database, from) };
+                // A backfill starts by emptying the trees.
+                *next = if self.is_backfilling() { Some(from) } else { held };
+            }
+        }
+        known.iter().flatten().copied().min()
     }
 
     /// Ends a purge whose pages are all committed. If another flush has arrived since the purge began, a purge remains

@@ -1,4 +1,4 @@
-//! Garbage collection of tombstones, expired values and old context entries. [`candidates`] tracks where they may be,
+//! Garbage collection of tombstones, expired values and old context entries. [`candidates`] removes them,
 //! and [`in_flight`] tracks the earlier requests that collection must wait for. [`expired`] and [`reserve`] keep a
 //! disk usable while collection is stalled.
 
@@ -6,3 +6,4 @@ pub mod in_flight;
 pub mod candidates;
 pub mod expired;
 pub mod reserve;
+pub mod settled;

@@ -36,6 +36,7 @@ use crate::storage::commit::store::Done;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -137,6 +138,19 @@ impl Replica {
     pub fn keeps_copies(&self) -> bool {
         let all_known = self.hints.found.load(Ordering::Acquire);
         !all_known || self.store.hint_count() != Some(0) || !self.hints.usage.with_orphans().is_empty()
+    }
+
+    /// The home nodes for which this node holds copies, or `None` if that is unknown. Reads the disk.
+    pub fn homes_with_copies_here(&self) -> Option<BTreeSet<NodeTag>> {
+        let mut homes =
+            self.hints.found.load(Ordering::Acquire).then(|| BTreeSet::from_iter(self.homes_with_orphans()))?;
+        for home in self.hinted_homes() {
+            // Hints can become orphans meanwhile, and orphans can get hints again.
+            if !self.hint_page(home, None, 1, 0).ok()?.is_empty() || self.hints.usage.has_orphans(home) {
+                homes.insert(home);
+            }
+        }
+        Some(homes)
     }
 
     /// The home nodes for which there may be hints.
@@ -337,11 +351,7 @@ impl Replica {
     }
 
     /// Whether the key has a hint for a home node that `of` selects. Returns `None` if one is being added or deleted.
-    pub(super) fn is_hinted(
-        &self,
-        key: &StorageKey,
-        of: impl Fn(NodeTag) -> bool,
-    ) -> Result<Option<bool>, StorageError> {
+    pub fn is_hinted(&self, key: &StorageKey, of: impl Fn(NodeTag) -> bool) -> Result<Option<bool>, StorageError> {
         let mut sure = true;
         for home in self.hinted_homes().into_iter().filter(|home| of(*home)) {
             match self.store.has_meta(Keyspace::Hints, &name(home, key))? {

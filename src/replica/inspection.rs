@@ -62,6 +62,10 @@ impl Replica {
         let clock = NodeClock::new(Hlc(1), Hlc(u64::MAX), 500);
         let fresh = Replica::new(self.store.clone(), self.tag, clock, Hlc(0), u32::MAX);
         fresh.count_all().expect("a simulated disk can be read");
+        let (ends, recounted) = (self.index_entries(), fresh.index_entries());
+        if ends != recounted {
+            return Some(format!("the due index has {ends:?}, not {recounted:?}"));
+        }
         let sums = |replica: &Replica, database| {
             let whole = Run { bits: 0, index: 0 };
             (replica.keyspace(database), replica.trees.sums(database, &[whole]), replica.gc_candidates.tombstones())

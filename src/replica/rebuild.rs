@@ -6,7 +6,7 @@
 //! - The set of incomplete slots survives a restart. The storage layer's `lost` file means all slots, and
 //!   [`LOST_SLOTS_FILE`] lists individual ones.
 //! - A rebuild pass only clears slots that have not been lost again since the pass began.
-//! - Separately, this module holds the slots that some node of the cluster could not rebuild ([`Replica::fence`]).
+//! - Separately, this module holds the slots that some node of the cluster could not rebuild ([`Replica::set_lost_slots`]).
 //!   Coordinators refuse every request for those slots until an operator accepts the loss.
 
 pub(super) mod state;
@@ -174,28 +174,28 @@ impl Replica {
     }
 
     /// Sets the slots that some node could not rebuild, and whose loss no operator has accepted yet.
-    pub fn fence(&self, unrecoverable: SlotSet) {
-        self.rebuild.fenced.change(|slots| *slots = unrecoverable);
+    pub fn set_lost_slots(&self, unrecoverable: SlotSet) {
+        self.rebuild.lost.change(|slots| *slots = unrecoverable);
     }
 
-    /// How many slots are fenced in at least one database.
-    pub fn fenced_slots(&self) -> usize {
-        self.rebuild.fenced.read(SlotSet::slot_count).unwrap_or(0)
+    /// How many slots are lost in at least one database.
+    pub fn lost_slot_count(&self) -> usize {
+        self.rebuild.lost.read(SlotSet::slot_count).unwrap_or(0)
     }
 
-    /// If any of these slots is fenced in a database, returns a description of all fenced slots of that database.
+    /// If any of these slots is lost in a database, returns a description of all lost slots of that database.
     #[inline]
-    pub fn fenced_in(&self, database: u8, mut runs: impl Iterator<Item = Slots>) -> Option<String> {
+    pub fn lost_slots_in(&self, database: u8, mut runs: impl Iterator<Item = Slots>) -> Option<String> {
         let mask = 1 << database;
         let describe = |slots: &SlotSet| runs.any(|run| slots.databases(run) & mask != 0).then(|| slots.describe(mask));
-        self.rebuild.fenced.read(describe).flatten()
+        self.rebuild.lost.read(describe).flatten()
     }
 
-    /// As [`Replica::fenced_in`], for the slot of a key.
+    /// As [`Replica::lost_slots_in`], for the slot of a key.
     #[inline]
-    pub fn fenced(&self, key: &StorageKey) -> Option<String> {
+    pub fn lost_slots(&self, key: &StorageKey) -> Option<String> {
         let describe = |slots: &SlotSet| slots.contains(key).then(|| slots.describe(1 << key.database()));
-        self.rebuild.fenced.read(describe).flatten()
+        self.rebuild.lost.read(describe).flatten()
     }
 
     /// Registers a handler that runs when the storage engine is reopened after a disk error. It invalidates the actors,

@@ -1,10 +1,16 @@
-//! Summaries of this node's copies, namely key counts and Merkle trees. Every write updates them, and they can be
-//! recomputed while clients keep writing.
+//! Summaries of this node's copies: key counts, Merkle trees and an index by due time. Every write updates them. A start
+//! restores them from a [`checkpoint`], and a [`backfill`] can recompute them while clients keep writing.
 
-pub mod backfill;
+pub mod share;
 pub mod slot_counter;
-pub mod count;
+pub mod due_index;
+pub mod tally;
+mod update;
 mod frontier;
+pub mod backfill;
+pub mod checkpoint;
+pub mod due;
+pub mod audit;
+pub mod count;
 pub mod expired;
-pub mod expiry_estimate;
 pub mod merkle_trees;

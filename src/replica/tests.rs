@@ -219,10 +219,6 @@ fn key_counts_follow_writes_deletes_and_expiries() {
     let again = replica_over(engine, Hlc(0));
     again.count_all().unwrap();
     assert_eq!(count(&again), 1);
-    let restored = super::tests::replica();
-    restored.counts_restored(&again.counts_saved()).unwrap();
-    assert_eq!(restored.keyspace(0), (1, 0));
-    assert!(restored.counts_restored(b"short").is_err());
 }
 
 fn serve(replica: &Arc<Replica>, requests: Vec<Request>) -> Vec<Response> {

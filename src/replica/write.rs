@@ -20,9 +20,7 @@ pub mod workspace;
 mod committed;
 
 use super::Replica;
-use super::clock::FUTURE_MS_MAX;
-use super::summary::backfill::state::Share;
-use super::summary::slot_counter::KeyState;
+use super::summary::share::Share;
 use crate::domain::causality::token::ENTRIES_MAX;
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -303,7 +301,7 @@ impl Replica {
             Basis::Nothing => (Cow::Borrowed(&record.object), Some(&nothing)),
         };
         let given_highest = given.map(Context::highest).unwrap_or_default();
-        if given_highest.ms() > now_ms + FUTURE_MS_MAX {
+        if self.clock.is_from_future(given_highest, now_ms) && given_highest > object.highest() {
             return Err(Failure::ContextFromFuture.into());
         }
         let (timestamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest().max(given_highest))?;
@@ -363,33 +361,32 @@ impl Replica {
 
     /// Updates the key counts and Merkle trees after a record has changed. The caller holds the key's lock.
     pub(super) fn note_change(&self, key: &StorageKey, before: &Object<Held>, after: &Object<Held>) {
-        self.note_change_from(key, (before, before.digest(key)), (after, None));
+        self.note_change_from(key, (before, Share::of(key, before)), (after, None));
     }
 
-    /// Like [`Replica::note_change`], but takes the old digest and, optionally, the new one. `before` may be any part
+    /// Like [`Replica::note_change`], but takes the old share and, optionally, the new digest. `before` may be any part
     /// of the old object that shows whether it was live and when it would expire.
     fn note_change_from(
         &self,
         key: &StorageKey,
-        (before, digest): (&Object<Held>, Digest),
+        (before, share): (&Object<Held>, Share),
         (after, new_digest): (&Object<Held>, Option<Digest>),
     ) {
-        let new_digest = || new_digest.unwrap_or_else(|| after.digest(key));
-        if self.backfill.counts_share(key, || Share::with(after, new_digest())) {
-            let was = KeyState::of(before);
-            if was.lapses() && self.expired.is_watched() {
-                self.expired.note(key, before, after, self.clock.now_ms());
-            }
-            self.counts.change(key, was, KeyState::of(after));
-            self.trees.replace(key, digest, new_digest());
-            self.gc_candidates.change(before, after);
+        if share.state.lapses() && self.expired.is_watched() {
+            self.expired.note(key, before, after, self.clock.now_ms());
+        }
+        self.update_summaries(key, &share, &Share::with(after, new_digest.unwrap_or_else(|| after.digest(key))));
+        if !after.has_value() {
+            // Values in blob files are left out, because they need no compaction.
+            let values = before.siblings.iter().filter_map(|sibling| sibling.value.as_ref()?.at_hand());
+            self.gc_candidates.note_freed(values.map(<[u8]>::len).sum());
         }
         self.flushes.seen.note(key.database(), after, self.tag);
-        if after.may_have_garbage() {
-            self.gc_candidates.note(key, after, self.clock.drift_ms_max());
-        }
         if after.siblings.len() > 1 {
             self.stats.siblings_max.fetch_max(after.strings() as u64, Ordering::Relaxed);
+            if self.merges_regions(key.database()) && after.has_new_collision(before, self.clock.now_ms()) {
+                self.stats.region_collisions.fetch_add(1, Ordering::Relaxed);
+            }
         }
     }
 }

@@ -11,6 +11,7 @@
 //! This module makes no decisions and keeps no state.
 
 pub mod boot;
+pub mod lockstep;
 pub mod net;
 pub mod open_files;
 pub mod simulation;

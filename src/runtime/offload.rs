@@ -6,9 +6,11 @@
 
 use crate::runtime::env::yield_to_ready;
 use crate::runtime::heap;
+use parking_lot::{Mutex, MutexGuard};
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::time::Duration;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 /// The number of keys, commands or members that takes some milliseconds to process.
@@ -19,6 +21,9 @@ const LARGE_BYTES: usize = 512 << 10;
 
 /// The size of a plain value that takes about as long to copy into fresh memory and to checksum.
 pub const SLOW_COPY_BYTES: usize = 4 << 20;
+
+/// A thread that has waited this long for a lock hands its other tasks to another thread.
+pub const LOCK_PATIENCE: Duration = Duration::from_millis(2);
 
 thread_local! {
     /// Whether the [`scope`] that this thread is polling is offloaded; `None` outside a scope.
@@ -33,7 +38,19 @@ pub fn is_large(items: usize, bytes: usize) -> bool {
 /// Runs a function, and offloads it if it is large. A runtime with a single thread cannot offload.
 #[inline]
 pub fn run_if<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
-    if !is_large {
+    wait_if(is_large, || {
+        let result = work();
+        if is_large && can_offload() {
+            heap::end_job();
+        }
+        result
+    })
+}
+
+/// Like [`run_if`], for a function that may block but allocates little.
+#[inline]
+pub fn wait_if<T>(may_block: bool, work: impl FnOnce() -> T) -> T {
+    if !may_block {
         return work();
     }
     let (mut work, mut result) = (Some(work), None);
@@ -42,13 +59,17 @@ pub fn run_if<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
 }
 
 fn run(work: &mut dyn FnMut()) {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(|| {
-            work();
-            heap::end_job();
-        }),
-        _ => work(),
-    }
+    if can_offload() { tokio::task::block_in_place(work) } else { work() }
+}
+
+fn can_offload() -> bool {
+    Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
+}
+
+/// Locks a mutex whose holder may be reading the disk.
+#[inline]
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.try_lock_for(LOCK_PATIENCE).unwrap_or_else(|| wait_if(true, || mutex.lock()))
 }
 
 /// Runs a future that may turn out to be large, in which case it calls [`begin_if`].

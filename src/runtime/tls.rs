@@ -3,6 +3,8 @@
 //! # Contract
 //! - [`Tls::load`] reads every file that the settings name. If one is unusable, it returns a one-sentence error that
 //!   names the setting and the file, and the previous credentials stay in use.
+//! - With `tls-cluster`, a certificate that this node would reject from another node never replaces a working one. Open
+//!   connections would hide the mistake until the next network outage. Without a working one, it is used and reported.
 //! - New connections use the most recently loaded credentials. Existing connections keep the ones they started with.
 //! - Nodes authenticate each other with certificates signed by the same certificate authority ([`verify`]).
 //! - A [`Stream`] without TLS adds only one branch per system call.
@@ -21,12 +23,11 @@ use crate::runtime::env::net::TcpStream;
 use crate::runtime::env::{spawn_blocking, wall_ms};
 use arc_swap::ArcSwapOption;
 use credentials::{Timestamp, TlsError};
-use rustls::pki_types::ServerName;
-use rustls::sign::SingleCertAndKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use stream::Stream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -50,8 +51,10 @@ struct Loaded {
     nodes: Option<(Arc<ServerConfig>, Arc<ClientConfig>)>,
     /// Whether nodes may also connect without TLS.
     is_optional: bool,
-    /// When this node's certificate expires, in Unix seconds.
+    /// When the first of this node's certificates or their issuers expires, in Unix seconds.
     expires_s: Option<i64>,
+    /// Why other nodes would reject this node's certificate, if they would.
+    flaw: Option<TlsError>,
 }
 
 /// The last warning about the certificate's expiry.
@@ -66,6 +69,8 @@ struct Warned {
 #[derive(Default)]
 pub struct Tls {
     loaded: ArcSwapOption<Loaded>,
+    /// Whether the files have changed and could not be loaded.
+    is_outdated: AtomicBool,
 }
 
 /// Whether the settings enable TLS for clients or between nodes.
@@ -98,11 +103,28 @@ impl Tls {
     /// Reloads the files that the settings name. This blocks the thread.
     pub fn load(&self, config: &Config) -> Result<(), TlsError> {
         let loaded = if is_wanted(config) { Some(Arc::new(load(config)?)) } else { None };
+        let (flaw, known_flaw) = (loaded.as_ref().and_then(|loaded| loaded.flaw.clone()), self.flaw());
+        if let Some(flaw) = flaw.filter(|flaw| Some(flaw) != known_flaw.as_ref()) {
+            if known_flaw.is_none() && self.left_s(wall_ms()).is_some_and(|left_s| left_s > 0) {
+                return Err(flaw);
+            }
+            tracing::error!("this node has no working certificate for tls-cluster: {flaw}");
+        }
         self.loaded.store(loaded);
+        self.is_outdated.store(false, Ordering::Relaxed);
         Ok(())
     }
 
-    /// The seconds until this node's certificate expires, or `None` without a certificate.
+    fn flaw(&self) -> Option<TlsError> {
+        self.loaded.load().as_ref()?.flaw.clone()
+    }
+
+    /// Whether the files on disk cannot be loaded, or hold a certificate that other nodes would reject.
+    pub fn has_unusable_files(&self) -> bool {
+        self.is_outdated.load(Ordering::Relaxed) || self.flaw().is_some()
+    }
+
+    /// The seconds until a certificate in this node's chains expires, or `None` without a certificate.
     pub fn left_s(&self, now_ms: u64) -> Option<i64> {
         Some(self.loaded.load().as_ref()?.expires_s? - (now_ms / 1000) as i64)
     }
@@ -140,10 +162,10 @@ impl Tls {
         let Some((_, client)) = loaded.as_ref().and_then(|loaded| loaded.nodes.as_ref()) else {
             return Ok(Stream::Plain(stream));
         };
-        // A node is identified by its certificate's CA and its ID, so the name is a placeholder.
-        let placeholder = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let stream =
-            TlsConnector::from(client.clone()).connect(placeholder, stream).await.map_err(explain::handshake)?;
+        let stream = TlsConnector::from(client.clone())
+            .connect(verify::node_name(), stream)
+            .await
+            .map_err(explain::handshake)?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
@@ -159,23 +181,27 @@ impl Tls {
                 continue;
             }
             let now = timestamps(wanted.clone()).await;
-            if now == seen {
+            // Unchanged files become usable when their permissions are corrected, or their validity begins.
+            let has_changed = now != seen;
+            if !has_changed && !self.has_unusable_files() {
                 continue;
             }
             // If the files are still being replaced, they will change again and trigger another reload.
             seen = now;
             let tls = self.clone();
             match spawn_blocking(move || tls.load(&wanted)).await {
-                Ok(Ok(())) => {
+                Ok(Ok(())) if has_changed || !self.has_unusable_files() => {
                     warned = Warned::default();
                     tracing::info!("the TLS files changed and were reloaded");
                 }
-                Ok(Err(error)) => {
+                Ok(Err(error)) if has_changed => {
+                    self.is_outdated.store(true, Ordering::Relaxed);
                     tracing::error!(
                         "the TLS files changed but could not be reloaded; the previous ones stay in use: \
                         {error}"
                     )
                 }
+                Ok(_) => {}
                 // The node is shutting down.
                 Err(_) => return,
             }
@@ -192,7 +218,8 @@ impl Tls {
             return;
         }
         *warned = Warned { at_ms: now_ms, has_expired };
-        let remedy = "write a new certificate to tls-cert-file; it is reloaded without a restart";
+        let remedy = "its intermediates and its CA count too; renew the one that ends first in tls-cert-file, \
+                      tls-client-cert-file or tls-ca-cert-file; the files are reloaded without a restart";
         match has_expired {
             true => tracing::error!("this node's certificate has expired: clients and nodes reject it; {remedy}"),
             false => {
@@ -228,7 +255,6 @@ async fn timestamps(config: Arc<Config>) -> Vec<Timestamp> {
 fn load(config: &Config) -> Result<Loaded, TlsError> {
     let (provider, versions) = ciphers::provider(config)?;
     let own = credentials::own(config, &provider)?;
-    let expires_s = own.cert.first().and_then(|certificate| x509::expires_s(certificate));
     let wants_ca = config.tls_cluster != TlsCluster::No || config.tls_auth_clients != TlsAuthClients::No;
     let ca_certificates = if wants_ca { Some(Arc::new(credentials::ca_certificates(config)?)) } else { None };
     let verifier = |ca_certificates, is_optional| CaVerifier::new(ca_certificates, &provider, is_optional);
@@ -249,10 +275,13 @@ fn load(config: &Config) -> Result<Loaded, TlsError> {
         (Some(ca_certificates), TlsAuthClients::Optional) => Some(verifier(ca_certificates, true)?),
         _ => None,
     })?;
+    let (mut separate, mut flaw) = (None, None);
     let nodes = match ca_certificates.as_ref().filter(|_| config.tls_cluster != TlsCluster::No) {
         Some(ca_certificates) => {
             let verifier = verifier(ca_certificates, false)?;
-            let shown = credentials::as_client(config, &provider)?.unwrap_or_else(|| own.clone());
+            separate = credentials::as_client(config, &provider)?;
+            flaw = check_own(config, &verifier, &own, separate.as_deref()).err();
+            let shown = separate.clone().unwrap_or_else(|| own.clone());
             let client = ClientConfig::builder_with_provider(provider.clone())
                 .with_protocol_versions(versions)
                 .map_err(|error| TlsError::Refused(error.to_string()))?
@@ -263,5 +292,27 @@ fn load(config: &Config) -> Result<Loaded, TlsError> {
         }
         None => None,
     };
-    Ok(Loaded { clients, nodes, is_optional: config.tls_cluster == TlsCluster::Optional, expires_s })
+    // A node that verifies no certificates may still name the CA that its clients rely on.
+    let issuers = ca_certificates.or_else(|| credentials::ca_certificates(config).ok().map(Arc::new));
+    let trusted = issuers.as_ref().map_or(&[][..], |issuers| &issuers.certificates[..]);
+    let expires_s = separate.iter().chain([&own]).filter_map(|key| x509::chain_expires_s(&key.cert, trusted)).min();
+    Ok(Loaded { clients, nodes, is_optional: config.tls_cluster == TlsCluster::Optional, expires_s, flaw })
+}
+
+/// Checks that a node with the same CAs would accept this one. `separate` is the certificate for outgoing connections.
+fn check_own(
+    config: &Config,
+    verifier: &CaVerifier,
+    own: &CertifiedKey,
+    separate: Option<&CertifiedKey>,
+) -> Result<(), TlsError> {
+    let rejected = |setting: &'static str, path: &str, usage: &str, error: rustls::Error| {
+        credentials::unusable(setting, path, explain::own_certificate(&error, usage))
+    };
+    let (setting, path) = ("tls-cert-file", &config.tls_cert_file);
+    verifier.check_as_server(&own.cert).map_err(|error| rejected(setting, path, "serverAuth", error))?;
+    let (setting, path) = separate.map_or((setting, path), |_| ("tls-client-cert-file", &config.tls_client_cert_file));
+    verifier
+        .check_as_client(&separate.unwrap_or(own).cert)
+        .map_err(|error| rejected(setting, path, "clientAuth", error))
 }

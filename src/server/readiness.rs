@@ -34,7 +34,7 @@ pub(super) fn unready(server: &Server, config: &Config) -> Option<String> {
 fn misses_reads(coordinator: &Coordinator, view: &View) -> Option<&'static str> {
     let replica = coordinator.replica();
     match () {
-        () if replica.is_rebuilding() && replica.fenced_slots() > 0 => {
+        () if replica.is_rebuilding() && replica.lost_slot_count() > 0 => {
             Some("the node has lost data, and the cluster is waiting for DYN.ACCEPTLOSS")
         }
         () if replica.is_rebuilding() => Some("the node is rebuilding lost data"),
@@ -53,6 +53,9 @@ fn misses_writes(coordinator: &Coordinator, view: &View) -> Option<&'static str>
 }
 
 fn misses_votes(coordinator: &Coordinator) -> Option<&'static str> {
+    if coordinator.participant.depends_on_peers() {
+        return Some("the node is comparing its copies after a power failure");
+    }
     let is_abstaining = coordinator.participant.is_abstaining();
     is_abstaining.then_some("the node has rebuilt lost data, and is waiting for earlier transactions to end")
 }

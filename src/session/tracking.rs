@@ -3,6 +3,7 @@
 //!
 //! # Why no cache stays stale
 //! - A key enters the table, and is registered at all nodes, before it is read. A write that ends later is reported.
+//! - A read does not wait for a node that keeps responding late. Its key is then invalidated at the end of the batch.
 //! - A key that is invalidated while the batch that reads it is running stays in the table, and is invalidated again at
 //!   the end of that batch. The first message may have overtaken the reply.
 //! - In a cluster, a transaction reads the copies that it found when it took its locks. Its keys are registered before
@@ -46,7 +47,7 @@ impl Options {
     }
 
     fn topics(&self) -> impl Iterator<Item = Topic> {
-        [Topic::Expiry].into_iter().chain(self.is_broadcast().then_some(Topic::AllKeys))
+        [Topic::Expiry].into_iter().chain(self.prefixes.iter().map(|prefix| Topic::prefix(prefix)))
     }
 }
 
@@ -113,6 +114,10 @@ pub struct Tracking {
     was_client_command: bool,
     /// The version of the topics that must be registered before the next read.
     unregistered: u64,
+    /// The keys that have been tracked since the last wait for their registration.
+    unconfirmed: Vec<Bytes>,
+    /// Whether the batch has left out a slow node. A transaction may have taken its copies at that time.
+    has_skipped_node: bool,
 }
 
 impl Tracking {
@@ -121,12 +126,28 @@ impl Tracking {
         let (id, options) = (tracker.state.lock().0.add_reader(), Options::default());
         tracker.coordinator.interests.hold_topics(options.topics());
         let client = Some(client);
-        Tracking { tracker, client, id, options, is_excepted: false, was_client_command: true, unregistered: 0 }
+        Tracking {
+            tracker,
+            client,
+            id,
+            options,
+            is_excepted: false,
+            was_client_command: true,
+            unregistered: 0,
+            unconfirmed: Vec::new(),
+            has_skipped_node: false,
+        }
     }
 
-    /// A copy for a script of this connection.
+    /// A copy for a script or a shared transaction of this connection.
     pub fn for_script(&self) -> Tracking {
-        Tracking { tracker: self.tracker.clone(), client: None, options: self.options.clone(), ..*self }
+        Tracking {
+            tracker: self.tracker.clone(),
+            client: None,
+            options: self.options.clone(),
+            unconfirmed: Vec::new(),
+            ..*self
+        }
     }
 
     /// The tracking options.
@@ -156,6 +177,8 @@ impl Tracking {
     pub fn begin_batch<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>) {
         let coordinator = &self.tracker.coordinator;
         self.tracker.state.lock().0.begin_batch(self.id);
+        self.unconfirmed.clear();
+        self.has_skipped_node = false;
         if !self.options.is_broadcast() && !coordinator.is_single_node() {
             let topics: Vec<Topic> = keys.map(|key| Topic::of(Token::of(key))).collect();
             self.unregistered = self.unregistered.max(coordinator.interests.hold_topics(topics.iter().copied()));
@@ -171,21 +194,35 @@ impl Tracking {
         self.was_client_command = is_client_command;
     }
 
+    /// Whether no read is tracked before the next `CLIENT` command.
+    pub fn ignores_reads(&self) -> bool {
+        self.options.is_broadcast() || (self.options.is_opt_in && !self.is_excepted)
+    }
+
     /// Tracks the keys of a read. The caller must wait for [`Tracking::registered`] before it runs the read.
     pub fn track<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, is_in_transaction: bool) {
         if self.options.is_broadcast() || self.is_excepted != self.options.is_opt_in {
             return;
         }
         let may_be_old = is_in_transaction && !self.tracker.coordinator.is_single_node();
+        let keys = keys.inspect(|key| self.unconfirmed.push((*key).clone()));
         let version = self.tracker.change(|table, effects| {
             keys.for_each(|key| table.track(self.id, key, may_be_old, effects));
         });
         self.unregistered = self.unregistered.max(version);
     }
 
-    /// Waits until all keys tracked so far are registered, so that later changes to them will be reported.
+    /// Waits until all keys tracked so far are registered, or will be invalidated at the end of the batch.
     pub async fn registered(&mut self) {
-        self.tracker.coordinator.interests.topics_registered(self.unregistered).await;
+        let interests = &self.tracker.coordinator.interests;
+        if self.options.is_broadcast() {
+            return interests.topics_registered(self.unregistered).await;
+        }
+        self.has_skipped_node |= !interests.topics_registered_promptly(self.unregistered).await;
+        let keys = self.unconfirmed.drain(..);
+        if self.has_skipped_node {
+            self.tracker.state.lock().0.invalidate_later(self.id, keys);
+        }
     }
 
     /// Ends a batch, before its replies are written.

@@ -5,6 +5,7 @@
 //! # Contract
 //! - A client joins its [lines] before its first attempt, and the front of each line is woken once this node's
 //!   [interest](crate::coordinator::interest) in the key is registered. No change can fall between the two.
+//! - A change wakes each line on its own node and on one other. That node passes the wake-up on unless a client uses it.
 //! - Every [`SWEEP_INTERVAL`], all awaited keys are probed, and those that exist wake a client. This covers lost
 //!   messages, and a client at the front that is paused or does not read its replies. A missing key wakes the
 //!   consumers of a group, because no write announces that their stream has expired.
@@ -15,6 +16,7 @@ use super::client::{Client, Unblock, Unblockable};
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
 use crate::coordinator::deliveries::Popped;
+use crate::coordinator::interest::Interest;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::runtime::env::spawn;
@@ -66,20 +68,29 @@ struct State {
 }
 
 /// A key stays awaited until the next sweep, so a worker that blocks again does not register it again.
+#[derive(Default)]
 struct Awaited {
     lines: Lines<Arc<Signal>>,
-    /// The task that keeps this node's interest in the key registered.
-    listener: JoinHandle<()>,
+    /// By [`Line::number`].
+    listeners: BTreeMap<Option<u32>, Listener>,
 }
 
-impl Drop for Awaited {
+/// This node's interest in a key, and the task that wakes its clients.
+struct Listener {
+    interest: Arc<Interest>,
+    task: JoinHandle<()>,
+}
+
+impl Drop for Listener {
     fn drop(&mut self) {
-        self.listener.abort();
+        self.task.abort();
     }
 }
 
 #[derive(Default)]
 struct Signal {
+    /// The [`Line::number`] of its client.
+    line: Option<u32>,
     is_set: AtomicBool,
     notify: Notify,
 }
@@ -138,9 +149,9 @@ impl Waiters {
         let mut waiter = Waiter {
             waiters: self.clone(),
             keys: Vec::new(),
+            signal: Arc::new(Signal { line: line.number(), ..Signal::default() }),
             line,
             ticket: 0,
-            signal: Arc::default(),
             deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
             failing: None,
             blocked: None,
@@ -157,17 +168,19 @@ impl Waiters {
         }
     }
 
-    async fn listen(self: Arc<Self>, coordinator: Arc<Coordinator>, key: StorageKey) {
-        let changed = Arc::new(Notify::new());
-        let interest = coordinator.interests.register(key.clone(), changed.clone());
+    async fn listen(self: Arc<Self>, interest: Arc<Interest>, key: StorageKey, line: Option<u32>) {
+        let wake = || match self.state.lock().keys.get(&key).filter(|awaited| awaited.lines.has(line)) {
+            Some(awaited) => awaited.lines.due(|signal| signal.line == line).for_each(|signal| signal.set()),
+            None => interest.end_wake_up(false),
+        };
         // The reports of this region must not wait until the other regions have confirmed the registration.
         let mut registered = pin!(interest.registered());
-        while let Either::Right(_) = select(&mut registered, pin!(changed.notified())).await {
-            self.wake(&key, |_| true);
+        while let Either::Right(_) = select(&mut registered, pin!(interest.changed())).await {
+            wake();
         }
         loop {
-            self.wake(&key, |_| true);
-            changed.notified().await;
+            wake();
+            interest.changed().await;
         }
     }
 
@@ -177,7 +190,10 @@ impl Waiters {
             ticks::pause(SWEEP_INTERVAL).await;
             let keys: Vec<StorageKey> = {
                 let mut state = self.state.lock();
-                state.keys.retain(|_, awaited| !awaited.lines.is_empty());
+                state.keys.retain(|_, Awaited { lines, listeners }| {
+                    listeners.retain(|line, _| lines.has(*line));
+                    !lines.is_empty()
+                });
                 state.is_sweeping = !state.keys.is_empty();
                 state.keys.keys().cloned().collect()
             };
@@ -223,9 +239,10 @@ impl Waiter {
             return false;
         }
         for key in &keys {
-            let awaited = state.keys.entry(key.clone()).or_insert_with(|| Awaited {
-                lines: Lines::default(),
-                listener: spawn(waiters.clone().listen(coordinator.clone(), key.clone())),
+            let (awaited, line) = (state.keys.entry(key.clone()).or_default(), self.signal.line);
+            awaited.listeners.entry(line).or_insert_with(|| {
+                let interest = Arc::new(coordinator.interests.register(key.clone(), line));
+                Listener { task: spawn(waiters.clone().listen(interest.clone(), key.clone(), line)), interest }
             });
             awaited.lines.join(&self.line, self.ticket, self.signal.clone());
         }
@@ -238,8 +255,28 @@ impl Waiter {
 
     fn leave(&mut self, state: &mut State, wakes_next: bool) {
         for key in self.keys.drain(..) {
-            let next = state.keys.get_mut(&key).and_then(|awaited| awaited.lines.leave(&self.line, self.ticket));
-            next.into_iter().filter(|_| wakes_next).for_each(|signal| signal.set());
+            let Some(Awaited { lines, listeners }) = state.keys.get_mut(&key) else { continue };
+            match (lines.leave(&self.line, self.ticket), listeners.get(&self.signal.line)) {
+                (Some(next), _) if wakes_next => next.set(),
+                (None, Some(listener)) => listener.interest.end_wake_up(false),
+                _ => {}
+            }
+        }
+    }
+
+    fn end_wake_ups(&self, is_used: bool) {
+        let state = self.waiters.state.lock();
+        // A wake-up that has arrived during the attempt needs another one.
+        if !self.signal.is_set.load(SeqCst) {
+            let listeners = self.keys.iter().filter_map(|key| state.keys.get(key)?.listeners.get(&self.signal.line));
+            listeners.for_each(|listener| listener.interest.end_wake_up(is_used));
+        }
+    }
+
+    /// Records an attempt that has taken elements. That change wakes the next node, but only for the key that had them.
+    pub fn succeed(self) {
+        if self.keys.len() == 1 && self.ended.is_none() {
+            self.end_wake_ups(true);
         }
     }
 
@@ -255,6 +292,7 @@ impl Waiter {
 
     /// Records an attempt that found nothing or, if `has_failed`, could not run.
     pub fn block(&mut self, client: Arc<Client>, has_failed: bool) {
+        self.end_wake_ups(!has_failed);
         let now = Instant::now();
         let since = self.failing.map_or(now, |(since, _)| since);
         self.failing = has_failed.then(|| (since, now + ((now - since) / 4).clamp(RETRY_INTERVAL, SWEEP_INTERVAL)));

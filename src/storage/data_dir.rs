@@ -5,7 +5,7 @@
 //! | File | Contents | When it is written |
 //! |---|---|---|
 //! | `lock` | empty; locked while a node uses the directory | once |
-//! | `identity` | checksummed: node id (20 bytes), start number (u64), cluster name (UTF-8, the remaining bytes) | at every start |
+//! | `identity` | checksummed: node id (20 bytes), start number (u64), cluster name (UTF-8, the remaining bytes) | at every start; [`DataDir::raise_format`] |
 //! | `lease` | double-buffered: a hybrid logical clock value (u64) above every timestamp issued | [`DataDir::write_lease`] |
 //! | `mark` | double-buffered: number (u64) and checksum (u32) of the last engine batch known to be fsynced | after fsyncs |
 //! | `clean` | checksummed: number (u64) of the last engine batch; exists only after a clean stop | at stop; removed at start |
@@ -37,11 +37,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::domain::causality::{Hlc, NodeId};
-use crate::runtime::env::random_bytes;
+use crate::runtime::env::{random_bytes, simulation};
+use crate::util::simulated::is_simulated;
 
 use super::error::OpenError;
 use super::io_gauge::IoGauge;
-use checksummed_file::{At, FileError};
+use checksummed_file::{At, FORMAT, FileError, RAISED_FORMAT};
 use commit_id::CommitId;
 use double_buffered_file::DoubleBufferedFile;
 
@@ -69,6 +70,8 @@ pub struct DataDir {
     lease_writes: IoGauge,
     commit_id: Mutex<Option<DoubleBufferedFile<12>>>,
     fsynced_commit: AtomicU64,
+    /// The format of the file `identity`. The lock is held while that file is written.
+    format: Mutex<u16>,
     writing: Mutex<()>,
     _lock: File,
 }
@@ -79,10 +82,10 @@ impl DataDir {
     pub fn open(dir: &Path, cluster: &str, node_id: Option<NodeId>) -> Result<DataDir, OpenError> {
         fs::create_dir_all(dir).at(dir)?;
         let lock = lock(dir)?;
-        let (identity, lease, lease_found) = match read_identity(dir)? {
-            Some(identity) => {
+        let (format, identity, lease, lease_found) = match read_identity(dir)? {
+            Some((format, identity)) => {
                 let (lease, found) = open_lease(dir)?;
-                (identity, lease, found)
+                (format, identity, lease, found)
             }
             None => {
                 refuse_orphans(dir)?;
@@ -96,7 +99,7 @@ impl DataDir {
                 };
                 checksummed_file::write(dir, PROTECTED, &[])?;
                 checksummed_file::write(dir, IDENTITY, &identity.encode())?;
-                (identity, lease, Hlc(0))
+                (FORMAT, identity, lease, Hlc(0))
             }
         };
         if identity.cluster != cluster {
@@ -114,6 +117,7 @@ impl DataDir {
             lease_writes: IoGauge::default(),
             commit_id: Mutex::new(commit_id),
             fsynced_commit: AtomicU64::new(0),
+            format: Mutex::new(format),
             writing: Mutex::new(()),
             _lock: lock,
         })
@@ -192,7 +196,24 @@ impl DataDir {
 
     fn write_identity(&self, dir: &Path, start_number: u64) -> Result<(), FileError> {
         let identity = Identity { node_id: self.node_id, start_number, cluster: self.cluster.clone() };
-        checksummed_file::write(dir, IDENTITY, &identity.encode())
+        let format = self.format.lock();
+        checksummed_file::write_with_format(dir, IDENTITY, *format, &identity.encode())
+    }
+
+    /// Whether earlier releases refuse this directory.
+    pub fn has_raised_format(&self) -> bool {
+        *self.format.lock() == RAISED_FORMAT
+    }
+
+    /// Durably makes earlier releases refuse this directory. Call it before storing anything that they cannot read.
+    pub fn raise_format(&self) -> Result<(), FileError> {
+        let mut format = self.format.lock();
+        // The file has a higher start number than this node after `note_outdated`.
+        let identity = checksummed_file::read(&self.dir, IDENTITY)?;
+        let identity = identity.ok_or_else(|| FileError::Damaged { path: self.dir.join(IDENTITY) })?;
+        checksummed_file::write_with_format(&self.dir, IDENTITY, RAISED_FORMAT, &identity)?;
+        *format = RAISED_FORMAT;
+        Ok(())
     }
 
     /// Durably moves the directory to another cluster. The store must not be open.
@@ -364,7 +385,7 @@ impl DataDir {
 
     /// The free bytes on the directory's file system, or `None` if they are unknown.
     pub fn free_bytes(&self) -> Option<u64> {
-        checksummed_file::free_bytes_of(&self.dir)()
+        if is_simulated() { Some(simulation::free_bytes()) } else { checksummed_file::free_bytes_of(&self.dir)() }
     }
 }
 
@@ -404,10 +425,11 @@ fn lock(dir: &Path) -> Result<File, OpenError> {
     Err(OpenError::Locked { dir: dir.to_path_buf() })
 }
 
-fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
-    let Some(body) = checksummed_file::read(dir, IDENTITY)? else { return Ok(None) };
+/// Returns the identity with the format of its file.
+fn read_identity(dir: &Path) -> Result<Option<(u16, Identity)>, OpenError> {
+    let Some((format, body)) = checksummed_file::read_with_format(dir, IDENTITY)? else { return Ok(None) };
     let identity = Identity::decode(&body).ok_or_else(|| FileError::Damaged { path: dir.join(IDENTITY) })?;
-    Ok(Some(identity))
+    Ok(Some((format, identity)))
 }
 
 /// Refuses a directory that has data but no identity, so that a new node does not adopt another node's data.

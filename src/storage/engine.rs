@@ -116,6 +116,8 @@ pub struct Background {
     pub runs_most: u64,
     /// Bytes of sorted runs that are due to be merged.
     pub compaction_backlog_bytes: u64,
+    /// The estimated size of the overwritten and deleted entries in the tables.
+    pub reclaimable_bytes: u64,
     /// Whether the work that [`Engine::compact_all`] has started is still going on.
     pub is_compacting_all: bool,
     /// The memory used by memtables and cached records.
@@ -144,6 +146,19 @@ pub trait ObjectSnapshot: Send + Sync {
     }
 }
 
+/// A request to an engine's [derived tables and journal](super::derived). A key of those tables must not start with a zero byte.
+pub enum DerivedRequest<'a, 'b> {
+    /// Visits the entries of a non-empty, half-open range in key order.
+    Scan(&'a [u8], &'a [u8], &'a mut Visit<'b>),
+    /// Atomically and durably applies entries with ascending keys, and releases the notes up to this number. The commits
+    /// that the entries describe must be durable.
+    Write(&'a mut (dyn Iterator<Item = KeyValue> + 'b), u64),
+    /// Returns the journal in pieces. They are in no order, and may include repeated and released notes.
+    Journal(&'a mut Vec<Bytes>),
+    /// Durably empties the tables, and releases all notes. This works on a full disk.
+    Clear,
+}
+
 /// A storage engine. See the module for its contract.
 pub trait Engine: Send + Sync + 'static {
     /// The value of a key, as of the last commit.
@@ -153,6 +168,11 @@ pub trait Engine: Send + Sync + 'static {
     /// without checkpoints visits all objects.
     fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         self.scan(Keyspace::Objects, &[], None, visit)
+    }
+
+    /// Reads or changes the [derived data](super::derived).
+    fn derived(&self, _request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
+        Err(StorageError::Read { why: "this storage engine keeps no derived data".to_owned() })
     }
 
     /// Prefetches objects that are about to be read, which affects only timing. On a slow disk they are read in

@@ -33,10 +33,12 @@
 
 mod sstables;
 mod disk_tables;
+mod derived_tables;
 mod fjall_files;
 mod fjall_reset;
 mod table_errors;
 mod parallel_fsync;
+mod slow_reads;
 mod blobs;
 mod blob_edits;
 mod blob_stubs;
@@ -78,12 +80,13 @@ use super::damage_log;
 use super::data_dir::checksummed_file::{self, At, FileError};
 use super::data_dir::commit_id::{COMMIT_ID_KEY, CommitId};
 use super::data_dir::directories;
-use super::engine::{Background, Engine, Keyspace, ObjectSnapshot, Pending, Visit, Write, check_key};
+use super::engine::{Background, DerivedRequest, Engine, Keyspace, ObjectSnapshot, Pending, Visit, Write, check_key};
 use super::error::{OpenError, StorageError};
 use super::key_value::KeyValue;
 use blob_edits::BlobEdits;
 use blob_stubs::scan_entries;
 use blobs::Blobs;
+use derived_tables::DerivedTables;
 use disk_tables::{DiskTables, FLUSHED_KEY, OBJECTS_FOLDER};
 use readers::Readers;
 pub use settings::DiskSettings;
@@ -147,7 +150,7 @@ impl DiskEngine {
         let commit_id = if meta(HINTS_LOST_KEY)?.is_some() { None } else { meta(COMMIT_ID_KEY)? };
         let mut salvager = Salvager::new(synced, commit_id.and_then(|id| CommitId::decode(&id)));
         let blobs = Blobs::open(folder.join("blobs"), settings.value_bytes)?;
-        let state = EngineState::new(tables, blobs, log_folder.clone(), settings);
+        let state = EngineState::new(tables, DerivedTables::open(folder)?, blobs, log_folder.clone(), settings);
         let mut reading = Reading { state: &state, last: flushed, bytes: 0, unsynced: Vec::new() };
         let sound = RefCell::new(HashSet::new());
         let has_values = |write: &Write| state.blobs.has_all_of(write, &mut sound.borrow_mut());
@@ -166,6 +169,9 @@ impl DiskEngine {
         state.begin_segment(log.number());
         state.memtable.end_replay();
         let lacks_commits = state.doubt.found(log.next_sequence() - 1)? || salvager.has_cut_log;
+        if salvager.has_found_damage {
+            state.derived.clear().map_err(|error| OpenError::of_engine(folder, error))?;
+        }
         state.is_replayed.store(true, Ordering::Relaxed);
         let state = Arc::new(state);
         Ok(DiskEngine {
@@ -341,6 +347,10 @@ impl Engine for DiskEngine {
         }
     }
 
+    fn derived(&self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
+        self.state.derived.serve(request)
+    }
+
     fn fetch_ahead(&self, keys: &[&[u8]]) -> Option<Pending> {
         self.state.fetch_ahead(keys)
     }
@@ -384,6 +394,7 @@ impl Engine for DiskEngine {
 
     fn compact_all(&self) {
         self.state.tables.objects().compact_all();
+        self.state.derived.compact_all();
     }
 
     fn background(&self) -> Background {
@@ -404,6 +415,9 @@ impl Engine for DiskEngine {
         }
         // If no fsync has failed, one successful fsync is enough to trust the files.
         if self.state.doubt.force(|| self.state.blobs.sync().and_then(|()| wal::sync(&log.unsynced()))).is_err() {
+            // The rewritten log has no notes.
+            let derived = &self.state.derived;
+            derived.spill(&derived.unspilled()).or_else(|_| derived.clear())?;
             wal_rewrite::rewrite(&mut log, &self.state).map_err(|error| self.state.fail(&error))?;
             self.state.doubt.settle().map_err(|error| self.state.fail(&error))?;
             tracing::warn!("rewrote the log from memory after a failed fsync; nothing was lost; check this disk");

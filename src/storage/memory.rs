@@ -15,7 +15,8 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::engine::{Engine, Keyspace, ObjectSnapshot, Visit, Write, check_key};
+use super::derived::{MemoryDerived, is_journal};
+use super::engine::{DerivedRequest, Engine, Keyspace, ObjectSnapshot, Visit, Write, check_key};
 use super::error::StorageError;
 use super::lsm::merge;
 
@@ -36,6 +37,7 @@ struct MemorySnapshot {
 #[derive(Default)]
 struct State {
     spaces: [BTreeMap<Bytes, Bytes>; 3],
+    derived: MemoryDerived,
     bytes: u64,
     undo: Option<VecDeque<Vec<Write>>>,
     refusing: bool,
@@ -81,6 +83,9 @@ impl MemoryEngine {
 impl State {
     /// Applies a write and returns its inverse.
     fn apply(&mut self, write: &Write) -> Write {
+        if is_journal(write) {
+            return self.derived.apply(write);
+        }
         let space = &mut self.spaces[write.space.index()];
         let old = match write.value() {
             // Copy the value, so that it does not keep a whole network buffer alive.
@@ -142,6 +147,10 @@ impl Engine for MemoryEngine {
 
     fn sync(&self) -> Result<(), StorageError> {
         self.state.write().sync()
+    }
+
+    fn derived(&self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
+        self.state.write().derived.serve(request)
     }
 
     fn secure(&self) -> Result<(), StorageError> {

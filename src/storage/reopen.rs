@@ -20,7 +20,7 @@ use crate::domain::object::value::{BlobRef, BlobValue};
 use crate::runtime::env::Instant;
 
 use super::damage::{LogDamage, ReportLoss, TableCheck};
-use super::engine::{Admit, Background, Engine, Keyspace, ObjectSnapshot, Pending, Visit, Write};
+use super::engine::{Admit, Background, DerivedRequest, Engine, Keyspace, ObjectSnapshot, Pending, Visit, Write};
 use super::error::StorageError;
 use super::key_value::KeyValue;
 
@@ -142,6 +142,10 @@ impl Engine for Reopenable {
 
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         self.with(|engine| engine.scan(space, from, to, visit))
+    }
+
+    fn derived(&self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
+        self.with(|engine| engine.derived(request))
     }
 
     fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {

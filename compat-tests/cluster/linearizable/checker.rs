@@ -96,9 +96,8 @@ impl Checker {
         Err(format!("{note}{}", self.describe(model, position, order)))
     }
 
-    /// The operations to check, in the order in which they were sent. The model cannot know which members an `SPOP`
-    /// without a reply has removed, or when a blocking pop without one puts its element back. They therefore end at the
-    /// last idle moment before such a command.
+    /// The operations to check, in the order in which they were sent. They end at the last idle moment before an action
+    /// that [needs its reply](super::history::Action::needs_reply) and has none.
     fn checkable(&self) -> Vec<Id> {
         let mut ids: Vec<Id> = (0..self.operations.len()).collect();
         ids.sort_by_key(|id| self.operations[*id].sent);
@@ -107,7 +106,7 @@ impl Checker {
             if operation.sent > busy_until {
                 last_idle = at;
             }
-            if operation.replies.is_none() && (operation.action.is_random() || operation.action.may_be_put_back()) {
+            if operation.replies.is_none() && operation.action.needs_reply() {
                 return ids[..last_idle].to_vec();
             }
             busy_until = busy_until.max(operation.returned);
@@ -121,10 +120,10 @@ impl Checker {
 
     /// The operations that wait for no other. They are in the order of their replies, which is usually almost right.
     fn ready(&self, position: &Position) -> Vec<Id> {
-        // Nothing is ready that was sent after a pending write to each key had returned.
+        // Nothing is ready that was sent after a pending operation on each key had returned.
         let [one, other] = self.keys.each_ref().map(|key| {
-            let write = self.answered(&position.pending).find(|next| !next.action.is_read() && next.action.uses(key));
-            write.map_or(Duration::MAX, |write| write.returned)
+            let first = self.answered(&position.pending).find(|next| next.action.uses(key));
+            first.map_or(Duration::MAX, |first| first.returned)
         });
         let early = position.pending.partition_point(|id| self.operations[*id].sent <= one.max(other));
         let early = &position.pending[..early];
@@ -136,12 +135,15 @@ impl Checker {
 
     /// Applies every read that can come next. A read changes nothing, so delaying it could never help.
     fn apply_reads(&mut self, model: &mut Model, position: &mut Position, order: &mut Vec<Id>) {
-        for id in self.ready(position) {
-            if self.operations[id].action.form == Form::Read
-                && let Ok(next) = self.apply(model, position.clone(), id)
-            {
-                *position = next;
-                order.push(id);
+        let mut applied = None;
+        while applied.replace(order.len()) != Some(order.len()) {
+            for id in self.ready(position) {
+                if self.operations[id].action.form == Form::Read
+                    && let Ok(next) = self.apply(model, position.clone(), id)
+                {
+                    *position = next;
+                    order.push(id);
+                }
             }
         }
     }
@@ -231,10 +233,10 @@ mod tests {
     }
 
     #[test]
-    fn a_read_may_miss_a_write_only_until_it_is_acknowledged() {
-        for (end, expected) in [(9, true), (3, false)] {
+    fn a_read_may_miss_a_write_only_until_it_is_acknowledged_or_read() {
+        for (end, first, expected) in [(9, 0, true), (3, 0, false), (9, 1, false)] {
             let rows =
-                [(0, 0..end, Write, "INCR a", 1), (1, 1..2, Read, "EXISTS a", 1), (1, 4..5, Read, "EXISTS a", 0)];
+                [(0, 0..end, Write, "INCR a", 1), (1, 1..2, Read, "EXISTS a", first), (2, 4..5, Read, "EXISTS a", 0)];
             assert_eq!(is_valid(&rows), expected);
         }
     }

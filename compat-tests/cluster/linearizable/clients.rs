@@ -9,7 +9,7 @@
 use super::checker::{Checker, GAVE_UP};
 use super::client::{Client, Errand};
 use super::commands::Kind;
-use super::history::{Action, Excuse, Form, Operation};
+use super::history::{Action, DEADLINE_TOLERANCE, Excuse, Form, Operation};
 use super::model::Model;
 use super::report::{Report, Violation};
 use super::workload::{Mix, Race, Sequence, Workload};
@@ -29,8 +29,6 @@ pub const TEAMS: usize = 6;
 const PAUSE: Duration = Duration::from_millis(150);
 /// Once a pair has this many writes in doubt, a faulty node gets only reads. The search grows exponentially with it.
 const IN_DOUBT_MAX: usize = 3;
-/// How far from its deadline a key may expire, because clocks are rounded and cached.
-const DEADLINE_TOLERANCE: Duration = Duration::from_millis(10);
 
 /// What a pair of keys is promised, given the faults of its home nodes.
 #[derive(Clone, Copy, PartialEq)]
@@ -324,15 +322,12 @@ impl Team {
         latest = latest.max(start.elapsed()) + DEADLINE_TOLERANCE;
         let is_certain = checker.in_doubt().all(|operation| operation.sequence != *sequences);
         *sequences += 1;
-        checker.record(vec![Operation {
-            action: Action { form: Form::Expiry, commands: vec![workload.keys.clone().map(String::into_bytes).into()] },
-            sequence: *sequences,
-            index: 0,
-            node: 0,
-            sent: earliest - DEADLINE_TOLERANCE,
-            returned: latest,
-            replies: is_certain.then(Vec::new),
-        }]);
+        checker.record(vec![Operation::expiry(
+            &workload.keys,
+            *sequences,
+            earliest - DEADLINE_TOLERANCE..latest,
+            is_certain,
+        )]);
 
         sleep_until(earliest - lead);
         let before = self.begin(pair, before, 66, None);
@@ -389,10 +384,7 @@ impl Team {
     fn errand(&mut self, pair: usize, sequence: Sequence, faulty_percent: usize) -> Errand {
         let Pair { workload, checker, nodes: allowed, sequences, excuse, .. } = &mut self.pairs[pair];
         let may_write = checker.in_doubt().count() < IN_DOUBT_MAX && variable("LINEARIZABLE_FAULTY_WRITES") > 0;
-        let may_fail = sequence
-            .actions
-            .iter()
-            .all(|action| action.is_read() || may_write && !action.is_random() && !action.may_be_put_back());
+        let may_fail = sequence.actions.iter().all(|action| action.is_read() || may_write && !action.needs_reply());
         let healthy: Vec<usize> =
             (0..self.nodes.len()).filter(|node| allowed.contains(node) && self.faulty != Some(*node)).collect();
         let preferred = match self.faulty.filter(|node| allowed.contains(node)) {
@@ -405,6 +397,7 @@ impl Team {
         let is_undeclared = |action: &Action| matches!(action.form, Form::Script { declares_keys: false, .. });
         let excuse = excuse
             .or(workload.kind.has_large_reply(&sequence).then_some(Excuse::LargeReply))
+            .or(sequence.actions.iter().any(Action::writes_in_place).then_some(Excuse::InPlace))
             .or((self.has_outage && sequence.actions.iter().any(is_undeclared)).then_some(Excuse::UndeclaredKeys));
         let (keys, nodes, allowed) = (workload.keys.clone(), self.nodes.clone(), allowed.clone());
         Errand { number: *sequences, sequence, keys, nodes, allowed, preferred, faulty: self.faulty, excuse }

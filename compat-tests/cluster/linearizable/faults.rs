@@ -1,6 +1,7 @@
 //! The faults that one node or link can suffer. Their durations are chosen for the default timeouts.
 
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::disk::BadDisk;
 use crate::harness::random::Random;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::wait;
@@ -11,6 +12,8 @@ pub enum Fault {
     Nothing,
     /// The node is killed and restarted.
     Kill,
+    /// The node's machine reboots, and its files lose what was not fsynced.
+    PowerCut,
     /// The node is killed and restarted, and at first reaches only one other node.
     LateLinks,
     /// The node stops for about as long as a takeover needs.
@@ -40,7 +43,7 @@ pub enum Fault {
 }
 
 /// Each fault, with its name in `SWARM_FAULTS`.
-pub const FAULTS: [(&str, Fault); 16] = [
+pub const FAULTS: [(&str, Fault); 17] = [
     ("none", Fault::Nothing),
     ("kill", Fault::Kill),
     ("late-links", Fault::LateLinks),
@@ -57,7 +60,14 @@ pub const FAULTS: [(&str, Fault); 16] = [
     ("overload", Fault::Overload),
     ("hung-disk", Fault::HungDisk),
     ("full-disk", Fault::FullDisk),
+    ("power-cut", Fault::PowerCut),
 ];
+
+/// The disks that some faults need, if this machine can provide them.
+pub struct Disks {
+    pub hanging: Option<StillDisk>,
+    pub volatile: Option<BadDisk>,
+}
 
 impl Fault {
     /// Whether the victim's own clients may get errors.
@@ -75,19 +85,16 @@ impl Fault {
     }
 
     /// Applies the fault to the victim, and ends it. `peer` is the other end of the link that breaks or returns first.
-    pub fn inflict(
-        self,
-        cluster: &mut Cluster,
-        [victim, peer]: [usize; 2],
-        disk: Option<&StillDisk>,
-        random: &mut Random,
-    ) {
+    pub fn inflict(self, cluster: &mut Cluster, [victim, peer]: [usize; 2], disks: &Disks, random: &mut Random) {
         let others: Vec<usize> = (0..cluster.nodes.len()).filter(|node| *node != victim).collect();
         let mut sleep_ms = |least: usize, most: usize| std::thread::sleep(random.milliseconds(least..most));
         match self {
             Fault::Nothing => sleep_ms(1000, 2000),
-            Fault::Kill => {
+            Fault::Kill | Fault::PowerCut => {
                 cluster.nodes[victim].kill9();
+                if self == Fault::PowerCut {
+                    disks.volatile.as_ref().expect("the victim has its own disk").cut_power(&cluster.nodes[victim].dir);
+                }
                 sleep_ms(0, 1500);
                 cluster.nodes[victim].restart();
             }
@@ -151,7 +158,7 @@ impl Fault {
                 }
             }
             Fault::HungDisk => {
-                let thawed = disk.expect("the victim has its own disk").stand_still(5.5).wait();
+                let thawed = disks.hanging.as_ref().expect("the victim has its own disk").stand_still(5.5).wait();
                 assert!(thawed.is_ok_and(|status| status.success()), "the disk could not be thawed");
             }
             Fault::FullDisk => {

@@ -2,7 +2,17 @@
 
 use crate::harness::resp::Value;
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
+
+/// The start of the error of a request whose connection has broken.
+pub const CLOSED: &str = "the connection broke: ";
+/// The start of the error with which a node refuses requests during its shutdown.
+pub const STOPPING: &str = "ERR the node is stopping";
+/// The error of a request that a running node has left waiting. Nothing excuses it.
+pub const NO_REPLY: &str = "the node never replied";
+/// How far from its deadline a key may expire, because clocks are rounded and cached.
+pub const DEADLINE_TOLERANCE: Duration = Duration::from_millis(10);
 
 /// A command and its arguments.
 pub type Request = Vec<Vec<u8>>;
@@ -43,14 +53,17 @@ impl Action {
         matches!(self.form, Form::Read | Form::Write) && is_blocking(&self.to_string())
     }
 
-    /// Whether this is a pop that its node undoes if it cannot deliver the reply.
-    pub fn may_be_put_back(&self) -> bool {
-        self.blocks() && !matches!(&self.commands[0][0][..], b"BLMOVE" | b"BRPOPLPUSH" | b"XREAD")
+    /// Whether this transaction reads the server's state, which makes it continue in place after a write.
+    pub fn writes_in_place(&self) -> bool {
+        self.commands.iter().any(|command| command[0] == b"INFO")
     }
 
-    /// Whether only the reply reveals what the action has changed.
-    pub fn is_random(&self) -> bool {
-        self.commands[0][0] == b"SPOP"
+    /// Whether only the reply reveals what the action has changed. `SPOP` chooses its members, a node undoes a blocking
+    /// pop whose reply it cannot deliver, and a failure can leave part of a transaction that writes in place.
+    pub fn needs_reply(&self) -> bool {
+        let name = &self.commands[0][0][..];
+        let may_be_put_back = self.blocks() && !matches!(name, b"BLMOVE" | b"BRPOPLPUSH" | b"XREAD");
+        name == b"SPOP" || may_be_put_back || self.writes_in_place()
     }
 
     pub fn is_read(&self) -> bool {
@@ -78,14 +91,24 @@ pub enum Excuse {
     LargeReply,
     /// The takeover of a script without declared keys needs every other node, and one of them is down.
     UndeclaredKeys,
+    /// A transaction that writes in place stops if a failure takes its locks away.
+    InPlace,
+    /// One of several faults is a full disk or a wrong clock.
+    #[allow(dead_code, reason = "only the simulation adds these to another fault")]
+    DiskOrClock,
 }
 
 impl Excuse {
     pub fn covers(self, error: &str) -> bool {
-        match self {
-            Excuse::FaultyNode | Excuse::TwoFaults | Excuse::Stall | Excuse::HugeCollection => true,
-            Excuse::LargeReply | Excuse::UndeclaredKeys => error.contains("NOQUORUM "),
-        }
+        let prefixes: &[&str] = match self {
+            Excuse::FaultyNode => &["NOQUORUM ", "NOREPLICAS ", "BUSY ", "LOADING ", "MISCONF ", STOPPING, CLOSED],
+            Excuse::TwoFaults | Excuse::Stall | Excuse::HugeCollection => &["NOQUORUM ", "NOREPLICAS ", "BUSY "],
+            Excuse::LargeReply | Excuse::UndeclaredKeys | Excuse::InPlace => &["NOQUORUM "],
+            Excuse::DiskOrClock => &["MISCONF "],
+        };
+        let cause =
+            error.strip_prefix("EXECABORT ").and_then(|rest| rest.split_once(": ")).map_or(error, |(_, why)| why);
+        prefixes.iter().any(|prefix| cause.starts_with(prefix))
     }
 }
 
@@ -94,6 +117,13 @@ pub struct Failure {
     pub operation: Operation,
     pub error: String,
     pub excuse: Option<Excuse>,
+}
+
+impl Failure {
+    /// Takes the first of these excuses that covers the error.
+    pub fn excused_by(self, excuses: impl IntoIterator<Item = Excuse>) -> Failure {
+        Failure { excuse: excuses.into_iter().find(|excuse| excuse.covers(&self.error)), ..self }
+    }
 }
 
 /// An action that has, or may have, taken effect. Times count from the start of the test.
@@ -112,11 +142,23 @@ pub struct Operation {
 }
 
 impl Operation {
+    /// The passing of a near deadline at some moment of a period. It is certain if the deadline is known to be set.
+    pub fn expiry(keys: &[String; 2], sequence: usize, period: Range<Duration>, is_certain: bool) -> Operation {
+        Operation {
+            action: Action { form: Form::Expiry, commands: vec![keys.clone().map(String::into_bytes).into()] },
+            sequence,
+            index: 0,
+            node: 0,
+            sent: period.start,
+            returned: period.end,
+            replies: is_certain.then(Vec::new),
+        }
+    }
+
     /// Whether this operation must take effect before another one.
     ///
     /// Writes and transactions are ordered by real time, and a pipeline is ordered per key. A plain read is ordered
-    /// only against the writes to its own keys: a quorum read may see a write that is still in progress, and the next
-    /// read may miss it.
+    /// against the writes and reads of its own keys, so it never returns something older than an earlier read did.
     pub fn precedes(&self, other: &Operation, keys: &[String]) -> bool {
         if self.replies.is_none() {
             return false;
@@ -126,7 +168,7 @@ impl Operation {
         let is_earlier_in_sequence = self.sequence == other.sequence && self.index < other.index;
         match (self.action.is_read(), other.action.is_read()) {
             _ if self.action.form == Form::Watch && is_earlier_in_sequence => true,
-            (true, true) => false,
+            (true, true) => shares_key && is_earlier,
             (false, false) if is_earlier => true,
             _ => shares_key && (is_earlier || is_earlier_in_sequence),
         }

@@ -117,6 +117,13 @@ impl Model {
         Some(Model { redis, loaded: None, _server: server })
     }
 
+    /// Forgets all states. They take memory, and their times to live run down.
+    #[allow(dead_code, reason = "only the simulation uses a model for many seeds")]
+    pub fn reset(&mut self) {
+        self.redis.done("FLUSHALL");
+        self.loaded = None;
+    }
+
     /// Runs commands that create the key `filled`, and returns the serialized value.
     pub fn dump_after(&mut self, fill: &str) -> Vec<u8> {
         for line in fill.split("; ") {
@@ -232,6 +239,7 @@ fn comparable(command: &Request, reply: &Value) -> Value {
     };
     match (&command[0][..], reply) {
         (b"SMEMBERS" | b"SUNION" | b"SINTER" | b"SDIFF", Value::Array(members)) => sorted(members, 1),
+        (b"INFO", Value::Bulk(_)) => Value::Nil,
         (b"HGETALL", Value::Array(fields)) => sorted(fields, 2),
         (b"TTL", Value::Integer(_)) => in_steps(std::slice::from_ref(reply), 1, 0),
         (b"HTTL", Value::Array(times)) => in_steps(times, 1, 0),

@@ -30,6 +30,10 @@ pub struct Mix {
     pub several_keys: bool,
     /// Whether some rounds race with an expiry. This needs correct clocks.
     pub deadlines: bool,
+    /// Whether commands set or read a time to live. This needs clocks that differ by much less than [`EXPIRY_STEP_S`].
+    pub expiries: bool,
+    /// Whether some `MULTI` transactions [write in place](Action::writes_in_place).
+    pub in_place: bool,
     pub transactions: Vec<Form>,
     pub transaction_percent: usize,
     /// How many of its kind's write templates a pair uses; `None` means all.
@@ -46,10 +50,44 @@ impl Default for Mix {
             any_type_writes: true,
             several_keys: true,
             deadlines: false,
+            expiries: true,
+            in_place: false,
             transactions: vec![Form::Multi, script(true), script(false)],
             transaction_percent: 15,
             templates: None,
         }
+    }
+}
+
+impl Mix {
+    /// Leaves out what a regional database does not run atomically: commands on several keys, and `EXEC` without `WATCH`.
+    pub fn restrict_to_regional(&mut self) {
+        self.several_keys = false;
+        let unwatched = self.transactions.iter_mut().filter(|form| **form == Form::Multi);
+        unwatched.for_each(|form| *form = Form::Script { declares_keys: true, busy_ms: 0 });
+    }
+
+    pub fn draw(random: &mut Random) -> Mix {
+        let forms = 1 + random.below(3);
+        let mix = Mix {
+            pipelines: random.one_in(2),
+            watches: random.one_in(2),
+            blocking: !random.one_in(3),
+            any_type_writes: random.one_in(2),
+            deadlines: random.one_in(3),
+            transactions: random.subset(Mix::default().transactions, forms),
+            transaction_percent: *random.pick(&[0, 0, 15, 15, 50, 100]),
+            templates: random.one_in(2).then_some(3),
+            ..Mix::default()
+        };
+        Mix { in_place: mix.transactions[0] == Form::Multi && mix.transaction_percent > 0, ..mix }
+    }
+
+    fn allows(&self, template: &str) -> bool {
+        let has_any = |words: &[&str]| words.iter().any(|word| template.contains(word));
+        (self.blocking || !is_blocking(template))
+            && (self.several_keys || !has_any(&["$other", "$absent", "MOVE "]))
+            && (self.expiries || !has_any(&["$s", "$ms", "$at-", "TTL $key", "EXPIRETIME"]))
     }
 }
 
@@ -72,6 +110,8 @@ pub struct Workload {
     pub random: Random,
     pub kind: Kind,
     pub mix: Mix,
+    /// The wall clock from which expiry times count.
+    pub now_s: fn() -> i64,
     writes: Vec<&'static str>,
     dump: Vec<u8>,
     round: i64,
@@ -80,7 +120,7 @@ pub struct Workload {
 impl Workload {
     pub fn new(keys: [String; 2], kind: Kind, mix: Mix, dump: Vec<u8>, mut random: Random) -> Workload {
         let writes = random.subset(kind.writes.to_vec(), mix.templates.unwrap_or(usize::MAX));
-        Workload { keys, random, kind, mix, writes, dump, round: 0 }
+        Workload { keys, random, kind, mix, now_s, writes, dump, round: 0 }
     }
 
     /// Creates both keys.
@@ -92,7 +132,8 @@ impl Workload {
     /// Reads both keys, so that a lost write is noticed before another write hides it.
     pub fn inspect(&mut self) -> Sequence {
         let reads: &'static [&'static str] = &self.kind.reads[..self.kind.inspections];
-        let reads = reads.iter().copied().chain(["TTL $key"]).flat_map(|read| [(read, 0), (read, 1)]);
+        let reads = Vec::from_iter(reads.iter().copied().chain(["TTL $key"]).filter(|read| self.mix.allows(read)));
+        let reads = reads.into_iter().flat_map(|read| [(read, 0), (read, 1)]);
         Sequence { actions: reads.map(|(read, key)| self.plain(Form::Read, read, key)).collect(), is_pipelined: true }
     }
 
@@ -174,6 +215,9 @@ impl Workload {
                 commands.push(self.request(template, key));
             }
         }
+        if self.mix.in_place && form == Form::Multi && self.random.one_in(4) {
+            commands.insert(1, self.request("INFO cluster", 0));
+        }
         Action { form, commands }
     }
 
@@ -188,9 +232,7 @@ impl Workload {
             _ => (Form::Write, &self.writes[..]),
         };
         let template = *self.random.pick(templates);
-        let has_several_keys = ["$other", "$absent", "MOVE "].iter().any(|word| template.contains(word));
-        let is_left_out = is_blocking(template) && !self.mix.blocking || has_several_keys && !self.mix.several_keys;
-        if is_left_out { self.template() } else { (form, template) }
+        if self.mix.allows(template) { (form, template) } else { self.template() }
     }
 
     /// Prefers the first key, so that more commands conflict.
@@ -198,12 +240,12 @@ impl Workload {
         *self.random.pick(&[0, 0, 1])
     }
 
-    fn plain(&mut self, form: Form, template: &str, key: usize) -> Action {
+    pub fn plain(&mut self, form: Form, template: &str, key: usize) -> Action {
         Action { form, commands: vec![self.request(template, key)] }
     }
 
     fn request(&mut self, template: &str, key: usize) -> Request {
-        let now_s = now_s();
+        let now_s = (self.now_s)();
         let argument = |word: &str| {
             let value = 1 + self.random.below(1_000_000) as i64;
             let number = match word {

@@ -46,3 +46,20 @@ fn every_node_reads_a_large_hash_whose_first_home_node_is_full_and_behind() {
     fill_disk(&cluster, homes[1]);
     read_at_every_node(&cluster);
 }
+
+#[test]
+fn no_write_stays_at_the_only_home_node_that_has_room() {
+    let cluster = Cluster::start(3, &[]);
+    let key = cluster.key_where("k", |homes| homes[0] == 0);
+    let mut client = cluster.connect(0);
+    client.done(&format!("MSET {key} old {{{key}}}spare old"));
+    check(&mut client, &[("WAIT 2 10000", ":2")]);
+    (1..3).for_each(|node| fill_disk(&cluster, node));
+    for write in [format!("SET {key} new"), format!("APPEND {key} new"), format!("MSET {key} new other new")] {
+        let reply = client.run(&write);
+        assert!(reply.error().contains("nothing was changed"), "{write}: {reply}");
+    }
+    let [refused, deleted] = client.run_lines([&format!("SET {key} new")[..], &format!("DEL {{{key}}}spare")[..]]);
+    assert_eq!((refused.is_error(), deleted.integer()), (true, 1));
+    assert_eq!(client.done(&format!("DYN.GET {key} LOCAL")).items()[1].to_string(), r#"["old"]"#);
+}

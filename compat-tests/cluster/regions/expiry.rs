@@ -5,13 +5,14 @@ use crate::harness::cluster::CHANGE_SECONDS;
 use crate::harness::regions::World;
 use crate::harness::wait;
 
-/// Makes database 0 a cache, stores two strings and two large hashes with this time to live, and cuts the last region
+/// Makes database 0 a cache, stores three strings and three large hashes with this time to live, and cuts the last region
 /// off. Returns their keys.
-fn cut_with_sessions(world: &World, seconds: u32) -> [&'static str; 4] {
+fn cut_with_sessions(world: &World, seconds: u32) -> [&'static str; 6] {
     for node in world.nodes() {
         world.cluster.connect(node).done("CONFIG SET maxdisk 1gb");
     }
-    let (mut client, keys) = (world.cluster.connect(0), ["kept", "revoked", "kept-hash", "revoked-hash"]);
+    let (mut client, keys) =
+        (world.cluster.connect(0), ["kept", "emptied", "revoked", "kept-hash", "emptied-hash", "revoked-hash"]);
     client.done("CONFIG SET maxmemory-policy volatile-lru");
     let fields = Vec::from_iter((0..200).map(|field| format!("{field} {field:0>100}"))).join(" ");
     for key in keys {
@@ -58,6 +59,8 @@ fn an_extension_beats_the_expiry_and_a_silent_delete_beats_the_extension() {
     here.done("CONFIG SET notify-keyspace-events Eg");
     subscriber.done("SUBSCRIBE __keyevent@0__:del");
     assert_eq!(here.done("DEL revoked").integer() + here.done("DEL revoked-hash").integer(), 0);
+    here.done("BITOP OR emptied nothing");
+    here.done("SUNIONSTORE emptied-hash nothing");
     here.done("SET live 1");
     here.done("DEL live");
     assert_eq!(subscriber.receive().unwrap().items()[2].text(), "live");
@@ -66,7 +69,7 @@ fn an_extension_beats_the_expiry_and_a_silent_delete_beats_the_extension() {
     for mut client in [here, there] {
         assert_eq!(client.done("GET kept").text(), "ann");
         assert_eq!(client.done("HLEN kept-hash").integer(), 200);
-        assert_eq!(client.done("EXISTS revoked revoked-hash").integer(), 0);
+        assert_eq!(client.done("EXISTS revoked revoked-hash emptied emptied-hash").integer(), 0);
     }
 }
 
@@ -80,6 +83,10 @@ fn a_cache_that_cannot_get_below_its_limit_gives_up_older_values() {
     wait::until("the sessions are deleted", CHANGE_SECONDS, || {
         // The policy spares this value, which is large enough for a file of its own.
         client.done(&format!("SET permanent {}", "x".repeat(70_000)));
-        expired_keys(&world) >= keys.len() as i64
+        // `expired_keys` would miss a session that the first round of eviction has taken.
+        keys.iter().all(|key| {
+            let copies = client.done(&format!("DYN.EXPLAIN {key} PREVIEW 1")).to_string();
+            copies.contains("tombstone") && !copies.contains("expired")
+        })
     });
 }

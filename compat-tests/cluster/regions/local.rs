@@ -173,19 +173,12 @@ fn a_push_wakes_a_client_in_the_other_region() {
     }
     // Only repair can deliver this push.
     let mut waiter = block(&world, 3, "BLMOVE late taken LEFT RIGHT 0");
-    cut_and_wait(&world);
+    world.cut_and_wait();
     world.cluster.connect(0).done("RPUSH late job");
     world.set_cut(1, false);
     assert_eq!(waiter.receive().unwrap().text(), "job");
     world.converge();
     check(&mut world.cluster.connect(0), &[("KEYS *", r#"["taken"]"#), ("LLEN taken", ":1")]);
-}
-
-fn cut_and_wait(world: &World) {
-    world.set_cut(1, true);
-    for region in &world.regions {
-        region.iter().for_each(|node| world.cluster.wait_until_reachable(*node, region));
-    }
 }
 
 #[test]
@@ -211,7 +204,7 @@ fn stream_writes_have_one_order_and_need_the_first_region() {
     assert_eq!(taken, added);
     world.converge();
 
-    cut_and_wait(&world);
+    world.cut_and_wait();
     let [mut first, mut second] = [0, 3].map(|node| world.cluster.connect(node));
     for add in ADDS {
         first.done(add);
@@ -243,7 +236,7 @@ fn a_transaction_that_also_uses_an_exact_database_needs_its_majority() {
     assert_eq!(tickets, (1..=15).collect());
     world.converge();
 
-    cut_and_wait(&world);
+    world.cut_and_wait();
     assert_eq!(order(0).to_string(), "[:16, +OK, :16]");
     let refusal = order(3);
     assert!(refusal.error().contains("NOREPLICAS"), "{refusal}");
@@ -252,4 +245,47 @@ fn a_transaction_that_also_uses_an_exact_database_needs_its_majority() {
     world.set_cut(1, false);
     world.converge();
     assert_eq!(order(4).to_string(), "[:18, +OK, :17]");
+}
+
+#[test]
+fn a_script_deletes_only_the_fields_of_a_large_hash_that_it_has_read() {
+    // `DBSIZE` bypasses the transaction, so the script can wait for a key that the other region writes.
+    const DRAIN: &str = "local names = redis.call('HKEYS', KEYS[1]) redis.log(redis.LOG_WARNING, 'has read the inbox') \
+        while redis.call('DBSIZE') < 2 do end redis.call('DEL', KEYS[1]) return #names";
+    let world = start(&[2, 2], "local", 0);
+    let [mut first, mut second] = [0, 2].map(|node| world.cluster.connect(node));
+    let fields = Vec::from_iter((0..700).map(|field| format!("{field} {field:0>1000}")));
+    first.done(&format!("HSET inbox {}", fields.join(" ")));
+    world.converge();
+    first.send(&["EVAL", DRAIN, "1", "inbox"]).unwrap();
+    wait::until("the script has read the hash", VIEW_SECONDS, || {
+        world.cluster.nodes.iter().any(|node| node.log().contains("has read the inbox"))
+    });
+    second.done("HSET inbox late 1");
+    assert_eq!(second.done("WAIT 3 10000").integer(), 3);
+    second.done("SET signal 1");
+    let drained = first.receive().unwrap().integer();
+    world.converge();
+    assert_eq!(drained + first.done("HLEN inbox").integer(), 701);
+}
+
+#[test]
+fn a_lock_that_two_regions_take_is_counted_as_a_collision() {
+    let world = start(&[2, 2], "local", 0);
+    let [mut first, mut second] = [0, 2].map(|node| world.cluster.connect(node));
+    let collisions = || {
+        world.converge();
+        let info = world.cluster.connect(0).done("INFO dynamo").text();
+        info.lines().find_map(|line| line.strip_prefix("regions_collisions_total:")?.parse::<u64>().ok()).unwrap()
+    };
+    for client in [&mut first, &mut second] {
+        check(client, &[("SET in-turn a NX", "+OK"), ("DEL in-turn", ":1")]);
+        assert_eq!(collisions(), 0);
+    }
+    world.cut_and_wait();
+    for client in [&mut first, &mut second] {
+        check(client, &[("SET lock a NX", "+OK"), ("SET plain a", "+OK")]);
+    }
+    world.set_cut(1, false);
+    assert_eq!(collisions(), 1);
 }

@@ -163,6 +163,41 @@ fn a_forgotten_node_returns_as_a_new_one_but_one_that_left_stays_out() {
 }
 
 #[test]
+fn a_node_that_was_forgotten_with_force_keeps_its_data_and_stays_out() {
+    let mut cluster = self_healing(3);
+    let ids = destroy(&mut cluster, &[1, 2], &[0]).join(" ");
+    cluster.connect(0).done(&format!("CLUSTER FORGET {ids} FORCE"));
+    cluster.wait_until_stable(&[0]);
+    for at in [1, 2] {
+        let node = &mut cluster.nodes[at];
+        node.start();
+        assert!(node.wait_until_ended().success());
+        assert!(node.dir.join("removed").exists() && !node.log().contains("files aside"), "{}", node.log_tail());
+        cluster.nodes[0].kill9();
+        cluster.nodes[0].restart();
+    }
+}
+
+#[test]
+fn self_healing_keeps_the_node_that_a_rebuild_waits_for() {
+    let mut cluster = Cluster::start(3, &[("auto-forget-below-n", "yes")]);
+    cluster.nodes[2].kill9();
+    wait::until("two nodes store it", CHANGE_SECONDS, || !cluster.connect(0).run("SET order paid").is_error());
+    cluster.nodes[..2].iter_mut().for_each(|node| node.kill9());
+    std::fs::remove_dir_all(cluster.nodes[1].dir.join("objects")).unwrap();
+    for node in &mut cluster.nodes[1..] {
+        node.set("auto-forget-after-ms", "1");
+        node.restart();
+    }
+    wait::until("the healthy node names the obstacle", 20, || {
+        cluster.nodes[2].log().contains("the only copy of writes")
+    });
+    (1..3).for_each(|at| drop(cluster.connect(at).done("CONFIG SET auto-forget-after-ms 0")));
+    cluster.nodes[0].restart();
+    wait::until("the write is back", CHANGE_SECONDS, || cluster.connect(2).run("EXISTS order").to_string() == ":1");
+}
+
+#[test]
 fn five_replicas_in_three_zones_keep_a_majority_without_any_one_zone() {
     let zones = "aaabbcc";
     let cluster = in_zones(zones, &[("n", "5"), ("r", "3"), ("w", "3")]);

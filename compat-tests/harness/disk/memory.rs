@@ -75,9 +75,10 @@ fn read(mut journal: &[u8]) -> HashMap<FileId, Vec<Old>> {
         *journal = rest;
         u64::from_ne_bytes(*word)
     };
-    while !journal.is_empty() {
+    // A kill can cut the last record short, in which case its write never happened.
+    while journal.len() >= 6 * size_of::<u64>() {
         let [what, number, born, from, bytes, old_bytes] = std::array::from_fn(|_| word(&mut journal));
-        let (old, rest) = journal.split_at(old_bytes as usize);
+        let Some((old, rest)) = journal.split_at_checked(old_bytes as usize) else { break };
         journal = rest;
         let file = files.entry((number, born)).or_default();
         match what {

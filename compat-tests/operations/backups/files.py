@@ -157,6 +157,9 @@ def several_files(stage: Stage) -> None:
     expect(import_files(cluster, paths).summary(), written=3, existing=1)
     contents.assert_same(contents.read(cluster.connect()), loaded[1] | loaded[0], "the import of two files")
     expect(import_files(cluster, paths, "--replace", "--match", "sh*").summary(), written=2)
+    mistaken = import_files(cluster, paths, "--match", "hs*")
+    expect(mistaken.summary(), written=0)
+    assert "no key in the files matches --match 'hs*'" in mistaken.messages()
     contents.assert_same(contents.read(cluster.connect()), loaded[0] | loaded[1], "the import of two files with --replace")
 
 

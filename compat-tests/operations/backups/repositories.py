@@ -103,6 +103,20 @@ def foreign_files(stage: Stage) -> None:
     expect(manage(stage, "verify", "--id", "pinned").summary(), keys=20)
 
 
+def backup_by_root(stage: Stage) -> None:
+    """Everything that root adds belongs to the repository's owner, who takes the scheduled backups."""
+    if os.geteuid() != 0:
+        raise Skipped("writing into another user's repository needs root")
+    cluster, _ = filled(stage, 1, 20)
+    owner = (65534, 65533)
+    stage.repository.mkdir(0o700)
+    os.chown(stage.repository, *owner)
+    for kind in ("full", "incremental"):
+        cluster.connect()("INCR", "changes")
+        expect(backup(cluster).summary(), kind=kind)
+        assert {(path.stat().st_uid, path.stat().st_gid) for path in stage.repository.rglob("*")} == {owner}
+
+
 def full_repository(stage: Stage) -> None:
     """The disk holds two backups and a half."""
     mount_repository(stage, 5 << 19)
@@ -171,4 +185,4 @@ def entry_point(stage: Stage) -> None:
         assert re.search(rf"Usage: \S+ {name} ", stage.run([*program, name, "--help"]))
 
 
-SCENARIOS = [second_run, other_cluster, foreign_files, full_repository, making_room, released_repository, entry_point]
+SCENARIOS = [second_run, other_cluster, foreign_files, backup_by_root, full_repository, making_room, released_repository, entry_point]

@@ -86,6 +86,10 @@ def live_cluster(stage: Stage) -> None:
     def only(*names: bytes) -> contents.Contents:
         return {(0, name): saved[0, name] for name in names}
 
+    for typo in (["--match", "lrage:*"], ["--db", 9]):
+        mistaken = restore(cluster, *typo)
+        expect(mistaken.summary(), written=0)
+        assert f"no key in the backup matches {typo[0]}" in mistaken.messages()
     check(["--match", "large:[l]*"], only(b"large:list"), written=1, existing=0, functions=0)
     moved = {(7, key): entry for (database, key), entry in saved.items() if database == 3}
     check(["--db", "3:7", "--db", 15], moved, written=len(moved), existing=1, functions=0)

@@ -22,3 +22,8 @@ def source_permissions() -> list[str]:
     """Returns the commands that the source's user needs, in the form `name` or `name|subcommand`."""
     item = re.search(r"^- Its user needs (.*(?:\n  .*)*)", PAGE.read_text(), re.MULTILINE)[1]
     return ["|".join(name.lower().split()) for name in re.findall(r"`([A-Z\s]+)`", item)]
+
+
+def rules(user: str) -> list[str]:
+    """Returns the ACL rules that the page gives a user, without the password."""
+    return re.search(rf"^ACL SETUSER {user} on >PASSWORD (.*)", PAGE.read_text(), re.MULTILINE)[1].split()

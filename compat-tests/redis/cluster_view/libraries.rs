@@ -1,7 +1,7 @@
 //! Tests Redis Cluster client libraries under load while a node stops or crashes.
 
 use super::is_listed;
-use crate::harness::clients::{folder, rust_clients};
+use crate::harness::clients::{folder, python, rust_clients};
 use crate::harness::cluster::Cluster;
 use crate::harness::wait;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -130,4 +130,12 @@ fn node_redis_heals_after_a_kill() {
     let reported = load.stop();
     println!("node-redis, kill -9: {reported:?}");
     assert!(reported.operations > 100 && reported.gap_ms < 12_000, "{}", reported.text);
+}
+
+/// The scanned node gains slots behind its cursor, which GLIDE notices by `cluster_my_epoch`.
+#[test]
+fn the_cluster_scan_of_glide_misses_no_key_when_a_node_stops() {
+    let cluster = Cluster::start(3, &[]);
+    let nodes: Vec<String> = cluster.nodes.iter().map(|node| format!("{}:{}", node.view, node.pid())).collect();
+    python("valkey_glide.py", &["scan", &nodes[0], &nodes[1], &nodes[2]]);
 }

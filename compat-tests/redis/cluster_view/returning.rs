@@ -30,7 +30,33 @@ fn bring_back(cluster: &mut Cluster) {
     wait::until("all list it", 10, || (0..3).all(|at| is_listed(cluster, at, AWAY)));
 }
 
-/// A client that was connected while another node led a slot is redirected when the master returns, so that it
+/// Returns a key of the stopped node, and a connection to the node that serves it meanwhile.
+fn interim_master(cluster: &Cluster, at: usize) -> (String, Connection) {
+    (cluster.key_where("interim", |homes| homes[..2] == [AWAY, at]), cluster.nodes[at].connect_view())
+}
+
+fn wait_until_redirected(interim: &mut [(String, Connection)]) {
+    for (key, connection) in interim {
+        wait::until("the grace period ends", 30, || {
+            connection.run(&format!("GET {key}")).to_string().starts_with("-MOVED")
+        });
+    }
+}
+
+#[test]
+fn a_returned_slot_is_served_at_first_and_its_channels_can_always_be_left() {
+    let mut cluster = without_one();
+    let ((key, mut client), mut subscriber) = (interim_master(&cluster, 0), cluster.nodes[0].connect_view());
+    subscriber.done(&format!("SSUBSCRIBE {key}"));
+    cluster.nodes[AWAY].start();
+    wait::until("it is listed", 30, || is_listed(&cluster, 0, AWAY));
+    client.done(&format!("GET {key}"));
+    wait_until_redirected(&mut [(key.clone(), client)]);
+    subscriber.done(&format!("SUNSUBSCRIBE {key}"));
+    assert_eq!(cluster.connect(0).done(&format!("SPUBLISH {key} late")).integer(), 0);
+}
+
+/// A client that was connected while another node led a slot is redirected after the master returns, so that it
 /// refreshes its slot map. New clients and READONLY reads are still served, because the interim master also owns the
 /// slot.
 #[test]
@@ -39,7 +65,9 @@ fn clients_of_the_interim_master_are_redirected_to_the_returned_node() {
     let old: Vec<Connection> = [0, 2].map(|at| cluster.nodes[at].connect_view()).into();
     let stood_in = |listed: &[super::Listed], slot| owners(listed, slot)[0];
     let without = listing(&cluster, &cluster.connect(0).done("CLUSTER SLOTS"));
+    let mut interim = [0, 2].map(|at| interim_master(&cluster, at));
     bring_back(&mut cluster);
+    wait_until_redirected(&mut interim);
     let with = listing(&cluster, &cluster.connect(0).done("CLUSTER SLOTS"));
     let mut asked = cluster.connect(0);
     let mut slot_of = |key: &str| asked.done(&format!("CLUSTER KEYSLOT {key}")).integer();
@@ -124,7 +152,9 @@ fn a_cluster_client_discovers_a_returned_node() {
     wait::until("no other node lists it", 10, || [0, 2].iter().all(|at| !is_listed(&cluster, *at, AWAY)));
     input.write_all(b"it is gone\n").expect("it still reads");
     printed("written without it");
+    let mut interim = [0, 2].map(|at| interim_master(&cluster, at));
     bring_back(&mut cluster);
+    wait_until_redirected(&mut interim);
     input.write_all(b"it is back\n").expect("it still reads");
     drop(input);
     let mut rest = String::new();

@@ -11,7 +11,8 @@ pub const PROMISED: &str = "ping echo hello auth select quit reset command clien
     setbit getbit bitcount bitpos bitop bitfield bitfield_ro dyn.get dyn.set dyn.del dyn.explain dyn.quorum dyn.database dyn.ring \
     subscribe unsubscribe psubscribe punsubscribe ssubscribe sunsubscribe publish spublish pubsub monitor slowlog latency \
     multi exec discard watch unwatch \
-    dyn.members dyn.leave dyn.replace dyn.regions dyn.split dyn.cancel dyn.plan dyn.background dyn.slowlog dyn.acceptloss dyn.status dyn.traffic";
+    dyn.members dyn.leave dyn.replace dyn.regions dyn.split dyn.cancel dyn.plan dyn.background dyn.slowlog dyn.acceptloss dyn.status dyn.traffic \
+    dyn.confirmupgrade";
 
 /// These rows run on one node, with the default policy of N=3, R=2, W=2.
 pub const ROWS: &[Row] = &[

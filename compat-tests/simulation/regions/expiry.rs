@@ -38,7 +38,7 @@ const DELETE: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Twist {
-    /// The cut outlasts the minute for which other databases keep expired values.
+    /// The cut lasts for more than a minute.
     Long,
     /// The first and the last region have lost their link earlier, so the sessions travel through the second.
     Relayed,

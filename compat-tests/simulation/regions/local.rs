@@ -1,15 +1,20 @@
 //! Databases of the kind `local`, in which each region runs its own transactions.
 
+use super::collecting::collects_every_count;
 use super::{Layout, TAG, World, check, patient};
+use crate::clients::PORT;
+use crate::connection::Connection;
 use crate::counter_load::{Load, Rules};
 use crate::faults::{End, Fault};
 use crate::histories::History;
+use crate::machine::name;
 use crate::one_fault::{Failure, check_seeds, inflict};
 use crate::resp::Value;
 use crate::round_trips::commands;
 use dynamis::domain::fault_injection::Mutation;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -19,8 +24,10 @@ const LOCAL_MAX: Duration = Duration::from_millis(350);
 
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RegionsShareActor, || runs_through_a_cut(FAR)),
-    (Mutation::SparesAlwaysAsked, || runs_through_a_cut((&[2, 2], 400))),
     (Mutation::StreamsStayLocal, || orders_a_stream((&[3, 2], 70))),
+    (Mutation::RemovalDiscardsUnseen, || collects_every_count(0)),
+    (Mutation::SparesShareLocks, serves_beside_a_region_that_needs_its_spare),
+    (Mutation::RelaysNotAwaited, orders_messages_without_waiting_for_a_distant_subscriber),
 ];
 
 impl World {
@@ -52,7 +59,66 @@ fn runs_through_a_cut(layout: Layout) -> Result<(), String> {
 
 #[test]
 fn transactions_stay_local_and_ordered_through_a_cut_and_merge_afterwards() {
-    check(&[(&[4, 3][..], 400), (&[2, 2, 2], 400)], runs_through_a_cut);
+    check(&[(&[4, 3][..], 400), (&[2, 2], 400), (&[2, 2, 2], 400)], runs_through_a_cut);
+}
+
+/// The second region has lost one of its two nodes, and then loses its link while it holds locks in the first.
+fn serves_beside_a_region_that_needs_its_spare() -> Result<(), String> {
+    let mut world = World::new((&[2, 2], 400), "local", None, 6)?;
+    let (healthy, degraded) = (world.regions[0].clone(), world.regions[1].clone());
+    let down = Fault::Down(degraded[1], End::Crashed(0.0));
+    world.run.begin(&down);
+    world.run.pass(4_000)?;
+    let loads = [
+        world.load(&healthy.repeat(2), Rules { pause_max: LOCAL_MAX, must_merge: true, ..Rules::default() }),
+        world.load(&[degraded[0]; 3], Rules { excused: degraded, must_merge: true, ..patient() }),
+    ];
+    world.run.pass(3_000)?;
+    world.cut_second_region(5_000)?;
+    world.run.end(&down);
+    world.run.pass(3_000)?;
+    world.finish(&loads)
+}
+
+/// Each node of the first region publishes the numbers that it draws, while one of their links after another is slow.
+fn orders_messages_without_waiting_for_a_distant_subscriber() -> Result<(), String> {
+    const ROUNDS: usize = 30;
+    let mut world = World::new(FAR, "local", None, 7)?;
+    let (received, times) = (Rc::new(RefCell::new(Vec::new())), Rc::new(RefCell::new(Vec::new())));
+    let (subscriber, numbers) = (world.regions[1][0], received.clone());
+    world.run.spawn_client(async move {
+        let mut connection = Connection::open((name(subscriber), PORT)).await?;
+        connection.run("SUBSCRIBE numbers").await?;
+        loop {
+            let message = connection.receive().await?;
+            numbers.borrow_mut().push(message.items()[2].text().parse::<usize>()?);
+        }
+    });
+    world.run.pass(2_000)?;
+    for node in world.regions[0].clone() {
+        let times = times.clone();
+        world.run.spawn_client(async move {
+            let mut connection = Connection::open((name(node), PORT)).await?;
+            // `SELECT` keeps an `EXEC` on its client's node.
+            let script = "EVAL redis.call('PUBLISH','numbers',redis.call('INCR',KEYS[1])) 1 number";
+            for _ in 0..ROUNDS {
+                let sent = tokio::time::Instant::now();
+                connection.ask_all(&commands(&["MULTI", "SELECT 0", script, "EXEC"])).await?;
+                times.borrow_mut().push(sent.elapsed());
+            }
+            Ok(())
+        });
+    }
+    for (a, b) in [(0, 1), (1, 2), (0, 2)].into_iter().cycle().take(60) {
+        world.run.begin(&Fault::Slow(a, b, 25));
+        world.run.wait(300, |_| received.borrow().len() == 3 * ROUNDS)?;
+        world.run.begin(&Fault::Slow(a, b, 1));
+    }
+    let (received, slowest) = (received.take(), times.take().into_iter().max().unwrap_or_default());
+    match received.iter().copied().eq(1..=3 * ROUNDS) && slowest < Duration::from_millis(world.round_trip_ms) {
+        true => Ok(()),
+        false => Err(format!("the slowest write took {slowest:?}, and the subscriber received {received:?}")),
+    }
 }
 
 #[test]

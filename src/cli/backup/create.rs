@@ -179,8 +179,7 @@ fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manife
     }
     let read = settings::read(cluster).and_then(|settings| {
         manifest.settings = settings;
-        // Counting the keys needs a majority.
-        let progress = Progress::new("backing up", if is_partial { 0 } else { cluster.key_count()? });
+        let progress = Progress::new("backing up", cluster.estimated_key_count()?);
         read_parts(repository, cluster, manifest, &progress).map(|()| progress)
     });
     let kept = cluster.release_snapshot();

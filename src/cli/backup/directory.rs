@@ -1,15 +1,18 @@
 //! A repository in a directory. Only its owner can read the files, because they hold all data and the password hashes.
+//! Root therefore gives what it creates to that owner, whose next backup builds on it.
 
 use super::names::is_id;
 use super::store::{Store, Stored};
+use crate::cli::progress::notice;
 use crate::runtime::env::random_u64;
 use bytes::Bytes;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::PathBuf;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown, lchown};
+use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::UNIX_EPOCH;
 
 /// The file that a run locks. It is empty and never deleted, so locking it needs no disk space.
@@ -43,11 +46,44 @@ impl Directory {
         Ok(bytes.into())
     }
 
+    /// Calls `chown` with the repository's user and group, if root is writing into the repository of another user.
+    fn hand_over(&self, chown: impl FnOnce(Option<u32>, Option<u32>) -> io::Result<()>) {
+        static WARNING: Once = Once::new();
+        // The top directory may be a mount point that belongs to root.
+        let mut folders = ["backups", "."].into_iter().filter_map(|name| fs::metadata(self.0.join(name)).ok());
+        if rustix::process::geteuid().is_root()
+            && let Some(owner) = folders.find(|folder| folder.uid() != 0)
+            && let Err(error) = chown(Some(owner.uid()), Some(owner.gid()))
+        {
+            // Some network file systems allow no change of owner, and the backup itself is sound.
+            WARNING.call_once(|| {
+                notice(&format!(
+                    "warning: could not give the new files to user {}, who owns the repository: {error}; that user's \
+                     backups will fail unless it can read them",
+                    owner.uid()
+                ));
+            });
+        }
+    }
+
+    /// Creates a folder of the repository, and any that are missing above it.
+    fn create_folder(&self, folder: &Path) -> io::Result<()> {
+        if folder == self.0 || folder.is_dir() {
+            return fs::create_dir_all(folder);
+        }
+        folder.parent().map_or(Ok(()), |parent| self.create_folder(parent))?;
+        match fs::create_dir(folder) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+            created => created.map(|()| self.hand_over(|user, group| lchown(folder, user, group))),
+        }
+    }
+
     fn write(&self, name: &str, bytes: Bytes) -> io::Result<()> {
         let (path, temporary) = (self.0.join(name), self.0.join(format!("{name}.{:x}.new", random_u64())));
         let folders = || path.ancestors().skip(1).take(name.split('/').count());
-        folders().take(1).try_for_each(fs::create_dir_all)?;
+        folders().take(1).try_for_each(|folder| self.create_folder(folder))?;
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        self.hand_over(|user, group| fchown(&file, user, group));
         let written =
             file.write_all(&bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&temporary, &path));
         // The first error is the one to report.
@@ -58,6 +94,10 @@ impl Directory {
     fn open_lock(&self) -> io::Result<File> {
         fs::create_dir_all(&self.0)?;
         let path = self.0.join(LOCK);
+        if let Ok(file) = File::create_new(&path) {
+            self.hand_over(|user, group| fchown(&file, user, group));
+            return Ok(file);
+        }
         // Fall back to read-only access, so that a lock file created by root does not lock the repository's owner out.
         // Only NFS needs write access to lock a file.
         File::options().create(true).append(true).open(&path).or_else(|error| File::open(&path).map_err(|_| error))

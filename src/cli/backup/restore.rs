@@ -108,14 +108,17 @@ fn restore_keys(
     selection: &Selection,
     damage: &Damage,
 ) -> Result<u64, String> {
-    let (progress, mut missing) = (Progress::new("restoring", manifest.keys()), 0);
+    let (progress, mut selected, mut missing) = (Progress::new("restoring", manifest.keys()), 0, 0);
     for Part { database, segments, .. } in &manifest.parts {
         let Some(target) = selection.target((*database).into()) else { continue };
         let mut entries = Merge::salvaging(repository, segments, damage);
         while let Some(entry) = entries.next_entry()? {
             progress.add(1, entry.record.as_ref().map_or(0, steps::bytes) as u64, 1);
+            if !selection.matches(&entry.key.name) {
+                continue;
+            }
+            selected += 1;
             match entry.record {
-                _ if !selection.matches(&entry.key.name) => {}
                 Some(record) => loader.add(target as u8, record)?,
                 None => {
                     missing += 1;
@@ -124,5 +127,6 @@ fn restore_keys(
             }
         }
     }
+    selection.warn_if_none(selected, "the backup");
     loader.settle().map(|()| missing)
 }

@@ -4,29 +4,22 @@
 //! the first write could surface later, and be merged with the second.
 
 use super::changes::{Keys, contains, count};
-use crate::cli::cluster::Cluster;
-use crate::cli::connection::Shapes;
+use super::ends::{SourceEnd, TargetEnd};
 use crate::cli::difference::{self, Difference};
-use crate::cli::loader::steps::{self, Outcome};
-use crate::cli::loader::{BATCH_KEYS_MAX, writer};
+use crate::cli::loader::steps::Outcome;
 use crate::cli::progress::{notice, shown};
 use crate::cli::selection::Selection;
-use crate::cli::side::{Side, Value, index};
+use crate::cli::side::Value;
 use crate::cli::skipped::Skipped;
 use crate::cli::source::Source;
 use crate::command::rdb::expiring_hash::drop_expired;
-use crate::command::rdb::libraries;
 use crate::command::rdb::record::Record;
-use crate::command::script::catalog;
 use crate::command::types::stream::layout::is_group;
 use crate::domain::collection::{Held, Kind};
 use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use std::collections::{BTreeSet, HashSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-/// A key that expires sooner is replaced instead of edited, because it could vanish between two edits.
-const EDITED_LIFE_MS_MIN: u64 = 3_600_000;
 
 /// How many skipped keys are named in notices.
 const NOTICES_MAX: usize = 100;
@@ -37,8 +30,8 @@ const CONSUMED_STREAMS_MAX: usize = 100_000;
 
 /// Copies keys.
 pub struct Copier<'a> {
-    pub source: Source,
-    pub target: Cluster,
+    pub source: Box<dyn SourceEnd>,
+    pub target: Box<dyn TargetEnd>,
     pub selection: Selection,
     pub skipped_kinds: Skipped<'a>,
     pub aside: Keys,
@@ -48,6 +41,10 @@ pub struct Copier<'a> {
     pub deleted: u64,
     /// The hashes of the skipped keys.
     pub skipped: HashSet<u64>,
+    /// The hashes of the keys that the target cannot hold, and that `--skip` does not cover.
+    pub refused: HashSet<u64>,
+    /// The hashes of the keys whose older siblings are left behind.
+    pub with_siblings: HashSet<u64>,
 }
 
 impl Copier<'_> {
@@ -56,15 +53,16 @@ impl Copier<'_> {
     pub fn copy(&mut self, database: u64, keys: &[Bytes], compares: bool) -> Result<Vec<Bytes>, String> {
         let keys: Vec<Bytes> = keys.iter().filter(|key| !contains(&self.aside, database, key)).cloned().collect();
         let (target, read) =
-            (index(self.selection.target(database).unwrap_or(database))?, self.source.read(database, &keys)?);
+            (self.selection.target(database).unwrap_or(database), self.source.side().read(database, &keys)?);
         let mut wanted = read.into_iter().map(|value| self.storable(database, value)).collect::<Result<Vec<_>, _>>()?;
         // A key that is too long for the target cannot even be looked up there.
         wanted.retain(|value| self.skipped_kinds.obstacle(&value.record, None).is_none());
         let keys: Vec<Bytes> = wanted.iter().map(|value| value.record.key.clone()).collect();
-        let mut present = if compares { self.target.read(target.into(), &keys)? } else { Vec::new() }.into_iter();
-        let (mut differing, mut batch) = (Vec::new(), Vec::new());
+        let mut present = if compares { self.target.side().read(target, &keys)? } else { Vec::new() }.into_iter();
+        let (mut differing, mut writes) = (Vec::new(), Vec::new());
         for wanted in &wanted {
             self.track_consumers(database, &wanted.record);
+            self.track_siblings(database, &wanted.record);
             let present = present.next();
             if let Some(present) = &present {
                 let Some(found) = difference::between(wanted, present) else { continue };
@@ -72,16 +70,13 @@ impl Copier<'_> {
                     differing.push(wanted.record.key.clone());
                 }
             }
-            if steps::is_atomic(&wanted.record) {
-                batch.push(&wanted.record);
-            } else {
-                let outcome = self.write_large(target, &wanted.record, present.map(|present| present.record))?;
-                self.count(database, &wanted.record, outcome)?;
-            }
+            writes.push((&wanted.record, present.map(|present| present.record)));
         }
-        for batch in batch.chunks(BATCH_KEYS_MAX) {
-            let outcomes = writer::write_batch(&mut self.target, target, batch, true)?;
-            batch.iter().zip(outcomes).try_for_each(|(record, outcome)| self.count(database, record, outcome))?;
+        for ((record, _), outcome) in writes.iter().zip(self.target.write(target, &writes)?) {
+            if matches!(outcome, Outcome::Refused(_)) {
+                differing.retain(|key| *key != record.key);
+            }
+            self.count(database, record, outcome)?;
         }
         Ok(differing)
     }
@@ -107,6 +102,15 @@ impl Copier<'_> {
         }
     }
 
+    fn track_siblings(&mut self, database: u64, Record { key, older, .. }: &Record) {
+        let hash = xxh3_64_with_seed(key, database);
+        if older.is_empty() {
+            self.with_siblings.remove(&hash);
+        } else {
+            self.with_siblings.insert(hash);
+        }
+    }
+
     /// Converts a source value to the value that the target should hold.
     fn storable(&mut self, database: u64, mut value: Value) -> Result<Value, String> {
         let (key, unsupported) = (value.record.key.clone(), value.unsupported.take());
@@ -128,18 +132,24 @@ impl Copier<'_> {
         Ok(if is_live { value } else { Value::absent(&key) })
     }
 
-    fn write_large(&mut self, database: u8, wanted: &Record, present: Option<Record>) -> Result<Outcome, String> {
-        let lasts = |present: &Record| present.expiry.is_none_or(|at| at > wall_ms() + EDITED_LIFE_MS_MIN);
-        match (&wanted.held, present.filter(lasts).map(|present| present.held)) {
-            (Held::Collection(new), Some(Held::Collection(old)))
-                if new.kind == old.kind && matches!(new.kind, Kind::Hash | Kind::Set | Kind::SortedSet) =>
-            {
-                let (changed, removed) = difference::edits(new, &old);
-                writer::write_each(&mut self.target, database, |send| {
-                    steps::edit(wanted, new, &changed, &removed, send)
-                })
-            }
-            _ => writer::write_in_steps(&mut self.target, database, wanted, true),
+    /// Names a key that the target cannot hold. The migration continues, so that one run names all of them.
+    fn report_refused(&mut self, database: u64, record: &Record, error: &str) {
+        let (keys, remedy) = match self.target.kind_of_refused(record, error) {
+            Some(kind) if self.skipped_kinds.contains(kind) => (&mut self.skipped, "; it is skipped".to_owned()),
+            Some(kind) => (&mut self.refused, format!("; leave such data out with --skip {kind}")),
+            None => (&mut self.refused, String::new()),
+        };
+        if keys.insert(xxh3_64_with_seed(&record.key, database)) {
+            let (key, error) = (shown(&record.key), error.trim_end());
+            notice(&format!("the target cannot hold the key {key} in database {database} ({error}){remedy}"));
+        }
+    }
+
+    /// Fails if the target has refused a key that may not be skipped.
+    pub fn require_none_refused(&self) -> Result<(), String> {
+        match self.refused.len() {
+            0 => Ok(()),
+            count => Err(format!("the target cannot hold the {count} keys that are named above")),
         }
     }
 
@@ -148,7 +158,8 @@ impl Copier<'_> {
             Outcome::Written | Outcome::Exists if record.held == Held::Nothing => self.deleted += 1,
             Outcome::Written | Outcome::Exists => self.written += 1,
             Outcome::InDoubt => drop(self.aside.entry(database).or_default().insert(record.key.clone())),
-            Outcome::Refused(line) | Outcome::Unchanged(line) | Outcome::Fatal(line) => {
+            Outcome::Refused(line) => self.report_refused(database, record, &line),
+            Outcome::Unchanged(line) | Outcome::Fatal(line) => {
                 return Err(format!("the target refuses the key {}: {line}", shown(&record.key)));
             }
         }
@@ -158,13 +169,6 @@ impl Copier<'_> {
     /// Whether function libraries are copied too.
     pub fn copies_functions(&self) -> bool {
         self.selection.is_everything() && !self.skipped_kinds.contains("functions")
-    }
-
-    /// The sources of the target's function libraries.
-    pub fn target_functions(&mut self) -> Result<BTreeSet<Bytes>, String> {
-        Ok(libraries::open(&self.target.call(0, &["FUNCTION", "DUMP"])?.bulk(), catalog::BYTES_MAX)?
-            .into_iter()
-            .collect())
     }
 
     /// Makes the target's function libraries equal to those of the source. Shards disagree while a library is being
@@ -181,10 +185,6 @@ impl Copier<'_> {
             return if is_final { Err(format!("{why}; load the same one on all of them")) } else { Ok(()) };
         }
         let wanted: BTreeSet<Bytes> = found.into_values().flatten().collect();
-        if wanted != self.target_functions()? {
-            let payload = libraries::pack(wanted.iter());
-            self.target.call(0, &[&b"FUNCTION"[..], b"RESTORE", &payload, b"FLUSH"]).map_err(failed)?;
-        }
-        Ok(())
+        self.target.set_functions(&wanted).map_err(failed)
     }
 }

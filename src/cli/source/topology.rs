@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 /// The primaries of a source.
-#[derive(Default)]
+#[derive(Default, PartialEq, Eq)]
 pub struct Topology {
     /// The primaries' addresses, sorted.
     pub primaries: Vec<String>,

@@ -3,6 +3,9 @@
 //! Users belong to the cluster, but each node has its own configuration, which may be out of date. At startup, a node
 //! therefore applies only what the operator has edited: it records the users that it last read, and compares the
 //! configuration with that record. A user that was not edited keeps any rules set by `ACL SETUSER` since then.
+//!
+//! A failed template leaves an empty or truncated file, which looks like an edit. The node refuses to start if such a
+//! file would remove passwords from the cluster.
 
 use super::rules::{self, ParseOptions, Unknown};
 use super::users::{self, PREFIX};
@@ -17,9 +20,14 @@ use crate::session::user::{DEFAULT_USER, Rules};
 use crate::storage::data_dir::checksummed_file;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// The file in the data directory that holds the users that this node last read, in the syntax of an ACL file.
 const LAST_READ_FILE: &str = "acl-read";
+
+/// How long a node tries to learn the cluster's current users before it refuses to start.
+const CATCH_UP: Duration = Duration::from_secs(5);
 
 /// Reads the users of the configuration. An error says why the node cannot start.
 pub fn read(config: &Config) -> Result<Vec<(String, Rules)>, String> {
@@ -39,43 +47,52 @@ pub fn check(line: &str) -> Result<(), String> {
 }
 
 /// Applies the changes made to the configured users since this node last read them, and adds the users that the cluster
-/// has never had. A node that is new to the cluster only adds users.
-pub async fn apply(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) {
-    apply_users(server, users, is_new_to_cluster).await;
+/// has never had. A node that is new to the cluster only adds users. An error says why the node cannot start.
+pub async fn apply(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) -> Result<(), String> {
+    apply_users(server, users, is_new_to_cluster).await?;
     // As in Redis, a configured default user overrides `requirepass`.
     if users.iter().all(|(name, _)| name != DEFAULT_USER) {
         requirepass::apply(server, is_new_to_cluster).await;
     }
+    Ok(())
 }
 
-async fn apply_users(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) {
+async fn apply_users(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) -> Result<(), String> {
     let config = server.config.load_full();
     // Starting one node without the setting must not delete the users of the whole cluster.
     if config.aclfile.is_empty() && users.is_empty() {
-        return;
+        return Ok(());
     }
     let last_read = if is_new_to_cluster { None } else { last_read(&config).await };
+    let before = last_read.as_deref().unwrap_or(users);
+    let shared = &server.coordinator.registers;
+    if check_removals(&shared.get(), &config, before, users).is_err() {
+        // The operator may have removed these users on purpose while this node was down.
+        let _ = timeout(CATCH_UP, shared.caught_up()).await;
+        check_removals(&shared.get(), &config, before, users)?;
+    }
     let (now_ms, by) = (server.coordinator.now_ms(), server.coordinator.view().own().tag);
     let change = |registers: &mut Registers| {
-        let edited = update(registers, last_read.as_deref().unwrap_or(users), users, now_ms, by);
+        let edited = update(registers, &config, before, users, now_ms, by);
         if !edited.is_empty() {
             tracing::info!(users = ?edited, "applying the users that were edited in the configuration since it was last read");
         }
     };
-    match server.coordinator.registers.change(change).await {
+    match shared.change(change).await {
         Ok(()) => {}
         Err(NotDone::NotEverywhere(why)) => {
             tracing::info!("the configured users have not reached every node yet: {why}")
         }
         Err(NotDone::NothingChanged(why)) => {
-            return tracing::error!(
+            tracing::error!(
                 "could not apply the configured users, so the previous users remain in effect: {why}; correct the cause and \
                  restart this node"
             );
+            return Ok(());
         }
     }
     record(&config, users).await;
-    let registers = server.coordinator.registers.get();
+    let registers = shared.get();
     let differs = |(name, rules): &&(String, Rules)| users::rules_of(&registers, &config, name).as_ref() != Some(rules);
     let differing: Vec<&String> = users.iter().filter(differs).map(|(name, _)| name).collect();
     if !differing.is_empty() {
@@ -85,11 +102,43 @@ async fn apply_users(server: &Server, users: &[(String, Rules)], is_new_to_clust
              user, and ACL LOAD applies all of aclfile"
         );
     }
+    Ok(())
+}
+
+/// Whether the cluster shares a user that has a password, or a default user that is switched off.
+fn is_protected(registers: &Registers, config: &Config, name: &str) -> bool {
+    let shared = registers.get(&format!("{PREFIX}{name}")).and_then(|_| users::rules_of(registers, config, name));
+    shared.is_some_and(|rules| !rules.passwords.is_empty() || (name == DEFAULT_USER && !rules.needs_no_password()))
+}
+
+/// Refuses an emptied file that would delete a password, and any omission that would open the default user.
+fn check_removals(
+    registers: &Registers,
+    config: &Config,
+    before: &[(String, Rules)],
+    now: &[(String, Rules)],
+) -> Result<(), String> {
+    let removed = before.iter().map(|(name, _)| name).filter(|name| now.iter().all(|(kept, _)| kept != *name));
+    let suspect = removed.filter(|name| now.is_empty() || (*name == DEFAULT_USER && config.requirepass.is_empty()));
+    let lost: Vec<&String> = suspect.filter(|name| is_protected(registers, config, name)).collect();
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let source = match config.aclfile.as_str() {
+        "" => "the configuration".to_owned(),
+        path => format!("aclfile ({path})"),
+    };
+    Err(format!(
+        "{source} no longer defines the users {lost:?}, so this start would remove their passwords on every node; no \
+         user was changed; restore their lines; to remove them on purpose, first run ACL DELUSER on a running node, or \
+         ACL SETUSER default on nopass for the default user"
+    ))
 }
 
 /// Writes the difference between `before` and `now` to the registers, and returns the names of the edited users.
 fn update(
     registers: &mut Registers,
+    config: &Config,
     before: &[(String, Rules)],
     now: &[(String, Rules)],
     now_ms: u64,
@@ -107,7 +156,10 @@ fn update(
         }
     }
     for name in removed.into_keys() {
-        registers.set(&format!("{PREFIX}{name}"), None, now_ms, by);
+        // Other nodes may have no `requirepass` to fall back on, so they get this node's.
+        let stays_shared = name == DEFAULT_USER && is_protected(registers, config, name);
+        let text = stays_shared.then(|| rules::describe(&users::default_rules(config)));
+        registers.set(&format!("{PREFIX}{name}"), text, now_ms, by);
         edited.push(name.clone());
     }
     edited

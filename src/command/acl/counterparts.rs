@@ -14,6 +14,7 @@ const COUNTERPARTS: &[(&str, &str, Option<&str>)] = &[
     ("dyn.set", "set", Some("hset")),
     ("dyn.del", "del", None),
     ("dyn.scan", "scan", None),
+    ("dyn.changes", "scan", None),
     ("dyn.dump", "dump", None),
     ("dyn.explain", "dump", None),
     ("dyn.restore", "restore", None),

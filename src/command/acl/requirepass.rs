@@ -47,20 +47,20 @@ pub(super) async fn apply(server: &Server, is_new_to_cluster: bool) {
 }
 
 async fn replace(server: &Server, config: &Config, old_hash: &[u8]) -> Result<(), NotDone> {
-    let (now_ms, by) = (server.coordinator.now_ms(), server.coordinator.view().own().tag);
-    let (register, new_hash) = (format!("{PREFIX}{DEFAULT_USER}"), hash(config.requirepass.as_bytes()));
-    let change = |registers: &mut Registers| {
-        let Some(before) = rules_of(registers, config, DEFAULT_USER) else { return };
+    let new_hash = hash(config.requirepass.as_bytes());
+    let edit = |registers: &Registers| {
+        let Some(before) = rules_of(registers, config, DEFAULT_USER) else { return Vec::new() };
         let mut after = before.clone();
         if before.passwords.contains(&new_hash) {
             after.passwords.retain(|known| known[..] != *old_hash);
         } else {
             (after.any_password, after.passwords) = (false, vec![new_hash]);
         }
-        if after != before {
-            tracing::info!("requirepass has changed; replacing the default user's password on all nodes");
-            registers.set(&register, Some(rules::describe(&after)), now_ms, by);
+        if after == before {
+            return Vec::new();
         }
+        tracing::info!("requirepass has changed; replacing the default user's password on all nodes");
+        vec![(DEFAULT_USER.to_owned(), Some(rules::describe(&after)))]
     };
-    server.coordinator.registers.change(change).await
+    server.coordinator.registers.edit(PREFIX, server.coordinator.now_ms(), edit).await
 }

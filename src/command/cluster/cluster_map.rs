@@ -29,6 +29,7 @@ use std::collections::VecDeque;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use tokio::time::Instant;
 
 /// A node's status, as seen from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +51,7 @@ pub struct ClusterMap {
     slot_owners: SlotOwners,
     /// The slots that keyspace-wide commands cover on this node.
     own: SlotRanges,
+    own_epoch: u64,
     returned_slots: ReturnedSlots,
     /// The shared registers, which hold the nodes' TLS ports.
     registers: Arc<Registers>,
@@ -113,13 +115,14 @@ impl ClusterMapCache {
         {
             return cluster_map.clone();
         }
-        let cluster_map = ClusterMap::new(view, statuses, is_cut_off, endpoints, registers);
-        let cluster_map = Arc::new(match before {
-            Some(before) if self.had_cluster_clients.load(Ordering::Relaxed) => {
-                cluster_map.following(&before, now_ms())
+        let mut cluster_map = ClusterMap::new(view, statuses, is_cut_off, endpoints, registers, now_ms());
+        if let Some(before) = before {
+            cluster_map.continue_epoch(&before);
+            if self.had_cluster_clients.load(Ordering::Relaxed) {
+                cluster_map.note_returned_slots(&before);
             }
-            _ => cluster_map,
-        });
+        }
+        let cluster_map = Arc::new(cluster_map);
         self.cluster_map.store(Some(cluster_map.clone()));
         cluster_map
     }
@@ -153,6 +156,7 @@ impl ClusterMap {
         is_cut_off: bool,
         endpoints: EndpointType,
         registers: Arc<Registers>,
+        own_epoch: u64,
     ) -> ClusterMap {
         // The cluster view has only database 0, so that database's replica count applies.
         let homes = usize::from(view.policies[0].n);
@@ -169,17 +173,32 @@ impl ClusterMap {
         };
         let own = SlotRanges::of(led.into_iter().map(|(first, last)| Slots { first, last }));
         let (returned_slots, texts) = Default::default();
-        ClusterMap { view, statuses, is_cut_off, endpoints, slot_owners, own, returned_slots, registers, texts }
+        ClusterMap {
+            view,
+            statuses,
+            is_cut_off,
+            endpoints,
+            slot_owners,
+            own,
+            own_epoch,
+            returned_slots,
+            registers,
+            texts,
+        }
+    }
+
+    fn continue_epoch(&mut self, before: &ClusterMap) {
+        let is_same = self.own.runs() == before.own.runs() && self.view.epoch == before.view.epoch;
+        self.own_epoch = if is_same { before.own_epoch } else { self.own_epoch.max(before.own_epoch + 1) };
     }
 
     /// Records the slots that this node has returned since the previous map.
-    fn following(mut self, before: &ClusterMap, now_ms: u64) -> ClusterMap {
+    fn note_returned_slots(&mut self, before: &ClusterMap) {
         let mine = |cluster_map: &ClusterMap| LocalSlotMap {
             slot_owners: cluster_map.slot_owners.clone(),
             me: cluster_map.view.me as u16,
         };
-        self.returned_slots = before.returned_slots.after(&mine(before), &mine(&self), now_ms);
-        self
+        self.returned_slots = before.returned_slots.after(&mine(before), &mine(self), Instant::now());
     }
 
     fn is_current(&self, view: &Arc<View>, statuses: &NodeStatuses, registers: &Arc<Registers>) -> bool {
@@ -203,6 +222,19 @@ impl ClusterMap {
     /// The slots for which this node is the master. Keyspace-wide commands in the cluster view cover only these.
     pub fn own(&self) -> &SlotRanges {
         &self.own
+    }
+
+    /// A number that rises whenever [those slots](ClusterMap::own) change. A client that finds it changed after a scan
+    /// scans this node again. It comes from the clock, so that a restart does not repeat it.
+    pub fn own_epoch(&self) -> u64 {
+        self.own_epoch
+    }
+
+    /// Whether this node still serves a slot because clients may not know its new master yet.
+    pub fn is_handing_back(&self, slot: u16) -> bool {
+        !self.is_cut_off
+            && self.statuses[self.view.me] == NodeStatus::InService
+            && self.returned_slots.is_in_grace_period(slot, Instant::now())
     }
 
     /// The slots that this node has returned to their usual masters.

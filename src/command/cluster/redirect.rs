@@ -5,6 +5,8 @@
 //!   if this node does not serve its slot, or has returned the slot while the client was connected
 //!   ([`super::returned_slots`]). All other requests may run on this node, except commands that would leave database 0
 //!   ([`leaves_the_database`]).
+//! - A slot that has only just been returned causes no `MOVED`. Nor does `SUNSUBSCRIBE`, because a subscription stays
+//!   on its node when its slot moves.
 //! - [`translate_error`] changes only the error prefix, and only if nothing was changed. The new prefix is
 //!   `CLUSTERDOWN`, which cluster client libraries retry. An uncertain outcome stays `NOQUORUM`. Errors nested in the
 //!   reply to `EXEC` are also left alone, because other commands of the transaction may have been applied.
@@ -50,7 +52,7 @@ pub fn refusal_of_all<'a>(
 }
 
 fn slots<'a>(command: &'a Command, arguments: &'a [Bytes]) -> impl Iterator<Item = u16> + 'a {
-    command.key_places(arguments).map(|place| key::slot(&arguments[place]))
+    command.key_places(arguments).filter(|_| command.name != "sunsubscribe").map(|place| key::slot(&arguments[place]))
 }
 
 fn refusal_of(
@@ -65,7 +67,7 @@ fn refusal_of(
     // A node that is cut off also gives up the slots that it has taken over, although their masters may still be down.
     let is_returned = cluster_map.returned_slots().is_since(slot, session.since) && !cluster_map.is_cut_off();
     let is_elsewhere = !cluster_map.is_own(slot) || is_returned;
-    is_elsewhere.then(|| cluster_map.moved(slot, session.is_tls))
+    (is_elsewhere && !cluster_map.is_handing_back(slot)).then(|| cluster_map.moved(slot, session.is_tls))
 }
 
 /// Returns Redis's error if a command names another database. A transaction still queues such a command as usual.

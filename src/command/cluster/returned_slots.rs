@@ -10,9 +10,15 @@
 use crate::domain::key::{SLOTS, Slots};
 use crate::domain::slot_map::SlotOwners;
 use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long `SCAN` keeps covering a returned slot on all connections, in case a scan began on an older connection.
-const RECENT_MS: u64 = 10 * 60 * 1000;
+const RECENT: Duration = Duration::from_secs(10 * 60);
+
+/// How long a returned slot causes no redirect. Redisson follows one only to a master that it knows, and looks for new
+/// masters every five seconds.
+const GRACE_PERIOD: Duration = Duration::from_secs(8);
 
 /// A slot assignment, and this node's position in it.
 #[derive(Clone, Debug)]
@@ -36,29 +42,29 @@ pub struct ReturnedSlots {
     /// The sequence number at which each slot was returned, or 0 if it was not. Empty until the first slot is returned.
     last: Vec<u32>,
     /// The recent sequence numbers, and when they were assigned.
-    recent: VecDeque<(u32, u64)>,
+    recent: VecDeque<(u32, Instant)>,
 }
 
 impl ReturnedSlots {
-    /// Returns the state after the slot assignment changes from `before` to `now`.
-    pub fn after(&self, before: &LocalSlotMap, now: &LocalSlotMap, now_ms: u64) -> ReturnedSlots {
+    /// Returns the state after the slot assignment changes from `before` to `current`.
+    pub fn after(&self, before: &LocalSlotMap, current: &LocalSlotMap, now: Instant) -> ReturnedSlots {
         let mut after = self.clone();
-        after.forget_old(now_ms);
-        let lost: Vec<u16> = (0..SLOTS).filter(|slot| before.leads(*slot) && !now.leads(*slot)).collect();
+        after.forget_old(now);
+        let lost: Vec<u16> = (0..SLOTS).filter(|slot| before.leads(*slot) && !current.leads(*slot)).collect();
         if !lost.is_empty() {
             after.last.resize(usize::from(SLOTS), 0);
             after.number += 1;
-            after.recent.push_back((after.number, now_ms));
+            after.recent.push_back((after.number, now));
         }
         lost.into_iter().for_each(|slot| after.last[usize::from(slot)] = after.number);
-        for slot in (0..after.last.len() as u16).filter(|slot| now.leads(*slot)) {
+        for slot in (0..after.last.len() as u16).filter(|slot| current.leads(*slot)) {
             after.last[usize::from(slot)] = 0;
         }
         after
     }
 
-    fn forget_old(&mut self, now_ms: u64) {
-        self.recent.retain(|(_, at_ms)| at_ms + RECENT_MS > now_ms);
+    fn forget_old(&mut self, now: Instant) {
+        self.recent.retain(|(_, at)| *at + RECENT > now);
     }
 
     /// The latest sequence number, which a new connection remembers.
@@ -71,9 +77,15 @@ impl ReturnedSlots {
         self.number > number && self.last.get(usize::from(slot)).is_some_and(|last| *last > number)
     }
 
+    /// Whether a slot was returned too recently for a redirect.
+    pub fn is_in_grace_period(&self, slot: u16, now: Instant) -> bool {
+        let oldest = self.recent.iter().find(|(_, at)| *at + GRACE_PERIOD > now);
+        oldest.is_some_and(|(number, _)| self.is_since(slot, number - 1))
+    }
+
     /// The slots that were returned after the given sequence number or within the last ten minutes.
-    pub fn since_or_recent(&self, number: u32, now_ms: u64) -> impl Iterator<Item = Slots> {
-        let recent = self.recent.iter().find(|(_, at_ms)| at_ms + RECENT_MS > now_ms);
+    pub fn since_or_recent(&self, number: u32, now: Instant) -> impl Iterator<Item = Slots> {
+        let recent = self.recent.iter().find(|(_, at)| *at + RECENT > now);
         let from = recent.map_or(number, |(recent, _)| number.min(recent - 1));
         let slots = (0..SLOTS).filter(move |slot| self.is_since(*slot, from));
         slots.map(|slot| Slots { first: slot, last: slot })
@@ -112,9 +124,9 @@ mod tests {
     #[test]
     fn slots_count_as_returned_only_for_older_connections() {
         let none = ReturnedSlots::default();
-        let stood_in = none.after(&slot_owners(ALL), &slot_owners(WITHOUT_2), 0);
+        let stood_in = none.after(&slot_owners(ALL), &slot_owners(WITHOUT_2), Instant::now());
         assert_eq!(stood_in, none, "taking over slots returns none");
-        let back = stood_in.after(&slot_owners(WITHOUT_2), &slot_owners(ALL), 0);
+        let back = stood_in.after(&slot_owners(WITHOUT_2), &slot_owners(ALL), Instant::now());
         assert_eq!((back.number(), back.number() - 1), (1, none.number()));
         let without = slot_owners(WITHOUT_2);
         let of_zero = |slot: &u16| without.leads(*slot);
@@ -123,20 +135,21 @@ mod tests {
         assert!(handed.iter().all(|slot| back.is_since(*slot, 0) && !back.is_since(*slot, 1)));
         assert!((0..SLOTS).filter(|slot| !handed.contains(slot)).all(|slot| !back.is_since(slot, 0)));
 
-        let again = back.after(&slot_owners(ALL), &slot_owners(WITHOUT_2), 0);
+        let again = back.after(&slot_owners(ALL), &slot_owners(WITHOUT_2), Instant::now());
         assert!(handed.iter().all(|slot| !again.is_since(*slot, 0)), "this node is their master again");
-        let twice = again.after(&slot_owners(WITHOUT_2), &slot_owners(ALL), 0);
+        let twice = again.after(&slot_owners(WITHOUT_2), &slot_owners(ALL), Instant::now());
         assert!(handed.iter().all(|slot| twice.is_since(*slot, 1)));
     }
 
     #[test]
     fn scan_covers_slots_that_may_have_been_returned_while_it_ran() {
-        let back = ReturnedSlots::default().after(&slot_owners(WITHOUT_2), &slot_owners(ALL), 1000);
-        let slots = |number, now_ms| SlotRanges::of(back.since_or_recent(number, now_ms)).count();
-        let all = slots(0, u64::MAX / 2);
+        let start = Instant::now();
+        let back = ReturnedSlots::default().after(&slot_owners(WITHOUT_2), &slot_owners(ALL), start);
+        let slots = |number, now| SlotRanges::of(back.since_or_recent(number, now)).count();
+        let all = slots(0, start + 2 * RECENT);
         assert!(all > 0, "the connection predates the return");
-        assert_eq!(slots(1, 1000 + RECENT_MS - 1), all, "the scan may have begun on an older connection");
-        assert_eq!(slots(1, 1000 + RECENT_MS), 0);
-        assert_eq!(back.after(&slot_owners(ALL), &slot_owners(ALL), 1000 + RECENT_MS).recent.len(), 0);
+        assert_eq!(slots(1, start + RECENT / 2), all, "the scan may have begun on an older connection");
+        assert_eq!(slots(1, start + RECENT), 0);
+        assert_eq!(back.after(&slot_owners(ALL), &slot_owners(ALL), start + RECENT).recent.len(), 0);
     }
 }

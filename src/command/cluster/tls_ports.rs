@@ -8,7 +8,7 @@ use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 
 /// The name prefix of the registers that hold a port. The node ID follows it.
-const PREFIX: &str = "tls-port:";
+pub const PREFIX: &str = "tls-port:";
 
 /// A node's TLS port, or 0 if it has not published one.
 pub fn port(registers: &Registers, id: &NodeId) -> u16 {

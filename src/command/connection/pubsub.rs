@@ -6,7 +6,7 @@
 //!   within `request-timeout-ms`.
 //! - `SUBSCRIBE` replies once the other nodes know that they have to send the channel's messages to this node.
 //! - `PUBLISH` starts only after the earlier commands of its pipeline have finished, so a subscriber that then reads a
-//!   key sees the earlier write.
+//!   key sees the earlier write. Later reads and writes do not wait for it.
 //! - A subscriber whose unread messages exceed `client-output-buffer-limit` is disconnected
 //!   ([`crate::session::push_queue`]).
 //! - The replies to `SUBSCRIBE` and related commands appear in the message stream exactly where the subscription
@@ -99,7 +99,8 @@ fn confirmation(verb: &'static str, name: Reply, kind: Kind, counts: [u32; KINDS
 
 fn add_subscriptions(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let reply = subscribe_here(context, arguments, kind);
-    let channels = if kind == Kind::Pattern { Channels::ALL } else { Channels::named(&arguments[1..]) };
+    let channels =
+        if kind == Kind::Pattern { Channels::matching(&arguments[1..]) } else { Channels::named(&arguments[1..]) };
     let channels = channels.with_events(arguments[1..].iter().any(|name| may_receive_events(name)));
     match context.server.coordinator.pubsub.announce(&channels) {
         Some(announced) => Step::Wait(Box::pin(async move {

@@ -10,7 +10,8 @@ use crate::resp::reply::Reply;
 use crate::session::client::Unblock;
 use bytes::Bytes;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// How often `WAITAOF` asks the nodes again while too few of them have fsynced.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -67,16 +68,19 @@ pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
     let (server, client, caller) =
         (context.server.clone(), context.session.client.share(), context.session.caller.clone());
-    let (all, timeout) = (copies(context), if context.may_wait { timeout } else { Some(Duration::ZERO) });
+    // A call that cannot wait, or has no count to wait for, reports the result of one attempt.
+    let (all, waits) = (copies(context), context.may_wait && wanted > 0);
+    // Half of the time is left for the fsyncs, so that the reply counts the copies that do exist.
+    let patience = timeout.map_or(RETRY_INTERVAL, |timeout| RETRY_INTERVAL.min(timeout / 2));
     Step::Wait(Box::pin(async move {
         let (_waiting, _blocked) = (server.stats.wait(), client.block());
-        let (deadline, mut fsynced) = (timeout.and_then(|timeout| Instant::now().checked_add(timeout)), 0);
+        let (fsynced, mut progress) = watch::channel(0);
         let fsyncing = async {
             loop {
-                let retry = deadline.into_iter().fold(Instant::now() + RETRY_INTERVAL, Instant::min);
-                let patience = retry.saturating_duration_since(Instant::now());
-                fsynced = server.coordinator.fsync_writes(&caller.acks, wanted, patience, all).await;
-                if fsynced >= wanted || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                let (retry, patience) =
+                    (Instant::now() + RETRY_INTERVAL, if waits { patience } else { Duration::ZERO });
+                server.coordinator.fsync_writes(&caller.acks, (wanted, all), patience, &fsynced).await;
+                if !waits {
                     return;
                 }
                 sleep_until(retry).await;
@@ -85,10 +89,13 @@ pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         tokio::select! {
             biased;
             () = fsyncing => {}
+            () = async { drop(progress.wait_for(|count| *count >= wanted).await) }, if waits => {}
+            () = sleep(timeout.unwrap_or_default()), if timeout.is_some() => {}
             how = client.unblocked() => if matches!(how, Unblock::WithError) {
                 return Reply::error(UNBLOCKED);
             }
         }
+        let fsynced = *fsynced.borrow();
         Reply::Array(vec![Reply::Integer((fsynced > 0).into()), Reply::Integer(fsynced.saturating_sub(1) as i64)])
     }))
 }

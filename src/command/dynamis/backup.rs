@@ -28,10 +28,10 @@ use bytes::Bytes;
 use std::time::Duration;
 
 /// The shared register with the start of the last complete backup, in Unix milliseconds.
-const LAST_BACKUP: &str = "last-backup";
+pub const LAST_BACKUP: &str = "last-backup";
 
 /// The shared register with the ID of the cluster whose backup was last restored into this one.
-const RESTORED_FROM: &str = "restored-from";
+pub const RESTORED_FROM: &str = "restored-from";
 
 /// The maximum number of steps for a `DYN.SCAN` call that finds no key.
 const STEPS_MAX: usize = 16;
@@ -170,7 +170,7 @@ fn dump_piece(context: &mut CommandContext, key: &StorageKey, cursor: i64) -> Re
     caller.snapshot().inspect(|snapshot| snapshot.note_use());
     let (pieces, coordinator, key) = (dump.pieces.clone(), context.server.coordinator.clone(), key.clone());
     Ok(Step::Wait(Box::pin(async move {
-        if let Some(slots) = coordinator.replica().fenced(&key) {
+        if let Some(slots) = coordinator.replica().lost_slots(&key) {
             return failure::reply_to_read(Failure::DataLost { slots });
         }
         // The read starts only now, so that it sees the connection's earlier writes.

@@ -36,9 +36,9 @@ const SAMPLED_PARTITIONS: usize = 8;
 const NEWCOMER: NodeId = NodeId([0xff; 20]);
 
 fn requested_change(context: &CommandContext, request: RingRequest) -> Step {
-    let membership = context.server.coordinator.membership().clone();
+    let coordinator = context.server.coordinator.clone();
     Step::Wait(Box::pin(async move {
-        match membership.requested_change(request).await {
+        match coordinator.membership().operator_change(request, &coordinator.registers).await {
             Ok(()) => Reply::Ok,
             Err(why) => Reply::error(format!("ERR {}", why.replace(char::is_control, " "))),
         }

@@ -32,6 +32,7 @@ use crate::util::glob;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// The lower bound for the limit on how many keys one SCAN call examines. That limit matters when most keys are deleted
 /// or expired.
@@ -64,7 +65,7 @@ fn cover_of_scan(context: &CommandContext) -> SlotRanges {
         PortKind::ClusterView => {
             let cluster_map = context.server.cluster_map();
             let since =
-                cluster_map.returned_slots().since_or_recent(context.session.cluster_session.since, context.now_ms);
+                cluster_map.returned_slots().since_or_recent(context.session.cluster_session.since, Instant::now());
             SlotRanges::of(cover.runs().iter().copied().chain(since))
         }
     }

@@ -279,6 +279,21 @@ pub fn client(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
+/// `DYN.BACKGROUND COMPACT`: flushes the memtables, and starts a full compaction of this node.
+pub fn compact(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    let replica = context.server.coordinator.replica().clone();
+    if !replica.store().takes_removals() {
+        return done(Reply::error(
+            "MISCONF this node's storage has failed; nothing was changed; check its disk and log",
+        ));
+    }
+    Step::Wait(Box::pin(async move {
+        replica.reclaim().await;
+        replica.store().compact_all();
+        Reply::Ok
+    }))
+}
+
 /// `DYN.BACKGROUND HELP`
 pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
@@ -286,6 +301,8 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         &[
             "CLIENT",
             "    Mark this connection as background work, whose latency does not slow the tasks down.",
+            "COMPACT",
+            "    Start compacting all data of this node, which frees the space of overwritten and deleted values.",
             "PAUSE <task> [<seconds>]",
             "    Pause a task for the given number of seconds (default: 3600), or until this node restarts.",
             "RATE <task> <bytes>",

@@ -11,7 +11,6 @@
 
 mod counted;
 mod dynamo;
-pub mod lifetimes;
 pub mod metric;
 mod process;
 mod section;
@@ -58,7 +57,7 @@ const COUNTING_WAIT_MAX: Duration = Duration::from_millis(200);
 pub fn info(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (server, port_kind, mut wanted) = (context.server.clone(), context.session.port_kind, wanted(&arguments[1..]));
     let is_counting = server.coordinator.replica().is_backfilling();
-    if !wanted.contains(&KEYSPACE) || !(is_counting || server.lifetimes.is_old(server.coordinator.replica())) {
+    if !wanted.contains(&KEYSPACE) || !is_counting {
         return done(Reply::Verbatim(render(&server, port_kind, &wanted)));
     }
     Step::Wait(Box::pin(async move {
@@ -69,8 +68,6 @@ pub fn info(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         };
         if !is_counted {
             wanted.retain(|section| *section != KEYSPACE);
-        } else if server.lifetimes.is_old(server.coordinator.replica()) {
-            server.lifetimes.clone().look(server.coordinator.replica().clone()).await;
         }
         Reply::Verbatim(render(&server, port_kind, &wanted))
     }))

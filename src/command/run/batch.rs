@@ -48,6 +48,7 @@ use crate::command::connection::transaction::{GO, QUEUED};
 use crate::command::failure::{LOOKING, out_of_step};
 use crate::command::observe::keyspace_events::Watching;
 use crate::command::observe::observers;
+use crate::command::script::cache::LongRun;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, flag};
@@ -231,6 +232,8 @@ struct RequestBatch<'a, P> {
     attempt: Attempt,
     /// The replies of the next commands, which have [already run](boundaries).
     ready_replies: VecDeque<Reply>,
+    /// Keeps the scripts of the latest segment killable after their executor has failed.
+    lost_run: Option<Arc<LongRun>>,
     /// The elements that the current attempt has popped at another node.
     delivery: Option<Delivery>,
     /// The shape of the segment, if this batch is the [proxy] of another.
@@ -286,6 +289,7 @@ impl<'a, P> RequestBatch<'a, P> {
             isolation: Isolation::default(),
             attempt: Attempt::None,
             ready_replies: VecDeque::new(),
+            lost_run: None,
             delivery: None,
             proxied: None,
             repeatable: None,
@@ -534,6 +538,9 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         if !child && self.proxied.is_none() {
             tracking::begin_command(self.session, self.pending[position].found);
             self.session.databases = self.server.coordinator.databases();
+        } else if !child && self.proxied == Some(Shape::Mixed) && (number > 0 || !self.pending[0].opens_queue()) {
+            // A leading `MULTI` has already begun in the client's own session.
+            tracking::begin_command(self.session, self.pending[position].found);
         }
         let wanted = child || self.session.take_reply();
         self.pending[position].scope = self.session.scope();
@@ -558,7 +565,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         match self.attempt {
             Attempt::None => {}
             Attempt::Running(..) => return false,
-            Attempt::Blocked(_) | Attempt::Answered(_) => return true,
+            Attempt::Blocked(_) | Attempt::Answered(_) | Attempt::Relayed(_) => return true,
         }
         let pause = &self.server.pause;
         let writes = || may_write(self.session, &self.requests[self.order[next]]);
@@ -570,6 +577,14 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         let pending_reply = &self.pending[self.order[next]];
         let is_queueing = || self.session.transaction.is_some() && !pending_reply.child;
         pending_reply.found.is_some_and(|entry| entry.command.reads_server_state()) && !is_queueing()
+    }
+
+    /// Keyspace events, the messages of scripts and changes to the connection stay in order with a `PUBLISH`.
+    fn may_overtake_start(&self, next: usize) -> bool {
+        self.watching.is_none()
+            && self.pending[self.order[next]].found.is_some_and(|Entry { command, .. }| {
+                command.publishes() || (command.is(flag::WRITE | flag::READONLY) && !command.runs_script())
+            })
     }
 
     fn is_signal(&self, number: usize) -> bool {
@@ -585,7 +600,6 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         let coordinator = &self.server.coordinator;
         !coordinator.is_single_node()
             && self.session.caller.transaction().is_none()
-            && self.session.tracking.is_none()
             && coordinator.can_draft(operations)
     }
 

@@ -173,6 +173,7 @@ pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protoco
         seed: random_u64(),
         merges: !entry.command.is(flag::WRITE) || entry.command.merges(arguments),
         frees_space: entry.command.runs_on_full_disk(arguments),
+        writes_stream: entry.command.writes_stream(),
         ..Request::new(arguments.to_vec(), needs)
     }
 }

@@ -48,7 +48,8 @@
 //! # Waiting
 //! - [`Step::Wait`] starts after all earlier commands have their replies, and no later command starts until it
 //!   finishes.
-//! - [`Step::Start`] starts at the same point, but later commands continue immediately. Its reply is awaited at the
+//! - [`Step::Start`] also starts after all earlier commands have their replies. Later commands share their rounds if
+//!   the host [allows it](Host::may_overtake_start), and otherwise wait only for the start. Its reply is awaited at the
 //!   end.
 //! - If the host blocks a command ([`Host::is_held`]), the rounds end there, once all earlier commands have their
 //!   replies.
@@ -63,6 +64,7 @@ use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outco
 use crate::resp::reply::Reply;
 use foldhash::{HashMap, HashMapExt, HashSet};
 use sequences::Sequences;
+use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 use std::num::NonZeroU32;
 use task::{Access, Declared, Place, Share, Task};
@@ -105,6 +107,8 @@ pub trait Host {
 
     /// Whether a command's effect or reply depends on more than its connection and the keys that it names.
     fn reads_server_state(&self, next: usize) -> bool;
+    /// Whether a command may begin while an earlier [`Step::Start`] has yet to start.
+    fn may_overtake_start(&self, next: usize) -> bool;
     /// Whether other clients wait for this command's write, as for a push to a queue.
     fn is_signal(&self, number: usize) -> bool;
     /// Whether a round with a joint operation takes effect at one moment, as it does on a single node.
@@ -142,16 +146,32 @@ pub trait Host {
     }
 }
 
-/// A step that later commands may not overtake.
+type Start = Box<dyn FnOnce() -> Waiting + Send>;
+
+/// A step that waits for all earlier commands.
 enum Barrier {
     /// A [`Step::Wait`].
     Wait(Waiting),
     /// A [`Step::Start`].
-    Start(Box<dyn FnOnce() -> Waiting + Send>),
+    Start(Start),
 }
 
 /// The [`Step::Start`] commands whose replies are pending.
-type Started = Vec<(usize, Waiting)>;
+#[derive(Default)]
+struct Starts {
+    /// Those that wait for earlier commands, in request order.
+    queued: VecDeque<(usize, Start)>,
+    running: Vec<(usize, Waiting)>,
+}
+
+impl Starts {
+    /// Starts the commands that precede all unfinished tasks, which are in request order.
+    fn start_before(&mut self, unfinished: &[Task]) {
+        let count =
+            self.queued.partition_point(|(number, _)| unfinished.first().is_none_or(|task| *number < task.number));
+        self.running.extend(self.queued.drain(..count).map(|(number, start)| (number, start())));
+    }
+}
 
 /// How the rounds of a batch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,7 +187,7 @@ pub enum Ended {
 /// Runs the commands of a batch and answers each.
 pub async fn run<H: Host + Send>(host: &mut H) -> Ended {
     let (mut next, mut window) = (0, WINDOW_MAX);
-    let mut started = Started::new();
+    let mut starts = Starts::default();
     loop {
         if host.is_boundary(next) {
             Box::pin(host.cross_boundary(next)).await;
@@ -181,22 +201,31 @@ pub async fn run<H: Host + Send>(host: &mut H) -> Ended {
             if tasks.len() == window || (!tasks.is_empty() && host.reads_server_state(next)) || host.is_boundary(next) {
                 break;
             }
+            if !starts.queued.is_empty() && !host.may_overtake_start(next) {
+                break;
+            }
             let begun = host.begin(next, false);
-            barrier = take(host, &mut tasks, next, begun, Declared::new(), 1);
+            match take(host, &mut tasks, next, begun, Declared::new(), 1) {
+                Some((number, Barrier::Start(start))) => {
+                    starts.queued.push_back((number, start));
+                    starts.start_before(&tasks);
+                }
+                other => barrier = other,
+            }
             next += 1;
         }
         let is_full = tasks.len() == window;
-        let Some(rounds) = finish(host, tasks, &mut started).await else { return Ended::Gone };
+        let Some(rounds) = finish(host, tasks, &mut starts).await else { return Ended::Gone };
         if is_full {
             window = (window * ROUNDS_PER_WINDOW / rounds).clamp(WINDOW_MIN, WINDOW_MAX);
         }
         if let Some((number, barrier)) = barrier
-            && !pass(host, number, barrier, &mut started).await
+            && !pass(host, number, barrier, &mut starts).await
         {
             return Ended::Gone;
         }
     }
-    for (number, waiting) in started {
+    for (number, waiting) in starts.running {
         if !answer_later(host, number, waiting).await {
             return Ended::Gone;
         }
@@ -206,10 +235,10 @@ pub async fn run<H: Host + Send>(host: &mut H) -> Ended {
 }
 
 /// Waits for a barrier's reply, or only starts it. Returns false if the client has disconnected.
-async fn pass<H: Host + Send>(host: &mut H, number: usize, barrier: Barrier, started: &mut Started) -> bool {
+async fn pass<H: Host + Send>(host: &mut H, number: usize, barrier: Barrier, starts: &mut Starts) -> bool {
     match barrier {
         Barrier::Wait(waiting) => return answer_later(host, number, waiting).await,
-        Barrier::Start(start) => started.push((number, start())),
+        Barrier::Start(start) => starts.running.push((number, start())),
     }
     true
 }
@@ -291,7 +320,7 @@ fn writes_blindly(operation: &Operation) -> bool {
 }
 
 /// Runs rounds until no task is left. Returns their number, or `None` if the client has gone.
-async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mut Started) -> Option<usize> {
+async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, starts: &mut Starts) -> Option<usize> {
     let (mut rounds, mut was_declined) = (0, false);
     while !tasks.is_empty() {
         rounds += 1;
@@ -330,7 +359,7 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
             };
             let (queued, now_ms) = (tasks.len(), if task.reads_only { read_ms } else { write_ms }.unwrap_or_default());
             if let Some((number, barrier)) = advance(host, &mut tasks, task, outcomes, now_ms)
-                && !pass(host, number, barrier, started).await
+                && !pass(host, number, barrier, starts).await
             {
                 return None;
             }
@@ -340,6 +369,7 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
         }
         tasks.extend(staying);
         tasks.sort_unstable_by_key(|task| task.number);
+        starts.start_before(&tasks);
     }
     Some(rounds)
 }

@@ -113,6 +113,11 @@ pub fn evaluate(request: &Request, state: &KeyState, now_ms: u64) -> Result<(Byt
     Ok((claim.cover(result.into_bytes()), update))
 }
 
+/// Whether a request that is evaluated on the node that stores its key sets a deadline.
+pub fn sets_deadline(arguments: &[Bytes]) -> bool {
+    !arguments.is_empty() && matches!(find(arguments), Found::Command(entry) if entry.command.sets_deadline(arguments))
+}
+
 /// Whether a request is an update of one key that never needs the key's value, and so never waits for memory.
 pub fn is_small(command: &Command, arguments: &[Bytes]) -> bool {
     let is_update = || command.name != "set" || SetOptions::read(&arguments[3..]).is_ok_and(|set| set.depends_on_key());

@@ -50,6 +50,8 @@ struct Candidate {
     runs: u32,
     /// When the last of those runs ended.
     ended: Instant,
+    /// When a run with this key was last seen to commit.
+    committed: Instant,
 }
 
 impl Candidate {
@@ -93,9 +95,16 @@ impl BusyKeys {
         let qualifies = |key: &&StorageKey| key.database() == database && key.user_key().len() <= NAME_BYTES_MAX;
         for key in keys.iter().filter(qualifies).take(MANY_KEYS) {
             let Some(known) = candidates.iter_mut().find(|one| one.key == *key) else {
-                candidates.push(Candidate { key: key.clone(), arguments: arguments.to_vec(), runs: 1, ended: now });
+                candidates.push(Candidate {
+                    key: key.clone(),
+                    arguments: arguments.to_vec(),
+                    runs: 1,
+                    ended: now,
+                    committed: now,
+                });
                 continue;
             };
+            known.committed = now;
             known.arguments.retain(|hash| arguments.contains(hash));
             if known.ended <= run.start {
                 (known.runs, known.ended) = (known.runs.saturating_add(1), now);
@@ -103,6 +112,20 @@ impl BusyKeys {
         }
         candidates.sort_by_key(|one| Reverse((one.is_busy(now).then_some(one.runs), one.ended)));
         candidates.truncate(KEYS_MAX);
+    }
+
+    /// Records that a run with these predicted keys has committed.
+    pub(super) fn note_commit(&mut self, database: u8, request: &[Bytes], keys: &[StorageKey], now: Instant) {
+        let mut candidates = self.0.get_mut(&script_id(database, request)).into_iter().flatten();
+        if let Some(busiest) = candidates.find(|one| keys.contains(&one.key)) {
+            busiest.committed = now;
+        }
+    }
+
+    /// Whether another run has committed with one of these keys since some time, so that their queue is moving.
+    pub(super) fn has_moved(&self, database: u8, request: &[Bytes], keys: &[StorageKey], since: Instant) -> bool {
+        let mut candidates = self.0.get(&script_id(database, request)).into_iter().flatten();
+        candidates.any(|one| one.committed > since && keys.contains(&one.key))
     }
 
     /// Stops predicting keys for a request's script.

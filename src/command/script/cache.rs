@@ -8,6 +8,7 @@ use super::catalog::Catalog;
 use super::queue::Queue;
 use super::threads::Threads;
 use crate::coordinator::Coordinator;
+use crate::coordinator::caller::CallerState;
 use crate::dynamo::gossip::registers::Registers;
 use crate::dynamo::message::script::ScriptRequest;
 use crate::lua::library::Declaration;
@@ -19,6 +20,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The cache evicts rarely used scripts beyond this many bytes.
@@ -37,6 +39,9 @@ impl Weighter<[u8; 40], Arc<Script>> for BySize {
     }
 }
 
+/// After this time, a script counts as long-running. It is also how often such a script is checked.
+pub(super) const LONG: Duration = Duration::from_millis(50);
+
 /// A script or function that has run long enough to be killed.
 pub struct LongRun {
     pub(super) is_killed: AtomicBool,
@@ -44,18 +49,27 @@ pub struct LongRun {
     pub started: Instant,
     /// A function's declaration, and the arguments of its `FCALL`.
     pub function: Option<(Arc<Declaration>, Arc<[Bytes]>)>,
+    /// The connection that is about to start the script again, if its executor has failed.
+    heir: Weak<CallerState>,
 }
+
+/// How many broadcasts of scripts a node remembers.
+const BROADCASTS_MAX: usize = 1024;
 
 /// The scripts of one node.
 pub struct Scripts {
     /// The sources, by their digests.
     pub cache: Cache<[u8; 40], Arc<Script>, BySize>,
+    /// The membership fingerprint under which this node has last sent each script to the others.
+    pub(in crate::command) broadcast: Cache<[u8; 40], u64>,
     pub(in crate::command) threads: Arc<Threads>,
     /// The scripts waiting to share a transaction. This is `Some` while a task is about to run them.
     pub(super) queue: Mutex<Option<Queue>>,
     pub(in crate::command) busy_keys: RwLock<BusyKeys>,
     /// The scripts that `SCRIPT KILL` stops, oldest first.
-    pub(super) killable: Mutex<Vec<Weak<LongRun>>>,
+    killable: Mutex<Vec<Weak<LongRun>>>,
+    /// When this node last served a `SCRIPT KILL`.
+    last_kill: Mutex<Option<Instant>>,
     /// The libraries, and the registers from which they were decoded.
     catalog: Mutex<(Arc<Registers>, Arc<Catalog>)>,
     /// Whether scripts may call `DEBUG`, which Redis's tests of the conversions need.
@@ -82,7 +96,9 @@ impl Scripts {
             queue: Mutex::default(),
             busy_keys: RwLock::default(),
             killable: Mutex::default(),
+            last_kill: Mutex::default(),
             catalog: Mutex::default(),
+            broadcast: Cache::new(BROADCASTS_MAX),
             may_debug: AtomicBool::new(false),
         }
     }
@@ -102,6 +118,39 @@ impl Scripts {
         self.killable.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
+    /// Lets `SCRIPT KILL` stop a connection's script, until the result is dropped.
+    pub(super) fn make_killable(
+        &self,
+        caller: &Arc<CallerState>,
+        function: Option<(Arc<Declaration>, Arc<[Bytes]>)>,
+    ) -> Arc<LongRun> {
+        let started = Instant::now() - LONG;
+        let run = Arc::new(LongRun { is_killed: false.into(), started, function, heir: Weak::new() });
+        let mut killable = self.killable.lock();
+        killable.retain(|other| match other.upgrade() {
+            Some(lost) if std::ptr::eq(lost.heir.as_ptr(), Arc::as_ptr(caller)) => {
+                run.is_killed.fetch_or(lost.is_killed.load(Relaxed), Relaxed);
+                false
+            }
+            other => other.is_some(),
+        });
+        killable.push(Arc::downgrade(&run));
+        run
+    }
+
+    /// Stands in for a script that was forwarded at `started` and has to start again on this node. A `SCRIPT KILL` that
+    /// was meant for the lost run, or that arrives between the two, then stops the new one.
+    pub fn inherit_run(&self, caller: &Arc<CallerState>, started: Instant) -> Option<Arc<LongRun>> {
+        (started.elapsed() >= LONG).then(|| {
+            let mut killable = self.killable.lock();
+            let is_killed = (*self.last_kill.lock() >= Some(started + LONG)).into();
+            let run = Arc::new(LongRun { is_killed, started, function: None, heir: Arc::downgrade(caller) });
+            killable.retain(|other| other.strong_count() > 0);
+            killable.push(Arc::downgrade(&run));
+            run
+        })
+    }
+
     /// Serves a request of this node or of another.
     pub fn serve(&self, request: ScriptRequest) -> Vec<u8> {
         match request {
@@ -109,9 +158,15 @@ impl Scripts {
             ScriptRequest::Fetch(digest) => {
                 return self.get(&digest).map_or_else(Vec::new, |script| [&[1], &script.body[..]].concat());
             }
-            ScriptRequest::Flush => self.cache.clear(),
+            ScriptRequest::Flush => {
+                self.cache.clear();
+                self.broadcast.clear();
+            }
             ScriptRequest::Kill => {
-                let running = self.long_runs();
+                *self.last_kill.lock() = Some(Instant::now());
+                // The lock keeps a new run from replacing a lost one before that is marked.
+                let killable = self.killable.lock();
+                let running: Vec<_> = killable.iter().filter_map(Weak::upgrade).collect();
                 running.iter().for_each(|run| run.is_killed.store(true, Relaxed));
                 return if running.is_empty() { Vec::new() } else { vec![1] };
             }

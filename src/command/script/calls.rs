@@ -15,6 +15,7 @@ use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::runtime::env::Instant;
+use crate::runtime::env::lockstep::block_on;
 use crate::session::{Scope, Session};
 use crate::util::glob;
 use bytes::Bytes;
@@ -156,7 +157,8 @@ impl Calls {
         // An attempt to run it directly may have used the budget.
         self.session.read_budget.renew();
         let request = Request { arguments: arguments.into() };
-        let reply = runtime.block_on((self.server.script_commands.run)(&self.server, &mut self.session, request));
+        let reply =
+            block_on(runtime, (self.server.script_commands.run)(&self.server, &mut self.session, request)).flatten();
         if reply.is_none() {
             self.transaction.fail(Failure::ScriptStopped);
         }
@@ -187,7 +189,7 @@ impl Calls {
     /// Adjusts the reply of `KEYS`, which scans only the store, to reflect the transaction's writes.
     fn with_written_keys(&mut self, pattern: &[u8], mut keys: Vec<Reply>) -> Reply {
         let Place::Thread(runtime, _) = &self.place else { return Reply::Null };
-        let written = runtime.block_on(self.transaction.written_keys());
+        let written = block_on(runtime, self.transaction.written_keys()).unwrap_or_default();
         let matching = written.iter().filter(|key| glob::matches(pattern, key.user_key(), false));
         let names: Vec<Bytes> = matching
             .filter(|key| key.database() == self.session.stored())

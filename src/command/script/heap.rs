@@ -4,6 +4,7 @@
 //! its host, and may grow only moderately until the next poll. A script that needs more starts again with a reservation.
 
 use crate::coordinator::transaction::open::Open;
+use crate::runtime::env::lockstep::block_on;
 use tokio::runtime::Handle;
 
 /// The factor by which a heap may grow between two polls. A table that doubles briefly needs three times its size.
@@ -46,7 +47,7 @@ impl Heap {
         let usage = footprint.update(|usage| (usage.heap, usage.spare) = (bytes, charged - bytes));
         self.was_large |= charged >= footprint.uncharged_bytes();
         if footprint.owed_bytes() > 0 {
-            runtime.block_on(transaction.charge_memory());
+            block_on(runtime, transaction.charge_memory());
         }
         allowed.min(footprint.limit().saturating_sub(usage.bookkeeping + usage.drafts.memory))
     }

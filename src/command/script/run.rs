@@ -12,7 +12,7 @@
 //!
 //! Each attempt starts [inline], and moves to a script thread if necessary.
 
-use super::cache::LongRun;
+use super::cache::{LONG, LongRun};
 use super::calls::{Calls, Place};
 use super::heap::{Growth, Heap};
 use super::inline::{self, Budget};
@@ -32,14 +32,10 @@ use crate::runtime::offload;
 use crate::session::Session;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
-
-/// After this time, a script counts as long-running. It is also how often such a script is checked.
-const LONG: Duration = Duration::from_millis(50);
 
 /// How many times an optimistic script with many undeclared keys may fail before it locks them one by one.
 const OPTIMISTIC_FAILURES_MAX: u32 = 4;
@@ -57,6 +53,10 @@ const BATCH_KEYS_MIN: usize = 8192;
 
 /// A script with this many keys is likely to run for [`LONG`], so it gets a group of its own from the start.
 const SHARED_KEYS_MAX: usize = 2048;
+
+/// How many times a script may wait again for undeclared keys on which other runs keep committing. Until the nodes have
+/// learned those keys, the runs commit one by one, so their queue can be long although none holds a key for long.
+const FURTHER_WAITS_MAX: u32 = 3;
 
 /// How long a script may take to stop. One that is inside a library function cannot, and its thread is abandoned.
 const STOP_MAX: Duration = Duration::from_secs(1);
@@ -222,7 +222,7 @@ impl Supervisor<'_> {
         sharing: Sharing,
         first_attempt: Option<Instant>,
         writes_stream: bool,
-    ) -> Result<(Transaction, Arc<Open>), Reply> {
+    ) -> Result<(Transaction, Arc<Open>), Failure> {
         let Session { caller, r, w, .. } = self.session;
         let options = TransactionOptions {
             keys,
@@ -235,8 +235,8 @@ impl Supervisor<'_> {
             first_attempt,
             holder: self.session.read_budget.holder.clone(),
         };
-        let transaction = self.server.coordinator.begin(caller, options).await.map_err(failure::reply)?;
-        transaction.zip(caller.transaction()).ok_or_else(failure::out_of_step)
+        let transaction = self.server.coordinator.begin(caller, options).await?;
+        transaction.zip(caller.transaction()).ok_or(Failure::Aborted)
     }
 
     async fn run_as_transaction(&self) -> Result<Vec<Reply>, Reply> {
@@ -249,19 +249,32 @@ impl Supervisor<'_> {
         let (mut sharing, mut growth, mut failures, mut contended) = (Sharing::Freely, Growth::Gradual, 0, None);
         let (first_attempt, mut writes_stream) = (Instant::now(), false);
         let mut deadline = first_attempt + coordinator.lock_wait_max();
+        let (busy_keys, request) = (&self.server.scripts.busy_keys, &self.invocations[0].request);
+        let (database, mut further_waits, mut waiting_since) = (self.session.stored(), 0, first_attempt);
+        let mut may_wait_again = |keys: &[StorageKey], predicted: &[StorageKey]| {
+            let since = std::mem::replace(&mut waiting_since, Instant::now());
+            further_waits += 1;
+            further_waits <= FURTHER_WAITS_MAX
+                && !self.session.caller.has_declined()
+                && [keys, predicted].into_iter().any(|keys| busy_keys.read().has_moved(database, request, keys, since))
+        };
         loop {
             let locked = [&keys[..], &predicted[..]].concat();
             let allowed = sharing.min(sharing_for(&locked));
             let (transaction, open) = match self.begin(locked, kind, allowed, Some(first_attempt), writes_stream).await
             {
+                Err(Failure::Busy) if may_wait_again(&keys, &predicted) => {
+                    deadline = Instant::now() + coordinator.lock_wait_max();
+                    continue;
+                }
                 // The script may not need the key that is unavailable. If this node has declined a forwarded script,
                 // its origin runs it instead.
                 Err(_) if !predicted.is_empty() && !self.session.caller.has_declined() => {
-                    self.server.scripts.busy_keys.write().forget(self.session.stored(), &self.invocations[0].request);
+                    busy_keys.write().forget(database, request);
                     predicted.clear();
                     continue;
                 }
-                begun => begun?,
+                begun => begun.map_err(failure::reply)?,
             };
             let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
             let must_be_short = !coordinator.is_single_node() && transaction.shares_group().await;
@@ -273,6 +286,9 @@ impl Supervisor<'_> {
                     Ok(_) => {
                         if is_optimistic || contended.is_some() {
                             self.learn(&open, contended, first_attempt);
+                        }
+                        if !predicted.is_empty() {
+                            busy_keys.write().note_commit(database, request, &predicted, Instant::now());
                         }
                         return Ok(replies);
                     }
@@ -317,6 +333,9 @@ impl Supervisor<'_> {
                     }
                 }
                 Some(Failure::Busy | Failure::Aborted) if Instant::now() < deadline => {}
+                Some(Failure::Busy | Failure::Aborted) if may_wait_again(&keys, &predicted) => {
+                    deadline = Instant::now() + coordinator.lock_wait_max();
+                }
                 Some(failed) => return Err(failure::reply(failed)),
             }
         }
@@ -408,10 +427,6 @@ impl Supervisor<'_> {
     fn make_killable(&self) -> Arc<LongRun> {
         let Invocation { function, request, .. } = &self.invocations[0];
         let function = function.clone().map(|function| (function, request.clone()));
-        let run = Arc::new(LongRun { is_killed: AtomicBool::new(false), started: Instant::now() - LONG, function });
-        let mut killable = self.server.scripts.killable.lock();
-        killable.retain(|other| other.strong_count() > 0);
-        killable.push(Arc::downgrade(&run));
-        run
+        self.server.scripts.make_killable(&self.session.caller, function)
     }
 }

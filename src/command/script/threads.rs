@@ -9,6 +9,8 @@
 
 use crate::lua::STACK_BYTES;
 use crate::lua::interpreter::Interpreter;
+use crate::runtime::env::{lockstep, spawn};
+use crate::util::simulated::is_simulated;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,6 +33,8 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 
 const ALL_BUSY: &str = "BUSY all script threads are in use; nothing was changed; try again, or run SCRIPT KILL";
 
+const PANICKED: &str = "ERR the script failed because of an internal error; nothing was changed";
+
 /// A job returns the function that delivers its result.
 type Job = Box<dyn FnOnce(Result<&mut Interpreter, String>) -> Box<dyn FnOnce()> + Send>;
 
@@ -51,6 +55,10 @@ struct State {
     grown: Option<Instant>,
 }
 
+fn builder() -> std::thread::Builder {
+    std::thread::Builder::new().name("script".into()).stack_size(STACK_BYTES)
+}
+
 impl Threads {
     /// An empty pool, whose interpreters may each use this much memory.
     pub fn new(memory_bytes_max: usize) -> Arc<Threads> {
@@ -63,6 +71,12 @@ impl Threads {
         self: &Arc<Self>,
         job: impl FnOnce(&mut Interpreter) -> T + Send + 'static,
     ) -> Result<T, String> {
+        if is_simulated() {
+            let limit = self.memory_bytes_max;
+            // As on a real thread, the job continues while its caller waits for something else.
+            let job = spawn(lockstep::run(builder(), move || Interpreter::new(limit).map(|mut new| job(&mut new))));
+            return job.await.unwrap_or_else(|_| Err(PANICKED.to_owned()));
+        }
         let (report, mut result) = oneshot::channel();
         let number = {
             let mut state = self.state.lock();
@@ -99,16 +113,14 @@ impl Threads {
                 break result.await;
             }
         };
-        result.unwrap_or_else(|_| {
-            Err("ERR the script failed because of an internal error; nothing was changed".to_owned())
-        })
+        result.unwrap_or_else(|_| Err(PANICKED.to_owned()))
     }
 
     fn start_thread(self: &Arc<Self>, state: &mut State) {
-        let (pool, builder) = (self.clone(), std::thread::Builder::new().name("script".into()).stack_size(STACK_BYTES));
+        let pool = self.clone();
         state.grown = Some(Instant::now());
         // If no thread can be started, the job fails after `WAIT_MAX`.
-        state.threads += usize::from(state.threads < THREADS_MAX && builder.spawn(move || pool.work()).is_ok());
+        state.threads += usize::from(state.threads < THREADS_MAX && builder().spawn(move || pool.work()).is_ok());
     }
 
     fn work(&self) {

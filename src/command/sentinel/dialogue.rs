@@ -4,6 +4,7 @@ use super::replies::Topology;
 use super::roster::Sentinel;
 use crate::command::acl::users::Users;
 use crate::command::arguments::is;
+use crate::command::connection::client::tracking;
 use crate::command::connection::pubsub::{self, local_subscribers};
 use crate::command::run::batch::admit::{NOT_AUTHENTICATED, admit};
 use crate::command::step::Step;
@@ -19,8 +20,21 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 /// The commands that use their ordinary handlers, which touch only the session.
-const SESSION_COMMANDS: [&str; 8] =
-    ["ping", "quit", "client|id", "client|getname", "client|setname", "client|setinfo", "unsubscribe", "punsubscribe"];
+const SESSION_COMMANDS: [&str; 13] = [
+    "ping",
+    "quit",
+    "client|id",
+    "client|getname",
+    "client|setname",
+    "client|setinfo",
+    "client|info",
+    "client|capa",
+    "client|no-evict",
+    "client|no-touch",
+    "client|reply",
+    "unsubscribe",
+    "punsubscribe",
+];
 
 /// The most subscriptions of one client. The port usually has no password, so a client must not be able to fill the memory.
 const SUBSCRIPTIONS_MAX: usize = 64;
@@ -36,8 +50,14 @@ pub struct Dialogue {
 }
 
 impl Dialogue {
-    /// Runs one request.
-    pub fn run(&mut self, topology: &Topology, arguments: &[Bytes]) -> Reply {
+    /// Runs one request. Returns `None` if `CLIENT REPLY` suppresses its reply.
+    pub fn run(&mut self, topology: &Topology, arguments: &[Bytes]) -> Option<Reply> {
+        let is_wanted = self.session.take_reply();
+        let reply = self.reply_to(topology, arguments);
+        ((is_wanted || self.session.answered_anyway) && !self.session.muted).then_some(reply)
+    }
+
+    fn reply_to(&mut self, topology: &Topology, arguments: &[Bytes]) -> Reply {
         let session = &mut self.session;
         if is(&arguments[0], "SENTINEL") {
             return if !session.is_logged_in() {
@@ -59,6 +79,8 @@ impl Dialogue {
             "hello" => connection::sentinel_hello(session, arguments, &self.users),
             "info" => topology.info(&arguments[1..]),
             "role" => topology.role(),
+            // This port has no keys, and must not learn the names of the node's keys, so nothing is tracked.
+            "client|tracking" => tracking::check(&self.server.sentinel_clients, arguments).err().unwrap_or(Reply::Ok),
             "subscribe" | "psubscribe" if subscriptions + arguments[1..].len() > SUBSCRIPTIONS_MAX => {
                 Reply::error(format!(
                     "ERR a Sentinel client may have at most {SUBSCRIPTIONS_MAX} subscriptions; nothing was changed"

@@ -10,6 +10,9 @@ use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 
+/// The name prefix of the registers that hold ports.
+pub const PREFIX: &str = "sentinel:";
+
 /// The ports of one node. A port that is turned off is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
@@ -40,7 +43,7 @@ impl Ports {
 }
 
 fn register_name(id: &NodeId) -> String {
-    format!("sentinel:{id}")
+    format!("{PREFIX}{id}")
 }
 
 /// Publishes this node's ports, unless the registers already have them.

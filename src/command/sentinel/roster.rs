@@ -4,7 +4,7 @@
 //! - Sentinels that see the same nodes in service give a client the same answer. This matters because some libraries
 //!   move only when a Sentinel announces a switch, and a surviving Sentinel announces one only if it had also assigned
 //!   the client to the node that failed.
-//! - The assignment uses rendezvous hashing, so a node that fails or returns moves only its own clients.
+//! - The assignment uses weighted rendezvous hashing, so a node that fails or returns moves only its own clients.
 //! - A node that returns is assigned clients after [`PROBATION`], or at once if no other node is available.
 
 use super::ports::Ports;
@@ -36,6 +36,8 @@ pub struct Sentinel {
     pub id: NodeId,
     /// Its announced address or host name.
     pub host: String,
+    /// Its share of the clients, relative to the others'.
+    pub weight: u32,
     /// Its ports.
     pub ports: Ports,
     /// Its status, as this node sees it.
@@ -61,7 +63,10 @@ impl Roster {
     pub fn master(&self, client: Option<IpAddr>, is_tls: bool) -> Option<&Sentinel> {
         let seed = client.map_or(0, |ip| xxh3_64(ip.to_canonical().to_string().as_bytes()));
         let candidates = self.serving().filter(|node| node.ports.data(is_tls) != 0);
-        candidates.max_by_key(|node| (node.status, xxh3_64_with_seed(&node.id.0, seed)))
+        let score = |node: &Sentinel| {
+            (xxh3_64_with_seed(&node.id.0, seed) as f64 / u64::MAX as f64).ln() / f64::from(node.weight)
+        };
+        candidates.max_by(|one, other| one.status.cmp(&other.status).then(score(one).total_cmp(&score(other))))
     }
 }
 
@@ -95,7 +100,7 @@ mod tests {
     fn assigned(statuses: [Status; 3], is_tls: bool) -> Vec<Option<u8>> {
         let node = |(at, status): (u8, Status)| {
             let ports = Ports { incarnation: 1, sentinel: 1, plain: 1, tls: u16::from(at == 0) };
-            Sentinel { id: NodeId([at; 20]), host: String::new(), ports, status }
+            Sentinel { id: NodeId([at; 20]), host: String::new(), weight: 1, ports, status }
         };
         let roster = Roster((0..).zip(statuses).map(node).collect());
         (0..250).map(|at| Some(roster.master(Some([10, 0, 0, at].into()), is_tls)?.id.0[0])).collect()
@@ -110,6 +115,21 @@ mod tests {
         assert_eq!(assigned([Down, Returning, Down], false), [Some(1); 250]);
         assert_eq!(assigned([Up; 3], true), [Some(0); 250]);
         assert_eq!(assigned([Down, Up, Up], true), [None; 250]);
+    }
+
+    #[test]
+    fn clients_are_spread_by_weight() {
+        let ports = || Ports { incarnation: 1, sentinel: 1, plain: 1, tls: 0 };
+        let node = |weight: u8| Sentinel {
+            id: NodeId([weight; 20]),
+            host: String::new(),
+            weight: weight.into(),
+            ports: ports(),
+            status: Up,
+        };
+        let roster = Roster(vec![node(1), node(3)]);
+        let is_light = |client: &u32| roster.master(Some(client.to_be_bytes().into()), false).unwrap().weight == 1;
+        assert!((900..1100).contains(&(0..4000).filter(is_light).count()));
     }
 
     #[test]

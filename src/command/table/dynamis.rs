@@ -4,6 +4,7 @@ use super::argument::{Argument, block, integer, key, one_of, string, token, unix
 use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
+use crate::peer::handshake::Level;
 
 const KEY: Argument = key("key");
 const FIELD: Argument = string("field").after("FIELD").optional();
@@ -104,6 +105,13 @@ pub(super) const COMMANDS: &[Command] = &[
             ),
             token("partial", "PARTIAL").optional(),
         ]),
+    command("dyn.changes", -1, READONLY | NO_MULTI, Group::Dynamis)
+        .needs_level(Level::V7, |_| true)
+        .tips(&["nondeterministic_output"])
+        .costs("O(N) in the number of returned keys")
+        .categories(&["keyspace"])
+        .help(SINCE, "Lists the keys that have changed since this connection's last call.")
+        .takes_arguments(&[token("complete", "COMPLETE").optional()]),
     command("dyn.stable", 2, NO_MULTI, Group::Dynamis)
         .categories(&["connection"])
         .help(SINCE, "Waits until every earlier write is on the disks of all its home nodes.")
@@ -165,6 +173,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Cancels the ring changes that reads do not use yet."),
     command("dyn.acceptloss", 1, ADMIN, Group::Dynamis)
         .help(SINCE, "Serves slots that could not be rebuilt with the data that is left, on all nodes."),
+    command("dyn.confirmupgrade", 1, ADMIN, Group::Dynamis)
+        .help("0.7.0", "Confirms an upgrade, after which no node can return to the previous release."),
     command("dyn.plan", -2, READONLY, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of partitions and nodes")
@@ -212,6 +222,7 @@ const TASK: Argument = string("task");
 const BACKGROUND: &[Command] = &[
     command("client", 2, CHANGES, Group::Dynamis)
         .help(SINCE, "Marks this connection as background work, whose latency does not slow other tasks down."),
+    command("compact", 2, CHANGES, Group::Dynamis).help(SINCE, "Starts compacting all data of this node."),
     command("help", 2, LOADING, Group::Dynamis).help(SINCE, "Lists the subcommands."),
     command("pause", -3, CHANGES, Group::Dynamis)
         .help(SINCE, "Pauses a task for a given time, or until this node restarts.")

@@ -8,7 +8,7 @@ use super::group::Group;
 use super::lookups::FindLookups;
 use super::place::Find;
 use super::place::Keys;
-use crate::command::arguments::{has_option, is};
+use crate::command::arguments::{Form, has_option, is};
 use crate::command::types::blocking::FindBlock;
 use crate::command::types::bloom::commands::insert_creates;
 use crate::command::types::field_options;
@@ -135,8 +135,13 @@ impl Command {
             Some(TransactionKind::Commands)
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
             None
+        } else if self.has_several_keys(arguments) {
+            let sets_documents =
+                self.name == "json.mset" && arguments.iter().skip(2).step_by(3).all(|path| path == "$" || path == ".");
+            let computes = writes && self.multi_key != MultiKey::OneRound && !sets_documents;
+            Some(if computes { TransactionKind::ComputedWrites } else { TransactionKind::MultiKey })
         } else {
-            (self.has_several_keys(arguments) || self.uses_further_keys(arguments)).then_some(TransactionKind::MultiKey)
+            self.uses_further_keys(arguments).then_some(TransactionKind::MultiKey)
         }
     }
 
@@ -181,6 +186,21 @@ impl Command {
                 matches!(name, "setex" | "psetex" | "mset" | "msetex" | "hset" | "hmset" | "sadd" | "lpush" | "rpush")
                     || self.group == Group::Dynamis
             }
+        }
+    }
+
+    /// Whether an update or a collection command sets the deadline of a key or a field.
+    pub fn sets_deadline(&self, arguments: &[Bytes]) -> bool {
+        let has_expiry_from = |first: usize| {
+            let mut options = arguments.iter().skip(first).take_while(|argument| !is(argument, "FIELDS"));
+            options.any(|option| Form::of(option).is_some())
+        };
+        match self.name {
+            "expire" | "pexpire" | "expireat" | "pexpireat" | "setex" | "psetex" => true,
+            "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" => true,
+            "getex" | "increx" | "hgetex" | "hsetex" => has_expiry_from(2),
+            "set" => has_expiry_from(3),
+            _ => false,
         }
     }
 

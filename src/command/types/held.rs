@@ -65,16 +65,16 @@ pub fn change_at(place: usize, reply: Reply, kind: Kind, changes: Vec<Change>) -
 }
 
 /// Replaces the first key with `members`, regardless of its type, and replies with their number.
-pub fn store(keys: &[Held], kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
-    store_at(0, keys, kind, members)
+pub fn store(kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
+    store_at(0, kind, members)
 }
 
 /// Like [`store`], for the key at index `place`.
-pub fn store_at(place: usize, keys: &[Held], kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
+pub fn store_at(place: usize, kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
     let reply = number(members.len());
+    // A key that looks absent is deleted too, because its expired value may have been renewed on another node.
     let held = if members.is_empty() { Held::Nothing } else { Held::Collection(Collection::new(kind, members)) };
-    let is_gone = held == Held::Nothing && matches!(keys.get(place), None | Some(Held::Nothing));
-    Ok(Effect { reply, writes: if is_gone { Vec::new() } else { vec![(place, Write::Replace(held))] } })
+    Ok(Effect { reply, writes: vec![(place, Write::Replace(held))] })
 }
 
 /// `HDEL`, `SREM` and `ZREM`: removes the members named after the key, and returns the number removed.

@@ -246,7 +246,7 @@ pub fn sort(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
         ));
     }
     let element = |value: Option<Bytes>| Member { name: Bytes::new(), value: value.unwrap_or_default() };
-    store_at(1, keys, Kind::List, values.into_iter().map(element).collect())
+    store_at(1, Kind::List, values.into_iter().map(element).collect())
 }
 
 /// `SORT_RO`: like `SORT`, without `STORE`.

@@ -31,3 +31,61 @@ pub(super) fn rivals<'a>(view: &'a View, operation: &Operation, holds_locks: boo
     let has_rivals = changes_regions || (is_switching(view, key) && !is_recorded_transaction());
     has_rivals.then_some(others)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::key::StorageKey;
+    use crate::domain::ring_config::Phase;
+    use crate::dynamo::message::operation::OperationKind;
+    use std::sync::Arc;
+
+    /// A view in which the last of five nodes is leaving.
+    fn shrinking(phase: Phase) -> View {
+        let view = View::five();
+        let mut list = view.configuration.ring.clone();
+        list.positions[4].left = Some(2);
+        view.changing_to(&View::five().with_list(list), phase)
+    }
+
+    /// A write to a key that gets other home nodes, or to one that does not.
+    fn write(is_moving: bool) -> Operation {
+        let view = shrinking(Phase::Transfer);
+        let mut keys = (0..=u8::MAX).map(|at| StorageKey::new(0, &[at]).unwrap());
+        let key = keys.find(|key| is_switching(&view, key) == is_moving).unwrap();
+        Operation::new(key, OperationKind::Increment([1].into_iter().collect()))
+    }
+
+    #[test]
+    fn only_a_moving_key_has_rivals_and_only_around_the_switch() {
+        assert_eq!(rivals(&View::five(), &write(true), true), None);
+        assert_eq!(rivals(&shrinking(Phase::PreCopy), &write(true), true), None);
+        for view in [Phase::Transfer, Phase::Switched].map(shrinking) {
+            assert_eq!(rivals(&view, &write(false), true), None);
+            assert!(rivals(&view, &write(true), true).is_some_and(|nodes| nodes.len() == 3 && !nodes.contains(&4)));
+        }
+    }
+
+    #[test]
+    fn a_write_has_rivals_unless_it_can_run_as_a_recorded_transaction() {
+        let has_rivals = |change: fn(&mut View, &mut Operation)| {
+            let (mut view, mut operation) = (shrinking(Phase::Transfer), write(true));
+            change(&mut view, &mut operation);
+            rivals(&view, &operation, false).is_some()
+        };
+        assert!(!has_rivals(|_, _| {}));
+        assert!(!has_rivals(|view, _| view.nodes[4].is_dead = true));
+        assert!(has_rivals(|view, _| view.nodes[1..].iter_mut().for_each(|node| node.is_dead = true)));
+        assert!(has_rivals(|view, _| view.other.as_mut().unwrap().policies[0].w = 3));
+        assert!(has_rivals(|_, operation| operation.w = Some(1)));
+        assert!(has_rivals(|_, operation| operation.w = Some(3)));
+        assert!(has_rivals(|_, operation| operation.local.is_direct = true));
+    }
+
+    #[test]
+    fn every_key_has_rivals_while_the_regions_change() {
+        let mut view = shrinking(Phase::PreCopy);
+        Arc::make_mut(&mut view.configuration).other.as_mut().unwrap().regions.0.push("a".to_owned());
+        assert!(rivals(&view, &write(false), false).is_some());
+    }
+}

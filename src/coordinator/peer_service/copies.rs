@@ -4,6 +4,7 @@ use super::stale_copy::check_stale_copies;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::placement;
 use crate::coordinator::transaction::locks::Pass;
+use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::data;
@@ -20,38 +21,79 @@ use std::sync::Arc;
 /// that a transaction has locked, so this also stops a first home that was down when the locks were taken.
 pub fn replicate_when_unlocked(
     coordinator: Arc<Coordinator>,
+    from: NodeTag,
+    requests: Vec<data::Request>,
+    only_reads: bool,
+    mut answer: Responder,
+) {
+    let keys = Vec::from_iter(uncompared(&coordinator, &requests, !only_reads).map(|at| requests[at].key().clone()));
+    if keys.is_empty() {
+        return wait_for_locks(coordinator, from, requests, only_reads, answer);
+    }
+    let epoch = coordinator.replica.in_flight.enter();
+    spawn(async move {
+        let _epoch = epoch;
+        answer.with_progress(coordinator.participant.compare(&keys)).await;
+        wait_for_locks(coordinator, from, requests, only_reads, answer);
+    });
+}
+
+/// The positions of the reads for which this node's copy does not count yet.
+fn uncompared(coordinator: &Coordinator, requests: &[data::Request], writes: bool) -> impl Iterator<Item = usize> {
+    (0..if coordinator.participant.has_doubts() { requests.len() } else { 0 }).filter(move |at| {
+        let (view, key) = (coordinator.glance(), requests[*at].key());
+        let policy = placement::among_voters(&view, view.policies[usize::from(key.database())]);
+        waits(&&requests[*at]) && coordinator.needs_comparison(&view, key, policy, writes)
+    })
+}
+
+fn wait_for_locks(
+    coordinator: Arc<Coordinator>,
+    from: NodeTag,
     requests: Vec<data::Request>,
     only_reads: bool,
     mut answer: Responder,
 ) {
     let keys = || requests.iter().filter(waits).map(data::Request::key);
-    if let Some(_pass) = coordinator.try_pass(keys().map(StorageKey::token), || only_reads) {
+    if let Some(_pass) = coordinator.try_pass(coordinator.tokens(from, keys()), || only_reads) {
         return replicate(&coordinator, requests, true, answer);
     }
     let (epoch, keys) = (coordinator.replica.in_flight.enter(), keys().cloned().collect());
     spawn(async move {
         let _epoch = epoch;
         let admitted = async {
-            if only_reads { coordinator.wait_to_read(keys).await } else { coordinator.wait_for_pass(keys).await }
+            if only_reads {
+                coordinator.wait_to_read(from, keys).await
+            } else {
+                coordinator.wait_for_pass(from, keys).await
+            }
         };
         match answer.with_progress(admitted).await {
             Ok(_pass) => replicate(&coordinator, requests, true, answer),
             // Only the locked keys fail. The frame may also carry writes of other keys.
             Err(_) => replicate_admitted(&coordinator, requests, answer, |request| {
-                try_pass(&coordinator, request, only_reads)
+                try_pass(&coordinator, from, request, only_reads)
             }),
         }
     });
 }
 
 /// Serves the reads of several connections. Those that would delay the others are refused, and come again alone.
-pub fn read_without_waiting(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, answer: Responder) {
-    let is_slow = |request: &data::Request| coordinator.replica.is_slow(request);
-    let keys = requests.iter().filter(waits).map(|request| request.key().token());
+pub fn read_without_waiting(
+    coordinator: &Arc<Coordinator>,
+    from: NodeTag,
+    requests: Vec<data::Request>,
+    answer: Responder,
+) {
+    let is_slow = |request: &data::Request| {
+        coordinator.replica.is_slow(request)
+            || uncompared(coordinator, std::slice::from_ref(request), false).next().is_some()
+    };
+    let keys = coordinator.tokens(from, requests.iter().filter(waits).map(data::Request::key));
     match coordinator.try_pass(keys, || true) {
         Some(_pass) if !requests.iter().any(is_slow) => replicate(coordinator, requests, true, answer),
         _ => replicate_admitted(coordinator, requests, answer, |request| {
-            try_pass(coordinator, request, true).filter(|_| !is_slow(request))
+            try_pass(coordinator, from, request, true).filter(|_| !is_slow(request))
         }),
     }
 }
@@ -63,8 +105,13 @@ fn waits(request: &&data::Request) -> bool {
         && !is_broken(Mutation::PlainWriteIgnoresLock)
 }
 
-fn try_pass<'a>(coordinator: &'a Coordinator, request: &data::Request, only_reads: bool) -> Option<Pass<'a>> {
-    coordinator.try_pass(waits(&request).then(|| request.key().token()).into_iter(), || only_reads)
+fn try_pass<'a>(
+    coordinator: &'a Coordinator,
+    from: NodeTag,
+    request: &data::Request,
+    only_reads: bool,
+) -> Option<Pass<'a>> {
+    coordinator.try_pass(coordinator.tokens(from, waits(&request).then(|| request.key()).into_iter()), || only_reads)
 }
 
 /// Serves the requests that get a pass, and refuses the others as locked.
@@ -173,7 +220,10 @@ fn serve(
         is_copying: copies.then_some(&is_copying),
         read_bytes_max: coordinator.memory.request_bytes_max(),
     };
+    // Repair needs every copy, however old it may be.
+    let withheld = Vec::from_iter(uncompared(coordinator, if are_puts { &requests } else { &[] }, false));
     let respond = move |mut answers: Vec<data::Response>| {
+        withheld.into_iter().for_each(|at| answers[at] = data::Response::Refused(data::Refusal::Uncompared));
         locked.into_iter().for_each(|at| answers.insert(at, data::Response::Refused(data::Refusal::Locked)));
         respond(data::responses_body(&answers));
     };

@@ -1,21 +1,24 @@
-//! Votes on the [drafts](crate::coordinator::request::drafting) of a first home.
+//! Votes on the [drafts](crate::coordinator::request::drafting) of a first home, by the
+//! [voting rules](crate::dynamo::plain_write::voting).
 //!
 //! Each draft is a read that names the digest of its base, followed by a write unless it changes nothing. It gets one
 //! response. A locked key is refused, because the transaction may be waiting for this draft at the first home.
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::transaction::scope::Scope;
+use crate::coordinator::transaction::scope::{Scope, lock_token};
 use crate::domain::causality::{Dot, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::request::{TRANSACTIONS, transaction_epoch};
+use crate::domain::object::request::{TRANSACTIONS, replacing_epoch, transaction_epoch};
 use crate::domain::object::summary::Summary;
+use crate::domain::object::tracked::TRACKED;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::data::{Refusal, Request, Response, responses_body};
 use crate::dynamo::message::failover::Reoffer;
 use crate::dynamo::message::transaction::{self, NewState, Record, Source};
-use crate::dynamo::quorum::draft::{TRACEABLE_VOTERS_MAX, Vote, is_superseded, may_accept};
+use crate::dynamo::plain_write::voting::{Obstacles, SecondOffer, vote_of};
+use crate::dynamo::quorum::draft::{TRACEABLE_VOTERS_MAX, Vote};
 use crate::membership::view::View;
 use crate::peer::listener::Responder;
 use crate::replica::serve::{Serving, Terms};
@@ -40,7 +43,13 @@ pub(super) struct Trailer {
 }
 
 /// Loads the keys of a frame, and then votes.
-pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, trailer: Trailer, mut responder: Responder) {
+pub(super) fn serve(
+    coordinator: Arc<Coordinator>,
+    from: NodeTag,
+    requests: Vec<Request>,
+    trailer: Trailer,
+    mut responder: Responder,
+) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(keys(&requests));
     let is_cold = |key: &StorageKey| replica.has_index(key) && replica.index_state(key) == IndexState::Cold;
@@ -48,12 +57,12 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, trail
     // that would delay other writes.
     let is_fenced = coordinator.locks.are_in_use()
         && keys(&requests).count() == 1
-        && coordinator.locks.is_fenced(keys(&requests).map(StorageKey::token), coordinator.now_ms());
+        && coordinator.locks.is_fenced(coordinator.tokens(from, keys(&requests)), coordinator.now_ms());
     let is_large = requests.iter().any(|request| {
         matches!(request, Request::Write { object, .. } if request.expanded_bytes().unwrap_or(object.len()) >= SLOW_COPY_BYTES)
     });
     if !is_fenced && !is_large && reading.is_none() && !keys(&requests).any(is_cold) {
-        return vote(&coordinator, requests, trailer, responder);
+        return vote(&coordinator, from, requests, trailer, responder);
     }
     let epoch = replica.in_flight.enter();
     spawn(async move {
@@ -67,10 +76,10 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, requests: Vec<Request>, trail
             }
         }
         if is_fenced {
-            let unlocked = coordinator.wait_to_read(keys(&requests).cloned().collect());
+            let unlocked = coordinator.wait_to_read(from, keys(&requests).cloned().collect());
             drop(timeout(FENCE_WAIT_MAX, unlocked).await);
         }
-        offload::run_if(is_large, || vote(&coordinator, requests, trailer, responder));
+        offload::run_if(is_large, || vote(&coordinator, from, requests, trailer, responder));
     });
 }
 
@@ -79,14 +88,15 @@ pub(super) fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + 
     requests.iter().filter_map(|request| if let Request::Read { key, .. } = request { Some(key) } else { None })
 }
 
-fn vote(coordinator: &Coordinator, mut requests: Vec<Request>, trailer: Trailer, responder: Responder) {
+fn vote(coordinator: &Coordinator, from: NodeTag, mut requests: Vec<Request>, trailer: Trailer, responder: Responder) {
     let Trailer { mut records, cutoffs } = trailer;
     let (view, now_ms, count) = (coordinator.view(), coordinator.now_ms(), requests.len().div_ceil(2));
     let ignores_locks = is_broken(Mutation::DraftIgnoresLock) || is_broken(Mutation::PlainWriteIgnoresLock);
     // Holding the passes prevents transactions from locking these keys until the writes are visible.
-    let frame_pass = coordinator.locks.try_pass(keys(&requests).filter(|_| !ignores_locks).map(StorageKey::token));
+    let frame_pass =
+        coordinator.locks.try_pass(keys(&requests).filter(|_| !ignores_locks).map(|key| lock_token(&view, from, key)));
     let (mut key_passes, mut voting) = (Vec::new(), Vec::with_capacity(count));
-    let (ledger, gc_watermark) = (coordinator.participant.ledger.clone(), coordinator.replica.gc_watermark());
+    let (ledger, is_unsure) = (coordinator.participant.ledger.clone(), coordinator.participant.is_unsure());
     let expanded =
         requests.iter().filter_map(Request::expanded_bytes).max().filter(|bytes| *bytes >= BUDGETED_BYTES_MIN);
     let memory = expanded.map(|bytes| coordinator.memory.holder(Lane::Replica).try_overdraw(bytes as u64));
@@ -94,20 +104,22 @@ fn vote(coordinator: &Coordinator, mut requests: Vec<Request>, trailer: Trailer,
     let mut serving = Serving::new(&coordinator.replica, count, true, terms);
     let mut accept = |serving: &mut Serving<'_>,
                       key: &StorageKey,
-                      base: Digest,
+                      (base, is_late): (Digest, bool),
                       write: Option<&mut Request>,
                       records: &[Record]| {
         if frame_pass.is_none() {
-            key_passes.push(coordinator.locks.try_pass(std::iter::once(key.token())).ok_or(Refusal::Locked)?);
+            key_passes.push(
+                coordinator.locks.try_pass(std::iter::once(lock_token(&view, from, key))).ok_or(Refusal::Locked)?,
+            );
         }
-        if coordinator.participant.is_unsure() {
-            return Err(Refusal::Rebuilding);
-        }
+        let (guard, is_withdrawn) = coordinator.locks.drafts.try_vote(key.token(), |named| named.base == base).unzip();
+        Obstacles { is_late, is_taken: guard.is_none(), is_unsure, is_withdrawn: is_withdrawn == Some(true) }
+            .check()?;
+        voting.push(guard);
         if matches!(write.as_deref(), Some(Request::Write { object, .. }) if coordinator.replica.is_slow_to_merge(key, object))
         {
             return Err(Refusal::Large);
         }
-        voting.push(coordinator.locks.drafts.try_vote(key.token(), gc_watermark).ok_or(Refusal::Locked)?);
         let admit = || ledger.admit(records, None).is_ok();
         if write.as_deref().is_some_and(|write| serving.try_accept(write, base, now_ms, &admit)) {
             return Ok(());
@@ -124,10 +136,9 @@ fn vote(coordinator: &Coordinator, mut requests: Vec<Request>, trailer: Trailer,
     };
     for (at, draft) in requests.chunk_by_mut(|_, next| !matches!(next, Request::Read { .. })).enumerate() {
         let [Request::Read { key, known }, write @ ..] = draft else { break };
-        let accepted = match cutoffs.get(at) {
-            Some(Some(at_ms)) if *at_ms <= now_ms => Err(Refusal::Old),
-            _ => accept(&mut serving, key, *known, write.first_mut(), records.get(at).map_or(&[], Vec::as_slice)),
-        };
+        let is_late = cutoffs.get(at).copied().flatten().is_some_and(|at_ms| at_ms <= now_ms);
+        let accepted =
+            accept(&mut serving, key, (*known, is_late), write.first_mut(), records.get(at).map_or(&[], Vec::as_slice));
         if let Err(refusal) = accepted {
             serving.respond(Response::Refused(refusal));
             // The ledger has not admitted these records, so this vote must not end them.
@@ -152,8 +163,10 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
     if participant.is_unsure() || coordinator.replica.is_stalled() {
         return Vote::Refused;
     }
-    let lock = coordinator.locks.request(Owner::Transaction, vec![write.key.token()]);
-    if timeout(time, lock.granted()).await.is_err() {
+    let lock = coordinator.locks.request(Owner::Transaction, vec![lock_token(&coordinator.glance(), from, &write.key)]);
+    if timeout(time, lock.granted()).await.is_err()
+        || participant.recover_votes(std::slice::from_ref(&write.key)).await.is_err()
+    {
         return Vote::Deferred;
     }
     let Some(Some(own)) = participant.inspect(std::slice::from_ref(&write.key)).await.summaries.pop() else {
@@ -165,15 +178,17 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
         return if is_logged { Vote::Accepted } else { Vote::Unknown };
     }
     let (ordered, deciding) = ordered_parts(&coordinator.view(), (&write.key, from), &own);
-    if is_traceable && own.digest != base.digest && is_superseded(&deciding, &base, write.gc_watermark) {
-        return Vote::Superseded;
+    let offer = SecondOffer {
+        base: &base,
+        ordered: &ordered,
+        deciding: &deciding,
+        is_traceable,
+        collected: write.gc_watermark,
+    };
+    if let Err(vote) = offer.check() {
+        return vote;
     }
-    let timestamp = mark.map_or(write.gc_watermark, |mark| mark.hlc);
-    if !may_accept(&ordered, &base, write.gc_watermark)
-        || coordinator.locks.drafts.would_hide([write.key.token()].into_iter(), timestamp)
-        || mark.is_some_and(|mark| mark.hlc <= coordinator.replica.gc_watermark())
-        || !coordinator.replica.is_writable()
-    {
+    if mark.is_some_and(|mark| mark.hlc <= coordinator.replica.gc_watermark()) || !coordinator.replica.is_writable() {
         return Vote::Refused;
     }
     if matches!(write.state, NewState::Changes(_)) && !own.includes(&base) {
@@ -185,7 +200,21 @@ pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: 
             return Vote::Deferred;
         }
     }
-    if cutoff_ms <= coordinator.now_ms() || participant.ledger.admit(&records, None).is_err() {
+    let timestamp = mark.map_or(write.gc_watermark, |mark| mark.hlc);
+    let voting = coordinator
+        .locks
+        .drafts
+        .try_vote(write.key.token(), |named| named.drafter == from && named.timestamp >= timestamp);
+    let obstacles = Obstacles {
+        is_late: cutoff_ms <= coordinator.now_ms(),
+        is_taken: voting.is_none(),
+        is_unsure: false,
+        is_withdrawn: matches!(voting, Some((_, true))),
+    };
+    if let Err(refusal) = obstacles.check() {
+        return vote_of(&Response::Refused(refusal));
+    }
+    if participant.ledger.admit(&records, None).is_err() {
         return Vote::Refused;
     }
     let is_stored = participant.merge_writes(Scope::at(from), vec![write], sync).await == transaction::Response::Done;
@@ -201,17 +230,22 @@ fn ordered_parts(view: &View, (key, from): (&StorageKey, NodeTag), copy: &Summar
         return (copy.clone(), copy.clone());
     }
     let region = |node: NodeTag| view.index_of_tag(node).map(|at| &view.nodes[at].region);
-    let [global, own] = [None, Scope::at(from).writing_region(view, key)].map(|region| transaction_epoch(key, region));
+    let [global, own] =
+        [None, Scope::at(from).writing_region(view, key)].map(|region| replacing_epoch(transaction_epoch(key, region)));
     let (mut ordered, mut deciding) = (Summary { digest: copy.digest, ..Summary::default() }, Summary::default());
     for &(actor, hlc) in copy.seen.entries() {
+        // This maps both actors of the same transactions to one epoch.
+        let epoch = replacing_epoch(actor.actor_epoch);
         let is_ordered = match actor.node {
-            TRANSACTIONS => [global, own].contains(&actor.actor_epoch),
+            TRANSACTIONS => [global, own].contains(&epoch),
+            // The writer's own actor has the same timestamp.
+            TRACKED => false,
             node => region(node).is_none_or(|writer| Some(writer) == region(from)),
         };
         if is_ordered {
             ordered.seen.add(Dot { hlc, actor });
         }
-        if is_ordered && (actor.actor_epoch != global || policy.n <= TRACEABLE_VOTERS_MAX) {
+        if is_ordered && (epoch != global || policy.n <= TRACEABLE_VOTERS_MAX) {
             deciding.seen.add(Dot { hlc, actor });
         }
     }

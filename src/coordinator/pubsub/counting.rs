@@ -3,10 +3,9 @@
 use super::PubSub;
 use crate::dynamo::census::Census;
 use crate::dynamo::message::audience::{Count, Counted, Request};
-use crate::dynamo::message::publish::{Names, Published, Survey, read_surveyed};
+use crate::dynamo::message::publish::Published;
 use crate::dynamo::message::transaction::decode;
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -48,12 +47,6 @@ impl PubSub {
 
     async fn ask_for_count(&self, node: &Node, request: Count) -> Option<Counted> {
         let link = node.link.as_ref().filter(|_| !self.unconfirmed.lock().is_behind(node.id, Instant::now()))?;
-        if link.supports(Level::V6) {
-            return decode(&link.ask(Request::Count(request).body(), self.patience()).await.ok()?);
-        }
-        // Release 0.5 can count only the subscribers of the channel itself.
-        let survey = Survey { kind: if request.shard { 2 } else { 0 }, names: Names::These(vec![request.channel]) };
-        let (_, count) = read_surveyed(&link.ask(survey.body(), self.patience()).await.ok()?).ok()?.pop()?;
-        Some(Counted::Receivers(count.into()))
+        decode(&link.ask(Request::Count(request).body(), self.patience()).await.ok()?)
     }
 }

@@ -1,6 +1,7 @@
 //! The messages that transactions hold back until their group has committed.
 
 use super::{PubSub, Received};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::publish::{MessageId, Published, Sender};
 use crate::dynamo::message::transaction::RequestId;
 use crate::dynamo::message_order::Marks;
@@ -23,8 +24,9 @@ pub struct Held {
     pub is_repeatable: bool,
 }
 
-/// Publishes the messages of a committed group, and waits until the next writer of its keys cannot overtake them.
-pub async fn publish(transactions: Vec<Arc<Held>>, has_written: bool) {
+/// Publishes the messages of a committed group, and waits until the next writer of its keys cannot overtake them. If
+/// the keys are `local`, only a writer in this region matters.
+pub async fn publish(transactions: Vec<Arc<Held>>, has_written: bool, are_local: bool) {
     let mut marks = Marks::new();
     for held in transactions.iter().filter(|held| has_written || !held.is_repeatable) {
         for (position, (published, report)) in (0..).zip(held.messages.lock().drain(..)) {
@@ -34,6 +36,9 @@ pub async fn publish(transactions: Vec<Arc<Held>>, has_written: bool) {
         }
     }
     if let Some(held) = transactions.first() {
-        held.pubsub.delivered(&marks).await;
+        if are_local && is_broken(Mutation::RelaysNotAwaited) {
+            return;
+        }
+        held.pubsub.delivered(&if are_local { held.pubsub.within_region(&marks) } else { marks }).await;
     }
 }

@@ -5,11 +5,12 @@
 
 use super::in_flight_batch::InFlightBatch;
 use super::remote_writes::RemoteWrites;
+use crate::domain::causality::NodeTag;
 use crate::dynamo::message::publish::Published;
 use crate::dynamo::transaction::receipt::Receipt;
 use crate::runtime::env::wall_ms;
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -48,6 +49,11 @@ enum Open {
 }
 
 impl Open {
+    /// See [`RemoteWrites::add_homes`].
+    fn add_homes(&self, nodes: &mut BTreeSet<NodeTag>) -> bool {
+        matches!(self, Open::Remote(writes) if writes.add_homes(nodes))
+    }
+
     /// See [`InFlightBatch::acknowledged`].
     fn acknowledged(&self) -> (Option<usize>, bool) {
         match self {
@@ -66,6 +72,8 @@ struct Log {
     receipts: Vec<Receipt>,
     /// The writes that WAITAOF has to cover, or `None` before the first write.
     unsynced: Option<Unsynced>,
+    /// The nodes that may have acknowledged the finished ones among those writes, or `None` if any node may have.
+    replicas: Option<BTreeSet<NodeTag>>,
 }
 
 /// The writes that WAITAOF reports on. A WAIT in between does not affect them.
@@ -92,6 +100,7 @@ impl Log {
     fn begin_write(&mut self) {
         if self.unsynced.is_none_or(|unsynced| unsynced.is_reported) {
             self.unsynced = Some(Unsynced { least: None, since_ms: wall_ms(), is_reported: false });
+            self.replicas = Some(BTreeSet::new());
         }
     }
 
@@ -102,6 +111,7 @@ impl Log {
             if !settled && self.open.len() <= ROUNDS_MAX {
                 return;
             }
+            self.replicas.take_if(|nodes| !in_flight.add_homes(nodes));
             self.open.pop_front();
             self.fold(acknowledged);
         }
@@ -154,6 +164,7 @@ impl AckLog {
     pub(in crate::coordinator) fn settle_receipt(&self, receipt: &Receipt, replicas: usize) {
         let mut log = self.log.lock();
         log.receipts.retain(|known| known != receipt);
+        log.replicas.iter_mut().for_each(|nodes| nodes.extend(&receipt.homes));
         log.fold(Some(replicas));
     }
 
@@ -208,6 +219,7 @@ impl AckLog {
         let mut log = self.log.lock();
         log.begin_write();
         if settled {
+            log.replicas.take_if(|nodes| !open.add_homes(nodes));
             log.fold(acknowledged);
         } else {
             if let Open::Batch(in_flight) = &open {
@@ -223,6 +235,7 @@ impl AckLog {
         let mut log = self.log.lock();
         log.begin_write();
         log.fold(Some(replicas));
+        log.replicas = None;
     }
 
     /// Waits until `replicas` replicas besides the coordinator have acknowledged each of the connection's writes since
@@ -238,6 +251,18 @@ impl AckLog {
             unsynced.is_reported = true;
             unsynced.since_ms
         })
+    }
+
+    /// The nodes that may have acknowledged the writes that WAITAOF has to cover, or `None` if any node may have.
+    pub(in crate::coordinator) async fn replicas(&self) -> Option<BTreeSet<NodeTag>> {
+        let (mut nodes, away) = {
+            let log = self.log.lock();
+            (log.replicas.clone()?, log.away())
+        };
+        confirm(&away).await;
+        let log = self.log.lock();
+        nodes.extend(log.receipts.iter().flat_map(|receipt| &receipt.homes).chain(log.replicas.as_ref()?));
+        log.open.iter().all(|open| open.add_homes(&mut nodes)).then_some(nodes)
     }
 
     /// As [`AckLog::wait`], for the writes that WAITAOF has to cover. It can be repeated.

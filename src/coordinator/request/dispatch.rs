@@ -3,7 +3,7 @@
 use super::ctx::Ctx;
 use super::fast_path_switch;
 use super::last_coordinators::ShortTag;
-use super::op::{Ended, Need, Op, OpState};
+use super::op::{Ended, Op, OpState};
 use super::ordered_write;
 use super::outbound::{Behind, Next, Outbound, Ready, UNPLACED};
 use super::placement::{
@@ -27,6 +27,7 @@ use crate::domain::policy::Policy;
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::data::ONE_OF_SEVERAL;
 use crate::dynamo::message::operation::{Basis, Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::plain_write::attempts::Need;
 use crate::dynamo::quorum::draft::{Vote, Votes};
 use crate::dynamo::quorum::{Candidates, TooFew, get, put};
 use crate::replica::write::apply::OtherCopies;
@@ -175,7 +176,7 @@ impl<'a> Dispatch<'a> {
         let Ctx { coordinator, view, .. } = self.ctx;
         let (replica, key, is_clients) = (&coordinator.replica, &operation.key, forwarding == Forwarding::Once);
         // This is checked only on the client's node, because this failure is never sent to another node.
-        if is_clients && let Some(slots) = replica.fenced(key) {
+        if is_clients && let Some(slots) = replica.lost_slots(key) {
             return Op::over(operation.key, Outcome::Failed(Failure::DataLost { slots }));
         }
         let (policy, has_failed) = (policy(view, &operation), avoid.contains(&view.own().tag));
@@ -217,6 +218,11 @@ impl<'a> Dispatch<'a> {
             && self.ctx.is_over()
         {
             return Op::over(operation.key, Outcome::Deferred);
+        }
+        if matches!(planned, Plan::Read(_) | Plan::ReadThenWrite(_))
+            && coordinator.needs_comparison(view, key, policy, !operation.kind.is_read())
+        {
+            return self.block(Op::needing(operation, Need::Comparison));
         }
         if is_clients && !operation.kind.is_read() {
             match planned {
@@ -446,6 +452,9 @@ impl<'a> Dispatch<'a> {
             return None;
         }
         let policy = policy(self.ctx.view, operation);
+        if self.ctx.coordinator.needs_comparison(self.ctx.view, &operation.key, policy, false) {
+            return None;
+        }
         let readers = Readers {
             candidates: candidates(self.ctx.view, &operation.key, policy.n, &[]),
             allows_fallbacks: operation.local.allows_fallbacks,
@@ -626,7 +635,7 @@ impl<'a> Dispatch<'a> {
             }
             Err(reason) => return Op::over(key, reason.into()),
         };
-        let run = self.stored_here(at, own, machine, stored, is_home);
+        let run = self.stored_here((at, &key), own, machine, stored, is_home);
         let mut op = Op::new(key, run);
         if operation.local.is_unchecked && !is_broken(Mutation::LateHomeUnchecked) {
             op.check_homes(&sends, at, &self.ctx, &mut self.outbound);
@@ -652,10 +661,10 @@ impl<'a> Dispatch<'a> {
         wanted.avoid_full_links(&mut candidates, |node| has_full_link(view, node));
         let Ok((mut machine, mut sends)) = put::Put::start(me, candidates, wanted) else {
             let homes = homes(view, &key, view.policies[usize::from(key.database())].n);
-            homes.for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
+            homes.for_each(|node| coordinator.replica.note_missed(self.ctx.tag(node), &key));
             return Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed: policy.w }));
         };
-        machine.homes_left_out().for_each(|node| coordinator.replica.in_flight.miss(self.ctx.tag(node)));
+        machine.homes_left_out().for_each(|node| coordinator.replica.note_missed(self.ctx.tag(node), &key));
         machine.applied(me, policy.dw > 0);
         for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Accepted) {
             machine.applied(node, policy.dw > 1);
@@ -702,7 +711,7 @@ impl<'a> Dispatch<'a> {
         let home = self.kept_for(own, is_home, policy);
         let replica = &self.ctx.coordinator.replica;
         let Ok(stored) = replica.restamp(&mut self.batch, &key, written, home, self.now_ms) else { return unsure(key) };
-        let run = self.stored_here(at, own, machine, stored, is_home);
+        let run = self.stored_here((at, &key), own, machine, stored, is_home);
         let op = Op::restamped_copy(key, run, timestamps_left);
         op.send(&sends, at, &self.ctx, &mut self.outbound);
         op
@@ -719,7 +728,7 @@ impl<'a> Dispatch<'a> {
     /// The state of a write that is in this node's store and is about to be sent.
     fn stored_here(
         &mut self,
-        at: u32,
+        (at, key): (u32, &StorageKey),
         own: Option<put::Send>,
         machine: put::Put,
         stored: Stored,
@@ -728,7 +737,7 @@ impl<'a> Dispatch<'a> {
         let gc_watermark = if is_home { self.gc_watermark_sent } else { Hlc(0) };
         let stored = Stored { gc_watermark, object: stored.object.map(|object| self.ctx.sent(object)), ..stored };
         let missing = machine.homes_left_out();
-        missing.for_each(|node| self.ctx.coordinator.replica.in_flight.miss(self.ctx.tag(node)));
+        missing.for_each(|node| self.ctx.coordinator.replica.note_missed(self.ctx.tag(node), key));
         self.own_puts.push(at);
         self.stored_bytes_max = self.stored_bytes_max.max(stored.bytes);
         self.sync |= own.is_some_and(|own| own.sync);

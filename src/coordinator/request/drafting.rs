@@ -1,7 +1,7 @@
 //! Runs plain writes in one round trip, by combining the quorum read with the write.
 //!
 //! The first home runs the commands of a key on a private [draft](crate::replica::write::offer), and offers the result
-//! to the other home nodes. [Their votes](crate::dynamo::quorum::draft) decide whether it stores the draft.
+//! to the other home nodes. [A state machine](crate::dynamo::plain_write::draft) decides what becomes of the draft.
 //!
 //! # Contract
 //! - The operations that reach this node together share one [round](round), whichever connections they come from. Each
@@ -24,11 +24,13 @@ use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::message::operation::Operation;
 use crate::runtime::env::{spawn, yield_to_ready};
 use crate::runtime::offload::{self, SLOW_COPY_BYTES};
+use crate::runtime::ticks;
 use foldhash::{HashMap, HashMapExt};
 use parking_lot::Mutex;
 use proposal::{KeyQueue, Queued, Replies};
 use round::Round;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// The operations that wait for a draft.
@@ -42,13 +44,27 @@ struct State {
     is_scheduled: bool,
     /// Held while a very large value is evaluated. The copies that this takes are not counted against the budget.
     evaluating: Arc<tokio::sync::Mutex<()>>,
+    /// The last round that began to write to the draft log.
+    logging: Weak<Round>,
+}
+
+impl DraftQueue {
+    /// Ends a round whose thread is blocked in the draft log, so that its writes can take another route. It never returns.
+    pub(in crate::coordinator) async fn watch(&self) {
+        loop {
+            ticks::pause(Duration::from_secs(1)).await;
+            let round = self.0.lock().logging.upgrade();
+            round.inspect(|round| _ = round.give_up_if_overdue());
+        }
+    }
 }
 
 impl Coordinator {
     /// Whether these operations may run on drafts at their first homes.
     pub fn can_draft(&self, operations: &[Operation]) -> bool {
         let view = self.glance();
-        operations.iter().all(|operation| operation.key.is_storable() && fits_draft(&view, operation))
+        !self.participant.is_unsure()
+            && operations.iter().all(|operation| operation.key.is_storable() && fits_draft(&view, operation))
     }
 
     /// Queues operations of a batch, each with its position.

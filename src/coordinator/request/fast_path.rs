@@ -23,6 +23,7 @@ use super::waits::Waits;
 use crate::coordinator::transaction::locks::Pass;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::plain_write::attempts::Stage;
 use crate::membership::view::View;
 use crate::replica::write::NotStored;
 use crate::replica::write::apply::OtherCopies;
@@ -62,8 +63,8 @@ pub fn read(
     Some(shown)
 }
 
-/// The outcomes in order, the operations to try again with their positions, and the time spent waiting.
-pub type Written = (Vec<Outcome>, Vec<(usize, Operation)>, Waits);
+/// The outcomes in order, the operations to try again with their positions and stages, and the time spent waiting.
+pub type Written = (Vec<Outcome>, Vec<(usize, Operation, Stage)>, Waits);
 
 /// Runs a batch of writes to keys that only this node stores. Returns `None` for any other batch, and if this node
 /// cannot write.
@@ -143,7 +144,7 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
             false => Err(NotStored::Failed(Failure::ClockSpent)),
         };
         if matches!(stored, Err(NotStored::Failed(Failure::ClockSpent))) {
-            unleased.push((at, operation.clone()));
+            unleased.push((at, operation.clone(), Stage::Leasing));
         }
         outcomes.push(match stored {
             Ok(ref mut stored) => stored.take_outcome(),

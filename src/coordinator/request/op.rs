@@ -15,6 +15,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::plain_write::attempts::Need;
 use crate::dynamo::quorum::{Verdict, put};
 use crate::replica::write::Stored;
 use crate::storage::error::StorageError;
@@ -38,17 +39,6 @@ pub enum Ended {
     /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too
     /// long.
     Postponed(Box<Operation>, Failure),
-}
-
-/// What an operation needs before it can run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
-    /// See [`Plan::Transaction`](super::plan::Plan::Transaction).
-    Transaction,
-    /// See [`Plan::Claim`](super::plan::Plan::Claim).
-    Claim,
-    /// A majority of its home nodes, or a peer that confirms a network partition.
-    Contact,
 }
 
 /// One operation of a batch.

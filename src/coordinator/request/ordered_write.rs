@@ -72,14 +72,15 @@ pub async fn run(
     direct
 }
 
-/// Runs operations in one transaction, or one by one if they do not fit. The outcomes end where the majority was lost.
+/// Runs operations in one transaction, or one by one if they do not fit into memory or on the disks. The outcomes end
+/// where the majority was lost.
 async fn run_together(coordinator: &Arc<Coordinator>, operations: &[Operation], caller: Caller<'_>) -> Vec<Outcome> {
     let (mut outcomes, mut count) = (Vec::new(), operations.len());
     while let Some(next) = operations[outcomes.len()..].get(..count)
         && let Some((ran, _)) = coordinator.run_isolated_as(TransactionKind::PlainWrites, next, caller).await
     {
         match ran[..] {
-            [Outcome::Failed(Failure::TransactionTooLarge), _, ..] => count = 1,
+            [Outcome::Failed(Failure::TransactionTooLarge | Failure::Storage(_)), _, ..] => count = 1,
             _ => outcomes.extend(ran),
         }
     }

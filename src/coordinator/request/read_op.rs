@@ -332,8 +332,9 @@ impl<V: ReadValue> ReadOp<V> {
     fn replace(&mut self, node: u16, refusal: Option<Refusal>) -> get::Asks {
         match refusal {
             Some(Refusal::Damaged) => return self.machine.damaged(node),
+            // The remaining home node may be the one that has missed the lost write, so it is not enough.
+            None | Some(Refusal::Uncompared) => {}
             Some(_) => self.machine.unreadable(node),
-            None => {}
         }
         self.machine.failed(node)
     }

@@ -3,10 +3,12 @@
 
 use super::evidence::Evidence;
 use crate::coordinator::Coordinator;
+use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use smallvec::SmallVec;
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 
 /// One acknowledged write.
 pub struct RemoteWrite {
@@ -15,12 +17,14 @@ pub struct RemoteWrite {
     /// The number of replicas that are known to have it.
     holders: AtomicU8,
     is_everywhere: AtomicBool,
+    /// The fingerprint of a ring in which enough home nodes were found to have it, so no fallback node was counted.
+    confirmed_in: OnceLock<u64>,
 }
 
 impl RemoteWrite {
     /// A write that `w` replicas have acknowledged.
     pub fn new(key: StorageKey, evidence: Evidence, w: u8) -> RemoteWrite {
-        RemoteWrite { key, evidence, holders: w.into(), is_everywhere: false.into() }
+        RemoteWrite { key, evidence, holders: w.into(), is_everywhere: false.into(), confirmed_in: OnceLock::new() }
     }
 }
 
@@ -41,12 +45,27 @@ impl RemoteWrites {
         self.writes.iter().all(|write| write.is_everywhere.load(Relaxed))
     }
 
+    /// Adds the nodes among which all counted replicas are. Returns false if those are unknown.
+    pub fn add_homes(&self, nodes: &mut BTreeSet<NodeTag>) -> bool {
+        let view = self.coordinator.glance();
+        self.writes.iter().all(|RemoteWrite { key, confirmed_in, .. }| {
+            let homes = view
+                .ring
+                .homes(view.ring.partitions().of(key.token()), view.policies[usize::from(key.database())].n.into());
+            nodes.extend(homes.iter().map(|home| view.nodes[usize::from(*home)].tag));
+            confirmed_in.get() == Some(&view.ring_fingerprint)
+        })
+    }
+
     /// Checks which home nodes have received the writes by now.
     pub async fn confirm(&self) {
         for write in &self.writes {
             if !write.is_everywhere.load(Relaxed) {
+                let ring = self.coordinator.glance().ring_fingerprint;
                 let (holders, homes) = self.coordinator.holders(&write.key, &write.evidence).await;
-                write.holders.fetch_max(holders, Relaxed);
+                if write.holders.fetch_max(holders, Relaxed) <= holders {
+                    write.confirmed_in.get_or_init(|| ring);
+                }
                 write.is_everywhere.store(holders >= homes, Relaxed);
             }
         }

@@ -1,33 +1,23 @@
 //! Runs a batch on the replicas' stores, in rounds, until every operation has an outcome. Most batches need one round.
+//! [`Attempts`] decides about the further ones.
 
 use super::dispatch::Routes;
 use super::fast_path::{self, Written};
 use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
-use super::op::{Ended, Need};
+use super::op::Ended;
 use super::ordered_write;
-use super::placement::{Forwarding, policy, reaches};
+use super::placement::{Forwarding, fastest_other_home, policy, reaches};
 use super::waits::Waits;
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
-use crate::dynamo::first_home::TICK;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::plain_write::attempts::{Attempts, Delay, Event, NextRound, Stage};
 use foldhash::HashSet;
-use smallvec::SmallVec;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::Instant;
-
-/// How many times an operation is planned again because its coordinator was unreachable or had no clock lease.
-const PLACINGS_MAX: usize = 4;
-
-/// How long a forwarded write waits for memory at its first home.
-const MEMORY_WAIT_MAX: Duration = Duration::from_secs(60);
-
-/// The longest pause between two attempts of such a write.
-const MEMORY_PAUSE_MAX: Duration = Duration::from_millis(500);
+use tokio::time::{Instant, sleep};
 
 /// The state that the rounds of a batch share.
 pub struct Rounds<'a> {
@@ -35,20 +25,8 @@ pub struct Rounds<'a> {
     caller: Caller<'a>,
     /// Whether to try the [fast path](fast_path).
     is_local: bool,
-    /// With `None`, everything runs here, even if another node is the first home.
-    forwarding: Option<Forwarding>,
-    deadline: Instant,
-    /// The nodes that have refused an operation.
-    avoid: SmallVec<[NodeTag; 4]>,
-    /// The nodes that have refused a write. A node that has refused only a read is still the first home of its keys.
-    not_writing: SmallVec<[NodeTag; 4]>,
-    /// Whether the previous round has declined to run an operation on a draft.
-    was_declined: bool,
-    is_first: bool,
-    /// What the operations of the previous round need, by their positions in that round's list of those not started.
-    needs: Vec<(usize, Need)>,
-    /// When this node asked for the claim that covers the next round.
-    claimed: Option<Instant>,
+    forwarding: Forwarding,
+    attempts: Attempts<Instant>,
 }
 
 impl<'a> Rounds<'a> {
@@ -60,19 +38,12 @@ impl<'a> Rounds<'a> {
         forwarding: Forwarding,
         deadline: Instant,
     ) -> Rounds<'a> {
-        let (avoid, not_writing) = Default::default();
         Rounds {
             coordinator,
             caller,
             is_local,
-            forwarding: Some(forwarding),
-            deadline,
-            avoid,
-            not_writing,
-            was_declined: false,
-            is_first: true,
-            needs: Vec::new(),
-            claimed: None,
+            forwarding,
+            attempts: Attempts::new(deadline, forwarding == Forwarding::Never),
         }
     }
 
@@ -81,7 +52,7 @@ impl<'a> Rounds<'a> {
         let Rounds { coordinator, caller, .. } = *self;
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
         if !only_reads {
-            self.deadline += coordinator.replica.clock.leased().await;
+            self.attempts.allow(Delay::Waited(coordinator.replica.clock.leased().await));
         }
         if self.is_local {
             let written = match coordinator.admit(&operations, caller).await {
@@ -94,8 +65,8 @@ impl<'a> Rounds<'a> {
                 return written;
             }
         }
-        if self.is_first
-            && self.forwarding == Some(Forwarding::Once)
+        if self.attempts.is_first_round()
+            && self.forwarding == Forwarding::Once
             && let Some(member) = coordinator.join_shared_batch(&mut operations, caller)
         {
             match member.ended(coordinator, caller).await {
@@ -103,45 +74,53 @@ impl<'a> Rounds<'a> {
                 Err(operation) => operations.push(operation),
             }
             if only_reads {
-                self.deadline = self.deadline.max(Instant::now() + coordinator.request_timeout());
+                self.attempts.allow(Delay::Restarted(Instant::now(), coordinator.request_timeout()));
             }
         }
-        let (forwarding, mut first_homes) = match self.forwarding {
-            Some(forwarding) => (
-                forwarding,
-                coordinator.first_homes.assign(&operations, &self.not_writing, caller.holds_locks, self.deadline).await,
+        let (not_writing, deadline) = (&self.attempts.not_writing, self.attempts.deadline());
+        let (forwarding, mut first_homes) = match self.attempts.may_forward() {
+            true => (
+                self.forwarding,
+                coordinator.first_homes.assign(&operations, not_writing, caller.holds_locks, deadline).await,
             ),
-            None => (Forwarding::Never, Assignment::default()),
+            false => (Forwarding::Never, Assignment::default()),
         };
+        let (may_leave, is_stalled) =
+            (forwarding == Forwarding::Once && !caller.holds_locks, coordinator.replica.is_stalled());
+        if may_leave && is_stalled {
+            self.forward_locked_reads(&operations, &mut first_homes);
+        }
         // A forwarded operation waits at its first home.
         let pass = match coordinator.try_admit(first_homes.running_here(&operations), caller) {
             Some(pass) => pass,
             None => {
                 let (since, generation) = (Instant::now(), first_homes.turn.take().map(|turn| turn.generation));
-                let admitted =
-                    Box::pin(coordinator.wait_for_admission(first_homes.running_here(&operations).collect())).await;
-                self.deadline += since.elapsed();
+                let admission = coordinator.wait_for_admission(first_homes.running_here(&operations).collect());
+                let admitted = tokio::select! {
+                    biased;
+                    admitted = Box::pin(admission) => admitted.map(Some),
+                    () = Box::pin(disk_stalls(coordinator)), if may_leave && !is_stalled => Ok(None),
+                };
+                self.attempts.allow(Delay::Waited(since.elapsed()));
                 first_homes.turn = generation.and_then(|generation| coordinator.first_homes.resume(generation));
                 match admitted {
-                    Ok(pass) if first_homes.turn.is_some() == generation.is_some() => pass,
+                    Ok(Some(pass)) if first_homes.turn.is_some() == generation.is_some() => pass,
                     Ok(_) => {
-                        return (
-                            refused(&operations, Failure::Busy).0,
-                            operations.into_iter().enumerate().collect(),
-                            Waits::default(),
-                        );
+                        let postponed =
+                            operations.into_iter().map(|one| Ended::Postponed(Box::new(one), Failure::Busy));
+                        return self.collect(postponed, Waits::default());
                     }
                     Err(failure) => return refused(&operations, failure),
                 }
             }
         };
         // A batch without writes here needs drafts only to read a key that has an open one.
-        let may_draft = !std::mem::take(&mut self.was_declined)
+        let may_draft = self.attempts.may_draft()
             && !caller.holds_locks
             && (first_homes.turn.is_some() || !coordinator.locks.drafts.is_empty())
             && coordinator.can_draft(&operations);
-        // An old claim does not show that the origin is still waiting.
-        let is_claimed = self.claimed.take().is_some_and(|asked| asked.elapsed() < coordinator.request_timeout());
+        let is_claimed =
+            !self.attempts.is_first_round() && self.attempts.is_claimed(Instant::now(), coordinator.peers.limits());
         let routes = Routes {
             may_draft,
             may_lock: !caller.holds_locks,
@@ -153,8 +132,8 @@ impl<'a> Rounds<'a> {
             operations,
             &caller,
             forwarding,
-            self.deadline,
-            (first_homes, &self.avoid),
+            self.attempts.deadline(),
+            (first_homes, &self.attempts.avoid),
             routes,
         );
         drop(pass);
@@ -170,146 +149,139 @@ impl<'a> Rounds<'a> {
         self.collect(all_ended, waits)
     }
 
-    /// Separates the outcomes from the operations that have not started, and records why they have not.
+    /// A stalled disk keeps this node from ending the transactions that it has voted on, so the other home nodes answer
+    /// for their keys.
+    fn forward_locked_reads(&self, operations: &[Operation], assignment: &mut Assignment) {
+        let view = self.coordinator.glance();
+        for read in operations.iter().filter(|one| one.kind.is_read()) {
+            if self.coordinator.locks.is_locked(read.key.token())
+                && let Some(node) = fastest_other_home(&view, &read.key, policy(&view, read).n, &self.attempts.avoid)
+            {
+                assignment.add(&read.key, view.nodes[usize::from(node)].tag);
+            }
+        }
+    }
+
+    /// Separates the outcomes from the operations that have not started. Each of those gets a provisional outcome, which
+    /// is returned if it never starts.
     pub fn collect(&mut self, all_ended: impl IntoIterator<Item = Ended>, waits: Waits) -> Written {
         let all_ended = all_ended.into_iter();
-        let mut outcomes = Vec::with_capacity(all_ended.size_hint().0);
-        let mut not_started = Vec::new();
+        let (mut outcomes, mut not_started) = (Vec::with_capacity(all_ended.size_hint().0), Vec::new());
         for (at, ended) in all_ended.enumerate() {
-            outcomes.push(match ended {
-                Ended::Outcome(outcome) => outcome,
-                Ended::NotStarted(operation, node) => {
-                    if !self.avoid.contains(&node) {
-                        self.avoid.push(node);
-                    }
-                    let is_refused_write = !operation.kind.is_read() && !self.not_writing.contains(&node);
-                    self.not_writing.extend(is_refused_write.then_some(node));
-                    // Finding out that a write has not run, or that a disk has stalled, may have used up the time.
-                    let first_homes = &self.coordinator.first_homes;
-                    // So may a read at a node that answers probes, but cannot reach the other replicas.
-                    let others_suffice = || {
-                        let view = self.coordinator.glance();
-                        reaches(&view, &operation.key, policy(&view, &operation), &self.avoid)
-                    };
-                    if is_refused_write
-                        || (operation.kind.is_read() && others_suffice())
-                        || first_homes.is_replaceable(node, &first_homes.absent_for([&operation.key]))
-                    {
-                        self.deadline = self.deadline.max(Instant::now() + self.coordinator.request_timeout());
-                    }
-                    not_started.push((at, *operation));
-                    Outcome::Failed(Failure::ForwardLost)
+            let (event, operation) = match ended {
+                Ended::Outcome(outcome) => {
+                    outcomes.push(outcome);
+                    continue;
                 }
-                Ended::Postponed(operation, failure) => {
-                    not_started.push((at, *operation));
-                    Outcome::Failed(failure)
+                Ended::NotStarted(read, node) if read.kind.is_read() => {
+                    (Event::ReadRefused(node, self.can_do_without(node, &read)), read)
                 }
-                // The write gets one more chance of a draft. If the leases keep changing, a transaction needs none.
-                Ended::Unassigned(operation) if self.is_first => {
-                    not_started.push((at, *operation));
-                    Outcome::Failed(Failure::Busy)
-                }
-                Ended::Declined(operation) | Ended::Unassigned(operation) => {
-                    self.was_declined = true;
-                    self.caller.read_budget.inspect(|read_budget| read_budget.claim_again());
-                    not_started.push((at, *operation));
-                    Outcome::Failed(Failure::Busy)
-                }
-                // The origin can try a node that is better connected.
-                Ended::Needs(_, Need::Contact) if self.forwarding == Some(Forwarding::Never) => {
-                    Outcome::Failed(Failure::NotHome)
-                }
-                Ended::Needs(operation, need) => {
-                    self.needs.push((not_started.len(), need));
-                    not_started.push((at, *operation));
-                    Outcome::Failed(if need == Need::Contact { Failure::ValueUnknown } else { Failure::Busy })
-                }
-                Ended::Unleased(operation) => {
-                    not_started.push((at, *operation));
-                    Outcome::Failed(Failure::ClockSpent)
-                }
-            });
+                Ended::NotStarted(write, node) => (Event::WriteRefused(node), write),
+                Ended::Postponed(operation, Failure::NoMemory) => (Event::NoMemory, operation),
+                Ended::Postponed(operation, failure) => (Event::Postponed(failure), operation),
+                Ended::Unassigned(operation) => (Event::Unassigned, operation),
+                Ended::Declined(operation) => (Event::Declined, operation),
+                Ended::Needs(operation, need) => (Event::Needs(need), operation),
+                Ended::Unleased(operation) => (Event::Unleased, operation),
+            };
+            if matches!(event, Event::Declined | Event::Unassigned) {
+                self.caller.read_budget.inspect(|read_budget| read_budget.claim_again());
+            }
+            let stage = self.step(event);
+            outcomes.push(Outcome::Failed(stage.failure()));
+            if !matches!(stage, Stage::Done(_)) {
+                not_started.push((at, *operation, stage));
+            }
         }
         (outcomes, not_started, waits)
     }
 
-    /// Provides what the previous round has asked for. Returns whether any operation is left for another round.
-    async fn meet_needs(
-        &mut self,
-        not_started: &mut Vec<(usize, Operation)>,
-        outcomes: &mut [Outcome],
-        started: Instant,
-    ) -> bool {
-        let (coordinator, needs) = (self.coordinator, std::mem::take(&mut self.needs));
-        if needs.is_empty() {
-            return !not_started.is_empty();
-        }
-        let (since, mut isolated, mut waiting) = (Instant::now(), Vec::new(), HashSet::default());
-        for (index, (at, operation)) in std::mem::take(not_started).into_iter().enumerate() {
-            let need = needs.binary_search_by_key(&index, |entry| entry.0).map(|found| needs[found].1);
-            // A transaction must not overtake an earlier operation on its key.
-            if need == Ok(Need::Transaction) && !waiting.contains(&operation.key.token()) {
-                isolated.push((at, operation));
-            } else if need != Ok(Need::Contact) || started.elapsed() < coordinator.peers.partition_wait_max() {
-                waiting.insert(operation.key.token());
-                not_started.push((at, operation));
-            }
-        }
-        not_started.extend(ordered_write::run(coordinator, isolated, self.caller, outcomes).await);
-        not_started.sort_by_key(|(at, _)| *at);
-        if needs.iter().any(|(_, need)| *need == Need::Contact) {
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-        if let Some(ticket) = self.caller.ticket.filter(|_| needs.iter().any(|(_, need)| *need == Need::Claim)) {
-            self.claimed = Some(Instant::now());
-            if !ticket.claim(&coordinator.peers).await {
-                not_started.drain(..).for_each(|(at, _)| outcomes[at] = Outcome::Failed(Failure::NotHome));
-            }
-        }
-        self.deadline += since.elapsed();
-        // These operations have been found unfit for a draft, and another attempt would waste the claim.
-        self.was_declined = true;
-        !not_started.is_empty()
+    fn step(&mut self, event: Event) -> Stage {
+        self.attempts.step(event, Instant::now(), self.coordinator.peers.limits())
     }
 
-    /// Runs further rounds for the operations that have not started. Each of them has a provisional outcome, which is
-    /// returned if the operation never starts.
-    pub async fn plan_again(&mut self, (mut outcomes, mut not_started, mut waits): Written) -> (Vec<Outcome>, Waits) {
-        let (coordinator, started, mut placings) = (self.coordinator, Instant::now(), 0);
-        self.is_first = false;
-        while self.meet_needs(&mut not_started, &mut outcomes, started).await {
-            let any_has = |cause: Failure| {
-                not_started
-                    .iter()
-                    .any(|(at, _)| matches!(&outcomes[*at], Outcome::Failed(failure) if *failure == cause))
-            };
-            let (was_refused, lacks_memory) =
-                (any_has(Failure::ForwardLost) || any_has(Failure::ClockSpent), any_has(Failure::NoMemory));
-            let (places, operations): (Vec<usize>, Vec<Operation>) = not_started.into_iter().unzip();
-            if was_refused {
-                placings += 1;
-                if placings > PLACINGS_MAX || Instant::now() >= self.deadline {
-                    break;
-                }
-                self.forwarding = self.forwarding.filter(|_| placings < PLACINGS_MAX);
-            } else if started.elapsed() >= if lacks_memory { MEMORY_WAIT_MAX } else { coordinator.lock_wait_max() } {
-                break;
+    /// Whether the other nodes can answer a read. A node may answer probes, but be unable to reach the other replicas.
+    fn can_do_without(&self, node: NodeTag, read: &Operation) -> bool {
+        let (view, first_homes) = (self.coordinator.glance(), &self.coordinator.first_homes);
+        reaches(&view, &read.key, policy(&view, read), &[&self.attempts.avoid[..], &[node]].concat())
+            || first_homes.is_replaceable(node, &first_homes.absent_for([&read.key]))
+    }
+
+    /// Does the work of each operation's stage, and removes the operations that this ends.
+    async fn advance(&mut self, not_started: &mut Vec<(usize, Operation, Stage)>, outcomes: &mut [Outcome]) {
+        let (coordinator, since, mut isolated, mut waiting) =
+            (self.coordinator, Instant::now(), Vec::new(), HashSet::default());
+        for (at, operation, stage) in std::mem::take(not_started) {
+            // A transaction must not overtake an earlier operation on its key.
+            if stage == Stage::Locking && !waiting.contains(&operation.key.token()) {
+                isolated.push((at, operation));
             } else {
-                if lacks_memory {
-                    tokio::time::sleep((started.elapsed() / 2).clamp(TICK, MEMORY_PAUSE_MAX)).await;
+                waiting.insert(operation.key.token());
+                not_started.push((at, operation, stage));
+            }
+        }
+        for (at, operation) in ordered_write::run(coordinator, isolated, self.caller, outcomes).await {
+            not_started.push((at, operation, self.step(Event::Partitioned)));
+        }
+        not_started.sort_by_key(|(at, ..)| *at);
+        let keys_in =
+            |stage: Stage| Vec::from_iter(not_started.iter().filter(|one| one.2 == stage).map(|one| one.1.key.clone()));
+        let [connecting, comparing, claiming] = [Stage::Connecting, Stage::Comparing, Stage::Claiming].map(keys_in);
+        if !connecting.is_empty() || (!comparing.is_empty() && !self.attempts.is_first_round()) {
+            sleep(RETRY_PAUSE).await;
+        }
+        if !comparing.is_empty() {
+            coordinator.participant.compare(&comparing).await;
+        }
+        if let Some(ticket) = self.caller.ticket.filter(|_| !claiming.is_empty()) {
+            let asked = Instant::now();
+            if ticket.claim(&coordinator.peers).await {
+                self.attempts.claimed(asked);
+            } else {
+                let failure = self.step(Event::ClaimDenied).failure();
+                not_started.drain(..).for_each(|(at, ..)| outcomes[at] = Outcome::Failed(failure.clone()));
+            }
+        }
+        self.attempts.allow(Delay::Waited(since.elapsed()));
+    }
+
+    /// Runs further rounds for the operations that have not started.
+    pub async fn plan_again(&mut self, (mut outcomes, mut not_started, mut waits): Written) -> (Vec<Outcome>, Waits) {
+        let coordinator = self.coordinator;
+        while !not_started.is_empty() {
+            self.advance(&mut not_started, &mut outcomes).await;
+            let next = self.attempts.next_round(
+                not_started.iter().map(|one| &one.2),
+                Instant::now(),
+                coordinator.peers.limits(),
+            );
+            if not_started.is_empty() || next == NextRound::Never {
+                break;
+            }
+            let (places, operations): (Vec<usize>, Vec<Operation>) =
+                not_started.into_iter().map(|(at, operation, _)| (at, operation)).unzip();
+            if let NextRound::After(pause) = next {
+                if !pause.is_zero() {
+                    sleep(pause).await;
                 }
                 coordinator.wait_for_drafts(&operations).await;
-                self.deadline =
-                    Instant::now() + coordinator.peers.time_for(large_write_limiter::written_bytes(&operations));
+                let time = coordinator.peers.time_for(large_write_limiter::written_bytes(&operations));
+                self.attempts.allow(Delay::Restarted(Instant::now(), time));
             }
             let (more, still, waited) = self.run_round(operations).await;
             waits = waits.and(waited);
             for (place, outcome) in places.iter().zip(more) {
                 outcomes[*place] = outcome;
             }
-            not_started = still.into_iter().map(|(at, operation)| (places[at], operation)).collect();
+            not_started = still.into_iter().map(|(at, operation, stage)| (places[at], operation, stage)).collect();
         }
         (outcomes, waits)
+    }
+}
+
+async fn disk_stalls(coordinator: &Coordinator) {
+    while !coordinator.replica.is_stalled() {
+        sleep(RETRY_PAUSE).await;
     }
 }
 

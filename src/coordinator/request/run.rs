@@ -7,7 +7,7 @@ use super::reservation::{Reservation, reserved_bytes};
 use super::rounds::Rounds;
 use super::route::{Facts, Route, direct, first_slice, route};
 use super::waits::{Times, Waits};
-use super::{chunked_write, combine, heavy, large_write_limiter, oversized, validated_read};
+use super::{chunked_write, combine, heavy, large_write_limiter, oversized, uncertain_time, validated_read};
 use crate::coordinator::caller::CallerState;
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::ledger::Ticket;
@@ -68,6 +68,19 @@ impl Coordinator {
         (reads.insert_into(others), Times { ended: Instant::now(), ..times })
     }
 
+    /// Refuses the operations that depend on the time, and runs the others as usual.
+    async fn run_at_uncertain_time(
+        self: &Arc<Self>,
+        mut operations: Vec<Operation>,
+        caller: Caller<'_>,
+    ) -> (Vec<Outcome>, Times) {
+        operations.iter_mut().for_each(|operation| operation.local.is_time_checked = true);
+        let mut refusals = uncertain_time::refusals(self, &operations, caller).await.into_iter();
+        let refused = Answered::take(&mut operations, |_| refusals.next().flatten());
+        let (outcomes, times) = self.run_part(operations, caller).await;
+        (refused.insert_into(outcomes), times)
+    }
+
     /// Runs one slice at a time, in order. Replicas respond to every read that they receive, so the read budget can
     /// stop a batch only between two slices.
     async fn run_in_slices(self: &Arc<Self>, operations: Vec<Operation>, caller: Caller<'_>) -> (Vec<Outcome>, Times) {
@@ -115,6 +128,9 @@ impl Coordinator {
         caller: Caller<'_>,
         now: Instant,
     ) -> (Vec<Outcome>, Times) {
+        if !self.replica.clock.time.is_certain() && operations.iter().any(|one| !one.local.is_time_checked) {
+            return Box::pin(self.run_at_uncertain_time(operations, caller)).await;
+        }
         let oversized = match operations.iter().any(oversized::may_be_oversized) {
             true => Answered::take(&mut operations, |operation| oversized::outcome(&self.glance(), operation)),
             false => Answered::default(),

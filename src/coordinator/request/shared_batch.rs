@@ -25,7 +25,6 @@ use super::waits::Waits;
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
-use crate::peer::handshake::Level;
 use crate::runtime::env::{poll_once, spawn, yield_to_ready};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -82,7 +81,9 @@ impl Backoff {
     fn record(&self, was_shared: bool) {
         let skipped = if was_shared { 0 } else { self.next.load(Relaxed) };
         self.left.store(skipped, Relaxed);
-        self.next.store(if was_shared { 0 } else { BACKOFF_MAX.min(2 * skipped + 1) }, Relaxed);
+        // With a fixed interval, every attempt could fall to the last of several clients that send in lockstep.
+        let next = if skipped == BACKOFF_MAX { BACKOFF_MAX - 1 } else { BACKOFF_MAX.min(2 * skipped + 1) };
+        self.next.store(if was_shared { 0 } else { next }, Relaxed);
     }
 }
 
@@ -189,7 +190,6 @@ impl Coordinator {
             && !budget.is_over()
             && policy(&view, operation).tolerates_a_failure()
             && fits_draft(&view, operation)
-            && self.membership().all_support(Level::V6)
     }
 
     async fn run_shared(self: Arc<Self>, is_read: bool) {
@@ -253,7 +253,7 @@ mod tests {
             backoff.record(was_shared);
             (0..u8::MAX).take_while(|_| backoff.skips()).count()
         };
-        assert_eq!([false; 8].map(skipped_after), [0, 1, 3, 7, 15, 31, 63, 63]);
+        assert_eq!([false; 9].map(skipped_after), [0, 1, 3, 7, 15, 31, 63, 62, 63]);
         assert_eq!([true, false, false].map(skipped_after), [0, 0, 1]);
     }
 }

@@ -80,7 +80,8 @@ impl Scan {
             }
         };
         let deadline = Instant::now() + self.coordinator.request_timeout();
-        let answers = match survey(&view, policy(&view, self.database, self.r), &partition_ranges, deadline, ask).await
+        let nodes = (&*view, self.coordinator.stability.status().in_round);
+        let answers = match survey(nodes, policy(&view, self.database, self.r), &partition_ranges, deadline, ask).await
         {
             Err(Failure::ReadShort { .. }) if unknown.load(Ordering::Relaxed) => return Ok(None),
             answers => answers?,

@@ -26,8 +26,11 @@ pub fn policy(view: &View, database: u8, r: Option<u8>) -> (u8, Policy) {
 
 /// Queries each range of a database until R nodes have responded, including at least one home node. `ask` sends one
 /// request with a timeout, and yields `None` if the node refuses or fails. Returns each response with its request.
+///
+/// `asks_all` adds the remaining home nodes that keep up. Until the nodes have compared their data after a restart, one
+/// may have lost a key in a power failure while another has yet to receive it.
 pub async fn survey<A, F>(
-    view: &View,
+    (view, asks_all): (&View, bool),
     (database, policy): (u8, Policy),
     partition_ranges: &[PartitionRange],
     deadline: Instant,
@@ -39,7 +42,16 @@ where
 {
     let mut survey = RangeQuorum::default();
     for partition_range in partition_ranges {
-        survey.add(start(view, (database, policy), partition_range)?);
+        let (mut get, mut asks) = start(view, (database, policy), partition_range)?;
+        if asks_all
+            && policy.quorums_overlap()
+            && get
+                .reachable_homes()
+                .all(|node| !view.is_distant(node) && view.nodes[usize::from(node)].standing().keeps_up())
+        {
+            (policy.r..policy.n).for_each(|_| asks.extend(get.hedge()));
+        }
+        survey.add((get, asks));
     }
     let mut asked = JoinSet::new();
     let mut answers = Vec::new();

@@ -4,7 +4,6 @@ use super::{RENEW_INTERVAL, Snapshot, Snapshots};
 use crate::dynamo::message::snapshot::{Layout, Obstacle, Request, Response, SnapshotId};
 use crate::dynamo::snapshot::{Coverage, check_all_done, check_captures};
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use crate::runtime::env::{random_u64, spawn};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -60,8 +59,7 @@ impl Snapshots {
         };
         let (drain, limit) = (drain + 4 * round_trip, PAUSE_MAX.max(PAUSE_ROUND_TRIPS * round_trip));
         let layout = self.layout(&view, &self.replica);
-        let allows_votes = coverage == Coverage::Partial && self.peers.membership.node_below(Level::V6).is_none();
-        let capture = if allows_votes { Request::CaptureDespiteVotes } else { Request::Capture };
+        let capture = if coverage == Coverage::Partial { Request::CaptureDespiteVotes } else { Request::Capture };
         let rounds = async {
             let pause = Request::Pause { nodes: tags, drain, limit };
             check_all_done(round(pause, drain + round_trip + RESPONSE_MARGIN).await)?;

@@ -262,7 +262,7 @@ impl Snapshot {
         }
         let start = |(Operation { key, kind, .. }, mut copies): (&Operation, Vec<(u16, CopyInfo)>)| {
             copies.sort_by_key(|(node, _)| usize::from(*node) != self.view.me);
-            let early_outcome = if let Some(slots) = self.snapshots.replica.fenced(key) {
+            let early_outcome = if let Some(slots) = self.snapshots.replica.lost_slots(key) {
                 Some(Outcome::Failed(Failure::DataLost { slots }))
             } else if matches!(kind, OperationKind::Query(_)) && copies.iter().any(|(_, copy)| copy.is_large) {
                 // An empty reply tells the caller to read the key in pieces.

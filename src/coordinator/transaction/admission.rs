@@ -9,8 +9,9 @@
 //! - On a single node, a batch with a command on several keys has those keys to itself.
 
 use super::locks::{Lock, Pass};
-use super::scope::homes_of;
+use super::scope::{Scope, lock_token};
 use crate::coordinator::{Caller, Coordinator};
+use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Phase;
@@ -81,6 +82,16 @@ impl Coordinator {
         self.locks.try_pass(keys)
     }
 
+    /// The tokens that guard these keys against the requests of the node `from`.
+    #[inline]
+    pub(in crate::coordinator) fn tokens<'a>(
+        &self,
+        from: NodeTag,
+        keys: impl Iterator<Item = &'a StorageKey>,
+    ) -> impl Iterator<Item = Token> {
+        keys.map(move |key| lock_token(&self.glance(), from, key))
+    }
+
     /// Whether every transaction fences its keys before it changes them. A single node does not, and its
     /// transactions may last into its first ring change.
     fn reads_ignore_locks(&self) -> bool {
@@ -99,8 +110,10 @@ impl Coordinator {
         }
         let keys = operations.iter().map(|operation| operation.key.clone()).collect();
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
-        let mut admitted =
-            pin!(async { if only_reads { self.wait_to_read(keys).await } else { self.wait_for_pass(keys).await } });
+        let me = self.glance().own().tag;
+        let mut admitted = pin!(async {
+            if only_reads { self.wait_to_read(me, keys).await } else { self.wait_for_pass(me, keys).await }
+        });
         // A node that cannot call the others cannot recover its locks. The origin of a forwarded batch goes elsewhere.
         while !self.first_homes.cannot_call_homes(operations.iter().map(|operation| &operation.key)) {
             if let Ok(result) = timeout(POLL_INTERVAL, &mut admitted).await {
@@ -117,24 +130,32 @@ impl Coordinator {
         operations.any(|operation| operation.local.joint.is_some()) && self.is_single_node()
     }
 
-    /// Waits for the transactions that have asked for these keys so far.
-    pub(in crate::coordinator) async fn wait_for_pass(&self, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
-        let lock = self.locks.request(Owner::Plain, keys.iter().map(StorageKey::token).collect::<Vec<_>>());
-        self.wait_for_lock(lock, keys).await
+    /// Waits for the transactions that have asked for these keys so far, on behalf of the node `from`.
+    pub(in crate::coordinator) async fn wait_for_pass(
+        &self,
+        from: NodeTag,
+        keys: Vec<StorageKey>,
+    ) -> Result<Pass<'static>, Failure> {
+        let lock = self.locks.request(Owner::Plain, Vec::from_iter(self.tokens(from, keys.iter())));
+        self.wait_for_lock(lock, from, keys).await
     }
 
-    /// Waits for the transactions that may already have changed these keys.
-    pub(in crate::coordinator) async fn wait_to_read(&self, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
+    /// Waits for the transactions that may already have changed these keys, on behalf of the node `from`.
+    pub(in crate::coordinator) async fn wait_to_read(
+        &self,
+        from: NodeTag,
+        keys: Vec<StorageKey>,
+    ) -> Result<Pass<'static>, Failure> {
         if !self.reads_ignore_locks() {
-            return self.wait_for_pass(keys).await;
+            return self.wait_for_pass(from, keys).await;
         }
-        let tokens: Vec<Token> = keys.iter().map(StorageKey::token).collect();
-        self.wait_for_lock(self.locks.request_read(&tokens, self.now_ms() + FENCE_MARGIN_MS), keys).await
+        let tokens: Vec<Token> = self.tokens(from, keys.iter()).collect();
+        self.wait_for_lock(self.locks.request_read(&tokens, self.now_ms() + FENCE_MARGIN_MS), from, keys).await
     }
 
-    async fn wait_for_lock(&self, lock: Lock, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
+    async fn wait_for_lock(&self, lock: Lock, from: NodeTag, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
         let deadline = Instant::now() + self.lock_wait_max();
-        while !self.are_undecidable(&keys) {
+        while !self.are_undecidable(from, &keys) {
             if timeout(POLL_INTERVAL, lock.granted()).await.is_ok() {
                 return Ok(lock.into());
             }
@@ -149,10 +170,13 @@ impl Coordinator {
 
     /// Whether at least one of the keys is locked, and every locked key is held by a transaction that cannot be decided
     /// for lack of a majority.
-    fn are_undecidable(&self, keys: &[StorageKey]) -> bool {
+    fn are_undecidable(&self, from: NodeTag, keys: &[StorageKey]) -> bool {
         let view = self.view();
-        let has_majority = |key| homes_of(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());
-        let mut locked = keys.iter().filter(|key| self.locks.is_locked(key.token())).peekable();
-        locked.peek().is_some() && locked.all(|key| !has_majority(key) || self.participant.is_stuck(&view, key.token()))
+        let has_majority =
+            |key| Scope::at(from).homes(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());
+        let tokens = keys.iter().map(|key| (key, lock_token(&view, from, key)));
+        let mut locked = tokens.filter(|(_, token)| self.locks.is_locked(*token)).peekable();
+        locked.peek().is_some()
+            && locked.all(|(key, token)| !has_majority(key) || self.participant.is_stuck(&view, token))
     }
 }

@@ -10,6 +10,7 @@ use crate::domain::collection::AccessPattern;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::{GroupId, Response, Step};
+use crate::peer::handshake::Level;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
@@ -40,7 +41,7 @@ impl Coordinator {
             for operation in &operations[outcomes.len()..] {
                 let region =
                     workspace.executor().and_then(|node| Scope::at(node).writing_region(&view, &operation.key));
-                if region.is_some() && self.may_pin(workspace, operation) {
+                if region.is_some() {
                     workspace.pin(&self.replica, &operation.key, policy(&view, operation).conflict);
                 }
                 let outcome = if operation.kind.is_read() {
@@ -50,7 +51,8 @@ impl Coordinator {
                     Outcome::Failed(Failure::TransactionTooLarge)
                 } else {
                     self.stats.puts.add(1);
-                    workspace.write(&self.replica, operation, (policy(&view, operation), region), now_ms)
+                    let is_upgraded = self.membership().all_support(Level::V7);
+                    workspace.write(&self.replica, operation, (policy(&view, operation), region), is_upgraded, now_ms)
                 };
                 if matches!(outcome, Outcome::Failed(Failure::ClockSpent)) && lease < LEASES_MAX {
                     break;
@@ -62,15 +64,6 @@ impl Coordinator {
             }
         }
         outcomes
-    }
-
-    /// Whether a key can be pinned without making its transaction too large, or decoding all of a large collection.
-    fn may_pin(&self, workspace: &Workspace, operation: &Operation) -> bool {
-        let read_bytes = match operation.kind {
-            OperationKind::GetMetadata => self.replica.paged_bytes(&operation.key),
-            _ => self.bytes_visited(operation),
-        };
-        !offload::is_large(0, read_bytes) && (workspace.size().memory as u64) < self.memory.request_bytes_max() / 8
     }
 
     /// The size of the data that an operation is known to process.

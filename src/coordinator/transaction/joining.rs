@@ -94,12 +94,9 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
             can_lock &= homes.has_majority(is_up);
             no_majority = Some(too_few(homes.count(is_up), needed));
         }
-        if !homes.is_read(view.me as u16) {
-            // This node has no copy of the key, so each step of the transaction takes a round trip, for which the rest
-            // of its group would wait. A script can speculate after such a step only if no other transaction has run in
-            // its group.
-            let has_script = kind == TransactionKind::CommandsWithScript;
-            sharing = sharing.min(if has_script { Sharing::Never } else { Sharing::SameKeys });
+        if kind == TransactionKind::CommandsWithScript && !homes.is_read(view.me as u16) {
+            // After a write at another host, a script can speculate only if no other transaction has run in its group.
+            sharing = Sharing::Never;
         }
         let is_distant = has_local_database(&view) && homes.all().any(|node| view.is_distant(node));
         sharing = sharing.min(match (homes.count(is_lost) > 0, is_distant) {

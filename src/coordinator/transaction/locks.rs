@@ -263,7 +263,10 @@ impl LockSet {
     }
 
     fn add(&mut self, locks: &Arc<Locks>, keys: Keys) -> Arc<Lock> {
-        let lock = Arc::new(locks.request(Owner::Transaction, keys.clone()));
+        let lock = Arc::new(match self.unindexed.first().and_then(|(_, first)| first.request.as_ref()) {
+            Some(first) => locks.add(Owner::Transaction, |table| table.extend(first, keys.clone())),
+            None => locks.request(Owner::Transaction, keys.clone()),
+        });
         if self.is_fenced {
             lock.fence(0);
         }

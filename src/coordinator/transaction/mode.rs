@@ -4,13 +4,14 @@
 //! |---|---|
 //! | [`TransactionKind::PlainWrites`], [`TransactionKind::MultiKey`] | runs key by key |
 //! | [`TransactionKind::MergingCommands`] | runs as plain commands |
-//! | [`TransactionKind::Commands`] | is refused, unless the database is best-effort |
+//! | [`TransactionKind::ComputedWrites`], [`TransactionKind::Commands`] | is refused, unless the database is best-effort |
 //! | any other | is refused |
 //!
 //! If a majority is left but W is higher, the first three rows keep their locks and write in place, so that fallback nodes
 //! can count toward W. Nothing runs without isolation on a node that may merely be cut off from the others.
 //!
-//! In a regional database, `MultiKey` and `MergingCommands` always run as plain commands, which stay within the region.
+//! In a regional database, `MultiKey`, `ComputedWrites` and `MergingCommands` always run as plain commands, which stay
+//! within the region.
 
 use crate::dynamo::message::operation::Failure;
 use std::time::Duration;
@@ -20,8 +21,10 @@ use std::time::Duration;
 pub enum TransactionKind {
     /// Writes to single keys, which need locks only because they got no draft, or to order their keyspace events.
     PlainWrites,
-    /// Commands such as `MSET` or `SUNIONSTORE`, which need locks only because they use several keys.
+    /// Commands such as `MSET` or `SUNION`, which need locks only because they use several keys.
     MultiKey,
+    /// Commands such as `SUNIONSTORE` or `COPY`, which compute a write from several keys. Stale copies would make it wrong.
+    ComputedWrites,
     /// An `EXEC` without `WATCH` whose writes all merge. Client libraries wrap their pipelines in this way.
     MergingCommands,
     /// Any other `EXEC`, or a command on which applications build locks and queues, such as `SET NX` or `LMOVE`.
@@ -39,7 +42,21 @@ pub enum TransactionKind {
 impl TransactionKind {
     /// Whether the transaction is refused if it does not fit into a workspace.
     pub fn needs_workspace(self) -> bool {
-        !matches!(self, Self::PlainWrites | Self::MultiKey | Self::MergingCommands | Self::Commands)
+        !matches!(
+            self,
+            Self::PlainWrites | Self::MultiKey | Self::ComputedWrites | Self::MergingCommands | Self::Commands
+        )
+    }
+
+    /// Whether the transaction continues in place if its workspace cannot take an operation for this reason.
+    pub(super) fn continues_in_place(self, failure: &Failure, is_single_node: bool) -> bool {
+        match failure {
+            Failure::TransactionTooLarge => !self.needs_workspace(),
+            // A write would reach only the minority that has room, and could later hide acknowledged ones.
+            Failure::Storage(_) if !is_single_node => false,
+            // Only some of the writes will be refused.
+            _ => matches!(self, Self::PlainWrites | Self::MultiKey),
+        }
     }
 
     /// Whether the transaction runs a script.
@@ -100,7 +117,7 @@ pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
         None => Mode::Downgraded(reason),
     };
     match (kind, facts.no_majority.clone()) {
-        (TransactionKind::MultiKey, _) if !facts.quorums_overlap => Mode::Plain,
+        (TransactionKind::MultiKey | TransactionKind::ComputedWrites, _) if !facts.quorums_overlap => Mode::Plain,
         (TransactionKind::MergingCommands, _) if facts.is_regional => Mode::Plain,
         (_, None) => Mode::Isolated,
         (TransactionKind::PlainWrites | TransactionKind::MultiKey, _) => relaxed("it can run key by key"),
@@ -108,6 +125,10 @@ pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
         (TransactionKind::Commands, _) if facts.has_plain_quorums && facts.is_best_effort => {
             relaxed("its database is best-effort")
         }
+        (TransactionKind::ComputedWrites, Some(failure)) => match relaxed("its database is best-effort") {
+            Mode::Downgraded(_) if !facts.is_best_effort => Mode::Refused(failure),
+            mode => mode,
+        },
         (_, Some(failure)) => Mode::Refused(failure),
     }
 }
@@ -117,9 +138,10 @@ mod tests {
     use super::TransactionKind::*;
     use super::*;
 
-    const KINDS: [TransactionKind; 8] = [
+    const KINDS: [TransactionKind; 9] = [
         PlainWrites,
         MultiKey,
+        ComputedWrites,
         MergingCommands,
         Commands,
         StrictCommands,
@@ -174,8 +196,11 @@ mod tests {
         let no_majority = Some(Failure::NoReplicas { reachable: 1, needed: 2 });
         let strict = Facts { quorums_overlap: true, no_majority, ..Facts::default() };
         let sloppy = Facts { has_plain_quorums: true, ..strict.clone() };
-        assert_eq!(modes(strict), "PlainWrites: Plain, MultiKey: Downgraded, MergingCommands: Refused");
-        assert_eq!(modes(sloppy.clone()), "PlainWrites: Plain, MultiKey: Downgraded, Commands: Refused");
+        assert_eq!(modes(strict), "PlainWrites: Plain, MultiKey: Downgraded, ComputedWrites: Refused");
+        assert_eq!(
+            modes(sloppy.clone()),
+            "PlainWrites: Plain, MultiKey: Downgraded, ComputedWrites: Refused, MergingCommands: Downgraded, Commands: Refused"
+        );
         assert_eq!(
             modes(Facts { is_best_effort: true, ..sloppy }),
             "PlainWrites: Plain, MultiKey: Downgraded, StrictCommands: Refused"

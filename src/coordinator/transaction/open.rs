@@ -3,6 +3,7 @@
 //! # Contract
 //! - A key that was not declared is locked when it is first used, or just before the commit if the work is optimistic.
 //! - A transaction that has [failed](Open::failure) runs no more operations, and cannot commit.
+//! - A full disk or a lost slot makes the transaction fail, with exceptions for commands that can run key by key.
 //! - If an operation does not fit into the workspace, a script or stream write fails. Any other transaction commits what it
 //!   has and continues *in place*: it keeps its locks, and writes directly to the replicas. It stays isolated, but a crash
 //!   can leave it incomplete. It confirms its locks before each batch of writes, and stops if they are gone.
@@ -26,6 +27,7 @@ use crate::dynamo::interest::Changes;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::publish::Published;
 use crate::dynamo::transaction::receipt::Written;
+use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
@@ -121,9 +123,13 @@ impl Open {
         footprint: Footprint,
         declared_count: usize,
         ticket: Option<Arc<Ticket>>,
+        replica: &Replica,
     ) -> Open {
-        let may_abort =
-            kind.needs_workspace() || kind == TransactionKind::PlainWrites || matches!(state, State::Member(..));
+        let may_abort = kind.needs_workspace()
+            || kind == TransactionKind::PlainWrites
+            || matches!(state, State::Member(..))
+            || !replica.is_writable()
+            || replica.is_rebuilding();
         Open {
             kind,
             now_ms,

@@ -9,7 +9,7 @@
 //! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery). With a
 //!   [full disk](full_disk), it therefore stays out of new groups.
 //! - A node that has lost data may have lost locks and votes too. It [abstains](abstention) until all earlier
-//!   groups have ended. After a power failure, it [compares](reboot) each key before it grants the lock.
+//!   groups have ended. After a power failure, it [compares](comparing) each key before it grants the lock.
 
 mod large_commits;
 mod notes;
@@ -23,11 +23,13 @@ mod applying;
 mod abstention;
 mod bars;
 mod reboot;
+mod comparing;
 mod barriers;
 mod serving;
 
 use super::locks::{LockSet, Locks};
 use super::own_groups::OwnGroups;
+use super::scope::{Scope, spare_token};
 use crate::coordinator::first_homes::FirstHomes;
 use crate::coordinator::ledger::SharedLedger;
 use crate::coordinator::peers::Peers;
@@ -36,7 +38,7 @@ use crate::coordinator::write_gate::WriteGate;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Keys;
-use crate::dynamo::message::transaction::{GroupId, Write};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, Write};
 use crate::dynamo::transaction::voter::{Group, Voter};
 use crate::membership::view::View;
 use crate::replica::Replica;
@@ -68,6 +70,10 @@ pub struct Participant {
     pub(super) own_groups: OwnGroups,
     /// The number of groups whose outcome this node has decided by a recovery.
     pub recovered: AtomicU64,
+    /// How often a copy has not counted, because an absent node may have a write that this one has lost.
+    pub unsure_waits: AtomicU64,
+    /// How often a copy has counted only because the wait for such a node had run out.
+    pub unsure_waits_expired: AtomicU64,
     pub(super) state: Mutex<State>,
     /// Notified when the first group is opened.
     pub(super) opened: Notify,
@@ -99,6 +105,8 @@ impl Participant {
             write_gate: Arc::default(),
             own_groups: OwnGroups::default(),
             recovered: AtomicU64::new(0),
+            unsure_waits: AtomicU64::new(0),
+            unsure_waits_expired: AtomicU64::new(0),
             state: Mutex::default(),
             opened: Notify::new(),
             settled: Notify::new(),
@@ -109,7 +117,7 @@ impl Participant {
     }
 
     /// Whether this node has voted on a group that has not ended, and whose writes may therefore be partly applied.
-    pub(in crate::coordinator) fn has_open_votes(&self) -> bool {
+    pub fn has_open_votes(&self) -> bool {
         self.state.lock().has_open_votes()
     }
 
@@ -124,10 +132,20 @@ impl Participant {
         state.groups.iter().find(|(id, entry)| Some(id.executor) != ignored && entry.held.holds(key)).map(|(id, _)| *id)
     }
 
+    /// The tokens that a group locks here for these keys.
+    fn tokens(&self, group: &GroupHeader, keys: &[StorageKey]) -> Keys {
+        Scope::of(group).lock_tokens(&self.peers.glance(), keys.iter()).into()
+    }
+
+    /// Whether a group of any region holds a key here, or waits for it.
+    pub(in crate::coordinator) fn is_locked_in_any_region(&self, key: &StorageKey) -> bool {
+        self.locks.is_locked(key.token()) || self.locks.is_locked(spare_token(key))
+    }
+
     /// Whether a new group would be told that it is queued if it asked for these keys without waiting.
     pub(super) fn would_queue(&self, keys: &[StorageKey]) -> bool {
         self.locks.are_in_use() && {
-            let tokens = tokens(keys);
+            let tokens = Keys::from(Vec::from_iter(keys.iter().map(StorageKey::token)));
             self.state.lock().could_deadlock(None, |held| held.locks.overlaps(&tokens))
         }
     }
@@ -162,6 +180,10 @@ struct Boot {
     is_unsure: AtomicBool,
     /// The boot's ID, and when this node started.
     start: OnceLock<(Vec<u8>, Instant)>,
+    /// The tokens and databases of the keys that have been compared. An incomplete comparison has an expiry time.
+    compared: Mutex<HashMap<(Token, u8), Option<Instant>>>,
+    /// Whether most nodes were unsure when this one last asked them.
+    is_widespread: AtomicBool,
 }
 
 pub(super) type State = Voter<Held>;
@@ -204,10 +226,11 @@ impl Held {
     pub(super) fn holds(&self, key: Token) -> bool {
         self.locks.get(key).is_some_and(|lock| !lock.is_queued())
     }
-}
 
-fn tokens(keys: &[StorageKey]) -> Keys {
-    keys.iter().map(StorageKey::token).collect::<Vec<_>>().into()
+    /// Like [`Held::holds`], but also if this node holds the lock as a spare for another region.
+    pub(super) fn holds_in_any_region(&self, key: &StorageKey) -> bool {
+        self.holds(key.token()) || self.holds(spare_token(key))
+    }
 }
 
 /// The drafts that this node holds for another executor. They are not logged, so a restart aborts the group.

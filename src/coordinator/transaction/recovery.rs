@@ -145,7 +145,8 @@ impl Participant {
     async fn resolve(self: &Arc<Self>, group: &GroupHeader) -> Result<(), Unresolved> {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
         let applying = self.applying.first_keys();
-        if self.with_entry(group, |entry| applying.iter().any(|key| entry.held.holds(key.token()))) == Some(true) {
+        if self.with_entry(group, |entry| applying.iter().any(|key| entry.held.holds_in_any_region(key))) == Some(true)
+        {
             // A recovery or catch-up would only fetch the writes that this node is applying.
             return Ok(());
         }

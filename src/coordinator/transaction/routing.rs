@@ -1,6 +1,6 @@
 //! Chooses the executor of a transaction, and carries the transaction there.
 //!
-//! A transaction executes at the first home of its lowest declared key. All transactions on a busy key then meet in one
+//! A transaction executes at the first home of the declared key with the lowest hash. Those on a busy key meet in one
 //! queue, and share their rounds. A later home node of that key is preferred if it stores all the keys and the earlier
 //! ones do not. A [detour](crate::dynamo::transaction::detours) overrides both rules. The choice is only a hint,
 //! because majority locks isolate a transaction on any node. A home node that is already running transactions therefore
@@ -118,7 +118,8 @@ impl Routing {
 
     /// The link to the executor for these keys, or `None` if the transaction runs on this node.
     pub async fn choose_executor(&self, keys: &[Token], database: u8, w: u8) -> Option<Arc<Link>> {
-        let (lowest, view) = (*keys.iter().min()?, self.participant.peers.view());
+        // A token starts with its slot, and the lowest of many slots is nearly always in the first partition.
+        let (lowest, view) = (*keys.iter().min_by_key(|key| (key.0 as u32, **key))?, self.participant.peers.view());
         if self.is_disabled.load(Relaxed) || !self.can_execute(keys, database, w) {
             return None;
         }
@@ -208,13 +209,12 @@ impl Routing {
         };
         self.stats.forwarded_in.fetch_add(1, Relaxed);
         let (epoch, running) = (self.participant.replica.in_flight.enter(), execute(body, ticket.clone()));
-        let participant = self.participant.clone();
         // A large transaction can block its own task for seconds, so another task reports the progress.
         spawn(async move {
             let _epoch = epoch;
             // After a panic, the call times out.
             let Ok(mut response) = responder.with_progress(running).await else { return };
-            ticket.inspect(|ticket| ticket.mark(&mut response, &participant.peers));
+            ticket.inspect(|ticket| ticket.mark(&mut response));
             if offload::is_large(0, response.len()) {
                 responder.send_copies(response).await
             } else {

@@ -7,14 +7,14 @@
 //! - All nodes find the same voters for a group, because they depend only on its header and on the rings.
 //! - Each ring has its own kind. While the kind changes, a group therefore needs both a local and a global majority.
 //! - The third voter of a region with two home nodes is distant. This *spare* is asked only after a local voter has failed,
-//!   because its lock would delay its own region, and a cut would leave that lock stuck.
+//!   because it is slow. It keeps those [locks](lock_token) apart, so they never delay its own region.
 //! - The first region's voters decide a group that writes a stream, so they can end it during a cut. The group also locks
 //!   and reads the voters of its executor's region, which keeps it isolated there.
 
 use crate::coordinator::request::placement::{VOTERS, homes, is_local, is_local_in, other_homes};
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::MemberList;
 use crate::dynamo::message::transaction::GroupHeader;
 use crate::dynamo::transaction::homes::{Homes, Nodes, majority, voters};
@@ -44,6 +44,21 @@ pub fn has_local_database(view: &View) -> bool {
 /// reports the nodes of the other as down.
 pub fn needs_spare(node: &Node) -> bool {
     !node.standing().keeps_up() || node.is_leaving()
+}
+
+/// The token under which this node locks a key for the requests of the node `from`. The regions of a local database do not
+/// exclude each other, so a spare has a second token for those that it votes for.
+#[inline]
+pub fn lock_token(view: &View, from: NodeTag, key: &StorageKey) -> Token {
+    let is_spare = is_local(view, key.database())
+        && view.index_of_tag(from).is_some_and(|at| view.nodes[at].is_distant)
+        && Scope::at(from).writing_region(view, key) != Some(&view.own().region);
+    if is_spare { spare_token(key) } else { key.token() }
+}
+
+/// The token that a key has while this node is a spare for its lock.
+pub fn spare_token(key: &StorageKey) -> Token {
+    if is_broken(Mutation::SparesShareLocks) { key.token() } else { Token(!key.token().0) }
 }
 
 fn lists(view: &View) -> impl Iterator<Item = &MemberList> {
@@ -136,8 +151,7 @@ impl Scope {
             let region = |node: u16| region_in(view, list, node);
             let voters = voters(ring, VOTERS, near, region);
             let local = voters.iter().filter(|node| region(**node) == region(voters[0])).count();
-            let needs_all =
-                self.asks_spares || is_broken(Mutation::SparesAlwaysAsked) || local < majority(voters.len());
+            let needs_all = self.asks_spares || local < majority(voters.len());
             asked.extend_from_slice(if needs_all { &voters } else { &voters[..local] });
             voters
         };
@@ -147,6 +161,23 @@ impl Scope {
             homes = Homes { own_region: Some(Box::new(homes)), ..region_of(None) };
         }
         Homes { learners: all.all().filter(|node| !asked.contains(node)).collect(), ..homes }
+    }
+
+    /// The tokens that this node locks for a group's keys. It locks both if it may be among the voters of two regions, or
+    /// if its role may be changing.
+    pub fn lock_tokens<'a>(self, view: &View, keys: impl Iterator<Item = &'a StorageKey>) -> Vec<Token> {
+        if !has_local_database(view) {
+            return keys.map(StorageKey::token).collect();
+        }
+        let mut tokens = Vec::new();
+        for key in keys {
+            let needs_both = self.includes_first_region || view.other.is_some();
+            match needs_both && local_lists(view, key.database()).iter().any(Option::is_some) {
+                true => tokens.extend([key.token(), spare_token(key)]),
+                false => tokens.push(lock_token(view, self.executor, key)),
+            }
+        }
+        tokens
     }
 
     /// Whether a group of this node has the voters that order the writes to a stream under this key.
@@ -164,5 +195,87 @@ impl Scope {
         let list = read.or(other).filter(|_| !is_broken(Mutation::RegionsShareActor))?;
         let homes = Scope::at(self.executor).homes(view, key);
         Some(region_in(view, list, *if read.is_some() { &homes.read } else { &homes.other }.first()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::ring_config::Phase;
+    use crate::domain::ring_config::regions::DatabaseKind::{Exact, Local, Regional};
+
+    fn key() -> StorageKey {
+        StorageKey::new(0, b"key").unwrap()
+    }
+
+    /// The region of each node, as one letter.
+    fn regions(view: &View, nodes: impl IntoIterator<Item = u16>) -> String {
+        nodes.into_iter().map(|node| view.nodes[usize::from(node)].region.as_str()).collect()
+    }
+
+    #[test]
+    fn all_home_nodes_vote_unless_the_database_is_local() {
+        for (kind, own_region) in [(Exact, None), (Regional, Some("bba"))] {
+            let view = View::two_regions(kind, 4);
+            let scope = Scope::new(&view, true);
+            let homes = scope.homes(&view, &key());
+            assert_eq!((homes.read.len(), homes.learners.len()), (5, 0));
+            assert_eq!(homes.own_region.map(|own| regions(&view, own.read)).as_deref(), own_region);
+            assert!(scope.orders_stream(&view, &key()) && scope.writing_region(&view, &key()).is_none());
+        }
+    }
+
+    #[test]
+    fn every_node_finds_the_voters_of_the_executors_region() {
+        for (executor, voters) in [(0, "aaa"), (4, "bba")] {
+            let expected = homes_of(&View::two_regions(Local, executor), &key());
+            for view in (0..5).map(|me| View::two_regions(Local, me)) {
+                let scope = Scope::at(view.nodes[executor].tag);
+                assert_eq!(scope.homes(&view, &key()), expected);
+                assert_eq!(regions(&view, expected.all()), voters);
+                assert_eq!(scope.writing_region(&view, &key()), Some(&voters[..1]));
+            }
+        }
+    }
+
+    #[test]
+    fn the_spare_is_asked_only_after_a_node_of_the_own_region_has_failed() {
+        let mut view = View::two_regions(Local, 4);
+        for (failed, asked) in [(0, "bb"), (3, "bba")] {
+            view.nodes[failed].is_dead = true;
+            assert_eq!(regions(&view, Scope::new(&view, false).homes(&view, &key()).all()), asked);
+        }
+    }
+
+    #[test]
+    fn a_spare_keeps_the_locks_of_another_region_apart() {
+        let (view, own, spare) = (View::two_regions(Local, 0), key().token(), spare_token(&key()));
+        let tokens = |view: &View, executor: usize, includes_first_region| {
+            Scope { includes_first_region, ..Scope::at(view.nodes[executor].tag) }.lock_tokens(view, [key()].iter())
+        };
+        assert_eq!([tokens(&view, 1, false), tokens(&view, 4, false)], [[own], [spare]]);
+        assert_eq!(tokens(&view, 4, true), [own, spare]);
+        let exact = View::two_regions(Exact, 0);
+        assert_eq!(tokens(&exact, 4, false), [own]);
+        assert_eq!(tokens(&view.changing_to(&exact, Phase::Transfer), 4, false), [own, spare]);
+    }
+
+    #[test]
+    fn the_first_region_decides_the_stream_writes_of_all_regions() {
+        for (me, asked) in [(0, "aaa"), (4, "aaabb")] {
+            let view = View::two_regions(Local, me);
+            let homes = Scope::new(&view, true).homes(&view, &key());
+            assert_eq!(regions(&view, homes.all()), asked);
+            assert_eq!(regions(&view, homes.read), "aaa");
+            assert_eq!(Scope::new(&view, false).orders_stream(&view, &key()), me == 0);
+        }
+    }
+
+    #[test]
+    fn a_change_of_kind_needs_a_local_and_a_global_majority() {
+        let view = View::two_regions(Local, 4).changing_to(&View::two_regions(Exact, 4), Phase::Transfer);
+        let homes = Scope::new(&view, false).homes(&view, &key());
+        assert!(!homes.has_majority(|node| node >= 3) && !homes.has_majority(|node| node < 3));
+        assert!(homes.has_majority(|node| node >= 2) && homes.learners.is_empty());
     }
 }

@@ -31,6 +31,7 @@ pub struct HybridClock {
     last: Hlc,
     lease: Hlc,
     wanted: Hlc,
+    highest_heard: Hlc,
     drift_ms_max: u64,
     drift_ms_seen: u64,
     drifts: u64,
@@ -46,7 +47,16 @@ impl HybridClock {
     /// Creates a clock whose timestamps are above `start` and below `lease`. `start` is the previous incarnation's
     /// persisted lease, or zero.
     pub fn new(start: Hlc, lease: Hlc, drift_ms_max: u64) -> HybridClock {
-        HybridClock { last: start, lease, wanted: Hlc(0), drift_ms_max, drift_ms_seen: 0, drifts: 0, ended: false }
+        HybridClock {
+            last: start,
+            lease,
+            wanted: Hlc(0),
+            highest_heard: Hlc(0),
+            drift_ms_max,
+            drift_ms_seen: 0,
+            drifts: 0,
+            ended: false,
+        }
     }
 
     /// Issues a timestamp that is greater than `above` and every earlier timestamp, and not before `now_ms`.
@@ -65,6 +75,7 @@ impl HybridClock {
     /// an HLC is counted, and advances this clock only up to the limit.
     pub fn hear(&mut self, now_ms: u64, heard: Hlc) -> bool {
         let bound = Hlc::from_ms(now_ms + self.drift_ms_max);
+        self.highest_heard = self.highest_heard.max(heard);
         let ahead_ms = heard.ms().saturating_sub(now_ms);
         self.drift_ms_seen = self.drift_ms_seen.max(ahead_ms);
         if !self.ended {
@@ -108,6 +119,11 @@ impl HybridClock {
         self.last
     }
 
+    /// Like [`HybridClock::last`], but includes the HLCs that were too far ahead to follow.
+    pub fn highest_seen(&self) -> Hlc {
+        self.last.max(self.highest_heard)
+    }
+
     /// The lease in force.
     pub fn lease(&self) -> Hlc {
         self.lease
@@ -116,6 +132,11 @@ impl HybridClock {
     /// The highest timestamp that was refused for reaching the lease. The next lease should be above it.
     pub fn wanted(&self) -> Hlc {
         self.wanted
+    }
+
+    /// Resets [`HybridClock::wanted`].
+    pub fn forget_wanted(&mut self) {
+        self.wanted = Hlc(0);
     }
 
     /// Extends the lease after the driver has persisted it.

@@ -7,9 +7,12 @@
 //! - The visible value ([`Object::shown_value`], [`Object::shown_values`]) is a sibling's base plus all of its
 //!   increments. Always use these functions to return a value, because [`Sibling::value`](super::Sibling) is only the
 //!   base.
-//! - Live siblings with the same base appear as a single number: that base plus the increments of all. Two regions that
-//!   both run `SET key 0 NX` and then count therefore get the same total as if only one `SET` had succeeded.
-//! - A write that replaces a sibling also discards its increments, including concurrent ones.
+//! - Live siblings that have *created* the same base appear as a single number: that base plus the increments of all. Two
+//!   regions that both run `SET key 0 NX` and then count therefore get the same total as if only one `SET` had
+//!   succeeded. A creation is a counter sibling, or is known by [its actor](super::request::replacing_epoch). Any other
+//!   write stays a value of its own, because it may be meant to reset the counter.
+//! - A write that replaces a sibling also discards its increments, including concurrent ones, unless they are
+//!   [tracked](super::tracked). Tracked increments add to every concurrent number of their name.
 //! - The entries of several actors may add up to more than 64 bits. Reads return the true sum, and increments that move
 //!   it back towards the 64-bit range are accepted.
 //!
@@ -19,7 +22,9 @@
 //! - An entry lasts as long as its sibling, because there is no moment at which two home nodes could both safely fold
 //!   it into the base.
 
-use super::sum::{Sum, Total};
+use super::request::is_creating;
+use super::sum::{self, Sum, Total};
+use super::tracked::{increment_dots, tracked_dots, tracking};
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
@@ -51,6 +56,8 @@ pub struct Increment<'a> {
     pub timestamp: Hlc,
     /// The time in Unix milliseconds. An expired sibling is not incremented.
     pub now_ms: u64,
+    /// Whether the increment is [tracked](super::tracked).
+    pub tracks: bool,
 }
 
 /// Identifies the counter entry that an increment has changed.
@@ -62,6 +69,17 @@ pub struct Entry {
     pub actor: Actor,
     /// The entry's timestamp.
     pub hlc: Hlc,
+}
+
+impl Entry {
+    /// The entry that a write changes in a sibling.
+    pub(super) fn new(sibling: Dot, write: Dot, tracks: bool) -> Entry {
+        Entry { sibling, actor: if tracks { tracking(write.actor) } else { write.actor }, hlc: write.hlc }
+    }
+
+    fn dot(self) -> Dot {
+        Dot { hlc: self.hlc, actor: self.actor }
+    }
 }
 
 /// Why nothing was added.
@@ -94,7 +112,7 @@ impl Object {
         let shown = move |sibling: &&Sibling| {
             let mut later = self.live_strings(now_ms).filter(|other| other.dot > sibling.dot);
             match sibling.total_among(self.live(now_ms)) {
-                Some(_) => !later.any(|other| sibling.shares_counter(other)),
+                Some(_) => !later.any(|other| other.includes(sibling, self.live(now_ms))),
                 None => sibling.sketch().is_none() || later.all(|other| other.sketch().is_none()),
             }
         };
@@ -162,8 +180,8 @@ impl<V: Value> Object<V> {
         let deadlines = self.deadlines();
         let is_number = |sibling: &Sibling<V>| sibling.name.is_none() && deadlines.is_live(sibling, now_ms);
         let entered = self.siblings.iter().rposition(|sibling| is_number(sibling) && !doubtful(sibling));
-        // A new counter merges with the doubtful siblings that have its base.
-        let from_zero = || self.live_strings(now_ms).find(|sibling| sibling.base() == Some(BASE));
+        // A new counter merges with the doubtful siblings that have created its base.
+        let from_zero = || self.live_strings(now_ms).find(|sibling| sibling.created_base() == Some(BASE));
         let before = match entered.map(|at| &self.siblings[at]).or_else(from_zero) {
             Some(sibling) => self.number_of(sibling, now_ms).ok_or(NotAdded::NotInteger)?,
             None => 0,
@@ -174,26 +192,20 @@ impl<V: Value> Object<V> {
         }
         let sum = i64::try_from(after - before).map_err(|_| NotAdded::Overflow)?;
         let write = Dot { hlc: increment.timestamp, actor: increment.actor };
-        let dot = match entered {
-            Some(at) => {
-                self.siblings[at].add(write, sum.into())?;
-                self.siblings[at].dot
-            }
-            None => {
-                self.start_counter(write, increment.writer, sum.into(), doubtful);
-                self.apply_conflict_rule(conflict);
-                write
-            }
-        };
-        Ok((numbers, Entry { sibling: dot, actor: increment.actor, hlc: increment.timestamp }))
+        let entry =
+            self.count_in(entered, (write, increment.writer, increment.tracks), sum.into(), now_ms, doubtful)?;
+        if entry.sibling == write {
+            self.apply_conflict_rule(conflict);
+        }
+        Ok((numbers, entry))
     }
 
-    /// Adds whatever makes GET return `value`, as the write `dot`. Returns `None` and changes nothing if the key holds
-    /// anything but a number, or has a doubtful sibling.
+    /// Adds whatever makes GET return `value`, as the write `dot`, which may be [tracked](super::tracked). Returns `None`
+    /// and changes nothing if the key holds anything but a number, or has a doubtful sibling.
     pub fn count_to(
         &mut self,
         value: &[u8],
-        (dot, writer): (Dot, NodeTag),
+        write @ (dot, ..): (Dot, NodeTag, bool),
         now_ms: u64,
         doubtful: impl Fn(&Sibling<V>) -> bool,
     ) -> Option<Entry> {
@@ -201,31 +213,59 @@ impl<V: Value> Object<V> {
         if self.live(now_ms).any(doubtful) {
             return None;
         }
-        let entry = |sibling| Entry { sibling, actor: dot.actor, hlc: dot.hlc };
-        let Some(shown) = self.shown(now_ms) else {
-            self.start_counter(dot, writer, Total::default().step_to(None, BASE, value)?, |_| false);
-            return Some(entry(dot));
+        let (at, step) = match self.shown(now_ms) {
+            Some(shown) => {
+                let base = shown.base().filter(|_| shown.name.is_none())?;
+                let step = self.total_of(shown, now_ms).unwrap_or_default().step_to(None, base, value)?;
+                (self.siblings.iter().position(|sibling| sibling.dot == shown.dot), step)
+            }
+            None => (None, Total::default().step_to(None, BASE, value)?),
         };
-        let (target, base) = (shown.dot, shown.base().filter(|_| shown.name.is_none())?);
-        let step = self.total_of(shown, now_ms).unwrap_or_default().step_to(None, base, value)?;
-        self.siblings.iter_mut().find(|sibling| sibling.dot == target)?.add(dot, step).ok()?;
-        Some(entry(target))
+        self.count_in(at, write, step, now_ms, |_| false).ok()
     }
 
-    fn start_counter(&mut self, dot: Dot, writer: NodeTag, sum: Sum, is_kept: impl Fn(&Sibling<V>) -> bool) {
-        let mut counter = Sibling::new(dot, writer, Some(V::from(Bytes::from_static(BASE))), None);
-        counter.counter = true;
-        counter.increments.push((dot.actor, dot.hlc, sum));
-        self.siblings.retain(is_kept);
-        self.context.add(dot);
-        self.siblings.push(counter);
+    /// Adds to the string at this position. If there is none, or only a remainder, it starts a counter.
+    fn count_in(
+        &mut self,
+        at: Option<usize>,
+        (dot, writer, tracks): (Dot, NodeTag, bool),
+        sum: Sum,
+        now_ms: u64,
+        doubtful: impl Fn(&Sibling<V>) -> bool,
+    ) -> Result<Entry, NotAdded> {
+        let at = match at {
+            Some(at) if self.siblings[at].removed_at().is_none() => at,
+            remainder => {
+                let (deadlines, expiry) = (self.deadlines(), remainder.and_then(|at| self.siblings[at].expiry.1));
+                let is_kept = |sibling: &Sibling<V>| remainder.is_some() && deadlines.is_live(sibling, now_ms);
+                self.remove(|sibling| !doubtful(sibling) && !is_kept(sibling));
+                self.date_removals(dot.hlc);
+                self.context.add(dot);
+                let counter = Sibling::new(dot, writer, Some(V::from(Bytes::from_static(BASE))), expiry);
+                self.siblings.push(Sibling { counter: true, ..counter });
+                self.siblings.len() - 1
+            }
+        };
+        self.add_at(at, (dot, tracks), sum)
+    }
+
+    /// Adds to the entry of a write's actor in the sibling at this position.
+    pub(super) fn add_at(&mut self, at: usize, (write, tracks): (Dot, bool), sum: Sum) -> Result<Entry, NotAdded> {
+        let entry = Entry::new(self.siblings[at].dot, write, tracks);
+        self.siblings[at].add(entry.dot(), sum)?;
+        if tracks {
+            // The writer's own dot shows the protocols whose write this is.
+            [write, entry.dot()].into_iter().for_each(|dot| self.context.add(dot));
+        }
+        Ok(entry)
     }
 
     /// Whether this object contains the increment, or has replaced the incremented sibling.
     pub fn has_entry(&self, entry: &Entry) -> bool {
         match self.siblings.iter().find(|sibling| sibling.dot == entry.sibling) {
             Some(sibling) => {
-                sibling.increments.iter().any(|(actor, hlc, _)| *actor == entry.actor && *hlc >= entry.hlc)
+                let mut dots = increment_dots(&sibling.increments).chain(tracked_dots(&sibling.increments));
+                dots.any(|dot| dot.actor == entry.actor && dot.hlc >= entry.hlc)
             }
             None => self.context.covers(&entry.sibling),
         }
@@ -235,7 +275,7 @@ impl<V: Value> Object<V> {
 impl<V: Value> Sibling<V> {
     /// The sum of all actors' increments.
     pub fn added(&self) -> Total {
-        self.increments.iter().map(|(_, _, sum)| sum).collect()
+        self.summands().map(|(sum, _)| sum).collect()
     }
 
     /// The written value, if it is known without reading a blob file.
@@ -243,23 +283,67 @@ impl<V: Value> Sibling<V> {
         self.value.as_ref()?.at_hand().or(self.counter.then_some(BASE))
     }
 
+    /// Whether the written value is a finite number.
+    pub(super) fn is_number(&self) -> bool {
+        self.counter || self.base().is_some_and(|base| sum::number(self.kind(), base).is_some())
+    }
+
+    /// Whether the sibling consists of tracked increments alone.
+    pub(super) fn is_tracked_counter(&self) -> bool {
+        self.counter && self.is_tracked() && self.summands().all(|(_, is_tracked)| is_tracked)
+    }
+
+    /// The base, if the write would have left an existing value alone.
+    fn created_base(&self) -> Option<&[u8]> {
+        self.base().filter(|_| self.counter || is_creating(self.dot.actor))
+    }
+
     /// Whether the increments of two siblings add up. Equal scores are not enough, because a large sorted set stores
     /// its visible scores, which must therefore be the same in every release.
-    pub(super) fn shares_counter(&self, other: &Sibling<V>) -> bool {
-        let has_same_base =
-            || matches!(self.kind(), None | Some(Kind::Hash)) && self.base().is_some() && self.base() == other.base();
+    fn shares_counter(&self, other: &Sibling<V>) -> bool {
+        let has_same_base = || {
+            matches!(self.kind(), None | Some(Kind::Hash))
+                && self.created_base().is_some_and(|base| other.created_base() == Some(base))
+        };
         self.dot == other.dot || (self.name == other.name && ((self.counter && other.counter) || has_same_base()))
     }
 
-    /// The increments of those `siblings` that share a counter with this one; `None` if they have none.
-    pub(super) fn total_among<'a>(&'a self, siblings: impl Iterator<Item = &'a Sibling<V>>) -> Option<Total> {
-        let mut parts = siblings.filter(|other| !other.increments.is_empty() && self.shares_counter(other)).peekable();
-        parts.peek()?;
-        Some(parts.flat_map(|part| &part.increments).map(|(_, _, sum)| sum).collect())
+    /// Whether the tracked increments of another sibling add to this one's number.
+    fn takes_tracked_of(&self, other: &Sibling<V>) -> bool {
+        other.is_tracked() && self.name == other.name && !self.is_detached() && !other.is_detached() && self.is_number()
+    }
+
+    /// The sibling whose number this one shows. Tracked increments count on top of the newest concurrent number.
+    fn origin<'a>(&'a self, siblings: impl Iterator<Item = &'a Sibling<V>>) -> &'a Sibling<V> {
+        let is_written = |other: &&Sibling<V>| !other.counter && other.takes_tracked_of(self);
+        self.is_tracked_counter()
+            .then(|| siblings.filter(is_written).max_by_key(|other| other.dot))
+            .flatten()
+            .unwrap_or(self)
+    }
+
+    /// Whether the number that this sibling shows accounts for all of `other`. Both are among the live `siblings`.
+    pub(super) fn includes<'a>(&'a self, other: &Sibling<V>, siblings: impl Iterator<Item = &'a Sibling<V>>) -> bool {
+        let origin = self.origin(siblings);
+        origin.shares_counter(other) || (other.is_tracked_counter() && origin.takes_tracked_of(other))
+    }
+
+    /// Everything that the live `siblings` add to this one's base; `None` if that includes no increment.
+    pub(super) fn total_among<'a>(&'a self, siblings: impl Iterator<Item = &'a Sibling<V>> + Clone) -> Option<Total> {
+        let (origin, mut sums) = (self.origin(siblings.clone()), SmallVec::<[&Sum; 8]>::new());
+        for other in siblings.filter(|other| !other.increments.is_empty()) {
+            let is_shared = origin.shares_counter(other);
+            if is_shared || origin.takes_tracked_of(other) {
+                sums.extend(other.summands().filter(|(_, is_tracked)| is_shared || *is_tracked).map(|(sum, _)| sum));
+            }
+        }
+        let base = origin.base().filter(|_| origin.dot != self.dot).and_then(|base| sum::number(self.kind(), base));
+        let base = base.map(Sum::Decimal);
+        (!sums.is_empty()).then(|| sums.iter().copied().chain(&base).collect())
     }
 
     /// Adds to the entry of the write's actor.
-    pub(super) fn add(&mut self, Dot { hlc, actor }: Dot, sum: Sum) -> Result<(), NotAdded> {
+    fn add(&mut self, Dot { hlc, actor }: Dot, sum: Sum) -> Result<(), NotAdded> {
         match self.increments.binary_search_by_key(&actor, |entry| entry.0) {
             Ok(at) => {
                 let entry = &mut self.increments[at];

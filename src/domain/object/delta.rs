@@ -61,7 +61,7 @@ pub struct Delta {
 pub struct Removed {
     /// The sibling's dot.
     pub dot: Dot,
-    /// The member's name, or `None` for a tombstone.
+    /// The member's name, or `None` for a tombstone. For a counter tombstone, it is the hash of the former name.
     pub name: Option<Bytes>,
     /// The member's value, if it was the only sibling of its name and may be the base of a patch. It is never encoded.
     pub value: Option<Bytes>,
@@ -70,7 +70,10 @@ pub struct Removed {
 impl Removed {
     /// Describes the removal of `sibling`.
     pub fn of<V>(sibling: &Sibling<V>) -> Removed {
-        Removed { dot: sibling.dot, name: sibling.name.as_ref().map(|name| name.name.clone()), value: None }
+        let name = sibling.name.as_ref().map(|name| name.name.clone());
+        let hash =
+            || sibling.is_counter_tombstone().then(|| Bytes::copy_from_slice(&sibling.name_hash().to_le_bytes()));
+        Removed { dot: sibling.dot, name: name.or_else(hash), value: None }
     }
 }
 

@@ -18,12 +18,13 @@
 
 use super::counter::Entry;
 use super::field_expiry::FieldExpiry;
-use super::sum::{Sum, Total};
+use super::sum::{Sum, Total, zero};
 use super::value::Value;
 use super::{Name, Object, Register, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{self, Change, Held, Kind, Member, Write, score_bytes};
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::sketch;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::collections::HashMap;
@@ -52,6 +53,8 @@ pub struct Editor<'a, V> {
     pub timestamp: &'a mut dyn FnMut(Hlc) -> Option<Hlc>,
     /// Whether another node may have garbage-collected a sibling. Such a sibling is rewritten instead of incremented.
     pub doubtful: &'a dyn Fn(&Sibling<V>) -> bool,
+    /// Whether increments are [tracked](super::tracked).
+    pub tracks: bool,
 }
 
 /// Why nothing was changed.
@@ -93,10 +96,15 @@ impl<V: Value> Object<V> {
             Write::Change(kind, changes) => session.change(*kind, changes)?,
             Write::Replace(held) => session.replace(held, expiry)?,
             Write::Update(value) => {
-                let expiry = session.object.expiry(session.editor.now_ms);
-                session.replace(&Held::String(value.clone()), expiry)?;
+                let now_ms = session.editor.now_ms;
+                let inherited = sketch::has_header(value).then(|| session.object.inherited_expiry(now_ms));
+                session.replace(&Held::String(value.clone()), session.object.expiry(now_ms))?;
+                if let Some((register, written)) = inherited.zip(session.object.siblings.last_mut()) {
+                    written.expiry.0 = register.0;
+                }
             }
         }
+        session.object.date_removals(session.last);
         Ok(session.edited)
     }
 
@@ -123,11 +131,13 @@ impl<V: Value> Object<V> {
         let shown = self.live(editor.now_ms).filter(|sibling| sibling.is_named(kind, &member.name)).last();
         let deadline = shown.and_then(|field| field.field_expiry.deadline());
         let register = self.begin(editor.now_ms);
-        self.siblings.retain(|sibling| !sibling.is_named(kind, &member.name) || !seen.covers(&sibling.dot));
+        self.remove(|sibling| sibling.is_named(kind, &member.name) && seen.covers(&sibling.dot));
         let edited = Edited { is_changed: true, entry: None };
         let last = self.highest().max(register.0).max(seen.highest());
         let mut session = Session { object: self, editor, last, register, edited };
         session.put_until(kind, member, deadline)?;
+        session.object.date_removals(session.last);
+        session.object.detach_newest();
         Ok(session.edited)
     }
 }
@@ -160,7 +170,7 @@ impl<V: Value> Session<'_, '_, V> {
             return Ok(());
         }
         self.register = self.object.begin(now_ms);
-        self.object.siblings.retain(|sibling| !names.has(kind, sibling) && !is_purged(sibling));
+        self.object.remove(|sibling| names.has(kind, sibling) || is_purged(sibling));
         let mut is_written = !rescheduled.is_empty() && self.set_deadlines(&rescheduled, changes)?;
         for (at, change) in changes.iter().enumerate() {
             is_written |= match change {
@@ -184,8 +194,9 @@ impl<V: Value> Session<'_, '_, V> {
             return Ok(());
         }
         // Removing the last live field deletes the key, including its expired fields.
-        if self.object.siblings.iter().all(|sibling| sibling.field_expiry.has_passed(now_ms)) {
-            self.object.siblings.clear();
+        if self.object.siblings.iter().all(|sibling| sibling.field_expiry.has_passed(now_ms) || sibling.value.is_none())
+        {
+            self.object.remove(|_| true);
         }
         self.leave_tombstone()
     }
@@ -221,7 +232,7 @@ impl<V: Value> Session<'_, '_, V> {
             if self.object.live(self.editor.now_ms).next().is_none() {
                 return Ok(());
             }
-            self.object.siblings.clear();
+            self.object.remove(|_| true);
             self.edited.is_changed = true;
             return self.leave_tombstone();
         }
@@ -237,7 +248,7 @@ impl<V: Value> Session<'_, '_, V> {
         let passed = passed.filter(|at| *at <= self.editor.now_ms).max().map(Hlc::from_ms).unwrap_or_default();
         let is_new = self.object.is_empty() && self.object.lifetime == Register::default() && expiry.is_none();
         let highest = self.object.highest().max(passed);
-        self.object.siblings.clear();
+        self.object.remove(|_| true);
         self.register = match expiry {
             _ if is_new => Register::default(),
             None => (Hlc(highest.0.saturating_add(1)), None),
@@ -366,12 +377,12 @@ impl<V: Value> Session<'_, '_, V> {
                 let total = self.object.total_of(shown, now_ms).unwrap_or_default();
                 shown.base().and_then(|base| total.step_to(Some(kind), base, &value))
             }
-            None => Total::default().step_to(Some(kind), &zero(kind), &value),
+            None => Total::default().step_to(Some(kind), &zero(Some(kind)), &value),
         };
         self.increment(kind, name, step, |_| value)
     }
 
-    /// Adds a step to a member's newest sibling, or starts a counter at zero if there is none. If there is no finite
+    /// Adds a step to a member's newest sibling, or starts a counter at zero if there is none or only a remainder. If there is no finite
     /// step, or the sibling cannot take it, the member is replaced with the `result`.
     fn increment(
         &mut self,
@@ -380,38 +391,31 @@ impl<V: Value> Session<'_, '_, V> {
         step: Option<Sum>,
         result: impl FnOnce(&Object<V>) -> Bytes,
     ) -> Result<bool, NotEdited> {
-        let dot @ Dot { hlc, actor } = self.dot()?;
-        let Editor { now_ms, doubtful, .. } = *self.editor;
-        self.object
-            .siblings
-            .retain(|sibling| !sibling.field_expiry.has_passed(now_ms) || !sibling.is_named(kind, name));
-        let mut deadline = None;
-        if let Some(sibling) = self.object.siblings.iter_mut().rfind(|sibling| sibling.is_named(kind, name)) {
-            if !doubtful(sibling) && step.is_some_and(|step| sibling.add(dot, step).is_ok()) {
-                self.edited.entry = Some(Entry { sibling: sibling.dot, actor, hlc });
-                return Ok(true);
-            }
-            deadline = sibling.field_expiry.deadline();
-        } else if let Some(step) = step {
-            self.put_at(dot, Name { kind, name: name.clone() }, zero(kind));
-            if let Some(counter) = self.object.siblings.last_mut() {
-                counter.counter = true;
-                counter.increments.push((actor, hlc, step));
-            }
-            self.edited.entry = Some(Entry { sibling: dot, actor, hlc });
+        let dot = self.dot()?;
+        let Editor { now_ms, doubtful, tracks, .. } = *self.editor;
+        // A Bloom filter's count of items means nothing without its other members.
+        let tracks = tracks && matches!(kind, Kind::Hash | Kind::SortedSet);
+        self.object.remove(|sibling| sibling.field_expiry.has_passed(now_ms) && sibling.is_named(kind, name));
+        let mut at = self.object.siblings.iter().rposition(|sibling| sibling.is_named(kind, name));
+        let newest = at.map(|at| &self.object.siblings[at]);
+        let deadline = newest.and_then(|sibling| sibling.field_expiry.deadline());
+        let step = step.filter(|_| !newest.is_some_and(doubtful));
+        if step.is_some() && newest.is_none_or(|sibling| sibling.removed_at().is_some()) {
+            at = Some(self.object.siblings.len());
+            self.put_at(dot, Name { kind, name: name.clone() }, zero(Some(kind)));
+            self.set_initial_deadline(deadline);
+            self.object.siblings.last_mut().into_iter().for_each(|sibling| sibling.counter = true);
+        }
+        if let Some(entry) = at.zip(step).and_then(|(at, step)| self.object.add_at(at, (dot, tracks), step).ok()) {
+            self.edited.entry = Some(entry);
             return Ok(true);
         }
         let value = result(self.object);
-        self.object.siblings.retain(|sibling| !sibling.is_named(kind, name));
+        self.object.remove(|sibling| sibling.is_named(kind, name));
         self.put_at(dot, Name { kind, name: name.clone() }, value);
         self.set_initial_deadline(deadline);
         Ok(true)
     }
-}
-
-/// The encoded value from which a counter starts.
-fn zero(kind: Kind) -> Bytes {
-    if kind == Kind::SortedSet { score_bytes(0.0) } else { Bytes::from_static(b"0") }
 }
 
 /// Adds an amount to an encoded value.

@@ -8,11 +8,15 @@
 //! - Expired hash fields are the exception, because a busy hash is never stable as a whole. A field is removed once its
 //!   deadline is below the watermark: every extension was written before that deadline, so it has arrived. The context
 //!   still covers the field.
+//! - So are [counter tombstones](super::tracked), which are removed once they are [settled](GcBounds::settled). Nothing
+//!   else is removed while one is left.
 //! - Two home nodes that collect garbage at different times hold the same values throughout.
 
+use super::tracked::{TRACKED, tracked_dots};
 use super::value::Value;
 use super::{Object, Register, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc};
+use std::collections::BTreeSet;
 
 /// The number of unreferenced context entries that an object may have before it needs garbage collection.
 pub(super) const ENTRIES_SPARE: usize = 3;
@@ -28,11 +32,13 @@ pub struct GcBounds<'a> {
     pub is_member: &'a dyn Fn(&Actor) -> bool,
     /// Context entries of request ids at or above this timestamp are kept, so that a late retry is still recognized.
     pub ids_from: Hlc,
+    /// Every write that is concurrent with one at or below this timestamp is causally stable too.
+    pub settled: Hlc,
 }
 
 impl GcBounds<'_> {
     pub(super) fn forgets(&self, actor: &Actor, hlc: Hlc) -> bool {
-        hlc < self.ids_from || (self.is_member)(actor)
+        hlc < self.ids_from || actor.node == TRACKED || (self.is_member)(actor)
     }
 }
 
@@ -43,7 +49,13 @@ impl<V: Value> Object<V> {
         let spare = if self.siblings.is_empty() { 0 } else { ENTRIES_SPARE };
         self.siblings.iter().any(|sibling| sibling.value.is_none())
             || self.expiries().next().is_some()
-            || self.context.entries().len() > self.siblings.len() + spare
+            || self.has_spare_entries(spare)
+    }
+
+    /// Whether the context has more than `spare` entries beyond one for each sibling and each tracked actor.
+    fn has_spare_entries(&self, spare: usize) -> bool {
+        let excess = self.context.entries().len().saturating_sub(self.siblings.len() + spare);
+        excess > 0 && excess > self.siblings.iter().map(|sibling| tracked_dots(&sibling.increments).count()).sum()
     }
 
     /// The expiry times of the siblings and of the key.
@@ -55,11 +67,12 @@ impl<V: Value> Object<V> {
     /// The lowest GC watermark at which something can be removed from an object that [may have
     /// garbage](Object::may_have_garbage). Entries of request ids may be kept for longer.
     pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
-        let spare = self.context.entries().len() > self.siblings.len();
+        let spare = self.has_spare_entries(0);
         let waits_for_expiry = !spare && self.siblings.iter().any(|sibling| sibling.value.is_some());
         let expiry = self.expiries().map(|at| gone(at, drift_ms_max)).min();
         let whole = self.highest().max(expiry.filter(|_| waits_for_expiry).unwrap_or_default());
-        self.first_field_deadline().map_or(whole, |at| whole.min(gone(at, drift_ms_max)))
+        let field = self.first_field_deadline().map(|at| gone(at, drift_ms_max));
+        field.into_iter().chain(self.oldest_removal()).fold(whole, Hlc::min)
     }
 
     /// The next GC watermark at which something can be removed, given that garbage was collected at `gc_watermark`.
@@ -67,7 +80,8 @@ impl<V: Value> Object<V> {
     pub fn collectable_after(&self, gc_watermark: Hlc, drift_ms_max: u64) -> Option<Hlc> {
         let first = self.collectable_from(drift_ms_max);
         let later = self.expiries().map(|at| gone(at, drift_ms_max).max(first));
-        [first].into_iter().chain(later).filter(|collectable| *collectable > gc_watermark).min()
+        let settling = self.oldest_removal().map(|hlc| hlc.max(Hlc(gc_watermark.0 + 1)));
+        [first].into_iter().chain(later).chain(settling).filter(|collectable| *collectable > gc_watermark).min()
     }
 
     /// Whether the object contains only tombstones that [garbage collection](Object::collect_garbage) would remove.
@@ -75,6 +89,7 @@ impl<V: Value> Object<V> {
         !self.has_value()
             && (self.siblings.is_empty() || !self.holds_expiry(gc_watermark, drift_ms_max))
             && self.is_stable(gc_watermark)
+            && self.oldest_removal().is_none()
     }
 
     /// Whether the key has an expiry that may not have passed on every node yet.
@@ -96,8 +111,9 @@ impl<V: Value> Object<V> {
     /// node that dropped them earlier would treat a recreated key as a continuation of the deleted one.
     pub fn collect_garbage(&mut self, below: &GcBounds<'_>) -> bool {
         let before = (self.siblings.len(), self.context.entries().len(), self.lifetime);
-        self.siblings.retain(|sibling| !sibling.is_collectable_field(below));
-        if !self.is_stable(below.gc_watermark) {
+        self.siblings
+            .retain(|sibling| !sibling.is_collectable_field(below) && !sibling.is_settled_tombstone(below.settled));
+        if !self.is_stable(below.gc_watermark) || self.oldest_removal().is_some() {
             return self.siblings.len() < before.0;
         }
         let deadlines = self.deadlines();
@@ -112,7 +128,10 @@ impl<V: Value> Object<V> {
         if !self.has_members() && !holds_expiry {
             self.lifetime = Register::default();
         }
-        let named = |actor: &Actor| self.siblings.iter().any(|sibling| sibling.dot.actor == *actor);
+        let tracked = self.siblings.iter().flat_map(|sibling| tracked_dots(&sibling.increments));
+        let tracked: BTreeSet<Actor> = tracked.map(|dot| dot.actor).collect();
+        let named =
+            |actor: &Actor| tracked.contains(actor) || self.siblings.iter().any(|sibling| sibling.dot.actor == *actor);
         let kept = |(actor, hlc): &&(Actor, Hlc)| named(actor) || !below.forgets(actor, *hlc);
         self.context = self.context.entries().iter().filter(kept).copied().collect();
         before != (self.siblings.len(), self.context.entries().len(), self.lifetime)
@@ -154,7 +173,7 @@ impl<V: Value> Object<V> {
         let reaped = |sibling: &Sibling<V>| {
             let is_garbage = match sibling.value {
                 Some(_) => has_expired(deadlines.of(sibling), gc_watermark, drift_ms_max),
-                None => has_members,
+                None => has_members && !sibling.is_counter_tombstone(),
             };
             is_garbage && held.sibling(&sibling.dot).is_none()
         };
@@ -196,9 +215,12 @@ pub fn gone(at: u64, drift_ms_max: u64) -> Hlc {
     Hlc::from_ms(at.saturating_add(drift_ms_max).saturating_add(1))
 }
 
-fn is_forgotten<V, W>(sibling: &Sibling<V>, gc_watermark: Hlc, held: &Object<W>) -> bool {
+fn is_forgotten<V: Value, W>(sibling: &Sibling<V>, gc_watermark: Hlc, held: &Object<W>) -> bool {
     // A covered sibling is harmless: either `held` has it, or the merge drops it.
-    sibling.dot.hlc <= gc_watermark && !held.context.covers(&sibling.dot)
+    let is_unknown = |dot: Dot| dot.hlc <= gc_watermark && !held.context.covers(&dot);
+    // A removed sibling has no value that could return, so its newer increments are worth having.
+    (is_unknown(sibling.dot) || tracked_dots(&sibling.increments).any(is_unknown))
+        && (sibling.removed_at().is_none() || sibling.highest() <= gc_watermark)
 }
 
 #[cfg(test)]
@@ -223,6 +245,7 @@ mod tests {
             drift_ms_max: 500,
             is_member: &|actor| actor.node.0 < 100,
             ids_from: Hlc(0),
+            settled: Hlc(0),
         }
     }
 

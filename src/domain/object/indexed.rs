@@ -26,6 +26,7 @@ use super::lifetime::Deadlines;
 use super::member_patch::Base;
 use super::record::Record;
 use super::summary::Summary;
+use super::tracked::{has_tracked, increment_dots, name_hash};
 use super::value::Held;
 use super::watch_version::WatchVersion;
 use super::{Object, Register, Sibling};
@@ -68,6 +69,10 @@ pub struct Indexed {
     /// The page store for both trees.
     pages: Option<Arc<dyn Pages>>,
     tombstones: Vec<Sibling<Held>>,
+    /// The counter tombstones, by the hashes of their former names.
+    counter_tombstones: Rivals,
+    /// A lower bound on the timestamps of their removals, if there are any.
+    oldest_removal: Option<Hlc>,
     /// The sum of all siblings' digests.
     digests: u128,
     bytes: usize,
@@ -119,6 +124,8 @@ impl Indexed {
             scores: RankedMap::default(),
             pages: None,
             tombstones: Vec::new(),
+            counter_tombstones: Rivals::default(),
+            oldest_removal: None,
             digests: 0,
             changes: 0,
             bytes: Object::<Held> { context: object.context.clone(), ..Object::default() }.encoded_bytes(),
@@ -134,7 +141,7 @@ impl Indexed {
         let mut siblings = Vec::with_capacity(self.len() + self.rivals.iter().count() + self.tombstones.len());
         // Missing pages are detected at the end of this function.
         self.members.for_each(|entry| siblings.push(entry.sibling(self.kind)));
-        siblings.extend(self.rivals.iter().chain(&self.tombstones).cloned());
+        siblings.extend(self.rivals.iter().chain(self.all_tombstones()).cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         self.unless_failed(Record {
             actor_epoch: self.actor_epoch,
@@ -187,9 +194,14 @@ impl Indexed {
         self.end().is_some_and(|at| at <= now_ms)
     }
 
+    /// The tombstones, including those of counters, in no particular order.
+    fn all_tombstones(&self) -> impl Iterator<Item = &Sibling<Held>> {
+        self.tombstones.iter().chain(self.counter_tombstones.iter())
+    }
+
     /// The object without its members: the context, lifetime and tombstones.
     pub fn past(&self) -> Object<Held> {
-        let mut siblings = self.tombstones.clone();
+        let mut siblings: Vec<_> = self.all_tombstones().cloned().collect();
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         Object { context: self.context.clone(), siblings, lifetime: self.lifetime }
     }
@@ -217,15 +229,19 @@ impl Indexed {
 
     /// The version that `WATCH` records. It is valid only if the collection has not [expired](Indexed::is_over).
     pub fn watch_version(&self, key: &StorageKey, now_ms: u64) -> WatchVersion {
-        let members = self.tombstones.iter().fold(self.digests, |sum, tombstone| sum.wrapping_sub(tombstone.digest()));
+        let members = self.all_tombstones().fold(self.digests, |sum, tombstone| sum.wrapping_sub(tombstone.digest()));
         let live = members.wrapping_sub(self.expired_digests(now_ms));
         WatchVersion::with(of_members(live, self.lifetime, key), self.context.clone())
     }
 
     /// The summary that replicas use to compare their copies.
     pub fn summary(&self, key: &StorageKey) -> Summary {
-        let digest = of_members(self.digests, self.lifetime, key);
-        Summary { digest, seen: self.seen.clone(), newest: self.newest }
+        Summary { digest: self.digest(key), seen: self.seen.clone(), newest: self.newest }
+    }
+
+    /// The digest of the whole object.
+    pub fn digest(&self, key: &StorageKey) -> super::digest::Digest {
+        of_members(self.digests, self.lifetime, key)
     }
 
     /// The approximate size of the encoded record.
@@ -388,8 +404,12 @@ impl Indexed {
             // This field stands for all untouched ones, so it must live as long as any of them.
             untouched.field_expiry = FieldExpiry::initial(untouched.dot.hlc, self.last_deadline_except(&names));
         }
-        let named = names.into_iter().flat_map(|name| self.siblings_of(name));
+        let named = names.iter().flat_map(|name| self.siblings_of(name));
         let mut siblings: Vec<_> = named.chain([untouched]).collect();
+        if !self.counter_tombstones.is_empty() {
+            let hashes: BTreeSet<u64> = names.iter().map(|name| name_hash(name)).collect();
+            siblings.extend(hashes.into_iter().flat_map(|hash| self.counter_tombstones_of(hash)).cloned());
+        }
         siblings.extend(self.tombstones.iter().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         self.unless_failed(Object { context: self.context.clone(), siblings, lifetime: self.newest })
@@ -435,6 +455,24 @@ impl Indexed {
         // A change removes every tombstone that its writer had seen, including those that the writer has
         // garbage-collected.
         removed.extend(self.tombstones.iter().filter(|own| context.covers(&own.dot)).map(Removed::of));
+        if self.has_tracked() || has_tracked(&context) {
+            (removed, new) =
+                self.merge_part(&removed, Object { context: context.clone(), siblings: new, ..Object::default() });
+        } else {
+            self.merge_siblings(&mut removed, &mut new);
+        }
+        self.context.join(&context);
+        let context = self.context.clone();
+        self.see(&context, &new);
+        let gone = self.exchange(removed, &new)?;
+        // An empty collection cannot stay indexed, because its next member recreates the key.
+        let written = Object { context, siblings: new, lifetime: self.lifetime };
+        (!self.is_empty()).then(|| Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: gone, written })
+    }
+
+    /// Merges the siblings that another replica has written with those of the same dots. This is a faster form of
+    /// [`Indexed::merge_part`] for siblings without tracked increments.
+    fn merge_siblings(&self, removed: &mut Vec<Removed>, new: &mut Vec<Sibling<Held>>) {
         removed.retain(|one| new.binary_search_by_key(&one.dot, |sibling| sibling.dot).is_err());
         new.retain_mut(|sibling| {
             if !self.context.covers(&sibling.dot) {
@@ -447,21 +485,12 @@ impl Indexed {
             *sibling = own.merge(sibling.clone());
             true
         });
-        self.context.join(&context);
-        let context = self.context.clone();
-        self.see(&context, &new);
-        let gone = self.exchange(removed, &new)?;
-        // An empty collection cannot stay indexed, because its next member recreates the key.
-        let written = Object { context, siblings: new, lifetime: self.lifetime };
-        (!self.is_empty()).then(|| Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: gone, written })
     }
 
     fn see(&mut self, context: &Context, siblings: &[Sibling<Held>]) {
         self.context.clone_from(context);
         self.seen.join(context);
-        for (actor, hlc, _) in siblings.iter().flat_map(|sibling| &sibling.increments) {
-            self.seen.add(Dot { hlc: *hlc, actor: *actor });
-        }
+        siblings.iter().flat_map(|sibling| increment_dots(&sibling.increments)).for_each(|dot| self.seen.add(dot));
     }
 
     /// Whether a sibling is a member that can be indexed.
@@ -474,8 +503,9 @@ impl Indexed {
     /// Removes and inserts siblings. Returns the removals that found their sibling, or `None` if the collection can no
     /// longer be indexed.
     fn exchange(&mut self, mut removed: Vec<Removed>, written: &[Sibling<Held>]) -> Option<Vec<Removed>> {
-        removed.sort_unstable_by_key(|one| one.dot);
-        removed.dedup_by_key(|one| one.dot);
+        // A sibling may be listed both as a member and as a counter tombstone.
+        removed.sort_unstable_by(|one, other| (one.dot, &one.name).cmp(&(other.dot, &other.name)));
+        removed.dedup_by(|one, other| (one.dot, &one.name) == (other.dot, &other.name));
         // The bases in the writer's copy may have rivals in this one.
         removed.iter_mut().for_each(|one| one.value = None);
         let (mut is_replaced, mut others) = (vec![false; removed.len()], Vec::with_capacity(written.len()));
@@ -483,7 +513,10 @@ impl Indexed {
             // Replace a member in place if it has no rivals, so that no other entry has to move.
             let may_replace = |name: &&[u8]| !removed.is_empty() && self.fits(sibling) && !self.has_rival(name);
             let old = name_of(sibling).filter(may_replace).and_then(|name| Some((name, self.entry(name)?.dot)));
-            let old = old.and_then(|(name, dot)| Some((name, removed.binary_search_by_key(&dot, |one| one.dot).ok()?)));
+            let old = old.and_then(|(name, dot)| {
+                let at = removed.binary_search_by(|one| (one.dot, one.name.as_deref()).cmp(&(dot, Some(name))));
+                Some((name, at.ok()?))
+            });
             match old {
                 Some((name, at)) if !is_replaced[at] => {
                     is_replaced[at] = true;
@@ -529,7 +562,11 @@ impl Indexed {
 
     fn put_tombstone(&mut self, tombstone: Sibling<Held>) {
         self.count_in(tombstone.dot, tombstone.digest(), tombstone.encoded_bytes());
-        self.tombstones.push(tombstone);
+        if tombstone.is_counter_tombstone() {
+            self.push_counter_tombstone(tombstone)
+        } else {
+            self.tombstones.push(tombstone)
+        }
     }
 
     /// Writes a member that has no rivals into both trees. Returns the entry that it replaced.
@@ -578,6 +615,9 @@ impl Indexed {
                 .inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
                 .is_some();
         };
+        if self.take_counter_tombstone(one) {
+            return true;
+        }
         if !self.has_rival(name) {
             return self.remove_entry(name, |entry| entry.dot == one.dot).is_some();
         }
@@ -645,6 +685,7 @@ fn order(score: &[u8]) -> u64 {
 mod expiry_bounds;
 pub mod difference;
 pub mod encoded;
+mod counters;
 mod deadlines;
 mod entry;
 mod expiry;

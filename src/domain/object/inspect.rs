@@ -3,6 +3,8 @@
 
 use super::disposal::DisposalBounds;
 use super::field_expiry::{FieldExpiry, NearestDeadlines};
+use super::request::is_creating;
+use super::tracked::{TRACKED, increment_dots};
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::causality::{Dot, Hlc, NodeTag};
@@ -42,7 +44,7 @@ impl<V: Value> Object<V> {
     }
 
     /// The siblings a reader at `now_ms` sees, sorted by dot.
-    pub fn live(&self, now_ms: u64) -> impl Iterator<Item = &Sibling<V>> {
+    pub fn live(&self, now_ms: u64) -> impl Iterator<Item = &Sibling<V>> + Clone {
         let deadlines = self.deadlines();
         self.siblings.iter().filter(move |sibling| deadlines.is_live(sibling, now_ms))
     }
@@ -62,15 +64,30 @@ impl<V: Value> Object<V> {
     pub fn latest_writer(&self) -> Option<NodeTag> {
         let seen = self.context.entries().iter().map(|(actor, hlc)| (*hlc, actor.node));
         let written = self.siblings.iter().map(|sibling| (sibling.dot.hlc.max(sibling.expiry.0), sibling.writer));
-        let counted = self.siblings.iter().flat_map(|sibling| &sibling.increments);
-        let counted = counted.map(|(actor, hlc, _)| (*hlc, actor.node));
+        let counted = self.siblings.iter().flat_map(|sibling| increment_dots(&sibling.increments));
+        let counted = counted.map(|dot| (dot.hlc, dot.actor.node));
         // Each dot is also in the context, but possibly under a request id. Siblings come last so that they win ties.
-        seen.chain(counted).chain(written).max_by_key(|(hlc, _)| *hlc).map(|(_, writer)| writer)
+        seen.chain(counted)
+            .chain(written)
+            .filter(|(_, node)| *node != TRACKED)
+            .max_by_key(|(hlc, _)| *hlc)
+            .map(|(_, writer)| writer)
     }
 
     /// Whether any sibling has a value. `DBSIZE` counts such keys unless they have expired.
     pub fn has_value(&self) -> bool {
         self.siblings.iter().any(|sibling| sibling.value.is_some())
+    }
+
+    /// Whether a string that was created only because the key was absent has met a concurrent write since `before`.
+    pub fn has_new_collision(&self, before: &Object<V>, now_ms: u64) -> bool {
+        let is_write = |sibling: &&Sibling<V>| {
+            sibling.name.is_none() && sibling.removed_at().is_none() && sibling.expiry.1.is_none_or(|at| at > now_ms)
+        };
+        let writes = || self.siblings.iter().filter(is_write);
+        writes().nth(1).is_some()
+            && writes().any(|sibling| is_creating(sibling.dot.actor) && sibling.value.is_some())
+            && writes().any(|sibling| before.sibling(&sibling.dot).is_none())
     }
 
     /// Whether the object's last write removed something, or set an expiry.

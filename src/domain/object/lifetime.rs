@@ -19,7 +19,7 @@
 //!   would not apply to it.
 //! - A new member inherits the register of the live members. If there are none, the key is recreated
 //!   ([`Object::begin`]).
-//! - A string has its own register and ignores the key's.
+//! - A string has its own register and ignores the key's. [HyperLogLogs](super::union) pass theirs on.
 
 use super::field_expiry::earlier;
 use super::value::Value;
@@ -87,7 +87,7 @@ impl Deadlines {
     }
 
     /// Whether the newest register overrides a member's own.
-    fn overrides<V>(&self, member: &Sibling<V>) -> bool {
+    pub(super) fn overrides<V>(&self, member: &Sibling<V>) -> bool {
         let ((set, until), (own_set, own_until)) = (self.newest, member.expiry);
         let was_alive = own_until.is_none_or(|at| at > set.ms());
         let was_over = set < member.dot.hlc && until.is_some_and(|at| at <= member.dot.hlc.ms());
@@ -149,8 +149,7 @@ impl<V: Value> Object<V> {
             }
         };
         // Keep an expired field for as long as its hash exists, because another replica may have extended its deadline.
-        self.siblings
-            .retain(|sibling| deadlines.is_key_live(sibling, now_ms) && (shared.is_some() || sibling.name.is_none()));
+        self.remove(|sibling| !deadlines.is_key_live(sibling, now_ms) || (shared.is_none() && sibling.name.is_some()));
         if shared.is_none() {
             self.lifetime = register;
         }

@@ -39,9 +39,9 @@ impl<V> Object<V> {
         self.siblings.iter().any(|sibling| sibling.name.is_some())
     }
 
-    /// The number of siblings that are strings or tombstones rather than collection members.
+    /// The number of siblings that are strings or tombstones, without collection members and counter tombstones.
     pub fn strings(&self) -> usize {
-        self.siblings.iter().filter(|sibling| sibling.name.is_none()).count()
+        self.siblings.iter().filter(|sibling| sibling.name.is_none() && !sibling.is_counter_tombstone()).count()
     }
 }
 
@@ -137,7 +137,7 @@ impl<V: Value> Object<V> {
     pub fn siblings_of(&self, kind: Kind, name: &[u8], now_ms: u64) -> Vec<(&Sibling<V>, Bytes)> {
         let own: Vec<&Sibling<V>> = self.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).collect();
         let shown = own.iter().copied().filter(|sibling| {
-            !own.iter().any(|later| later.dot > sibling.dot && sibling.shares_counter(later))
+            !own.iter().any(|later| later.dot > sibling.dot && later.includes(sibling, own.iter().copied()))
                 || sibling.total_among(own.iter().copied()).is_none()
         });
         let shown = shown.map(|sibling| (sibling, member_of(sibling, &own).value));
@@ -146,12 +146,13 @@ impl<V: Value> Object<V> {
     }
 }
 
-/// The siblings that have increments, sorted by name.
+/// The siblings that have increments or that tracked increments may add to, sorted by name.
 struct Counters<'a, V>(Vec<&'a Sibling<V>>);
 
 impl<'a, V: Value> Counters<'a, V> {
-    fn of(siblings: impl Iterator<Item = &'a Sibling<V>>) -> Counters<'a, V> {
-        let mut counters: Vec<_> = siblings.filter(|sibling| !sibling.increments.is_empty()).collect();
+    fn of(siblings: impl Iterator<Item = &'a Sibling<V>> + Clone) -> Counters<'a, V> {
+        let has_tracked = siblings.clone().any(Sibling::is_tracked_counter);
+        let mut counters: Vec<_> = siblings.filter(|sibling| has_tracked || !sibling.increments.is_empty()).collect();
         counters.sort_unstable_by(|one, other| name_of(one).cmp(&name_of(other)));
         Counters(counters)
     }
@@ -166,7 +167,7 @@ fn name_of<V>(sibling: &Sibling<V>) -> Option<&Bytes> {
     sibling.name.as_ref().map(|name| &name.name)
 }
 
-/// Converts a sibling to a member. `named` includes every live sibling of its name that has increments.
+/// Converts a sibling to a member. `named` includes every live sibling of its name that is among the [`Counters`].
 #[inline]
 fn member_of<V: Value>(sibling: &Sibling<V>, named: &[&Sibling<V>]) -> Member {
     let mut value = sibling.value.as_ref().and_then(V::shared).unwrap_or_default();

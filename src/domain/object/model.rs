@@ -201,7 +201,7 @@ fn increment(replica: Replica, at: usize, read: Replica, clock: &mut u64, by: i6
     let (timestamp, node) = (Hlc(*clock), NodeTag(at as u64));
     let actor = Actor { node, actor_epoch: replica.actor_epoch };
     let amounts = [by];
-    let increment = Increment { amounts: &amounts, actor, writer: node, timestamp, now_ms: 0 };
+    let increment = Increment { amounts: &amounts, actor, writer: node, timestamp, now_ms: 0, tracks: false };
     replica.object.increment(&increment, conflict, |_| false).expect("small numbers");
     let to = replica.values().last().copied().unwrap_or_else(|| {
         let (counter, all) = (Dot { hlc: timestamp, actor }, replica.history.keys().copied().collect());

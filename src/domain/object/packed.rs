@@ -122,6 +122,8 @@ pub struct Totals {
     pub digest: Digest,
     /// When the object expires, in Unix milliseconds.
     pub expiry: Option<u64>,
+    /// When the key ceases to exist, because it expires or the last of its fields does.
+    pub end: Option<u64>,
     /// The earliest deadline of any hash field.
     pub first_field_deadline: Option<u64>,
     highest: Hlc,
@@ -145,7 +147,7 @@ impl Totals {
     /// The totals of an object that was just written, whose highest timestamp is therefore in its context.
     fn written(digest: Digest, expiry: Option<u64>, context: &Context, siblings: usize) -> Totals {
         let spare_entries = context.entries().len().saturating_sub(siblings);
-        Totals { digest, expiry, first_field_deadline: None, highest: context.highest(), spare_entries }
+        Totals { digest, expiry, end: expiry, first_field_deadline: None, highest: context.highest(), spare_entries }
     }
 }
 
@@ -278,6 +280,7 @@ impl<'a> Packed<'a> {
         Totals {
             digest: self.digest(key),
             expiry: self.register.1,
+            end: self.end(),
             first_field_deadline: self.fields.first(),
             highest: self.highest(),
             spare_entries,
@@ -330,7 +333,7 @@ impl<'a> Packed<'a> {
         let start = out.len();
         put_header(out, Some(self.register), context, 0);
         let (header_end, mut count, mut digests) = (out.len(), 0u32, self.digests);
-        let mut first_field_deadline = None;
+        let mut fields = FieldTotals::default();
         let begin_member = |out: &mut Vec<u8>, origin, field_expiry: FieldExpiry, is_first: bool| {
             let bits = if field_expiry.is_set() { NAMED | FIELD_EXPIRY } else { NAMED };
             begin_sibling(out, context, origin, bits, is_first.then_some(self.register));
@@ -368,7 +371,7 @@ impl<'a> Packed<'a> {
                 copy(out, std::mem::replace(&mut run, end - old.body.len()..end));
                 begin_member(out, (old.dot, old.writer), field_expiry, count == 0);
             }
-            first_field_deadline = earlier(first_field_deadline, field_expiry.deadline());
+            fields.add(field_expiry);
             count += 1;
         }
         copy(out, run);
@@ -376,7 +379,7 @@ impl<'a> Packed<'a> {
             let field_expiry = FieldExpiry::initial(dot.hlc, *deadline);
             digests = digests.wrapping_add(of_member(*dot, self.register, field_expiry));
             begin_member(out, (*dot, dot.actor.node), field_expiry, count == 0);
-            first_field_deadline = earlier(first_field_deadline, field_expiry.deadline());
+            fields.add(field_expiry);
             count += 1;
             put_u8(out, kind as u8);
             put_bytes(out, name);
@@ -384,7 +387,8 @@ impl<'a> Packed<'a> {
         }
         out[header_end - size_of::<u32>()..header_end].copy_from_slice(&count.to_le_bytes());
         let totals = Totals::written(of_members(digests, self.register, key), self.register.1, context, count as usize);
-        Totals { first_field_deadline, ..totals }
+        let end = earlier(self.register.1, (fields.expiring == count as usize).then_some(fields.last_ms));
+        Totals { end, first_field_deadline: fields.first(), ..totals }
     }
 
     /// The value and deadline of the newest member with the given name.

@@ -1,5 +1,6 @@
 //! Applies a write to an object on the node that coordinates it.
 
+use super::tracked::has_tracked;
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::causality::{Context, Hlc};
@@ -12,11 +13,13 @@ impl<V: Value> Object<V> {
     /// The new sibling's dot must be above [`Object::highest`] and above everything in `seen`.
     pub fn put(&mut self, seen: &Context, sibling: Sibling<V>, conflict: Conflict) {
         debug_assert!(sibling.dot.hlc > self.highest() && sibling.dot.hlc > seen.highest());
-        self.siblings.retain(|old| !seen.covers(&old.dot));
+        self.remove(|old| seen.covers(&old.dot));
+        self.date_removals(sibling.dot.hlc);
         self.context.join(seen);
         self.context.add(sibling.dot);
         self.siblings.push(sibling);
         self.apply_conflict_rule(conflict);
+        self.detach_newest();
     }
 
     /// Replaces all siblings. This serves plain SET and DEL, which cover everything that their coordinator holds.
@@ -28,9 +31,16 @@ impl<V: Value> Object<V> {
     /// [`Object::highest`].
     pub fn overwritten(&self, sibling: Sibling<V>) -> Object<V> {
         debug_assert!(sibling.dot.hlc > self.highest());
-        let mut context = self.context.clone();
-        context.add(sibling.dot);
-        Object { context, siblings: vec![sibling], lifetime: self.lifetime }
+        let mut object =
+            Object { context: self.context.clone(), siblings: Vec::with_capacity(1), lifetime: self.lifetime };
+        if has_tracked(&self.context) {
+            object.siblings.extend(self.siblings.iter().filter(|old| old.is_tracked()).cloned());
+            object.remove(|_| true);
+            object.date_removals(sibling.dot.hlc);
+        }
+        object.context.add(sibling.dot);
+        object.siblings.push(sibling);
+        object
     }
 
     /// Sets the expiry of every sibling that is live at `now_ms`: each sibling's own register, and the one that members

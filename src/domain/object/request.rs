@@ -19,6 +19,21 @@ pub fn transaction_epoch(key: &StorageKey, region: Option<&str>) -> Hlc {
     Hlc((hash(key.as_bytes()) ^ region.map_or(0, |name| hash(name.as_bytes()))) | TRANSACTION_EPOCH)
 }
 
+/// The lower half of an epoch that [`replacing_epoch`] has derived. Other roles can take further numbers.
+const REPLACING_ROLE: u32 = 1;
+
+/// The second actor of the transactions with this epoch. They use it for every write but the conditional creation of a
+/// value in a regional or local database, so that readers can tell which numbers [share a counter](super::counter).
+/// Release 0.6 knows only the first actor.
+pub fn replacing_epoch(transaction_epoch: Hlc) -> Hlc {
+    Hlc((transaction_epoch.0 & !u64::from(u32::MAX)) | u64::from(REPLACING_ROLE))
+}
+
+/// Whether an actor is the first one of some transactions, and not [the second](replacing_epoch).
+pub(super) fn is_creating(actor: Actor) -> bool {
+    actor.node == TRANSACTIONS && actor.actor_epoch != replacing_epoch(actor.actor_epoch)
+}
+
 /// The actor under which a node writes a record that has this epoch.
 #[inline]
 pub fn actor_of(node: NodeTag, actor_epoch: Hlc) -> Actor {

@@ -1,6 +1,7 @@
 //! Gives a new write a later timestamp when its original one is below what another node already considers causally
 //! stable.
 
+use super::tracked::{TRACKED, is_descriptive, tracks_for};
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
@@ -25,11 +26,20 @@ impl<V: Value> Object<V> {
     /// have incremented it too.
     pub fn restamp(&mut self, old: Hlc, new: Hlc, name: impl Fn(Actor) -> Actor) -> Option<(Dot, Dot)> {
         debug_assert!(new > self.highest());
-        let at = self.siblings.iter().position(|sibling| sibling.highest() == old)?;
+        self.redate_removals(|hlc| (hlc == old).then_some(new));
+        let at =
+            self.siblings.iter().position(|sibling| sibling.highest() == old && !sibling.is_counter_tombstone())?;
         let mut sibling = self.siblings.remove(at);
         let before = sibling.dot;
         let added = sibling.increments.iter_mut().filter(|(_, hlc, _)| *hlc == old);
-        if added.map(|(_, hlc, _)| *hlc = new).count() == 0 {
+        let mut is_increment = false;
+        for (actor, hlc, _) in added.filter(|(actor, ..)| !is_descriptive(*actor)) {
+            (*hlc, is_increment) = (new, true);
+            if actor.node == TRACKED {
+                self.context.add(Dot { hlc: new, actor: *actor });
+            }
+        }
+        if !is_increment {
             if before.hlc == old {
                 sibling.dot = Dot { actor: name(before.actor), hlc: new };
                 self.context.add(sibling.dot);
@@ -69,7 +79,7 @@ impl<V: Value> Object<V> {
             if sibling.name.is_some() && sibling.expiry == before {
                 sibling.expiry = self.lifetime;
             }
-            if is_written(sibling.dot.actor, sibling.dot.hlc) {
+            if is_written(sibling.dot.actor, sibling.dot.hlc) && sibling.removed_at().is_none() {
                 let is_own_register = sibling.expiry.0 == sibling.dot.hlc;
                 sibling.dot = Dot { actor: name(sibling.dot.actor), hlc: timestamp()? };
                 if is_own_register {
@@ -87,9 +97,13 @@ impl<V: Value> Object<V> {
             for (actor, hlc, _) in &mut sibling.increments {
                 if is_written(*actor, *hlc) {
                     *hlc = timestamp()?;
+                } else if tracks_for(*actor, node) && (first..=last).contains(hlc) {
+                    *hlc = timestamp()?;
+                    self.context.add(Dot { hlc: *hlc, actor: *actor });
                 }
             }
         }
+        self.redate_removals(|hlc| (first..=last).contains(&hlc).then_some(above));
         self.siblings.sort_unstable_by_key(|sibling| sibling.dot);
         Some(is_any)
     }

@@ -4,6 +4,7 @@
 //! evaluated as in Redis, and then recorded as the exact decimal difference between the old and the new value. Increments
 //! that have seen each other add up to the last reply, digit for digit, and concurrent ones add up in any order.
 
+use crate::domain::causality::{Actor, Hlc};
 use crate::domain::collection::{Kind, score, score_bytes};
 use crate::util::codec::integer::parse_integer;
 use crate::util::decimal::Decimal;
@@ -36,6 +37,13 @@ impl Sum {
         }
     }
 
+    pub(super) fn negated(&self) -> Sum {
+        match self {
+            Sum::Integer(number) if *number != i64::MIN => Sum::Integer(-number),
+            _ => Sum::Decimal(Total::default().exact().minus(&Total::from_iter([self]).exact())),
+        }
+    }
+
     /// The 64 bits that stand for the sum in a digest.
     #[inline]
     pub(super) fn fingerprint(&self) -> u64 {
@@ -50,6 +58,29 @@ impl Sum {
     pub(super) fn digits(&self) -> &[u8] {
         if let Sum::Decimal(number) = self { number.as_str().as_bytes() } else { &[] }
     }
+}
+
+/// Merges the increments of two copies of a sibling. Each actor's newest entry wins.
+pub(super) fn merge_increments(ours: Vec<(Actor, Hlc, Sum)>, theirs: Vec<(Actor, Hlc, Sum)>) -> Vec<(Actor, Hlc, Sum)> {
+    if theirs.is_empty() {
+        return ours;
+    }
+    let mut all: Vec<_> = ours.into_iter().chain(theirs).collect();
+    all.sort_unstable();
+    // Entries are sorted by actor and then HLC, so each actor's last entry is its newest.
+    all.dedup_by(|later, earlier| {
+        let same = later.0 == earlier.0;
+        if same {
+            std::mem::swap(earlier, later);
+        }
+        same
+    });
+    all
+}
+
+/// The encoded value from which a counter starts.
+pub(super) fn zero(kind: Option<Kind>) -> Bytes {
+    if kind == Some(Kind::SortedSet) { score_bytes(0.0) } else { Bytes::from_static(b"0") }
 }
 
 /// The total of several sums. In its methods, `kind` is that of a member's collection, or `None` for a string.
@@ -108,7 +139,7 @@ impl Total {
 }
 
 /// The finite number in a stored value. A score counts as the shortest decimal that rounds to it.
-fn number(kind: Option<Kind>, value: &[u8]) -> Option<Decimal> {
+pub(super) fn number(kind: Option<Kind>, value: &[u8]) -> Option<Decimal> {
     if kind == Some(Kind::SortedSet) {
         return Decimal::parse(score(value)?.to_string().as_bytes());
     }

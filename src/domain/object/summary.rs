@@ -12,8 +12,9 @@
 //! ```
 
 use super::digest::Digest;
+use super::tracked::increment_dots;
 use super::{Object, Register};
-use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::domain::causality::{Actor, Context, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::util::codec::{Damaged, Reader, put_count, put_u64};
 use serde::{Deserialize, Serialize};
@@ -88,9 +89,7 @@ impl<V> Object<V> {
     /// The context, extended with the timestamps of the siblings' increments.
     pub(super) fn seen(&self) -> Context {
         let mut seen = self.context.clone();
-        for (actor, hlc, _) in self.siblings.iter().flat_map(|sibling| &sibling.increments) {
-            seen.add(Dot { hlc: *hlc, actor: *actor });
-        }
+        self.siblings.iter().flat_map(|sibling| increment_dots(&sibling.increments)).for_each(|dot| seen.add(dot));
         seen
     }
 }

@@ -65,7 +65,8 @@ impl Home {
         };
         let writer = NodeTag(self.node);
         let actor = super::request::actor_of(writer, self.actor_epoch);
-        let editor = &mut Editor { actor, writer, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+        let editor =
+            &mut Editor { actor, writer, now_ms, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
         let edited = object.edit(write, expiry, editor)?;
         self.object = object;
         Ok(edited)

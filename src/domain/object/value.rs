@@ -299,7 +299,8 @@ impl Object<Held> {
         for sibling in metadata.siblings {
             let own = self.sibling(&sibling.dot).and_then(|own| own.value.as_ref());
             match own {
-                None if sibling.value.is_some() && self.context.covers(&sibling.dot) => {}
+                // Tracked increments may outlive their overwritten value.
+                None if sibling.value.is_some() && self.context.covers(&sibling.dot) && !sibling.is_tracked() => {}
                 None if sibling.value.is_some() => return None,
                 own => {
                     let Ok(sibling) = sibling.with(|_| Ok::<_, Infallible>(own.cloned()));

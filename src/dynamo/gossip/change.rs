@@ -12,7 +12,8 @@
 //! A transfer runs twice, as in the live migration of a virtual machine. The *pre-copy* moves nearly all the data, while
 //! [drafts](crate::dynamo::quorum::draft) are decided by the old ring alone and reach the new one afterwards. Nothing
 //! relies on that pass. It is followed by the phase `transfer`, to which the rules below apply in full, and which only
-//! has to compare the data (rule 11). A new target leads back to the pre-copy.
+//! has to compare the data (rule 11). A new target leads back to the pre-copy. If a node is down, the pre-copy starts
+//! without it, and is repeated once all nodes know the version.
 //!
 //! # Contract
 //! [`next`] is a pure function, so all voters with the same facts compute the same result. That result is only a
@@ -124,8 +125,6 @@ pub struct Facts<'a> {
     pub ring: &'a Ring,
     /// Dead nodes whose removal an operator has forced, without waiting for other nodes and despite any data loss.
     pub forced: &'a BTreeSet<NodeId>,
-    /// Whether all nodes understand [`Phase::PreCopy`].
-    pub may_pre_copy: bool,
 }
 
 /// Why nothing is proposed.
@@ -157,8 +156,8 @@ pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
         let is_last_pass = present.phase == Phase::Transfer && following.other == present.other;
         following.phase = match following.other {
             None => Phase::Stable,
-            Some(_) if facts.may_pre_copy && !is_last_pass => Phase::PreCopy,
-            Some(_) => Phase::Transfer,
+            Some(_) if is_last_pass => Phase::Transfer,
+            Some(_) => Phase::PreCopy,
         };
     }
     let has_changed = (following.phase, &following.other) != (present.phase, &present.other);

@@ -2,24 +2,31 @@
 //!
 //! # Contract
 //! [`check`] allows it only if all of this holds:
-//! - Every other node reports that exactly this node is missing. A network partition or the loss of a zone therefore
-//!   never qualifies, and neither does a node that some peer still reaches.
-//! - A majority of the voters has missed it for the configured time.
+//! - Every other node reports that exactly the same one or two nodes are missing. A node that some peer still reaches
+//!   therefore never qualifies.
+//! - A majority of the voters has missed each of them for the configured time.
+//! - Two nodes could not [form a sloppy quorum](pairs_need_homes) when they were last seen, and cannot now. Every
+//!   write from the time when they still could has reached all its home nodes.
 //! - No acknowledged write is lost, N nodes remain, and the node is not the last of its zone. With
 //!   `auto-forget-below-n`, a zone may disappear, and N − 1 nodes are enough if that lowers neither R, W nor the
 //!   majority of any database. That setting does not apply to a cluster with regions.
+//! - The remaining home nodes of each of its partitions [hold every write](crate::dynamo::completeness), not counting
+//!   those that are rebuilding or may have lost writes in a power failure.
 //! - No database whose N follows its kind loses a copy.
 //! - Every node has room for the partitions that it gains.
 //!
 //! The removal itself is an ordinary [ring change](super::change), which is refused if it breaks a kind's promise.
 
 use super::loss::Loss;
-use crate::domain::causality::NodeId;
-use crate::domain::key::Partitions;
+use crate::domain::causality::{Hlc, NodeId};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::{Partition, Partitions};
+use crate::domain::policy::Policy;
 use crate::domain::ring::Ring;
 use crate::domain::ring_config::desired_state::DesiredState;
 use crate::domain::ring_config::plan::Plan;
 use crate::domain::ring_config::{Configuration, Quorums};
+use crate::dynamo::completeness::{Source, Verdict, verdict};
 use crate::dynamo::message::change::OutageReport;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,26 +34,52 @@ use std::time::Duration;
 /// A node needs this many times the estimated size of its new partitions, which leaves room for compaction.
 const SPACE_FACTOR: u64 = 2;
 
-/// Measures how long each node has been the only one that is down. After a larger outage, the last node to return thus
-/// gets the whole configured time.
+/// Whether two nodes can acknowledge a write by themselves only if they are its home nodes.
+pub fn pairs_need_homes(policies: &[Policy]) -> bool {
+    policies.iter().all(|policy| !policy.sloppy || policy.w > 2)
+}
+
+/// Measures how long each node has been down in outages that could be healed. After a larger one, the last node to return
+/// thus gets the whole configured time.
 #[derive(Debug, Default)]
-pub struct Outages(BTreeMap<NodeId, Duration>);
+pub struct Outages {
+    lasted: BTreeMap<NodeId, Duration>,
+    /// When each node was first seen up since [`pairs_need_homes`] became true. The others may still use sloppy quorums.
+    strict_since: BTreeMap<NodeId, Hlc>,
+    /// Every write up to this timestamp has reached all its home nodes.
+    watermark: Hlc,
+}
 
 impl Outages {
-    /// Records which nodes have been down for the last `elapsed`. If there is only one, returns it with its total.
-    pub fn observe(&mut self, down: &[NodeId], elapsed: Duration) -> Option<(NodeId, Duration)> {
-        self.0.retain(|node, _| down.contains(node));
-        let &[node] = down else { return None };
-        let total = self.0.entry(node).or_default();
-        *total += elapsed;
-        Some((node, *total))
+    /// Records which nodes are up, and whether [`pairs_need_homes`], at the time `now`. Also takes the cluster watermark.
+    pub fn observe_quorums(
+        &mut self,
+        up: impl Iterator<Item = NodeId>,
+        pairs_need_homes: bool,
+        now: Hlc,
+        watermark: Hlc,
+    ) {
+        up.for_each(|node| _ = self.strict_since.entry(node).or_insert(now));
+        self.strict_since.retain(|_, _| pairs_need_homes);
+        self.watermark = watermark;
+    }
+
+    /// Records which nodes have been down for the last `elapsed`. If they could be healed, returns their shortest total.
+    pub fn observe(&mut self, down: &[NodeId], elapsed: Duration) -> Option<Duration> {
+        self.lasted.retain(|node, _| down.contains(node));
+        let is_strict = |node: &NodeId| self.strict_since.get(node).is_some_and(|since| *since <= self.watermark);
+        if down.len() > 2 || (down.len() == 2 && !down.iter().all(is_strict)) {
+            return None;
+        }
+        down.iter().for_each(|node| *self.lasted.entry(*node).or_default() += elapsed);
+        self.lasted.values().copied().min()
     }
 }
 
 /// Why a node is not forgotten.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
-    /// This node has not responded, reaches the missing one, or misses several.
+    /// This node has not responded, reaches a missing one, or misses others.
     #[error("node {0} does not confirm that it is the only node that is down")]
     Unconfirmed(NodeId),
     /// Too few voters consider the node overdue.
@@ -58,6 +91,9 @@ pub enum Obstacle {
     /// Acknowledged writes may be lost.
     #[error("{0}")]
     Loss(Loss),
+    /// This node may have lost writes that only the missing one still has.
+    #[error("it may have the only copy of writes that node {0} has lost; start it, or accept that with CLUSTER FORGET")]
+    Incomplete(NodeId),
     /// Fewer than N nodes would remain.
     #[error("fewer than N = {0} nodes would remain")]
     TooFewNodes(usize),
@@ -73,18 +109,21 @@ pub enum Obstacle {
 }
 
 /// Checks whether `dead` may be forgotten. `ring` is the configuration's ring that serves reads, and indexes into all
-/// members. `reports` has the responses of the other members, including this node.
+/// members. `reports` has the responses that agree on any second dead node, and `incomplete` names those that
+/// may have lost writes.
 pub fn check(
-    dead: NodeId,
+    dead: &BTreeSet<NodeId>,
     configuration: &Configuration,
     (ring, founded): (&Ring, Partitions),
-    reports: &BTreeMap<NodeId, OutageReport>,
+    (reports, incomplete): (&BTreeMap<NodeId, OutageReport>, &BTreeSet<NodeId>),
     below_n: bool,
 ) -> Result<(), Obstacle> {
     if !configuration.removed.is_disjoint(&configuration.in_ring()) {
         return Err(Obstacle::StillHealing);
     }
-    let confirms = |id: &NodeId| *id == dead || reports.get(id).is_some_and(|report| report.missing == Some(dead));
+    let confirms = |id: &NodeId| {
+        dead.contains(id) || reports.get(id).is_some_and(|report| report.missing.as_ref() == dead.first())
+    };
     if let Some(id) = ring.members().iter().find(|id| !confirms(id)) {
         return Err(Obstacle::Unconfirmed(*id));
     }
@@ -93,11 +132,13 @@ pub fn check(
     if 2 * voters.iter().filter(agrees).count() <= voters.len() {
         return Err(Obstacle::NoMajority);
     }
-    let removed = BTreeSet::from([dead]);
-    if let Some(loss) = Loss::of(configuration, ring, &removed) {
+    if let Some(loss) = Loss::of(configuration, ring, dead) {
         return Err(Obstacle::Loss(loss));
     }
-    let after = configuration.target().with(&DesiredState::default(), &removed, None);
+    if !is_broken(Mutation::HealingIgnoresLostWrites) {
+        check_copies(dead, configuration, ring, incomplete)?;
+    }
+    let after = configuration.target().with(&DesiredState::default(), dead, None);
     if after.quorums != configuration.target().quorums {
         return Err(Obstacle::FewerCopies);
     }
@@ -107,10 +148,9 @@ pub fn check(
     if left < n && !(below_n && after.quorums.iter().all(keeps)) {
         return Err(Obstacle::TooFewNodes(n));
     }
-    if let Some(zone) = configuration.position_of(&dead).map(|position| &position.zone)
-        && !zone.is_empty()
-        && !below_n
-        && after.taken().all(|position| position.zone != *zone)
+    let mut zones = dead.iter().filter_map(|id| configuration.position_of(id)).map(|position| &position.zone);
+    if !below_n
+        && let Some(zone) = zones.find(|zone| !zone.is_empty() && after.taken().all(|position| position.zone != **zone))
     {
         return Err(Obstacle::LastOfZone(zone.clone()));
     }
@@ -121,6 +161,34 @@ pub fn check(
         let partition_bytes = report.used_bytes.checked_div(plan.homes[usize::from(at)].0.into()).unwrap_or_default();
         if partition_bytes.saturating_mul(SPACE_FACTOR * gained as u64) > report.spare_bytes {
             return Err(Obstacle::NoSpace(*id));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no incomplete home node is waiting for the copies of `dead`.
+fn check_copies(
+    dead: &BTreeSet<NodeId>,
+    configuration: &Configuration,
+    ring: &Ring,
+    incomplete: &BTreeSet<NodeId>,
+) -> Result<(), Obstacle> {
+    let quorums: BTreeSet<(u8, u8)> = configuration.ring.quorums.iter().map(|of| (of.n, of.w)).collect();
+    let source = |id: NodeId| match incomplete.contains(&id) {
+        _ if dead.contains(&id) => Source::Down,
+        true => Source::Incomplete,
+        false => Source::Complete,
+    };
+    for partition in (0..ring.partitions().count()).map(|number| Partition(number as u16)) {
+        for &(n, w) in &quorums {
+            let homes = ring.homes(partition, n.into());
+            let ids = homes.iter().map(|home| ring.members()[usize::from(*home)]);
+            let Some(waiting) = ids.clone().find(|id| incomplete.contains(id)) else { continue };
+            let others: Vec<Source> = ids.filter(|id| *id != waiting).map(source).collect();
+            let n = homes.len() as u8;
+            if verdict(Policy { n, w: w.min(n), ..Policy::default() }, &others) == Verdict::Undecided {
+                return Err(Obstacle::Incomplete(waiting));
+            }
         }
     }
     Ok(())
@@ -138,13 +206,16 @@ mod tests {
 
     type Reports = BTreeMap<NodeId, OutageReport>;
 
+    /// Marks a second dead node.
+    const DEAD: OutageReport = OutageReport { missing: None, is_overdue: false, used_bytes: 0, spare_bytes: 0 };
+
     /// Checks node 1 in a cluster with one letter for each node's zone, after `change` has altered the facts.
     fn checked(zones: &str, change: impl FnOnce(&mut Configuration, &mut Reports)) -> Result<(), Obstacle> {
-        checked_with(false, zones, change)
+        checked_with((false, &[]), zones, change)
     }
 
     fn checked_with(
-        below_n: bool,
+        (below_n, incomplete): (bool, &[u8]),
         zones: &str,
         change: impl FnOnce(&mut Configuration, &mut Reports),
     ) -> Result<(), Obstacle> {
@@ -157,7 +228,17 @@ mod tests {
         let (mut configuration, mut reports) =
             (state.configuration(), ids[1..].iter().map(|id| (*id, report)).collect());
         change(&mut configuration, &mut reports);
-        check(id(1), &configuration, (&configuration.ring.ring(founded, &ids), founded), &reports, below_n)
+        let incomplete = incomplete.iter().copied().map(id).collect();
+        check(
+            &ids.iter()
+                .copied()
+                .filter(|node| *node == id(1) || reports.get(node).is_some_and(|of| *of == DEAD))
+                .collect(),
+            &configuration,
+            (&configuration.ring.ring(founded, &ids), founded),
+            (&reports, &incomplete),
+            below_n,
+        )
     }
 
     fn with_report(zones: &str, of: &[u8], change: impl Fn(&mut OutageReport)) -> Result<(), Obstacle> {
@@ -188,6 +269,35 @@ mod tests {
     }
 
     #[test]
+    fn enough_complete_copies_must_remain() {
+        let with = |zones: &str, incomplete: &[u8], w: u8| {
+            checked_with((true, incomplete), zones, |known, _| known.ring.quorums.iter_mut().for_each(|of| of.w = w))
+        };
+        assert_eq!(with("---", &[2], 2), Err(Obstacle::Incomplete(id(2))));
+        assert_eq!(with("aabbcc", &[3], 2), Err(Obstacle::Incomplete(id(3))));
+        assert_eq!(with("aabbcc", &[2], 2), Ok(()), "the nodes of one zone share no partition");
+        assert_eq!(with("----", &[2], 3), Ok(()), "the third home node has every write");
+        assert!(matches!(with("----", &[2, 3, 4], 3), Err(Obstacle::Incomplete(_))));
+    }
+
+    #[test]
+    fn two_nodes_are_forgotten_only_if_they_share_no_write_quorum() {
+        assert_eq!(with_report("aaaabbbccc", &[2], |report| *report = DEAD), Ok(()));
+        assert!(matches!(with_report("aaaabbbccc", &[5], |report| *report = DEAD), Err(Obstacle::Loss(_))));
+        assert_eq!(with_report("aabbbccc", &[2], |report| *report = DEAD), Err(Obstacle::LastOfZone("a".to_owned())));
+
+        let (mut outages, second) = (Outages::default(), Duration::from_secs(1));
+        outages.observe_quorums([1, 2].map(id).into_iter(), true, Hlc(10), Hlc(9));
+        assert_eq!(outages.observe(&[id(1), id(2)], second), None, "they may have the only copies of a sloppy write");
+        outages.observe_quorums([1, 2].map(id).into_iter(), true, Hlc(20), Hlc(10));
+        assert_eq!(outages.observe(&[id(1)], 9 * second), Some(9 * second));
+        assert_eq!(outages.observe(&[id(1), id(2)], second), Some(second), "each node is timed separately");
+        assert_eq!(outages.observe(&[id(1), id(3)], second), None, "node 3 may not know of the strict quorums");
+        outages.observe_quorums(std::iter::empty(), pairs_need_homes(&[Policy::default()]), Hlc(30), Hlc(30));
+        assert_eq!(outages.observe(&[id(1), id(2)], second), None);
+    }
+
+    #[test]
     fn a_region_keeps_its_copies() {
         let local = |known: &mut Configuration, _: &mut Reports| {
             known.ring.regions = Regions(vec!["a".to_owned(), "b".to_owned()]);
@@ -200,7 +310,7 @@ mod tests {
     #[test]
     fn fewer_than_n_nodes_may_remain_only_if_no_quorum_shrinks() {
         let with = |zones, n, r, w| {
-            checked_with(true, zones, |known, _| known.ring.quorums[7] = Quorums { n, r, w, kind: None })
+            checked_with((true, &[]), zones, |known, _| known.ring.quorums[7] = Quorums { n, r, w, kind: None })
         };
         assert_eq!(with("abc", 3, 2, 2), Ok(()));
         assert_eq!(with("-----", 5, 3, 3), Ok(()));
@@ -212,10 +322,10 @@ mod tests {
     #[test]
     fn time_counts_only_while_no_other_node_is_down_and_restarts_after_a_return() {
         let (mut outages, second) = (Outages::default(), Duration::from_secs(1));
-        assert_eq!(outages.observe(&[id(1)], second), Some((id(1), second)));
+        assert_eq!(outages.observe(&[id(1)], second), Some(second));
         assert_eq!(outages.observe(&[id(1), id(2)], 100 * second), None);
-        assert_eq!(outages.observe(&[id(1)], second), Some((id(1), 2 * second)));
+        assert_eq!(outages.observe(&[id(1)], second), Some(2 * second));
         assert_eq!(outages.observe(&[], second), None);
-        assert_eq!(outages.observe(&[id(1)], second), Some((id(1), second)));
+        assert_eq!(outages.observe(&[id(1)], second), Some(second));
     }
 }

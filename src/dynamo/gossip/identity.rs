@@ -35,13 +35,16 @@ const REPORT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Why a node must stop serving. If several reasons apply, the greatest counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dismissal {
+    /// It is a [cluster of its own](super::lone_node), but a seed belongs to another one.
+    Lone,
     /// Its directory is outdated. The cluster has seen the start with this number.
     Outdated(u64),
     /// Another process runs under its id.
     Duplicate,
     /// It was declared dead, and may return as a new node.
     Forgotten,
-    /// It was removed and stays out, because it was asked to leave or its whole region may have been given up.
+    /// It was removed and stays out, because it was asked to leave or forgotten with `FORCE`, or because its whole
+    /// region may have been given up.
     Removed,
 }
 

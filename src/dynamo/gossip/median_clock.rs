@@ -1,44 +1,73 @@
-//! The median of the nodes' clocks, which the cluster uses as its time. Without it, one wrong clock could win every tie
-//! and expire the data of all nodes.
+//! Decides what time it is in the cluster. Without this, one wrong clock could win every tie and expire the data of all
+//! nodes.
 //!
 //! # Contract
 //! Each clock is given as an *offset*: its reading minus the reading of this node's monotonic clock at the same moment.
-//! [`Clocks::median`] returns the range between the two middle offsets, which is a single point if the number of
-//! offsets is odd. More than half of the nodes' clocks must be known. The cluster must also have at least three nodes,
-//! because when two clocks disagree there is no way to tell which one is wrong.
+//! A majority of all members *settles* the time if the latest moment that a majority has reached, and the earliest that
+//! a majority has not passed, are within the drift limit. If all clocks are known, that is their median. Otherwise a
+//! node takes the time from a peer for which it is settled. Failing that, the clocks that it knows either agree or
+//! *dispute* the time.
 //!
 //! # Invariants
-//! If more than half of all nodes' clocks are within some bounds, then at least one end of the median is within them
-//! too. With an odd number of known clocks, the whole median is. A minority of wrong clocks, however far off, therefore
-//! cannot move any node outside those bounds.
+//! Every majority has a correct clock if only a minority is wrong. A settled time is then within the drift limit of a
+//! correct clock, whichever nodes are down.
 //!
 //! # Non-goals
-//! This module never sets a clock. It keeps a node's last offset for as long as that node is a member, because the
+//! This module never sets a clock. It keeps a node's last reading for as long as that node is a member, because the
 //! monotonic clocks of two machines drift apart by only seconds in a month.
 
 use crate::domain::causality::NodeId;
 use std::collections::BTreeMap;
 
-/// The minimum number of nodes for which a median is computed.
-pub const MEMBERS_LEAST: usize = 3;
-
 /// The other members' clocks.
 #[derive(Debug, Default)]
 pub struct Clocks {
-    /// Each node's offset in milliseconds, or `None` if it is not known yet.
-    others: BTreeMap<NodeId, Option<i64>>,
+    /// Each node's last reading, or `None` if it has not responded yet.
+    others: BTreeMap<NodeId, Option<Reading>>,
+}
+
+/// One response of another node. All values are in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reading {
+    /// The offset of its wall clock.
+    pub offset: i64,
+    /// The offset of the time that a majority has settled for it.
+    pub settled: Option<i64>,
+    /// The round trip, which limits the reading's precision.
+    pub took_ms: i64,
+}
+
+/// What a node knows about the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Agreement {
+    /// The node is the only member.
+    Single,
+    /// No other member has responded yet.
+    Unchecked,
+    /// The clocks of a majority have settled the time.
+    Settled(MedianRange),
+    /// Too few clocks are known, but they agree, or a peer knows the settled time. A node does not pass this time on,
+    /// because two nodes could then confirm it to each other forever.
+    Undisputed(MedianRange),
+    /// The time may be anywhere in a range that exceeds the drift limit.
+    Disputed(MedianRange),
 }
 
 /// The range of offsets that contains the cluster's time, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MedianRange {
-    /// The lower of the two medians.
+    /// The earliest offset.
     pub low: i64,
-    /// The higher of the two medians.
+    /// The latest offset.
     pub high: i64,
 }
 
 impl MedianRange {
+    /// The range that contains only this offset.
+    pub fn at(offset: i64) -> MedianRange {
+        MedianRange { low: offset, high: offset }
+    }
+
     /// How far an offset is outside the range, in milliseconds. It is negative below the range and positive above.
     pub fn distance(&self, offset: i64) -> i64 {
         offset.saturating_sub(offset.clamp(self.low, self.high))
@@ -52,75 +81,110 @@ impl Clocks {
         self.others = others.into_iter().map(|member| (member, old.remove(&member).flatten())).collect();
     }
 
-    /// Records a member's offset. Nodes that are not members are ignored.
-    pub fn record_peer_clock(&mut self, member: NodeId, offset: i64) {
+    /// Records a member's reading. Nodes that are not members are ignored.
+    pub fn record(&mut self, member: NodeId, reading: Reading) {
         if let Some(known) = self.others.get_mut(&member) {
-            *known = Some(offset);
+            *known = Some(reading);
         }
+    }
+
+    /// A member's last reading.
+    pub fn reading(&self, member: NodeId) -> Option<Reading> {
+        *self.others.get(&member)?
     }
 
     /// The known offsets of the other nodes.
     pub fn known(&self) -> impl Iterator<Item = (NodeId, i64)> {
-        self.others.iter().filter_map(|(member, offset)| offset.map(|offset| (*member, offset)))
+        self.others.iter().filter_map(|(member, reading)| reading.map(|reading| (*member, reading.offset)))
     }
 
-    /// The median of all offsets including this node's own, or `None` if too few are known.
-    pub fn median(&self, own: i64) -> Option<MedianRange> {
-        let members = self.others.len() + 1;
-        let mut offsets: Vec<i64> = self.known().map(|(_, offset)| offset).chain([own]).collect();
-        if members < MEMBERS_LEAST || offsets.len() * 2 <= members {
-            return None;
-        }
+    /// Compares all clocks, given this node's own offset.
+    pub fn agreement(&self, own: i64, drift_ms_max: i64) -> Agreement {
+        let readings = || self.others.values().flatten();
+        let Some(error_ms) = readings().map(|reading| reading.took_ms).max() else {
+            return if self.others.is_empty() { Agreement::Single } else { Agreement::Unchecked };
+        };
+        let is_narrow =
+            |range: MedianRange| range.high.saturating_sub(range.low) <= drift_ms_max.saturating_add(error_ms);
+        let mut offsets: Vec<i64> = readings().map(|reading| reading.offset).chain([own]).collect();
         offsets.sort_unstable();
-        Some(MedianRange { low: offsets[(offsets.len() - 1) / 2], high: offsets[offsets.len() / 2] })
+        let members = self.others.len() + 1;
+        let spare = offsets.len().checked_sub(members / 2 + 1);
+        let outvoted = spare.unwrap_or(0);
+        let seen = MedianRange { low: offsets[outvoted], high: offsets[offsets.len() - 1 - outvoted] };
+        if spare.is_some() && is_narrow(seen) {
+            return Agreement::Settled(seen);
+        }
+        let reported = || readings().filter_map(|reading| reading.settled);
+        let range = reported().min().zip(reported().max()).map_or(seen, |(low, high)| MedianRange { low, high });
+        if is_narrow(range) { Agreement::Undisputed(range) } else { Agreement::Disputed(range) }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Agreement::{Disputed, Settled, Single, Unchecked, Undisputed};
     use super::*;
     use proptest::prelude::*;
 
     const HOUR: i64 = 3_600_000;
 
+    fn reading(offset: i64) -> Reading {
+        Reading { offset, settled: None, took_ms: 0 }
+    }
+
     fn clocks(others: &[Option<i64>]) -> Clocks {
         let mut clocks = Clocks::default();
         clocks.follow((0..others.len()).map(|at| NodeId([at as u8; 20])));
         for (at, offset) in others.iter().enumerate().filter_map(|(at, offset)| offset.map(|offset| (at, offset))) {
-            clocks.record_peer_clock(NodeId([at as u8; 20]), offset);
+            clocks.record(NodeId([at as u8; 20]), reading(offset));
         }
         clocks
     }
 
     #[test]
-    fn median_ignores_one_wrong_clock_of_three() {
-        let right = Some(MedianRange { low: 0, high: 0 });
-        assert_eq!(clocks(&[Some(0), Some(0)]).median(HOUR), right);
-        assert_eq!(clocks(&[Some(0), Some(HOUR)]).median(0), right);
-        assert_eq!(clocks(&[Some(-HOUR), Some(HOUR)]).median(0), right);
-        assert_eq!(clocks(&[Some(0), Some(HOUR)]).median(-HOUR), right);
+    fn only_a_majority_of_all_members_settles_a_difference() {
+        let range = |low, high| MedianRange { low, high };
+        let cases: [(i64, &[Option<i64>], Agreement); 12] = [
+            (HOUR, &[], Single),
+            (HOUR, &[None, None], Unchecked),
+            (HOUR, &[Some(0), Some(0)], Settled(range(0, 0))),
+            (-HOUR, &[Some(0), Some(HOUR)], Settled(range(0, 0))),
+            (0, &[Some(400), None], Settled(range(0, 400))),
+            (0, &[Some(HOUR), None], Disputed(range(0, HOUR))),
+            (0, &[Some(-HOUR), None], Disputed(range(-HOUR, 0))),
+            (0, &[Some(HOUR)], Disputed(range(0, HOUR))),
+            (0, &[Some(0), Some(HOUR), Some(HOUR)], Disputed(range(0, HOUR))),
+            (0, &[Some(HOUR), Some(HOUR), None, None], Disputed(range(0, HOUR))),
+            (0, &[Some(0), Some(0), Some(HOUR), None], Settled(range(0, 0))),
+            (0, &[Some(9), None, None, None], Undisputed(range(0, 9))),
+        ];
+        for (own, others, expected) in cases {
+            assert_eq!(clocks(others).agreement(own, 500), expected, "{own} beside {others:?}");
+        }
     }
 
     #[test]
-    fn two_disagreeing_clocks_are_inconclusive() {
-        assert_eq!(clocks(&[Some(HOUR)]).median(0), None, "two members");
-        assert_eq!(clocks(&[]).median(0), None, "a single node has no median");
-        let half = clocks(&[Some(HOUR), None]).median(0).unwrap();
-        assert_eq!(
-            (half.distance(0), half.distance(HOUR)),
-            (0, 0),
-            "if only two of three clocks are known, either may be right"
-        );
-        assert_eq!(clocks(&[Some(HOUR), None, None]).median(0), None, "two of four are not a majority");
+    fn a_peer_that_knows_the_settled_time_ends_a_dispute() {
+        let mut clocks = clocks(&[None, None]);
+        clocks.record(NodeId([0; 20]), Reading { settled: Some(0), ..reading(0) });
+        assert_eq!(clocks.agreement(HOUR, 500), Undisputed(MedianRange::at(0)));
+    }
+
+    #[test]
+    fn an_imprecise_reading_starts_no_dispute() {
+        let mut clocks = clocks(&[None, None]);
+        clocks.record(NodeId([0; 20]), Reading { took_ms: 200, ..reading(550) });
+        assert!(matches!(clocks.agreement(0, 500), Settled(_)));
     }
 
     #[test]
     fn former_members_and_unknown_nodes_are_ignored() {
         let mut clocks = clocks(&[Some(0), Some(0), Some(HOUR), Some(HOUR)]);
         clocks.follow((0..2).map(|at| NodeId([at; 20])));
-        clocks.record_peer_clock(NodeId([9; 20]), HOUR);
+        clocks.record(NodeId([9; 20]), reading(HOUR));
         assert_eq!(clocks.known().count(), 2);
-        assert_eq!(clocks.median(HOUR), Some(MedianRange { low: 0, high: 0 }));
+        assert_eq!(clocks.agreement(HOUR, 500), Settled(MedianRange::at(0)));
     }
 
     #[test]
@@ -131,19 +195,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn minority_cannot_move_the_median_outside_the_majority_range(
+        fn a_minority_never_settles_a_wrong_time_whichever_nodes_are_down(
             right in proptest::collection::vec(-200i64..200, 2..6),
-            wrong in proptest::collection::vec(any::<i64>(), 0..5),
+            wrong in proptest::collection::vec(prop_oneof![Just(HOUR), any::<i64>()], 0..5),
+            down in prop_oneof![Just(0u16), any::<u16>()],
         ) {
-            prop_assume!(right.len() > wrong.len() && right.len() + wrong.len() >= MEMBERS_LEAST);
-            let all: Vec<i64> = right.iter().chain(&wrong).copied().collect();
+            let all: Vec<i64> = right.iter().chain(wrong.iter().take(right.len() - 1)).copied().collect();
             for own in 0..all.len() {
-                let others: Vec<Option<i64>> =
-                    all.iter().enumerate().filter(|(at, _)| *at != own).map(|(_, offset)| Some(*offset)).collect();
-                let median = clocks(&others).median(all[own]).unwrap();
-                let within = |offset: i64| (-200..200).contains(&offset);
-                prop_assert!(within(median.low) || within(median.high));
-                prop_assert!(all.len().is_multiple_of(2) || within(median.low) && within(median.high));
+                let others = (0..all.len()).filter(|at| *at != own);
+                let others: Vec<Option<i64>> = others.map(|at| (down & (1 << at) == 0).then_some(all[at])).collect();
+                match clocks(&others).agreement(all[own], 500) {
+                    Settled(range) => prop_assert!(-700 <= range.low && range.high <= 700),
+                    _ => prop_assert_ne!(down, 0),
+                }
             }
         }
     }

@@ -8,11 +8,22 @@ impl ClusterState {
     /// A nonzero hash that changes when a node joins, leaves or restarts, a policy is set, or the configuration
     /// changes.
     pub fn membership_fingerprint(&self) -> u64 {
+        self.fingerprint(true)
+    }
+
+    /// Like [`ClusterState::membership_fingerprint`], but a restart does not change it.
+    pub fn ring_fingerprint(&self) -> u64 {
+        self.fingerprint(false)
+    }
+
+    fn fingerprint(&self, includes_incarnations: bool) -> u64 {
         let mut hash = Xxh3::new();
         for (id, member) in &self.members {
             hash.update(&id.0);
             hash.update(&[u8::from(member.state == MemberState::Up)]);
-            hash.update(&member.start_number.to_le_bytes());
+            if includes_incarnations {
+                hash.update(&member.start_number.to_le_bytes());
+            }
         }
         for (index, entry) in &self.policies {
             hash.update(&[*index, entry.policy.n]);

@@ -14,6 +14,8 @@
 //! 1..  postcard of the map: name → (version, writer, text or none), in ascending order of the names
 //! ```
 
+pub mod turn;
+
 use crate::domain::causality::NodeTag;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -83,6 +85,11 @@ impl Registers {
     /// Initializes a register that has never been written. A [set](Registers::set) on any node overrides this value.
     pub fn found(&mut self, name: &str, text: String, by: NodeTag) {
         self.0.entry(name.to_owned()).or_insert(Register { version: 1, by, text: Some(text) });
+    }
+
+    /// Drops registers without leaving tombstones. This lasts only if every node of the cluster does the same.
+    pub fn discard(&mut self, prefix: &str) {
+        self.0.retain(|name, _| !name.starts_with(prefix));
     }
 
     /// Merges `other` into these registers, and returns whether anything changed.

@@ -37,10 +37,10 @@ const SUSPECTS_MAX: usize = 1024;
 const STEP_BITS: u8 = 4;
 
 /// The most keys repaired at once.
-const REPAIR_KEYS_MAX: usize = 256;
+pub const REPAIR_KEYS_MAX: usize = 256;
 
 /// A repair batch ends once its objects total this many bytes.
-const REPAIR_BYTES_MAX: u64 = 1 << 20;
+pub const REPAIR_BYTES_MAX: u64 = 1 << 20;
 
 /// One key of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]

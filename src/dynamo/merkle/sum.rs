@@ -43,11 +43,13 @@ impl Sum {
         Ok(Sum { high: reader.u64()?, low: reader.u64()?, count: reader.u64()? })
     }
 
-    fn from_hash(hash: u128, count: u64) -> Sum {
+    /// A sum with this hash and count.
+    pub fn from_hash(hash: u128, count: u64) -> Sum {
         Sum { high: (hash >> 64) as u64, low: hash as u64, count }
     }
 
-    fn hash(&self) -> u128 {
+    /// The sum of the digests.
+    pub fn hash(&self) -> u128 {
         (u128::from(self.high) << 64) | u128::from(self.low)
     }
 }

@@ -222,9 +222,11 @@ proptest! {
             tree.change(key.token(), of(&key, before), of(&key, version));
         }
         let mut saved = Vec::new();
-        tree.encode(&mut saved);
+        let slots = std::collections::BTreeSet::from_iter(naive.keys().map(|key| key.token().slot()));
+        slots.iter().for_each(|slot| tree.encode_slot(*slot, &mut saved));
         let mut reader = Reader::new(&saved);
-        let restored = Tree::read(&mut reader).unwrap();
+        let restored = Tree::default();
+        slots.iter().for_each(|slot| restored.add_slot(*slot, &mut reader).unwrap());
         prop_assert_eq!(reader.finish(), Ok(()));
         for index in naive.keys().map(|key| (key.token().0 >> 32 >> (32 - bits)) as u32) {
             let mut sum = Sum::default();
@@ -237,6 +239,14 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_are_an_error_not_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..900)) {
-        let _ = Tree::read(&mut Reader::new(&bytes));
+        let _ = Tree::default().add_slot(7, &mut Reader::new(&bytes));
+    }
+}
+
+impl Tree {
+    fn change(&self, token: crate::domain::key::Token, before: Digest, after: Digest) {
+        let mut difference = Sum::of(after);
+        difference.take_away(Sum::of(before));
+        self.add(Run::leaf_of(token), difference);
     }
 }

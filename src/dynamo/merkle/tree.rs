@@ -7,10 +7,10 @@
 //! - A leaf is the sum of everything that was added and not removed, in any order and from any thread.
 //! - A slot's `total` is the sum of its leaves. Both change under the slot's lock.
 
-use super::sum::{SUM_BYTES, Sum};
+use super::sum::Sum;
 use crate::domain::key::{SLOTS, Token};
-use crate::domain::object::digest::Digest;
-use crate::util::codec::{Damaged, Reader, put_u16, put_u32};
+
+use crate::util::codec::{Damaged, Reader, put_u16};
 use crate::util::prefetch::prefetch;
 use parking_lot::Mutex;
 use std::mem::offset_of;
@@ -19,10 +19,10 @@ use std::mem::offset_of;
 pub const LEAF_BITS: u8 = 18;
 
 /// The number of leading token bits that select a slot.
-const SLOT_BITS: u8 = 14;
+pub const SLOT_BITS: u8 = 14;
 
 /// Leaves in a slot.
-const SLOT_LEAVES: usize = 1 << (LEAF_BITS - SLOT_BITS);
+pub const SLOT_LEAVES: usize = 1 << (LEAF_BITS - SLOT_BITS);
 
 /// A node of the tree: the tokens whose first `bits` bits are `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,17 +74,14 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// Records that an object's digest has changed. A zero digest means that the object is absent.
-    pub fn change(&self, token: Token, before: Digest, after: Digest) {
-        if before == after {
+    /// Adds the difference between a new and an old sum to a leaf.
+    pub fn add(&self, leaf: u32, difference: Sum) {
+        if difference == Sum::default() {
             return;
         }
-        let mut slot = self.slots[usize::from(token.slot())].lock();
-        let slot = &mut *slot;
-        for sum in [&mut slot.total, &mut slot.leaves[Run::leaf_of(token) as usize % SLOT_LEAVES]] {
-            sum.take_away(Sum::of(before));
-            sum.add(Sum::of(after));
-        }
+        let slot = &mut *self.slots[leaf as usize / SLOT_LEAVES].lock();
+        slot.total.add(difference);
+        slot.leaves[leaf as usize % SLOT_LEAVES].add(difference);
         slot.changes = slot.changes.wrapping_add(1);
     }
 
@@ -130,6 +127,15 @@ impl Tree {
         true
     }
 
+    /// The first nonempty leaf at or after `from`.
+    pub fn next_held(&self, from: u32) -> Option<u32> {
+        self.slots.iter().enumerate().skip(from as usize / SLOT_LEAVES).find_map(|(number, slot)| {
+            let slot = Some(slot.lock()).filter(|slot| slot.total != Sum::default())?;
+            let mut leaves = ((number * SLOT_LEAVES) as u32..).zip(&slot.leaves);
+            leaves.find(|(leaf, sum)| *leaf >= from && **sum != Sum::default()).map(|(leaf, _)| leaf)
+        })
+    }
+
     /// The nonempty leaves, in ascending order.
     pub fn leaves_held(&self) -> Vec<u32> {
         let held = |(number, slot): (usize, &Mutex<Slot>)| {
@@ -145,31 +151,20 @@ impl Tree {
         self.slots.iter().for_each(|slot| *slot.lock() = Slot::default());
     }
 
-    /// Appends the number of nonempty slots (u32), then each one's slot number (u16) and leaf sums.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        let held: Vec<(u16, Slot)> = (0..SLOTS)
-            .map(|number| (number, self.slots[usize::from(number)].lock().clone()))
-            .filter(|(_, slot)| slot.leaves.iter().any(|leaf| *leaf != Sum::default()))
-            .collect();
-        put_u32(out, held.len() as u32);
-        for (number, slot) in held {
-            put_u16(out, number);
-            slot.leaves.iter().for_each(|leaf| leaf.encode(out));
-        }
+    /// Appends a bitmap of a slot's nonempty leaves (u16), and their sums.
+    pub fn encode_slot(&self, slot: u16, out: &mut Vec<u8>) {
+        let slot = self.slots[usize::from(slot)].lock();
+        let held = || slot.leaves.iter().enumerate().filter(|(_, leaf)| **leaf != Sum::default());
+        put_u16(out, held().map(|(at, _)| 1 << at).sum());
+        held().for_each(|(_, leaf)| leaf.encode(out));
     }
 
-    /// Decodes a tree.
-    pub fn read(reader: &mut Reader<'_>) -> Result<Tree, Damaged> {
-        let mut tree = Tree::default();
-        for _ in 0..reader.count(2 + SLOT_LEAVES * SUM_BYTES)? {
-            let number = usize::from(reader.u16()?);
-            let slot = tree.slots.get_mut(number).ok_or(Damaged::Malformed("slot number"))?.get_mut();
-            *slot = Slot::default();
-            for leaf in &mut slot.leaves {
-                *leaf = Sum::read(reader)?;
-                slot.total.add(*leaf);
-            }
+    /// Adds the leaves of an encoded slot.
+    pub fn add_slot(&self, slot: u16, reader: &mut Reader<'_>) -> Result<(), Damaged> {
+        let held = reader.u16()?;
+        for at in (0..SLOT_LEAVES).filter(|at| held >> at & 1 == 1) {
+            self.add((usize::from(slot) * SLOT_LEAVES + at) as u32, Sum::read(reader)?);
         }
-        Ok(tree)
+        Ok(())
     }
 }

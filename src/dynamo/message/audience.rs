@@ -1,17 +1,28 @@
 //! The messages with which a node learns [where its messages are wanted](crate::dynamo::audience), encoded with postcard.
 
 use super::data_plane::{DATA, RequestKind};
-use super::publish::Subscribed;
-use crate::domain::key::slot;
+use super::interest::prefix_hashes;
+use super::publish::{MessageId, Published, Sender, Subscribed};
+use crate::domain::causality::NodeId;
+use crate::domain::key::{SLOTS, slot};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// The common prefix of the channels of keyspace events.
 const EVENT_PREFIX: &[u8] = b"__key";
 
-/// Not a real slot: it marks a set that may include a channel of keyspace events. Release 0.5 ignores it.
+/// Not a real slot: it marks a set that may include a channel of keyspace events.
 pub const EVENTS: u16 = u16::MAX;
+
+/// The marks of patterns, which lie between the slots and [`EVENTS`]. Only `Level::V7` knows them.
+const PREFIXES: Range<u16> = SLOTS..EVENTS;
+
+/// The marks of a name's nonempty prefixes.
+fn prefix_marks(name: &[u8]) -> impl Iterator<Item = u16> {
+    prefix_hashes(name).map(|hash| PREFIXES.start + (hash % PREFIXES.len() as u32) as u16)
+}
 
 /// Whether a subscription to this channel or pattern may receive keyspace events.
 pub fn may_receive_events(name: &[u8]) -> bool {
@@ -19,8 +30,8 @@ pub fn may_receive_events(name: &[u8]) -> bool {
     common == EVENT_PREFIX.len() || matches!(name.get(common), Some(b'*' | b'?' | b'[' | b'\\'))
 }
 
-/// A set of channels, which may include more than were put into it. Channels are grouped by their hash slots, which
-/// bounds its size.
+/// A set of channels, which may include more than were put into it. Channels are grouped by their hash slots, and
+/// patterns by a hash of their literal prefixes, which bounds its size.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Channels {
     is_all: bool,
@@ -28,12 +39,33 @@ pub struct Channels {
 }
 
 impl Channels {
-    /// Every channel, which is what a pattern may match.
+    /// Every channel.
     pub const ALL: Channels = Channels { is_all: true, slots: BTreeSet::new() };
 
     /// The channels with these names.
     pub fn named(names: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Channels {
         Channels { is_all: false, slots: names.into_iter().map(|name| slot(name.as_ref())).collect() }
+    }
+
+    /// The channels that these patterns may match.
+    pub fn matching(patterns: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Channels {
+        let mark = |pattern: &[u8]| prefix_marks(pattern.split(|byte| b"*?[\\".contains(byte)).next()?).last();
+        let marks: Option<_> = patterns.into_iter().map(|pattern| mark(pattern.as_ref())).collect();
+        marks.map_or(Channels::ALL, |slots| Channels { is_all: false, slots })
+    }
+
+    /// The set for a node of release 0.6, to which a pattern means every channel.
+    pub fn without_prefixes(self) -> Channels {
+        if self.has_prefixes() { Channels::ALL.with_events(self.has_slot(EVENTS)) } else { self }
+    }
+
+    fn has_prefixes(&self) -> bool {
+        self.slots.range(PREFIXES).next().is_some()
+    }
+
+    /// Whether it includes a channel by way of a pattern.
+    pub fn has_prefix_of(&self, channel: &[u8]) -> bool {
+        self.has_prefixes() && prefix_marks(channel).any(|mark| self.slots.contains(&mark))
     }
 
     /// Adds the mark [`EVENTS`] if a condition holds.
@@ -74,8 +106,12 @@ pub enum Request {
     List,
     /// Announces new channels of the sender. The response is empty.
     Add(Channels),
-    /// The response is a [`Counted`]. It needs level V6.
+    /// The response is a [`Counted`].
     Count(Count),
+    /// Asks the receiver to pass a message on to a node in another region, and to return its response. Needs `Level::V7`.
+    Relay(NodeId, Published, Option<(MessageId, Sender)>),
+    /// The empty response shows that the receiver has passed on all earlier messages. Needs `Level::V7`.
+    Barrier,
 }
 
 /// Asks how many subscribers would receive a message.
@@ -107,5 +143,22 @@ impl Request {
     /// Encodes the request as the body of a frame.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![DATA, RequestKind::Audience as u8]).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pattern_stands_for_the_channels_with_its_literal_prefix() {
+        let long = "x".repeat(100);
+        let channels = Channels::matching(["news.*", "a?c", "b[ei]t", "c\\*", "/0.celery.pidbox", &long]);
+        for name in ["news.", "news.art", "abc", "bit", "c*", "/0.celery.pidbox", &long] {
+            assert!(channels.has_prefix_of(name.as_bytes()), "{name}");
+        }
+        assert!(!["news", "task-meta-1", ""].iter().any(|name| channels.has_prefix_of(name.as_bytes())));
+        assert_eq!(Channels::matching(["news.*", "*.art"]), Channels::ALL);
+        assert_eq!(channels.without_prefixes(), Channels::ALL);
     }
 }

@@ -112,3 +112,14 @@ pub struct OutageReport {
     /// By how much the store can grow before it refuses writes.
     pub spare_bytes: u64,
 }
+
+/// What one node knows about an outage and about its own copies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Observation {
+    /// The outage, and the node's disk space.
+    pub report: OutageReport,
+    /// A second node that is down. It has the higher id.
+    pub also_missing: Option<NodeId>,
+    /// Whether the node may lack writes that it has acknowledged.
+    pub is_incomplete: bool,
+}

@@ -12,9 +12,9 @@
 //! It never returns a partly decoded message.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
-use crate::dynamo::message::change::{ChangeReport, OutageReport, VoteRequest, VoteResponse};
+use crate::dynamo::message::change::{ChangeReport, Observation, OutageReport, VoteRequest, VoteResponse};
 use crate::dynamo::message::data_plane::CONTROL;
-use crate::dynamo::message::stability::Report;
+use crate::dynamo::message::stability::{Report, RoundProgress};
 use crate::util::codec::body::Body;
 use crate::util::codec::patch::{self, Piece};
 use serde::{Deserialize, Serialize};
@@ -102,17 +102,28 @@ pub enum Control {
     Heartbeat,
     /// The nodes with which the responder has no contact.
     Unheard(Vec<NodeTag>),
-    /// The state of the sender's disk. Answered by the same message with the receiver's state. It needs level V5.
+    /// The state of the sender's disk. Answered by the same message with the receiver's state.
     Disk(DiskState),
     /// The sender cannot store or compare copies at present, so it holds back garbage collection. It is repeated with
-    /// each [`Control::Report`] and has no response. It needs level V5.
+    /// each [`Control::Report`] and has no response.
     Unable,
-    /// Asks whether a node should be forgotten automatically. Answered by [`Control::Outage`]. It needs level V5.
+    /// Asks whether a node should be forgotten automatically. Answered by [`Control::Outage`].
     AskOutage,
     /// The response to [`Control::AskOutage`].
     Outage(OutageReport),
-    /// How far the sender's disk has come. It has no response, and needs level V6.
+    /// How far the sender's disk has come. It has no response.
     Position(Position),
+    /// Like [`Control::Clock`], but answered by [`Control::TimeIs`]. It needs level V7.
+    Time,
+    /// The uncorrected wall clock, and the time if a majority has settled it, in Unix milliseconds.
+    TimeIs(u64, Option<u64>),
+    /// Replaces [`Control::Outage`] from level V7 on.
+    Observed(Observation),
+    /// What the sender knows about a resumable round. It needs level V7, and has no response.
+    RoundProgress(RoundProgress),
+    /// Answered by [`Control::Same`] if no earlier message of the sender, which has this start number, can still arrive.
+    /// It needs level V7.
+    Flush(u64),
 }
 
 /// One run of a node.

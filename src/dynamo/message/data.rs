@@ -366,6 +366,8 @@ pub enum Refusal {
     Locked = 10,
     /// The replica's copy differs, and has to be fetched in [pieces](super::pieces).
     Large = 11,
+    /// The replica may have lost the key's latest write, and could not compare its copy with enough others.
+    Uncompared = 12,
 }
 
 impl Response {
@@ -414,6 +416,7 @@ impl Response {
                 9 => Refusal::Ahead,
                 10 => Refusal::Locked,
                 11 => Refusal::Large,
+                12 => Refusal::Uncompared,
                 _ => Refusal::Malformed,
             }),
             BEHIND => Response::Behind(Hlc(reader.u64()?)),

@@ -51,8 +51,8 @@ pub enum RequestKind {
     Script = 13,
     /// The commands of a transaction, for its executor.
     Execute = 28,
-    /// Confirms that the client's node has logged the elements of a forwarded pop. It has no response.
-    DeliveryLogged = 40,
+    /// A message about the elements of a blocking pop: [`super::pops`]. It has no response.
+    Pop = 40,
     /// Announces a [detour](crate::dynamo::transaction::detours). It has no response.
     Detour = 41,
     /// A subscription to changes, or a report of them: [`super::interest`].
@@ -90,6 +90,8 @@ pub enum RequestKind {
     /// Like [`RequestKind::RecordedDraft`]. The trailer also has the Unix millisecond, if any, from which each draft must
     /// be refused.
     RenewingDraft = 38,
+    /// A [`WakeUp`](super::interest::WakeUp). It needs level V7.
+    WakeUp = 91,
 }
 
 const ALL: &[RequestKind] = &[
@@ -113,7 +115,7 @@ const ALL: &[RequestKind] = &[
     RequestKind::Transaction,
     RequestKind::Script,
     RequestKind::Execute,
-    RequestKind::DeliveryLogged,
+    RequestKind::Pop,
     RequestKind::Detour,
     RequestKind::Interest,
     RequestKind::Fsync,
@@ -132,6 +134,7 @@ const ALL: &[RequestKind] = &[
     RequestKind::TaggedExecute,
     RequestKind::RecordedDraft,
     RequestKind::RenewingDraft,
+    RequestKind::WakeUp,
 ];
 
 impl RequestKind {

@@ -2,11 +2,23 @@
 //! 0.2 does not know them.
 
 use super::data_plane::{DATA, RequestKind};
+use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use serde::{Deserialize, Serialize};
 
+/// Longer prefixes are cut, which bounds the lookups for one name.
+const PREFIX_BYTES_MAX: usize = 48;
+
+/// The FNV-1a hashes of a name's nonempty prefixes.
+pub fn prefix_hashes(name: &[u8]) -> impl Iterator<Item = u32> {
+    name.iter().take(PREFIX_BYTES_MAX).scan(0x811c_9dc5_u32, |hash, byte| {
+        *hash = (*hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
+        Some(*hash)
+    })
+}
+
 /// A class of changes in which a node can be interested.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Topic {
     /// Changes to the keys, in any database, whose tokens end in these bits.
     Bucket(u16),
@@ -14,12 +26,38 @@ pub enum Topic {
     AllKeys,
     /// The expiry of a key counts as a change.
     Expiry,
+    /// Asks a node to report at once the keys that it would report a second time later. Only `Level::V7` knows it.
+    Unsettled,
+    /// Changes to the keys that have a prefix with this [hash](prefix_hashes). Only `Level::V7` knows it.
+    Prefix(u32),
+    /// A bucket, and the number of a line of clients that compete for a key's elements. One subscriber gets a [`WakeUp`]
+    /// for each change. Only `Level::V7` knows it.
+    Line(u16, u32),
 }
 
 impl Topic {
     /// The bucket of a key.
     pub fn of(token: Token) -> Topic {
         Topic::Bucket(token.0 as u16)
+    }
+
+    /// The topic of a line of clients that wait for a key.
+    pub fn line(token: Token, line: u32) -> Topic {
+        Topic::Line(token.0 as u16, line)
+    }
+
+    /// The topic of the keys with a prefix.
+    pub fn prefix(prefix: &[u8]) -> Topic {
+        prefix_hashes(prefix).last().map_or(Topic::AllKeys, Topic::Prefix)
+    }
+
+    /// A topic that includes this one, and that release 0.6 knows.
+    pub fn widened(self) -> Topic {
+        match self {
+            Topic::Prefix(_) => Topic::AllKeys,
+            Topic::Line(bucket, _) => Topic::Bucket(bucket),
+            known => known,
+        }
     }
 }
 
@@ -44,6 +82,24 @@ pub struct Report {
     pub session: u64,
     /// The keys that have changed; `None` if any key may have.
     pub keys: Option<Vec<StorageKey>>,
+}
+
+/// Asks a node to let one of its blocked clients try a key, or else to pass this on. It has no response.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WakeUp {
+    /// The key that has changed.
+    pub key: StorageKey,
+    /// A [`Topic::Line`].
+    pub topic: Topic,
+    /// The subscribers that have not had it yet. The last one is next.
+    pub candidates: Vec<NodeTag>,
+}
+
+impl WakeUp {
+    /// Encodes it as the body of a frame.
+    pub fn body(&self) -> Vec<u8> {
+        postcard::to_extend(self, vec![DATA, RequestKind::WakeUp as u8]).unwrap_or_default()
+    }
 }
 
 /// The body of the frame for a [`Subscribe`] or a [`Report`].

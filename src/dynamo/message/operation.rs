@@ -46,6 +46,8 @@ pub struct LocalOptions {
     pub is_direct: bool,
     /// Whether an [`OperationKind::GetString`] may return [`Outcome::GotMetadata`] if that shows the string's length.
     pub needs_only_length: bool,
+    /// Whether the operation has been found not to depend on an uncertain time.
+    pub is_time_checked: bool,
     /// The operation's position in the forwarded batch in which it has arrived.
     pub position: u32,
 }
@@ -330,13 +332,11 @@ impl OperationKind {
         }
     }
 
-    /// Whether the operation runs a command that changes a stream. Only the names of those commands start with an X.
+    /// Whether the operation runs a command that changes a stream.
     pub fn writes_stream(&self) -> bool {
         let OperationKind::Edit(edit) = self else { return false };
         let Work::Run(requests) = &edit.work else { return false };
-        requests
-            .iter()
-            .any(|request| request.arguments.first().is_some_and(|name| matches!(name[..], [b'x' | b'X', ..])))
+        requests.iter().any(|request| request.writes_stream)
     }
 
     /// The operation's commands, if it is a [`Work::Update`].
@@ -633,4 +633,6 @@ pub enum Failure {
     Interrupted(Box<Failure>),
     /// Too few home nodes responded to know the key's value; nothing was applied.
     ValueUnknown,
+    /// The outcome depends on the time, about which the nodes' clocks disagree; nothing was applied. It needs level V7.
+    ClocksDisagree,
 }

@@ -94,7 +94,6 @@ impl ProbeReply {
 
     /// Reads a response.
     pub fn read(body: &[u8]) -> Option<ProbeReply> {
-        // Release 0.5 omits the last three fields.
-        postcard::from_bytes(body).or_else(|_| postcard::from_bytes(&[body, &[0; 3]].concat())).ok()
+        postcard::from_bytes(body).ok()
     }
 }

@@ -53,7 +53,7 @@ pub enum Request {
     ReadSmall(Vec<StorageKey>),
     /// Lends the copy of a key, so that it can be read in [pieces](super::pieces).
     Lend(StorageKey),
-    /// Like [`Request::Capture`], but succeeds even if a vote stays open. It needs level V6.
+    /// Like [`Request::Capture`], but succeeds even if a vote stays open.
     CaptureDespiteVotes,
 }
 

@@ -5,8 +5,9 @@
 //! That request and its response are both empty; only the arrival of the response matters. The node responds after the
 //! fsync, and after the requests that it was running have finished.
 
-use crate::domain::causality::Hlc;
+use crate::domain::causality::{Hlc, NodeTag};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A node's progress in the round that follows a change of nodes, incarnations or policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -30,4 +31,26 @@ pub struct Report {
     pub watermark: Hlc,
     /// The highest cluster watermark that the node has saved.
     pub gc_watermark: Hlc,
+}
+
+/// How far the nodes have come in a [resumable round](crate::dynamo::stability::resumable).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct RoundProgress {
+    /// The fingerprint of the ring.
+    pub ring: u64,
+    /// A round replaces those with lower numbers.
+    pub number: u64,
+    /// The nodes that have joined.
+    pub nodes: BTreeMap<NodeTag, Participation>,
+}
+
+/// One node's part in a resumable round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Participation {
+    /// All timestamps that the node has issued since it joined are higher.
+    pub cutoff: Hlc,
+    /// A random number, which reveals that a node has joined twice.
+    pub nonce: u64,
+    /// The number of stages that it has finished.
+    pub finished: u8,
 }

@@ -24,9 +24,21 @@ pub enum StatusRequest {
         /// Intervals that ended at or before this Unix time in seconds are omitted.
         after_s: u64,
     },
-    /// The response is an optional list of [`ListedClient`]s, which is absent if it would be too large. Release 0.5
-    /// does not know this request.
+    /// The response is an optional list of [`ListedClient`]s, which is absent if it would be too large.
     Clients,
+    /// The response is an [`UpgradeStage`]. It needs level V7.
+    Upgrade,
+}
+
+/// How far a node has come in confirming the upgrade to its release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum UpgradeStage {
+    /// The node waits for an operator.
+    Postponed,
+    /// The node has no objection.
+    Willing,
+    /// The node has durably raised the format of its directory.
+    Raised,
 }
 
 impl StatusRequest {

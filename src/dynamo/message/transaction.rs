@@ -5,7 +5,7 @@
 use super::change::Ballot;
 use super::data_plane::{DATA, RequestKind};
 use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value_patch::ValuePatch;
@@ -272,6 +272,22 @@ pub enum Request {
     Reserve(GroupHeader, Vec<StorageKey>),
     /// Like [`Request::Apply`], for a node that may have to catch up with the voters of another region.
     ApplyFor(GroupHeader, Vec<Write>, bool),
+    /// Like [`Request::Inspect`], after the node has promised to refuse some drafts. It responds [`Response::Queued`]
+    /// if it may be storing one of them. This needs protocol level 7.
+    Withdraw(Vec<Withdrawal>, Vec<StorageKey>),
+}
+
+/// Identifies the offers of a draft that its node has [lost](crate::dynamo::plain_write::lost_vote).
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Withdrawal {
+    /// The draft's key.
+    pub key: Token,
+    /// The draft's node.
+    pub drafter: NodeTag,
+    /// The base that its first offers name.
+    pub base: Digest,
+    /// Its second offers have no higher timestamp.
+    pub timestamp: Hlc,
 }
 
 /// A proposal that a node accepts only if it can lock the keys, and has the copies that the group has read.
@@ -333,6 +349,12 @@ pub enum Response {
     /// The conditions of a proposal are not met, so the node has not voted. After a request for locks, the group is
     /// too old to get them.
     Declined,
+    /// The node holds the lock, but its grant does not count: it may have lost writes or votes, and could not compare its
+    /// copies with enough others. Release 0.6 reads this as [`Response::Refused`].
+    Uncompared,
+    /// Like [`Response::Promised`] without a decision, from an acceptor that may have lost one in a power failure. The
+    /// flag says that it is still waiting for absent nodes. This needs protocol level 7.
+    UnsurePromise(bool),
 }
 
 /// A node's copies of some keys.

@@ -37,7 +37,7 @@ pub enum Vote {
 }
 
 /// How strongly a draft depends on its base (the copy that it was computed from), ordered from least to most.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Effect {
     /// The draft changes nothing.
     None,

@@ -191,6 +191,7 @@ impl LockRound {
             Response::Queued if self.may_be_first(from, conditions) => return Err(NotLocked::Contended),
             Response::Queued => self.is_contended = true,
             Response::Declined => self.is_declined = true,
+            Response::Uncompared => self.locked_at.push(from),
             Response::Abstained => {
                 self.has_lost_data = true;
                 self.locked_at.push(from);

@@ -15,6 +15,9 @@ use std::collections::VecDeque;
 /// The most transactions in a group.
 pub const MEMBERS_MAX: usize = 256;
 
+/// Unrelated transactions share a group up to this many keys. Such a group fetches its copies with its locks.
+pub const SHARED_KEYS_MAX: usize = 1024;
+
 /// The most groups that a node runs at a time.
 pub const GROUPS_MAX: usize = 64;
 
@@ -68,7 +71,7 @@ impl<T> Queue<T> {
         let mut groups: Vec<Vec<Waiting<T>>> = Vec::new();
         // Maps each key to the new group that claims it, or to `None` if a transaction that is still waiting claims it.
         let mut owners: HashMap<Token, Option<usize>> = HashMap::default();
-        let mut common_groups = [None; Sharing::Freely as usize + 1];
+        let mut common_groups = [(None, 0); Sharing::Freely as usize + 1];
         for waiting in std::mem::take(&mut self.waiting) {
             let owner = |key: &Token| if self.busy.contains(key) { Some(None) } else { owners.get(key).copied() };
             let mut met = waiting.keys.iter().filter_map(owner);
@@ -78,8 +81,11 @@ impl<T> Queue<T> {
                 (Some(_), Sharing::Never) => None,
                 (Some(first), _) => first.filter(|at| accepts(at) && met.all(|other| other == first)),
                 (None, Sharing::Distant | Sharing::Degraded | Sharing::Freely) => {
-                    let common = &mut common_groups[waiting.sharing as usize];
-                    *common = common.filter(accepts).or(new);
+                    let (common, keys) = &mut common_groups[waiting.sharing as usize];
+                    *keys += waiting.keys.len();
+                    if *keys > SHARED_KEYS_MAX || !common.as_ref().is_some_and(accepts) {
+                        (*common, *keys) = (new, waiting.keys.len());
+                    }
                     *common
                 }
                 (None, _) => new,

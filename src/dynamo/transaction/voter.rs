@@ -25,7 +25,7 @@ mod tests;
 use super::abstention::Abstention;
 use super::bars::Bars;
 use super::votes::Votes;
-use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId};
+use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Write};
 use crate::dynamo::paxos::Acceptor;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -117,6 +117,14 @@ impl<H> Voter<H> {
     /// learn of a vote whose fsync is still running.
     pub fn needs_fsync(&self, header: &GroupHeader) -> bool {
         header.needs_fsync || self.groups.get(&header.id).is_some_and(|group| group.header.needs_fsync)
+    }
+
+    /// The writes that this node has accepted for an open group.
+    pub fn accepted_writes(&self, id: GroupId) -> &[Write] {
+        match self.votes.open.get(&id).and_then(|vote| vote.accepted.as_ref()) {
+            Some((_, Decision::Commit(writes))) => writes,
+            _ => &[],
+        }
     }
 
     /// Returns a group, which is opened if necessary.

@@ -47,7 +47,7 @@ fn rule_9_new_home_node_compares_with_n_minus_w_plus_1_sources() {
     let mut transfer = Transfer::new(SETTINGS, copied.into());
     let mut sources = BTreeSet::new();
     while !transfer.is_complete() {
-        for effect in transfer.next(0, |_| true) {
+        for effect in transfer.next(0, |_| true, |_| true) {
             match effect {
                 Effect::Stream { share, .. } => transfer.streamed(share),
                 Effect::Compare { shares, source } => {
@@ -89,16 +89,37 @@ fn dead_nodes_are_excluded_and_required_sources_are_capped() {
 fn interrupted_stream_resumes_after_its_last_key_from_another_source() {
     let same = policies(3, 2, 2);
     let mut transfer = Transfer::new(SETTINGS, planned(3, (&ring(3, None), same), (&ring(4, None), same)).into());
-    let begun = transfer.next(0, |_| true);
+    let begun = transfer.next(0, |_| true, |_| true);
     assert_eq!(begun.len(), SETTINGS.streams_max, "no comparison yet");
     let Effect::Stream { share, source, after: None } = begun[0].clone() else { panic!("{begun:?}") };
-    assert!(transfer.next(0, |_| true).is_empty());
+    assert!(transfer.next(0, |_| true, |_| true).is_empty());
     let key = StorageKey::new(0, b"last").unwrap();
     transfer.broke_off(share, Some(key.clone()), 0);
-    let again = transfer.next(1, |_| true);
+    let again = transfer.next(1, |_| true, |_| true);
     let [Effect::Stream { share: same, source: other, after }] = &again[..] else { panic!("{again:?}") };
     assert_eq!((*same, after), (share, &Some(key)));
     assert_ne!(*other, source);
+}
+
+#[test]
+fn a_source_in_the_same_region_goes_first() {
+    let share = |partition| Share {
+        partition: Partition(partition),
+        databases: 1,
+        sources: (0..4).map(NodeTag).collect(),
+        needed: 2,
+        is_new: true,
+    };
+    let (mut transfer, mut sources) = (Transfer::new(SETTINGS, (0..9).map(share).collect()), Vec::new());
+    while !transfer.is_complete() {
+        for effect in transfer.next(0, |_| true, |node| node == NodeTag(1)) {
+            match effect {
+                Effect::Stream { share, source, .. } => (transfer.streamed(share), sources.push(source.0)),
+                Effect::Compare { shares, source } => (transfer.compared(&shares), sources.push(source.0)),
+            };
+        }
+    }
+    assert_eq!((&sources[..10], sources.len()), (&[1; 10][..], 11));
 }
 
 proptest! {
@@ -139,7 +160,7 @@ proptest! {
             let mut now_ms = 0;
             while !transfer.is_complete() {
                 now_ms += 60;
-                let effects = transfer.next(now_ms, |_| true);
+                let effects = transfer.next(now_ms, |_| true, |_| true);
                 prop_assert!(now_ms < 1_000_000, "the transfer has stalled");
                 for effect in effects {
                     let fails = failures.next() == Some(0);

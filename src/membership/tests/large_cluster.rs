@@ -47,7 +47,7 @@ fn step(state: &ClusterState) -> Configuration {
     let (desired_state, ring, forced) =
         (&state.desired_state, &Ring::new(&[], state.founded().unwrap()), &BTreeSet::new());
     let (configuration, members, reports) = (&configuration, &members, &reports);
-    next(Facts { configuration, desired_state, members, reports, ring, forced, may_pre_copy: true }).unwrap()
+    next(Facts { configuration, desired_state, members, reports, ring, forced }).unwrap()
 }
 
 #[test]

@@ -84,7 +84,7 @@ async fn a_new_node_joins_a_cluster_with_data_and_serves_once_all_nodes_know_it(
             transfer = Some(view);
         }
     }
-    assert_eq!(phases, [Phase::Transfer, Phase::Switched, Phase::Stable]);
+    assert_eq!(phases, [Phase::PreCopy, Phase::Transfer, Phase::Switched, Phase::Stable]);
     four.membership.formed().await;
     settled(&[&test_nodes[0], &test_nodes[1], &test_nodes[2], &four], 4).await;
     assert_eq!(four.membership.view().ring, test_nodes[2].membership.view().ring);
@@ -94,7 +94,7 @@ async fn a_new_node_joins_a_cluster_with_data_and_serves_once_all_nodes_know_it(
     until("the new node reports its ring version", || is_in_step(&membership.view(), four.id)).await;
     assert!(!is_in_step(&membership.view(), NodeId([9; 20])));
     assert!(!is_in_step(&transfer.unwrap(), four.id));
-    assert!(test_nodes[0].membership.is_latest(3).await && !test_nodes[0].membership.is_latest(2).await);
+    assert!(test_nodes[0].membership.is_latest(4).await && !test_nodes[0].membership.is_latest(3).await);
     // The new node is a full member, so it can restart without seeds.
     four.close().await;
     let four = try_open((4, 2), listen().await, &[], four.disk.clone()).await.unwrap();

@@ -4,7 +4,6 @@
 //! to clients' requests. The second connection is opened on demand, and closed when it is idle or the first one breaks.
 
 use super::{BulkLink, CallError, Link};
-use crate::peer::handshake::Level;
 use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
@@ -30,9 +29,7 @@ impl Link {
 
     fn bulk(&self) -> Option<Arc<BulkLink>> {
         let mut state = self.state.lock();
-        if state.outbox.is_none() || state.level < Some(Level::V6) {
-            return None;
-        }
+        state.outbox.as_ref()?;
         if let Some(bulk) = state.bulk.upgrade() {
             return Some(bulk);
         }

@@ -27,9 +27,14 @@ const WALKS_MAX: usize = 8;
 /// Only one walk at a time repairs objects above this size, which bounds the memory of a comparison.
 const LARGE_OBJECT_BYTES: u32 = 1 << 20;
 
+/// How many steps of a repair run concurrently over a link.
+pub(super) fn walks_for(link: &Link) -> usize {
+    WALKS_MAX.min(1 + link.round_trip().as_millis() as usize / ROUND_TRIP_MS_PER_WALK)
+}
+
 /// Compares and repairs the partitions that this node shares with `peer`. Returns the number of repaired keys.
 /// `is_wanted` means that causal stability is waiting for this comparison.
-pub(super) async fn compare_with(
+pub(in crate::repair) async fn compare_with(
     membership: &Membership,
     replica: &Arc<Replica>,
     view: &View,
@@ -63,7 +68,7 @@ async fn compare(
     let Some(link) = &view.nodes[peer].link else { return Ok(0) };
     let own = view.own().id;
     let is_free = direction != Direction::Both || replica.repair_lock.is_free(own, Instant::now());
-    if replica.is_purging() || replica.is_backfilling() || !is_free {
+    if replica.is_backfilling() || !is_free {
         return Err(Broken::Moot);
     }
     let looks = if direction == Direction::Both { Caller::Looks } else { Caller::Copies };
@@ -73,10 +78,14 @@ async fn compare(
         Direction::Take => theirs.databases,
         Direction::Give => replica.trees.held(),
     };
-    let (mut repaired, mut broken) = (0, None);
+    let (mut repaired, mut postponed) = (0, None);
     for database in (0..DATABASES).filter(|database| held >> database & 1 == 1) {
         let partitions = partitions(database);
         if partitions.is_empty() {
+            continue;
+        }
+        if replica.is_purging_in(database) {
+            postponed = Some(Broken::Moot);
             continue;
         }
         let conflict = view.policies[usize::from(database)].conflict;
@@ -96,22 +105,31 @@ async fn compare(
         let keys = comparison.repaired.load(Ordering::Relaxed);
         repaired += keys;
         replica.stats.keys_repaired.fetch_add(keys, Ordering::Relaxed);
+        let mut broken = None;
         if comparison.is_repairing() {
             replica.repair_lock.release(own);
             // This releases the peer's repair lock. If the request fails, the lock times out.
             broken = ask_sums(link, replica, 0, Caller::Looks, &[]).await.err();
         }
-        broken = walked.err().or(broken);
-        if broken.is_some() {
-            break;
+        match walked.err().or(broken) {
+            // The peer may only be purging this database, which must not stop the repair of the others.
+            Some(Broken::Moot) if !comparison.is_repairing() => postponed = Some(Broken::Moot),
+            Some(broken) => return Err(broken),
+            None => {}
         }
     }
-    broken.map_or(Ok(repaired), Err)
+    postponed.map_or(Ok(repaired), Err)
 }
 
 /// Fetches the peer's Merkle sums, and fails if the peer is not ready to compare. With no `runs`, the response only
 /// lists the databases that the peer holds.
-async fn ask_sums(link: &Link, replica: &Replica, database: u8, asker: Caller, runs: &[Run]) -> Result<Sums, Broken> {
+pub(super) async fn ask_sums(
+    link: &Link,
+    replica: &Replica,
+    database: u8,
+    asker: Caller,
+    runs: &[Run],
+) -> Result<Sums, Broken> {
     let request = ExchangeRequest { database, asker, asked: Asked::Sums(runs.to_vec()) };
     let answer = Sums::read(&ask(link, replica, request.into_body().into(), 0).await?)?;
     if answer.standing == Standing::Open { Ok(answer) } else { Err(Broken::Moot) }
@@ -171,8 +189,7 @@ struct Comparison<'a> {
 
 impl Comparison<'_> {
     async fn run(&self, bits: u8, partitions: &[u32]) -> Result<(), Broken> {
-        let wanted = WALKS_MAX.min(1 + self.peer.link.round_trip().as_millis() as usize / ROUND_TRIP_MS_PER_WALK);
-        let groups = partitions.chunks(partitions.len().div_ceil(wanted));
+        let groups = partitions.chunks(partitions.len().div_ceil(walks_for(self.peer.link)));
         let (count, mut walks) = (groups.len() as u32, Vec::new());
         for group in groups {
             let exchange = Exchange::new(self.peer.database, bits, group);

@@ -12,6 +12,13 @@ pub async fn serve(replica: Arc<Replica>, from: NodeId, request: ExchangeRequest
     let standing = standing(&replica, from, request.asker);
     match request.asked {
         Asked::Sums(runs) => {
+            // Until the purge ends, the database's tree counts flushed records.
+            let is_purging = standing == Standing::Open && !runs.is_empty() && replica.is_purging_in(database);
+            let is_deferred = request.asker == Caller::Looks
+                && !runs.is_empty()
+                && standing == Standing::Open
+                && replica.missed_keys.defers(from.tag(), Instant::now());
+            let standing = if is_purging || is_deferred { Standing::Busy } else { standing };
             let sums = if standing == Standing::Open { replica.trees.sums(database, &runs) } else { Vec::new() };
             Some(Sums { standing, databases: replica.trees.held(), sums }.into_body())
         }
@@ -44,10 +51,7 @@ fn standing(replica: &Replica, from: NodeId, asker: Caller) -> Standing {
     };
     match free {
         _ if replica.is_rebuilding() => Standing::Rebuilding,
-        true if (replica.store().takes_removals() || asker == Caller::Copies)
-            && !replica.is_purging()
-            && !replica.is_backfilling() =>
-        {
+        true if (replica.store().takes_removals() || asker == Caller::Copies) && !replica.is_backfilling() => {
             Standing::Open
         }
         _ => Standing::Busy,

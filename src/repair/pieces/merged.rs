@@ -117,8 +117,12 @@ impl Parts<'_> {
             join.feed(input, loan.read(&self.prefix, offset, false).await?.0);
         }
         let conflict = self.copies.conflict;
+        let members = |mut merged: Object| {
+            merged.siblings.retain(|sibling| sibling.name.is_some());
+            convert(merged)
+        };
         let (part, join) =
-            spawn_blocking(move || (join.next_parts().map(|parts| merge(parts, conflict).map(convert)), join)).await?;
+            spawn_blocking(move || (join.next_parts().map(|parts| merge(parts, conflict).map(members)), join)).await?;
         self.join = Some(join);
         part.transpose()
     }

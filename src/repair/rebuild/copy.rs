@@ -11,11 +11,11 @@
 //! - If no home node is complete, nothing proves that a value was deleted, so everything that any of them holds is
 //!   kept.
 
-use super::verdict::Source;
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::key::slot_set::{DatabaseMask, SlotSet};
 use crate::domain::key::{DATABASES, Partition, StorageKey, Token};
 use crate::domain::object::encode::for_each_dot;
+use crate::dynamo::completeness::Source;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::rebuild::{Page, RebuildRequest};
 use crate::membership::view::View;

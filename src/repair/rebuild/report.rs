@@ -45,15 +45,15 @@ fn register_of(node: NodeId) -> String {
     format!("{PREFIX}{node}")
 }
 
-/// Keeps the replica's fenced slots, for which requests are refused, equal to the slots of all pending reports.
+/// Keeps the replica's lost slots, for which requests are refused, equal to the slots of all pending reports.
 pub fn follow(registers: &SharedRegisters, replica: Arc<Replica>) {
     registers.follow(Box::new(move |registers| {
-        let mut fenced = SlotSet::default();
+        let mut lost = SlotSet::default();
         registers
             .with_prefix(PREFIX)
             .filter_map(|(_, text)| parse_pending(text))
-            .for_each(|(_, slots)| fenced.add(&slots));
-        replica.fence(fenced);
+            .for_each(|(_, slots)| lost.add(&slots));
+        replica.set_lost_slots(lost);
     }));
 }
 

@@ -5,6 +5,7 @@ use super::stale;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::domain::ring_config::Phase;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::change::Progress;
 use crate::dynamo::message::data::Refusal;
@@ -30,6 +31,9 @@ use tokio::time::{Instant, timeout};
 
 /// The concurrency limit and retry pause for copying.
 const SETTINGS: Settings = Settings { streams_max: 4, pause_ms: 250 };
+
+/// A pre-copy waits this long for an unreachable node, because starting without it costs a second pass.
+const ABSENCE_MAX: Duration = Duration::from_secs(3);
 
 /// How often progress is reported to the other nodes.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
@@ -71,18 +75,19 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
     if progress.complete {
         return;
     }
-    ctx.all_know().await;
-    // Deciding which local copies are stale requires the highest GC watermark of any node.
-    while !has_adopted(ctx) {
-        tokio::time::sleep(AGAIN).await;
-    }
+    let is_early = tokio::select! {
+        biased;
+        () = all_ready(ctx) => false,
+        () = some_node_down(ctx), if view.phase == Phase::PreCopy => true,
+    };
     tracing::info!(version = ctx.version, partitions = progress.partitions, "copying partitions to this node");
     let (begun, bytes) = (Instant::now(), Arc::new(AtomicU64::new(0)));
     let (mut work, mut warned) = (JoinSet::new(), None);
     while !transfer.is_complete() {
         let (now_ms, view) = (begun.elapsed().as_millis() as u64, ctx.view());
         let reachable = |node: NodeTag| view.index_of_tag(node).is_some_and(|at| view.nodes[at].is_reachable());
-        for effect in transfer.next(now_ms, reachable) {
+        let is_near = |node: NodeTag| view.index_of_tag(node).is_some_and(|at| !view.nodes[at].is_distant);
+        for effect in transfer.next(now_ms, reachable, is_near) {
             work.spawn(boxed(carry_out(ctx.clone(), effect, transfer.shares().clone(), bytes.clone())));
         }
         let ended = timeout(REPORT_EVERY, work.join_next()).await.ok().flatten();
@@ -116,6 +121,11 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         estimate(&mut progress, &transfer, bytes.load(Ordering::Relaxed), begun.elapsed());
         ctx.membership.report(progress.clone());
     }
+    if is_early {
+        // The copies exist again, but those that were collected meanwhile have yet to be dropped (rule 13).
+        all_ready(ctx).await;
+        return Box::pin(run(ctx, view, progress)).await;
+    }
     while !(is_durable(ctx).await && has_adopted(ctx)) {
         report_blocked(&mut progress, NO_SPACE.to_owned(), &mut warned);
         ctx.membership.report(progress.clone());
@@ -132,6 +142,25 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         "finished copying partitions to this node"
     );
     ctx.membership.report(progress);
+}
+
+/// Waits until all nodes know the version, and this one has their highest GC watermark, which decides what is stale.
+async fn all_ready(ctx: &Ctx) {
+    ctx.all_know().await;
+    while !has_adopted(ctx) {
+        tokio::time::sleep(AGAIN).await;
+    }
+}
+
+/// Returns once a node has been unreachable for [`ABSENCE_MAX`].
+async fn some_node_down(ctx: &Ctx) {
+    let mut all_up_at = Instant::now();
+    while all_up_at.elapsed() < ABSENCE_MAX {
+        tokio::time::sleep(AGAIN).await;
+        if ctx.view().nodes.iter().all(|node| node.is_dead || node.is_reachable()) {
+            all_up_at = Instant::now();
+        }
+    }
 }
 
 /// Records in the progress report why copying is blocked, and logs the reason at a limited rate.

@@ -3,26 +3,28 @@
 //! # Contract
 //! - [`ClusterTime::now_ms`] returns the wall clock, clamped to within half of `max-clock-drift-ms` of the median that
 //!   [`Clocks`] computes. The times of two nodes therefore differ by at most `max-clock-drift-ms`, plus the error of
-//!   reading a clock over the network. While the median is unknown (there are fewer than three nodes, or too few have
-//!   responded), it returns the plain wall clock.
+//!   reading a clock over the network. Until another node has responded, it returns the plain wall clock.
+//! - While the time is [disputed](Agreement::Disputed), it follows the earliest clock, so that nothing expires early
+//!   and no timestamp is in the future.
 //! - Between readings of the other nodes' clocks, the median advances with the monotonic clock. If the wall clock is
 //!   set while the node runs, the cluster time follows immediately, but stays within half of `max-clock-drift-ms` of
 //!   the median.
 //! - The log names a node when its clock is off by more than `max-clock-drift-ms`, and again when the clock is correct.
 //!
 //! # Non-goals
-//! This module never sets the system clock. It discards a reading with a long round trip, because such a reading says
-//! little about the current time.
+//! This module never sets the system clock. A reading with a long round trip says little about the current time, so it
+//! never replaces a precise one.
 
 use crate::domain::causality::NodeId;
-use crate::dynamo::gossip::median_clock::{Clocks, MedianRange};
+use crate::dynamo::gossip::median_clock::{Agreement, Clocks, MedianRange, Reading};
 use crate::runtime::env::{Instant, wall_ms};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-/// A clock reading is discarded if its round trip took more than this many milliseconds.
-const READING_MS_MAX: u64 = 250;
+/// A clock reading is imprecise if its round trip took more than this many milliseconds.
+const READING_MS_MAX: i64 = 250;
 
 /// A clock that exceeds the drift limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +42,7 @@ pub struct ClusterTime {
     /// The bounds of the median, which are read without a lock. The range is unbounded while the median is unknown.
     low: AtomicI64,
     high: AtomicI64,
+    is_certain: AtomicBool,
     drift_ms_max: AtomicU64,
     drift_ms_seen: AtomicU64,
     state: Mutex<State>,
@@ -48,6 +51,8 @@ pub struct ClusterTime {
 #[derive(Debug, Default)]
 struct State {
     clocks: Clocks,
+    /// The offsets between which the time lies, while it is disputed.
+    dispute: Option<MedianRange>,
     /// The nodes whose clocks have been logged as wrong.
     logged_wrong: BTreeSet<NodeId>,
     /// Whether this node's own clock has been logged as wrong.
@@ -61,6 +66,7 @@ impl ClusterTime {
             origin: Instant::now(),
             low: AtomicI64::new(i64::MIN),
             high: AtomicI64::new(i64::MAX),
+            is_certain: AtomicBool::new(true),
             drift_ms_max: AtomicU64::new(drift_ms_max),
             drift_ms_seen: AtomicU64::new(0),
             state: Mutex::default(),
@@ -70,7 +76,7 @@ impl ClusterTime {
     /// The time, in Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
         // Without a median there is nothing to clamp to, so skip reading the monotonic clock.
-        if self.is_known() { self.clamped(wall_ms(), self.steady_ms()) } else { wall_ms() }
+        if self.is_compared() { self.clamped(wall_ms(), self.steady_ms()) } else { wall_ms() }
     }
 
     fn steady_ms(&self) -> i64 {
@@ -91,8 +97,49 @@ impl ClusterTime {
         u64::try_from(wall_ms.min(most).max(least)).unwrap_or(0)
     }
 
-    /// Whether the cluster's time is known.
-    pub fn is_known(&self) -> bool {
+    fn own_offset(&self) -> i64 {
+        offset(wall_ms(), self.steady_ms())
+    }
+
+    /// Whether the time is neither [unchecked](ClusterTime::is_unchecked) nor [disputed](ClusterTime::dispute).
+    #[inline]
+    pub fn is_certain(&self) -> bool {
+        self.is_certain.load(Ordering::Relaxed)
+    }
+
+    /// Whether there are other nodes, but none of their clocks has been read yet.
+    pub fn is_unchecked(&self) -> bool {
+        !self.is_certain() && !self.is_compared()
+    }
+
+    /// While the time is disputed, the Unix milliseconds that have passed by some clocks but not by others.
+    pub fn dispute(&self) -> Option<RangeInclusive<u64>> {
+        let latest = self.state.lock().dispute?.high.saturating_add(self.steady_ms());
+        Some(self.now_ms()..=u64::try_from(latest).unwrap_or(0))
+    }
+
+    /// The time in Unix milliseconds, if the clocks of a majority have settled it.
+    pub fn settled_ms(&self) -> Option<u64> {
+        let agreement = self.state.lock().clocks.agreement(self.own_offset(), self.drift_ms_max());
+        let Agreement::Settled(range) = agreement else { return None };
+        u64::try_from(range.low.midpoint(range.high).saturating_add(self.steady_ms())).ok()
+    }
+
+    /// Counts the time as unchecked until [`ClusterTime::follow`] names the members.
+    pub fn expect_peers(&self) {
+        self.is_certain.store(false, Ordering::Relaxed);
+    }
+
+    /// Ends a dispute if this node's own clock has been corrected, even if no other node responds any more.
+    pub fn review_dispute(&self) {
+        let mut state = self.state.lock();
+        if state.dispute.is_some() {
+            self.update_median(&mut state, wall_ms(), self.steady_ms());
+        }
+    }
+
+    /// Whether this node has read the clock of another member.
+    pub fn is_compared(&self) -> bool {
         self.low.load(Ordering::Relaxed) != i64::MIN
     }
 
@@ -119,30 +166,54 @@ impl ClusterTime {
         self.update_median(&mut state, wall_ms(), self.steady_ms());
     }
 
-    /// Records a reading of another node's wall clock, whose round trip took `took_ms`.
-    pub fn record_peer_clock(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
-        self.note(member, their_wall_ms, took_ms, wall_ms(), self.steady_ms());
+    /// Records another node's wall clock and its [settled time](ClusterTime::settled_ms), from a round trip of `took_ms`.
+    pub fn record_peer_clock(&self, member: NodeId, theirs: (u64, Option<u64>), took_ms: u32) {
+        self.note(member, theirs, took_ms.into(), wall_ms(), self.steady_ms());
     }
 
-    fn note(&self, member: NodeId, their_wall_ms: u64, took_ms: u64, wall_ms: u64, steady_ms: i64) {
-        if took_ms > READING_MS_MAX {
+    fn note(&self, member: NodeId, theirs: (u64, Option<u64>), took_ms: i64, wall_ms: u64, steady_ms: i64) {
+        let (mut state, is_precise) = (self.state.lock(), took_ms <= READING_MS_MAX);
+        // An imprecise reading must still be able to end a dispute.
+        let has_better = state.clocks.reading(member).is_some_and(|last| last.took_ms <= READING_MS_MAX);
+        if !is_precise && has_better && state.dispute.is_none() {
             return;
         }
-        let their_now_ms = i64::try_from(their_wall_ms.saturating_add(took_ms / 2)).unwrap_or(i64::MAX);
-        let mut state = self.state.lock();
-        state.clocks.record_peer_clock(member, their_now_ms.saturating_sub(steady_ms));
+        let ours = offset(self.clamped(wall_ms, steady_ms), steady_ms);
+        let estimate = |unix_ms: u64| match offset(unix_ms, steady_ms) {
+            least if is_precise => least.saturating_add(took_ms / 2),
+            // Only the difference that the delay cannot explain counts.
+            least => ours.clamp(least, least.saturating_add(took_ms)),
+        };
+        state.clocks.record(member, Reading { offset: estimate(theirs.0), settled: theirs.1.map(estimate), took_ms });
         self.update_median(&mut state, wall_ms, steady_ms);
     }
 
-    /// Recomputes the median, and logs each clock that has become wrong or correct.
+    /// Recomputes the median, and logs what has changed.
     fn update_median(&self, state: &mut State, wall_ms: u64, steady_ms: i64) {
-        let own = i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub(steady_ms);
-        let median = state.clocks.median(own);
-        let MedianRange { low, high } = median.unwrap_or(MedianRange { low: i64::MIN, high: i64::MAX });
+        let own = offset(wall_ms, steady_ms);
+        let agreement = state.clocks.agreement(own, self.drift_ms_max());
+        let (MedianRange { low, high }, dispute) = match agreement {
+            Agreement::Single | Agreement::Unchecked => (MedianRange { low: i64::MIN, high: i64::MAX }, None),
+            Agreement::Settled(range) | Agreement::Undisputed(range) => (range, None),
+            Agreement::Disputed(range) => (MedianRange::at(range.low), Some(range)),
+        };
         self.low.store(low, Ordering::Relaxed);
         self.high.store(high, Ordering::Relaxed);
-        // Without a median, compare with the local clock. Two nodes that disagree then report each other.
-        let median = median.unwrap_or(MedianRange { low: own, high: own });
+        self.is_certain.store(dispute.is_none() && agreement != Agreement::Unchecked, Ordering::Relaxed);
+        match (std::mem::replace(&mut state.dispute, dispute), dispute) {
+            (None, Some(range)) => tracing::warn!(
+                difference_ms = range.high.saturating_sub(range.low),
+                "the nodes' clocks disagree, and no majority settles the time; refusing new expiries, and commands on \
+                 keys that have expired by only some clocks; check NTP on all nodes, and start those that are down"
+            ),
+            (Some(_), None) => tracing::info!("the time is no longer disputed"),
+            _ => {}
+        }
+        self.log_wrong_clocks(state, reference(agreement, own), own);
+    }
+
+    /// Logs each clock that has become wrong or correct.
+    fn log_wrong_clocks(&self, state: &mut State, median: MedianRange, own: i64) {
         let most = self.drift_ms_max();
         for (member, offset) in state.clocks.known() {
             let ahead_ms = median.distance(offset);
@@ -151,8 +222,8 @@ impl ClusterTime {
                 tracing::warn!(
                     %member,
                     ahead_ms,
-                    "this member's clock is wrong by more than max-clock-drift-ms (negative means behind) and is \
-                     being ignored; check NTP on that node"
+                    "this member's clock is wrong by more than max-clock-drift-ms (negative means behind); check \
+                     NTP on that node"
                 );
             } else if ahead_ms.abs() <= most && state.logged_wrong.remove(&member) {
                 tracing::info!(%member, ahead_ms, "this member's clock is correct again");
@@ -175,18 +246,29 @@ impl ClusterTime {
 
     /// How far this node's wall clock is ahead of the median, in milliseconds. It is 0 while the median is unknown.
     pub fn own_ahead_ms(&self) -> i64 {
-        let own = i64::try_from(wall_ms()).unwrap_or(i64::MAX).saturating_sub(self.steady_ms());
-        self.state.lock().clocks.median(own).map_or(0, |median| median.distance(own))
+        let own = self.own_offset();
+        reference(self.state.lock().clocks.agreement(own, self.drift_ms_max()), own).distance(own)
     }
 
     /// Returns the other nodes whose clocks exceed the drift limit.
     pub fn wrong_clocks(&self) -> Vec<WrongClock> {
-        let own = i64::try_from(wall_ms()).unwrap_or(i64::MAX).saturating_sub(self.steady_ms());
-        let (most, state) = (self.drift_ms_max(), self.state.lock());
-        let median = state.clocks.median(own).unwrap_or(MedianRange { low: own, high: own });
+        let (own, most, state) = (self.own_offset(), self.drift_ms_max(), self.state.lock());
+        let median = reference(state.clocks.agreement(own, most), own);
         let wrong =
             state.clocks.known().map(|(member, offset)| WrongClock { member, ahead_ms: median.distance(offset) });
         wrong.filter(|clock| clock.ahead_ms.abs() > most).collect()
+    }
+}
+
+fn offset(unix_ms: u64, steady_ms: i64) -> i64 {
+    i64::try_from(unix_ms).unwrap_or(i64::MAX).saturating_sub(steady_ms)
+}
+
+/// The time by which clocks are reported as wrong. In a dispute, that is each node's own, so they report each other.
+fn reference(agreement: Agreement, own: i64) -> MedianRange {
+    match agreement {
+        Agreement::Settled(range) | Agreement::Undisputed(range) => range,
+        Agreement::Single | Agreement::Unchecked | Agreement::Disputed(_) => MedianRange::at(own),
     }
 }
 
@@ -204,20 +286,24 @@ mod tests {
     fn three(own_wall_ms: u64) -> ClusterTime {
         let time = ClusterTime::new(500);
         time.follow([member(1), member(2)]);
-        time.note(member(1), NOW, 0, own_wall_ms, 0);
-        time.note(member(2), NOW, 0, own_wall_ms, 0);
+        time.note(member(1), (NOW, None), 0, own_wall_ms, 0);
+        time.note(member(2), (NOW, None), 0, own_wall_ms, 0);
         time
     }
 
     #[test]
-    fn with_fewer_than_three_nodes_each_uses_its_own_clock() {
-        let time = ClusterTime::new(500);
-        assert_eq!(time.clamped(NOW, 7), NOW);
-        time.follow([member(1)]);
-        time.note(member(1), NOW + HOUR, 0, NOW, 0);
-        assert_eq!(time.clamped(NOW, 0), NOW);
-        assert!(!time.is_known());
-        assert_eq!(time.drift_ms_seen(), HOUR, "the drift is still reported");
+    fn a_dispute_follows_the_earliest_clock_until_it_ends_even_on_a_slow_link() {
+        for took_ms in [0, 2 * READING_MS_MAX] {
+            let time = ClusterTime::new(500);
+            assert!(time.is_certain() && time.clamped(NOW, 7) == NOW);
+            time.follow([member(1), member(2)]);
+            assert!(time.is_unchecked());
+            time.note(member(1), (NOW, None), took_ms, NOW + HOUR, 0);
+            assert_eq!(time.clamped(NOW + HOUR, 0), NOW + 250 + took_ms as u64);
+            assert!(!time.is_certain() && time.dispute().is_some_and(|range| range.contains(&(NOW + HOUR / 2))));
+            time.note(member(1), (NOW, None), took_ms, NOW, 0);
+            assert!(time.is_certain() && time.dispute().is_none());
+        }
     }
 
     #[test]
@@ -240,17 +326,17 @@ mod tests {
     #[test]
     fn a_slow_clock_reading_is_ignored() {
         let time = three(NOW);
-        time.note(member(1), NOW - HOUR, READING_MS_MAX + 1, NOW, 0);
+        time.note(member(1), (NOW - HOUR, None), READING_MS_MAX + 1, NOW, 0);
         assert_eq!(time.drift_ms_seen(), 0);
     }
 
     #[test]
     fn a_wrong_clock_is_reported_until_it_is_corrected() {
         let time = three(NOW);
-        time.note(member(2), NOW + HOUR, 0, NOW, 0);
+        time.note(member(2), (NOW + HOUR, None), 0, NOW, 0);
         assert_eq!(time.state.lock().logged_wrong, BTreeSet::from([member(2)]));
         assert_eq!(time.clamped(NOW, 0), NOW, "the wrong clock is ignored");
-        time.note(member(2), NOW + 20, 0, NOW, 0);
+        time.note(member(2), (NOW + 20, None), 0, NOW, 0);
         assert!(time.state.lock().logged_wrong.is_empty());
         assert_eq!(time.drift_ms_seen(), HOUR);
     }

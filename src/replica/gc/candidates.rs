@@ -1,8 +1,7 @@
-//! Finds and collects garbage, using a [due time](state) for each Merkle leaf that may hold a tombstone, an expiry
-//! or a long context.
+//! Collects the garbage of the keys that the [due index](crate::replica::summary::due_index) names.
 //!
 //! # Contract
-//! - A leaf that is not due holds no collectable garbage. The exception is a leaf that a
+//! - A key that is not due holds no collectable garbage. The exception is a key that a
 //!   [backfill](crate::replica::summary::backfill) has not reached yet, so the collector waits for the backfill.
 //! - [`Object::collect_garbage`] decides what to remove. The record, the key counters and the Merkle trees change
 //!   atomically under the key's lock. Deleting a record also discards the actor under which this node wrote the key.
@@ -12,12 +11,14 @@ pub mod state;
 use crate::domain::causality::{Dot, Hlc};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
-use crate::dynamo::merkle::tree::{LEAF_BITS, Run};
+use crate::domain::object::value::Held;
 use crate::replica::Replica;
+use crate::replica::summary::due::DueBefore;
+use crate::replica::summary::due_index::Consumer;
+use crate::replica::summary::share::Share;
 use crate::replica::write::keyed;
 use crate::storage::commit::batch::{Batch, Edit};
 use crate::storage::commit::paged::deltas::Skip;
@@ -26,147 +27,71 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-/// The maximum number of records that one scan changes.
-const REAPED_MAX: usize = 512;
+/// How long garbage waits that is kept for a reason other than the watermark, such as a request id.
+const REVISIT_MS: u64 = 60_000;
+
 /// The maximum number of [steps](Indexed::collect_fields) that one pass spends on removing a hash's expired fields.
 const FIELD_STEPS_MAX: usize = 512;
 
-/// Starting a scan costs about as much as reading this many records. A scan therefore continues across a gap between
-/// marked leaves if the gap holds fewer records.
-const GAP_RECORDS_MAX: u64 = 16;
-
-/// Scans some leaves that are near each other.
-type ScanNear<'a> = dyn FnMut(&[u32]) -> Result<(), StorageError> + 'a;
-
-/// The result of reaping some leaves.
+/// The result of reaping some keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reaped {
     /// Records changed or deleted.
     pub records: u64,
     /// Bytes read.
     pub bytes: u64,
+    /// Whether more keys are due.
+    pub has_more: bool,
+}
+
+/// The limits of what is due for collection.
+pub fn collectable_before(gc_watermark: Hlc, drift_ms_max: u64) -> DueBefore {
+    let expired = gc_watermark.ms().saturating_sub(drift_ms_max);
+    [expired, expired, gc_watermark.0.saturating_add(1)]
 }
 
 impl Replica {
-    /// Marks every non-empty leaf, because a clean shutdown does not save the marks. After an unclean one, the backfill
-    /// sets them.
-    pub fn mark_all_gc_candidates(&self) {
-        for (database, leaf) in self.trees.leaves_held() {
-            self.gc_candidates.mark(database, leaf);
-        }
-    }
-
-    /// Collects the garbage in the given marked leaves, which must be in ascending order. `may` selects the keys that
-    /// may be reaped, namely those of which this node is a complete home node. A leaf that still holds garbage gets
-    /// a new due time. Reads the disk.
+    /// Collects the garbage of a page of keys. `may` selects the keys that may be reaped, namely those of which this node
+    /// is a complete home node. A key that still holds garbage gets a new due time. Reads the disk.
     pub fn reap(
         &self,
-        database: u8,
-        leaves: &[u32],
         below: &GcBounds<'_>,
         may: &dyn Fn(&StorageKey) -> bool,
     ) -> Result<(Batch, Reaped), StorageError> {
-        leaves.iter().for_each(|leaf| self.gc_candidates.unmark(database, *leaf));
         let (mut batch, mut reaped) = (Batch::freeing_space(), Reaped::default());
-        self.scan_unmarked(database, leaves, &mut |mut near| {
-            while !near.is_empty() {
-                near = self.reap_range(&mut batch, &mut reaped, (database, near), below, may)?;
+        let before = collectable_before(below.gc_watermark, below.drift_ms_max);
+        reaped.has_more = self.visit_due(Consumer::Reaper, before, &mut |key, record| {
+            reaped.bytes += (key.as_bytes().len() + record.map_or(0, Bytes::len)) as u64;
+            let from = match record.map(Record::decode) {
+                None => self.store.read_indexed(key.as_bytes(), Indexed::collectable_from)?.unwrap_or(Some(Hlc(0))),
+                Some(Ok(Record { object, .. })) => object.may_have_garbage().then_some(Hlc(0)),
+                // A damaged record is left to anti-entropy.
+                Some(Err(_)) => None,
+            };
+            match from {
+                Some(from) if from > below.gc_watermark => self.reap_from(key, from),
+                Some(_) if may(key) => reaped.records += u64::from(self.collect_garbage(&mut batch, key, below)?),
+                Some(_) => self.reap_from(key, revisit_time(below)),
+                None => {}
             }
             Ok(())
         })?;
         Ok((batch, reaped))
     }
 
-    /// Calls `scan` for each group of nearby leaves, whose due times the caller has just cleared. No write is missed:
-    /// the scan sees it, or its leaf is marked again. After an error, all the leaves are marked again.
-    pub(super) fn scan_unmarked(
-        &self,
-        database: u8,
-        leaves: &[u32],
-        scan: &mut ScanNear<'_>,
-    ) -> Result<(), StorageError> {
-        let (Some(first), Some(last)) = (leaves.first(), leaves.last()) else { return Ok(()) };
-        let settled = self.store.commit_barrier();
-        // These writes may have set their due times before the caller cleared them, and the scan cannot see them yet.
-        let (from, to) = Run::range_of_leaves(*first, last - first + 1);
-        let uncommitted = self.store.changed_keys(&from, to.as_ref().map(|to| to.as_slice()));
-        for key in uncommitted.into_iter().filter_map(StorageKey::from_bytes) {
-            let leaf = Run::leaf_of(key.token());
-            if key.database() == database && leaves.binary_search(&leaf).is_ok() {
-                self.gc_candidates.mark(database, leaf);
-            }
-        }
-        let records = self.live_keys() + self.gc_candidates.tombstones().max(0).unsigned_abs();
-        let gap_max = (GAP_RECORDS_MAX << LEAF_BITS) / records.max(1);
-        let mut groups = leaves.chunk_by(|leaf, next| u64::from(next - leaf - 1) <= gap_max);
-        let result = settled.and_then(|()| groups.try_for_each(scan));
-        if result.is_err() {
-            leaves.iter().for_each(|leaf| self.gc_candidates.mark(database, *leaf));
-        }
-        result
+    fn reap_from(&self, key: &StorageKey, gc_watermark: Hlc) {
+        self.remind(Consumer::Reaper, gc_watermark.0, key);
     }
 
-    /// Reaps the given leaves, which are in ascending order, with one scan, and marks those that still hold garbage.
-    /// Returns the leaves that the scan has not reached.
-    fn reap_range<'a>(
-        &self,
-        batch: &mut Batch,
-        reaped: &mut Reaped,
-        (database, leaves): (u8, &'a [u32]),
-        below: &GcBounds<'_>,
-        may: &dyn Fn(&StorageKey) -> bool,
-    ) -> Result<&'a [u32], StorageError> {
-        let (Some(first), Some(last)) = (leaves.first(), leaves.last()) else { return Ok(leaves) };
-        let mut collectable = Vec::new();
-        let (from, to) = Run::range_of_leaves(*first, last - first + 1);
-        self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
-            reaped.bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
-            let key = StorageKey::from_bytes(Bytes::copy_from_slice(key))
-                .filter(|key| key.database() == database && leaves.binary_search(&Run::leaf_of(key.token())).is_ok());
-            let Some(key) = key else { return ControlFlow::Continue(()) };
-            // A damaged record is left to anti-entropy.
-            match value.map(|value| Record::decode(&Bytes::copy_from_slice(value))) {
-                None => {
-                    let (from, end_ms) = self.indexed_due_times(&key);
-                    end_ms.into_iter().for_each(|end_ms| self.gc_candidates.note_expiry(&key, end_ms));
-                    match from {
-                        // The collection has changed recently, or has not expired yet.
-                        Some(from) if from > below.gc_watermark => self.gc_candidates.note_from(&key, from, None),
-                        Some(_) if may(&key) => collectable.push(key),
-                        Some(_) => self.gc_candidates.revisit(&key, below),
-                        None => {}
-                    }
-                }
-                Some(Ok(Record { object, .. })) if object.may_have_garbage() => {
-                    if may(&key) && object.clone().collect_garbage(below) {
-                        collectable.push(key);
-                    } else {
-                        self.gc_candidates.note_after(&key, below, &object);
-                    }
-                }
-                Some(_) => {}
-            }
-            if collectable.len() < REAPED_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        let mut reached = leaves.len();
-        if let Some(key) = collectable.get(REAPED_MAX - 1) {
-            // The rest of this key's leaf waits for the next pass.
-            self.gc_candidates.mark(database, Run::leaf_of(key.token()));
-            reached = leaves.partition_point(|leaf| *leaf <= Run::leaf_of(key.token()));
-        }
-        for key in collectable {
-            reaped.records += u64::from(self.collect_garbage(batch, &key, below)?);
-        }
-        Ok(&leaves[reached..])
-    }
-
-    /// Returns [`Indexed::collectable_from`] and the first expiry of a large collection or its fields, or zeros if its
-    /// index is unavailable.
-    fn indexed_due_times(&self, key: &StorageKey) -> (Option<Hlc>, Option<u64>) {
-        let times = self.store.read_indexed(key.as_bytes(), |indexed| {
-            (indexed.collectable_from(), earlier(indexed.end(), indexed.first_field_deadline()))
-        });
-        times.ok().flatten().unwrap_or((Some(Hlc(0)), Some(0)))
+    /// Sets the due time of an object from which nothing could be removed.
+    fn reap_later(&self, key: &StorageKey, below: &GcBounds<'_>, object: &Object<Held>) {
+        let is_kept = object.collectable_from(below.drift_ms_max) <= below.gc_watermark;
+        let next = object.collectable_after(below.gc_watermark, below.drift_ms_max);
+        next.into_iter()
+            .chain(is_kept.then(|| revisit_time(below)))
+            .min()
+            .into_iter()
+            .for_each(|from| self.reap_from(key, from));
     }
 
     /// Returns the keys in a range that have a sibling to drop. Such a sibling is causally stable at `gc_watermark`,
@@ -249,7 +174,7 @@ impl Replica {
     fn collect_fields(&self, batch: &mut Batch, key: &StorageKey, below: &GcBounds<'_>) -> Result<bool, StorageError> {
         let step = |indexed: &mut Indexed| {
             self.expired.note_index(key, indexed, self.clock.now_ms());
-            let before = indexed.summary(key);
+            let before = Share::of_index(key, indexed);
             let deltas = vec![indexed.collect_fields(below)?];
             self.note_changes(key, (&before, indexed), &deltas)?;
             Some(((), deltas))
@@ -277,13 +202,13 @@ impl Replica {
         let by_index = |indexed: &mut Indexed| {
             let too_early = indexed.removable_from(below).filter(|from| *from > below.gc_watermark);
             if let Some(from) = too_early.filter(|_| indexed.is_over(below.gc_watermark.ms())) {
-                self.gc_candidates.note_from(key, from, None);
+                self.reap_from(key, from);
                 return Some((false, Vec::new()));
             }
-            let before = indexed.summary(key);
+            let before = Share::of_index(key, indexed);
             let deltas = indexed.collect_garbage(below)?;
             self.note_changes(key, (&before, indexed), &deltas)?;
-            indexed.collectable_from().into_iter().for_each(|from| self.gc_candidates.note_from(key, from, None));
+            indexed.collectable_from().into_iter().for_each(|from| self.reap_from(key, from));
             Some((has_lost_fields || !deltas.is_empty(), deltas))
         };
         if self.has_index(key)
@@ -295,7 +220,7 @@ impl Replica {
             let Some(Ok(mut record)) = old.as_ref().map(Record::decode) else { return (false, Edit::Keep) };
             let before = record.object.clone();
             if !record.object.collect_garbage(below) {
-                self.gc_candidates.note_after(key, below, &record.object);
+                self.reap_later(key, below, &record.object);
                 return (false, Edit::Keep);
             }
             // This also records when the remaining garbage is due.
@@ -310,4 +235,9 @@ impl Replica {
             (true, Edit::Put(keyed(key, &record)))
         })
     }
+}
+
+/// The time is rounded, so that several reminders of one key merge.
+fn revisit_time(below: &GcBounds<'_>) -> Hlc {
+    Hlc::from_ms((below.gc_watermark.ms() / REVISIT_MS + 1) * REVISIT_MS)
 }

@@ -1,7 +1,6 @@
 //! Finds the expired keys and hash fields, so that they can be replaced by tombstones while garbage collection is
 //! stalled.
 
-use super::candidates::state::end_of;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::disposal::DisposalBounds;
@@ -10,15 +9,11 @@ use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
-use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::keys::State;
 use crate::replica::Replica;
-use crate::storage::commit::paged::deltas::Skip;
+use crate::replica::summary::due_index::Consumer;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
-use std::ops::ControlFlow;
-
-/// The maximum number of copies that one search returns.
-const FOUND_MAX: usize = 4096;
 
 /// The maximum number of fields that one search returns for one hash, and for all of them.
 const FIELDS_MAX: usize = 4096;
@@ -42,34 +37,27 @@ pub struct ExpiredCopy {
 }
 
 impl Replica {
-    /// Returns the copies in these leaves, which must be in ascending order, that are due within `bounds`. `due_ms`
-    /// returns when a copy is due, which may be later than its expiry. The caller must
-    /// [note](super::candidates::state::GcCandidates::note_expiry) the copies that it wants to get again. Reads the
-    /// disk.
+    /// Returns the copies of these keys that are due within `bounds`. `due_ms` returns when a copy is due, which may be later
+    /// than its expiry. The caller must set a [reminder](Replica::remind) for the copies that it wants to get again. Reads
+    /// the disk.
     pub fn expired_copies(
         &self,
-        (database, leaves): (u8, &[u32]),
+        keys: &[StorageKey],
         bounds: DisposalBounds,
         due_ms: &dyn Fn(&ExpiredCopy) -> u64,
     ) -> Result<Vec<ExpiredCopy>, StorageError> {
-        leaves.iter().for_each(|leaf| self.gc_candidates.unmark_expiry(database, *leaf));
         let (mut found, mut fields, until_ms) = (Vec::new(), 0, bounds.until_ms);
-        self.scan_unmarked(database, leaves, &mut |near| {
-            let (from, to) = Run::range_of_leaves(near[0], near[near.len() - 1] - near[0] + 1);
-            self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
-                let key = StorageKey::from_bytes(Bytes::copy_from_slice(key))
-                    .filter(|key| key.database() == database && near.binary_search(&Run::leaf_of(key.token())).is_ok());
-                if let Some(copy) = key.and_then(|key| self.expiring_copy(key, value, bounds)) {
-                    match if copy.expired_ms > until_ms { copy.expired_ms } else { due_ms(&copy) } {
-                        at_ms if at_ms <= until_ms && found.len() < FOUND_MAX && fields < ALL_FIELDS_MAX => {
-                            fields += copy.fields.len();
-                            found.push(copy);
-                        }
-                        at_ms => self.gc_candidates.note_expiry(&copy.key, at_ms),
+        self.visit_keys(Consumer::Replacer, keys, &mut |key, record| {
+            if let Some(copy) = self.expiring_copy(key.clone(), record, bounds) {
+                match if copy.expired_ms > until_ms { copy.expired_ms } else { due_ms(&copy) } {
+                    at_ms if at_ms <= until_ms && fields < ALL_FIELDS_MAX => {
+                        fields += copy.fields.len();
+                        found.push(copy);
                     }
+                    at_ms => self.remind(Consumer::Replacer, at_ms, key),
                 }
-                ControlFlow::Continue(())
-            })
+            }
+            Ok(())
         })?;
         Ok(found)
     }
@@ -92,8 +80,8 @@ impl Replica {
         })
     }
 
-    /// Describes a scanned record if it or one of its fields has an expiry. A damaged record is left to anti-entropy.
-    fn expiring_copy(&self, key: StorageKey, record: Option<&[u8]>, bounds: DisposalBounds) -> Option<ExpiredCopy> {
+    /// Describes a record if it or one of its fields has an expiry. A damaged record is left to anti-entropy.
+    fn expiring_copy(&self, key: StorageKey, record: Option<&Bytes>, bounds: DisposalBounds) -> Option<ExpiredCopy> {
         let until_ms = bounds.until_ms;
         let whole = |expired_ms, bytes, summary, is_disposable| ExpiredCopy {
             key: key.clone(),
@@ -121,10 +109,15 @@ impl Replica {
         };
         let decoded = |record: &Bytes| of_object(&Record::decode(record).ok()?.object);
         match record {
-            Some(record) => decoded(&Bytes::copy_from_slice(record)),
+            Some(record) => decoded(record),
             None => {
                 self.inspect_index(&key, of_index).unwrap_or_else(|| decoded(&self.store.get(key.as_bytes()).ok()??))
             }
         }
     }
+}
+
+/// When the last of an object's values expires. Returns `None` if it has no value, or one that never expires.
+fn end_of(object: &Object<Held>) -> Option<u64> {
+    Some(State::until_ms_of(object)).filter(|until_ms| (1..u64::MAX).contains(until_ms))
 }

@@ -1,4 +1,4 @@
-//! The in-memory state of a rebuild: which slots are incomplete or fenced, and the progress of the current pass.
+//! The in-memory state of a rebuild: which slots are incomplete or lost, and the progress of the current pass.
 
 use crate::domain::key::slot_set::SlotSet;
 use crate::storage::data_dir::DataDir;
@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub(in crate::replica) struct Rebuild {
     pub(super) incomplete: RarelyFilled,
-    pub(super) fenced: RarelyFilled,
+    pub(super) lost: RarelyFilled,
     /// Held while `incomplete` changes.
     pub(super) pass: Mutex<Pass>,
     /// Where losses are recorded; `None` in unit tests. Held while the record is written.

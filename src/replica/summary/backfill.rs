@@ -1,7 +1,6 @@
-//! Online backfill of the data that is derived from the records: key counts, Merkle trees and garbage-collection
-//! candidates.
+//! Online backfill of the data that is derived from the records: key counts, Merkle trees and the due index.
 //!
-//! After an unclean shutdown or a failed commit, these summaries are unknown. A background scan reads all records once,
+//! Without a checkpoint, or after a failed commit, these summaries are unknown. A background scan reads all records once,
 //! in key order, while the node serves clients. [`Frontier`] decides which concurrent changes are applied to them.
 //!
 //! # Contract
@@ -14,7 +13,8 @@
 
 pub(in crate::replica) mod state;
 
-use super::slot_counter::KeyState;
+use super::share::{Change, Share};
+use super::tally::Tally;
 use crate::domain::key::{SLOTS, Slots, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::record::Record;
@@ -24,7 +24,8 @@ use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
-use state::{Share, token_of};
+use parking_lot::MutexGuard;
+use state::token_of;
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
@@ -125,21 +126,18 @@ impl Replica {
     /// an error, the next call rereads the page. Reads the disk.
     pub fn backfill_page(&self) -> Result<Option<u64>, StorageError> {
         let mut span = self.backfill.reading.lock();
-        if self.backfill.stale.swap(false, Ordering::AcqRel) {
-            // Wait for writers that started before this pass and are still updating the old summaries.
-            self.store.changed_keys(&[], Some(&[]));
-            self.counts.clear();
-            self.trees.clear();
-            self.gc_candidates.set_tombstones(0);
-        }
+        self.reset_if_stale(&span);
         let (pass, from, to) = {
             let mut frontier = self.backfill.frontier.lock();
+            if self.backfill.stale.load(Ordering::Acquire) {
+                return Ok(Some(0));
+            }
             let Some(from) = frontier.next().cloned() else { return Ok(None) };
             let to = token_of(&from).0.checked_add(*span).map(|to| Bytes::copy_from_slice(&to.to_be_bytes()));
             frontier.open(to.clone());
             (frontier.pass(), from, to)
         };
-        let mut page = Page { replica: self, found: Vec::new(), bytes: 0 };
+        let mut page = Page::new(self);
         let end = page.read(&from, to.as_deref())?;
         let Page { found, bytes, .. } = page;
         *span = match &end {
@@ -147,35 +145,57 @@ impl Replica {
             None => span.saturating_mul(2),
         };
         self.backfill.pages.fetch_add(1, Ordering::Relaxed);
+        // A key's share must enter the index before its next change does.
+        let mut tally = self.summaries.tally.lock();
         let read = self.backfill.frontier.lock().close(pass, end.or(to), found);
         if let Some(read) = read {
             self.backfill.keys.fetch_add(read.found.len() as u64, Ordering::Relaxed);
             for (key, share) in &read.found {
-                self.add_share(key, share);
+                if let Some(key) = StorageKey::from_bytes(key.clone()) {
+                    self.apply_change(&mut tally, &Change::new(&key, &Share::default(), share));
+                }
             }
             self.backfill.publish(&read);
         }
         Ok(Some(bytes))
     }
 
-    fn add_share(&self, key: &Bytes, share: &Share) {
-        let Some(key) = StorageKey::from_bytes(key.clone()) else { return };
-        self.counts.change(&key, KeyState::default(), share.weight);
-        self.trees.add(&key, share.digest);
-        self.gc_candidates.add_tombstones(share.is_tombstone.into());
+    /// Empties the summaries if a new backfill has begun.
+    pub(super) fn reset_if_stale(&self, _reading: &MutexGuard<'_, u64>) {
+        if self.backfill.stale.load(Ordering::Acquire) {
+            let _moving = self.summaries.layers.write();
+            let mut tally = self.summaries.tally.lock();
+            self.backfill.stale.store(false, Ordering::Release);
+            *tally = Tally { last_note: tally.last_note, ..Tally::default() };
+            self.counts.clear();
+            self.trees.clear();
+            self.gc_candidates.set_tombstones(0);
+        }
+    }
+
+    /// Starts a backfill if a commit has failed, because the summaries include its writes.
+    pub(in crate::replica) fn recount_after_failure(&self) {
+        let (mut recounted, failures) = (self.failures_recounted.lock(), self.store.object_failures());
+        if std::mem::replace(&mut *recounted, failures) < failures {
+            self.begin_backfill();
+        }
     }
 }
 
 /// A page that is being read.
-struct Page<'a> {
+pub(super) struct Page<'a> {
     replica: &'a Replica,
-    found: Vec<(Bytes, Share)>,
-    bytes: u64,
+    pub found: Vec<(Bytes, Share)>,
+    pub bytes: u64,
 }
 
 impl Page<'_> {
+    pub fn new(replica: &Replica) -> Page<'_> {
+        Page { replica, found: Vec::new(), bytes: 0 }
+    }
+
     /// Reads the page. Returns the first key that did not fit, or `None` if all of them did.
-    fn read(&mut self, from: &[u8], to: Option<&[u8]>) -> Result<Option<Bytes>, StorageError> {
+    pub fn read(&mut self, from: &[u8], to: Option<&[u8]>) -> Result<Option<Bytes>, StorageError> {
         // These keys changed before the page was opened, but a scan may not see them yet.
         let uncommitted: HashSet<Bytes> = self.replica.store.changed_keys(from, to).into_iter().collect();
         for key in &uncommitted {
@@ -208,7 +228,7 @@ impl Page<'_> {
             && let Some(snapshot) = self.replica.lend(&key)
             && let Some(sample) = snapshot.sample()
         {
-            self.count(&key, &sample, Share::with(&sample, snapshot.summary(&key).digest));
+            self.count(&key, &sample, Share::of_index(&key, &snapshot));
             return Ok(snapshot.bytes());
         }
         let record = self.replica.store.get(name)?;
@@ -227,9 +247,6 @@ impl Page<'_> {
     fn count(&mut self, key: &StorageKey, object: &Object<Held>, share: Share) {
         let replica = self.replica;
         replica.flushes.seen.note(key.database(), object, replica.tag);
-        if object.may_have_garbage() {
-            replica.gc_candidates.note(key, object, replica.clock.drift_ms_max());
-        }
         self.found.push((Bytes::copy_from_slice(key.as_bytes()), share));
     }
 }

@@ -1,140 +1,79 @@
 //! Key counts by slot and database. Every write updates them, so that `DBSIZE` does not have to scan.
 //!
 //! A key counts while any of its siblings has a value. An expired key still counts until it is overwritten or
-//! garbage-collected. [`crate::replica::Replica::count`] therefore scans the slots in which keys have expired since
-//! they were last scanned, and no others.
+//! garbage-collected. [`crate::replica::Replica::count`] therefore subtracts the keys that the
+//! [due index](super::due_index) shows as expired.
 
-use super::slot_counter::{Found, SlotCounter};
+use super::slot_counter::SlotCounter;
 use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
 use crate::domain::object::value::Metadata;
+use crate::dynamo::merkle::tree::{LEAF_BITS, Run, SLOT_LEAVES};
+use crate::dynamo::message::keys::State;
 use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::replica::Replica;
 use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
-use crate::util::codec::{self, Damaged, Reader, put_i64};
 use bytes::Bytes;
-use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::atomic::{Ordering, fence};
 
 /// A scan reads through up to this many empty slots, which limits the number of its seeks.
 const GAP_SLOTS_MAX: u16 = 16;
 
+/// The same limit for a count, in Merkle leaves.
+const GAP_LEAVES_MAX: u32 = 64;
+
 impl Replica {
-    /// Encodes the counters for a clean shutdown: the numbers of keys and of expiring keys, ordered by slot and then by
-    /// database, followed by the number of tombstones. Each is an i64. The number of expiring keys is -1 if only hash
-    /// fields expire.
-    pub fn counts_saved(&self) -> Vec<u8> {
-        let mut out = Vec::new();
-        for slot in 0..SLOTS {
-            for database in 0..DATABASES {
-                let cell = self.counts.slot_counter(slot, database);
-                put_i64(&mut out, cell.map_or(0, SlotCounter::keys) as i64);
-                let expires =
-                    |cell: &SlotCounter| if cell.has_only_field_deadlines() { -1 } else { cell.expires() as i64 };
-                put_i64(&mut out, cell.map_or(0, expires));
-            }
-        }
-        put_i64(&mut out, self.gc_candidates.tombstones());
-        out
-    }
-
-    /// Restores the counters saved at a clean shutdown. If the file is damaged or has another format, this fails and
-    /// the caller must recount.
-    pub fn counts_restored(&self, saved: &[u8]) -> Result<(), Damaged> {
-        let mut reader = Reader::new(saved);
-        if saved.len() != usize::from(SLOTS) * usize::from(DATABASES) * 16 + 8 {
-            return Err(codec::Damaged::Malformed("number of slots"));
-        }
-        for slot in 0..SLOTS {
-            for database in 0..DATABASES {
-                let (keys, expires) = (reader.i64()?, reader.i64()?);
-                if keys > 0 || self.counts.slot_counter(slot, database).is_some() {
-                    self.counts.made(database)[usize::from(slot)].restore(keys, expires);
-                }
-            }
-        }
-        self.gc_candidates.set_tombstones(reader.i64()?);
-        reader.finish()
-    }
-
-    /// Counts a database's live local keys in the given slots. Scans the disk for slots in which keys have recently
-    /// expired or that the backfill has not reached, and for all slots while a purge is pending.
+    /// Counts a database's live local keys in the given slots. Scans the slots if the backfill has not reached them, or a
+    /// purge is pending.
     pub fn count(&self, slots: Slots, database: u8) -> Result<u64, StorageError> {
-        self.count_at(slots, database, self.clock.now_ms())
+        self.count_at(slots, database, || self.clock.now_ms())
     }
 
-    /// Like [`Replica::count`], at the time `now_ms`.
-    pub(in crate::replica) fn count_at(&self, slots: Slots, database: u8, now_ms: u64) -> Result<u64, StorageError> {
-        if self.flushes.is_pending(database) {
-            return self.look(slots, database, now_ms);
+    /// Like [`Replica::count`], with the given clock.
+    pub(in crate::replica) fn count_at(
+        &self,
+        slots: Slots,
+        database: u8,
+        now_ms: impl Fn() -> u64,
+    ) -> Result<u64, StorageError> {
+        while self.is_counted(slots) && !self.flushes.is_pending(database) {
+            let pass = self.backfill.pass();
+            let _counting = self.count_expired(&now_ms)?;
+            let _unchanged = self.summaries.tally.lock();
+            if self.is_counted(slots) && self.backfill.pass() == pass {
+                let counters = self.counts.slot_counters(database).get(slots.first.into()..=slots.last.into());
+                return Ok(counters.unwrap_or_default().iter().map(SlotCounter::live).sum());
+            }
         }
-        let (cells, counted) = (self.counts.slot_counters(database), self.backfill.slots());
-        let live = |slot: u16| match slot < counted {
-            true => cells.get(usize::from(slot)).map_or(Some(0), |cell| cell.live(now_ms)),
-            false => None,
-        };
-        let (mut total, mut slot) = (0, slots.first);
-        while slot <= slots.last {
-            let Some(count) = live(slot) else {
-                let last = (slot..=slots.last).take_while(|slot| live(*slot).is_none()).last().unwrap_or(slot);
-                total += self.look(Slots { first: slot, last }, database, now_ms)?;
-                slot = last + 1;
-                continue;
-            };
-            total += count;
-            slot += 1;
+        let (now_ms, mut live) = (now_ms(), 0);
+        for (from, to) in self.occupied_ranges(database, slots) {
+            self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
+                live += u64::from(
+                    self.scanned(database, key, value).is_some_and(|(_, head)| State::until_ms_of(&head) > now_ms),
+                );
+                ControlFlow::Continue(())
+            })?;
         }
-        Ok(total)
+        Ok(live)
     }
 
-    /// Counts the live keys in the given slots by scanning them. Caches the result in the slot counters, and records
-    /// the keys that have [expired](super::expired).
-    pub(super) fn look(&self, slots: Slots, database: u8, now_ms: u64) -> Result<u64, StorageError> {
-        let begun: Vec<_> = (slots.first..=slots.last)
-            .map(|slot| self.counts.slot_counter(slot, database).map(SlotCounter::begin))
-            .collect();
-        let (is_flushing, counted) = (self.flushes.is_pending(database), self.backfill.slots());
-        // These slots have changes that the scan cannot see yet.
-        let uncommitted: HashSet<u16> = self.store.uncommitted_keys().into_iter().filter_map(slot_of).collect();
-        let mut found = vec![Found::default(); begun.len()];
-        let (from, to) = slots.range();
-        self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
-            if let Some((key, object)) = self.scanned(database, key, value) {
-                let found = &mut found[usize::from(key.token().slot() - slots.first)];
-                if let Some(at_ms) = found.add(&object, now_ms) {
-                    self.expired.found(key, &object, at_ms, false);
-                } else if object.has_members() {
-                    let from_index = || {
-                        self.store
-                            .read_indexed(key.as_bytes(), |index| index.nearest_sibling_deadlines(now_ms))
-                            .ok()
-                            .flatten()
-                    };
-                    let nearest =
-                        value.is_none().then(from_index).flatten().unwrap_or_else(|| object.nearest_deadlines(now_ms));
-                    if let Some(next_ms) = nearest.next {
-                        found.soonest_ms = found.soonest_ms.min(next_ms);
-                        self.counts.has_field_deadlines.store(true, Ordering::Relaxed);
-                    }
-                    self.expired.found_fields(&key, nearest);
-                }
-            }
-            ControlFlow::Continue(())
-        })?;
-        for ((slot, begun), found) in (slots.first..=slots.last).zip(begun).zip(&found) {
-            if let (Some(cell), Some(begun)) = (self.counts.slot_counter(slot, database), begun)
-                && !is_flushing
-                && slot < counted
-                && !uncommitted.contains(&slot)
-            {
-                cell.looked(begun, *found);
-            }
+    /// The ranges of storage keys within some slots in which a database may have records.
+    fn occupied_ranges(&self, database: u8, slots: Slots) -> Vec<([u8; 8], Option<[u8; 8]>)> {
+        let version = self.counts_version();
+        let [first, end] = [slots.first, slots.last + 1].map(|slot| u32::from(slot) * SLOT_LEAVES as u32);
+        let leaves = Vec::from_iter((first..end).map(|index| Run { bits: LEAF_BITS, index }));
+        let held = (first..end).zip(self.trees.sums(database, &leaves)).filter(|(_, sum)| sum.count > 0);
+        let held = Vec::from_iter(held.map(|(leaf, _)| leaf));
+        if version.is_none() || self.counts_version() != version {
+            return vec![slots.range()];
         }
-        Ok(found.iter().map(|found| found.live).sum())
+        held.chunk_by(|leaf, next| next - leaf <= GAP_LEAVES_MAX)
+            .map(|near| Run::range_of_leaves(near[0], near[near.len() - 1] - near[0] + 1))
+            .collect()
     }
 
     /// Decodes a scanned record if it belongs to `database`. A large collection that the scan skipped is represented by
@@ -264,8 +203,4 @@ impl Replica {
         let cells = self.counts.slot_counters(database);
         (cells.iter().map(SlotCounter::keys).sum(), cells.iter().map(SlotCounter::expires).sum())
     }
-}
-
-fn slot_of(key: Bytes) -> Option<u16> {
-    StorageKey::from_bytes(key).map(|key| key.token().slot())
 }

@@ -3,49 +3,49 @@
 //! # Contract
 //! - While nothing watches for expiries, overwriting a key that has an expiry costs one check of a number, and other
 //!   operations cost nothing.
-//! - Only slots in which a key has expired are scanned; the [slot counters](super::slot_counter) identify those slots.
-//!   Any scan of a slot, whatever its purpose, records the expired keys that it finds, because the slot's counter does
-//!   not report those expiries again after the scan.
-//! - If an expired key is overwritten or garbage-collected before a scan finds it, that operation records it.
+//! - Only the keys that the [due index](super::due_index) names are read.
+//! - If an expired key is overwritten or garbage-collected before the search finds it, that operation records it.
 //! - Memory is bounded: at most [`NOTED_MAX`] keys are recorded between two calls of [`Replica::take_expired`].
 //!
 //! [`NOTED_MAX`]: buffer::NOTED_MAX
 
 pub mod buffer;
 
-use crate::domain::key::{DATABASES, SLOTS, Slots};
+use super::due::DueBefore;
+use super::due_index::Consumer;
+use crate::domain::object::indexed::Indexed;
 use crate::dynamo::expiry_events::Expiry;
+use crate::dynamo::message::keys::State;
 use crate::replica::Replica;
 use crate::storage::error::StorageError;
-use std::sync::atomic::Ordering;
-
-/// The maximum number of consecutive slots in one scan.
-const SLOTS_AT_ONCE: u16 = 16;
 
 impl Replica {
-    /// Returns the databases and slots in which keys have expired since the last scan.
-    pub fn slots_with_expired(&self, now_ms: u64) -> Vec<(u8, Slots)> {
-        // If only fields are watched and none is known to expire, scan just the slots whose deadlines are unknown.
-        let is_needed = self.expired.watches_keys() || self.counts.has_field_deadlines.load(Ordering::Relaxed);
-        let due_ms = if is_needed { now_ms } else { 0 };
-        let mut runs: Vec<(u8, Slots)> = Vec::new();
-        for database in 0..DATABASES {
-            let counters = self.counts.slot_counters(database);
-            for (slot, _) in (0..SLOTS).zip(counters).filter(|(_, counter)| counter.soonest_ms() <= due_ms) {
-                match runs.last_mut() {
-                    Some((of, run)) if *of == database && run.last + 1 == slot && slot - run.first < SLOTS_AT_ONCE => {
-                        run.last = slot;
-                    }
-                    _ => runs.push((database, Slots { first: slot, last: slot })),
-                }
-            }
-        }
-        runs
+    /// The limits of a search at this time.
+    pub fn expired_before(&self, now_ms: u64) -> DueBefore {
+        [if self.expired.watches_keys() { now_ms + 1 } else { 0 }, now_ms + 1, now_ms + 1]
     }
 
-    /// Scans the given slots and records their expired keys. Reads the disk.
-    pub fn look_for_expired(&self, runs: &[(u8, Slots)], now_ms: u64) -> Result<(), StorageError> {
-        runs.iter().try_for_each(|(database, slots)| self.look(*slots, *database, now_ms).map(drop))
+    /// Records a page of the keys and fields that have expired. Returns whether there are more. Reads the disk.
+    pub fn look_for_expired(&self, now_ms: u64) -> Result<bool, StorageError> {
+        self.visit_due(Consumer::Events, self.expired_before(now_ms), &mut |key, record| {
+            let Some((key, object)) = self.scanned(key.database(), key.as_bytes(), record.map(|record| &record[..]))
+            else {
+                return Ok(());
+            };
+            match State::until_ms_of(&object) {
+                0 => {}
+                at_ms if at_ms <= now_ms => self.expired.found(key, &object, at_ms, false),
+                _ => {
+                    let of_index = |index: &Indexed| index.nearest_sibling_deadlines(now_ms);
+                    let nearest =
+                        if record.is_none() { self.store.read_indexed(key.as_bytes(), of_index)? } else { None };
+                    let nearest = nearest.unwrap_or_else(|| object.nearest_deadlines(now_ms));
+                    nearest.next.into_iter().for_each(|at_ms| self.remind(Consumer::Events, at_ms, &key));
+                    self.expired.found_fields(&key, nearest);
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Returns the expiries recorded since the last call.

@@ -20,19 +20,16 @@ use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
 use crate::dynamo::merkle::exchange::{Entry, LISTED_KEYS_MAX, Listing};
 use crate::dynamo::merkle::sum::Sum;
-use crate::dynamo::merkle::tree::{Run, Tree};
+use crate::dynamo::merkle::tree::{Run, SLOT_LEAVES};
 use crate::replica::Replica;
 use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
-use crate::util::codec::{Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
 use state::DirtyLeaf;
 use std::ops::ControlFlow;
 
 /// A listing ends after this many bytes of keys.
 const LISTING_BYTES: usize = 256 << 10;
-
-const VERSION: u8 = 1;
 
 impl Replica {
     /// Whether it is certain that no record of a database is stored here, not even a tombstone.
@@ -41,37 +38,6 @@ impl Replica {
             Some(may_hold) => !may_hold[usize::from(database)],
             None => !self.is_backfilling() && self.trees.databases[usize::from(database)].get().is_none(),
         }
-    }
-
-    /// Encodes the trees for a clean shutdown: a version byte, the incarnation (u64), and then the number and tree of
-    /// each database.
-    pub fn trees_saved(&self, incarnation: u64) -> Vec<u8> {
-        let mut out = Vec::new();
-        put_u8(&mut out, VERSION);
-        put_u64(&mut out, incarnation);
-        for (database, tree) in self.trees.databases.iter().enumerate() {
-            if let Some(tree) = tree.get() {
-                put_u8(&mut out, database as u8);
-                tree.encode(&mut out);
-            }
-        }
-        out
-    }
-
-    /// Restores the trees that `incarnation` saved at its clean shutdown. On error, the caller must recount instead.
-    pub fn trees_restored(&self, saved: &[u8], incarnation: u64) -> Result<(), Damaged> {
-        let mut reader = Reader::new(saved);
-        if reader.u8()? != VERSION || reader.u64()? != incarnation {
-            return Err(Damaged::Malformed("version or incarnation of the saved Merkle trees"));
-        }
-        let mut trees = Vec::new();
-        while reader.remaining() > 0 {
-            let place = self.trees.databases.get(usize::from(reader.u8()?)).ok_or(Damaged::Malformed("database"))?;
-            trees.push((place, Tree::read(&mut reader)?));
-        }
-        // No write can have created a tree this early in startup, so an existing one is a duplicate.
-        let all_new = trees.into_iter().all(|(place, tree)| place.set(tree).is_ok());
-        if all_new { Ok(()) } else { Err(Damaged::Malformed("duplicate database")) }
     }
 
     /// Recomputes dirty leaves and corrects the trees. A leaf stays dirty if it was written after `take_dirty` returned
@@ -91,6 +57,8 @@ impl Replica {
             sum.add(Sum::of(digest));
             ControlFlow::Continue(())
         })?;
+        let mut tally = self.summaries.tally.lock();
+        self.touch_slot(&mut tally, leaf.database, (leaf.leaf as usize / SLOT_LEAVES) as u16);
         if !self.trees.tree(leaf.database).correct(leaf.leaf, leaf.changes, sum) {
             self.trees.mark_dirty(leaf.database, leaf.leaf);
         }

@@ -1,4 +1,4 @@
-//! Tests that key counts are always correct, and that counting scans only the slots in which a key has expired.
+//! Tests that key counts are always correct, and that neither counting nor a restart reads the records.
 
 use super::{replica_over, value};
 use crate::domain::causality::Hlc;
@@ -28,7 +28,7 @@ fn put(replica: &Arc<Replica>, key: &StorageKey, expiry: Option<u64>, delete: bo
 }
 
 fn count(replica: &Replica, now_ms: u64) -> u64 {
-    replica.count_at(Slots::ALL, 0, now_ms).unwrap()
+    replica.count_at(Slots::ALL, 0, || now_ms).unwrap()
 }
 
 #[test]
@@ -52,41 +52,113 @@ fn remove_silently(engine: &MemoryEngine, replica: &Replica, key: &StorageKey) {
 }
 
 #[test]
-fn a_slot_is_scanned_only_after_an_expiry_and_only_once() {
-    let engine = Arc::new(MemoryEngine::new());
+fn counting_reads_no_record_and_follows_a_clock_that_moves_back() {
+    let (engine, soon) = (Arc::new(MemoryEngine::new()), wall_ms() + 1_000_000);
     let replica = replica_over(engine.clone(), Hlc(0));
-    let soon = wall_ms() + 1_000_000;
-    put(&replica, &key(0), Some(soon), false);
-    put(&replica, &key(3), Some(soon + 50), false);
-    put(&replica, &key(6), None, false);
-    put(&replica, &key(1), Some(soon + 90), false);
-    remove_silently(&engine, &replica, &key(1));
-    assert_eq!(count(&replica, soon - 1), 4, "nothing has expired, so no slot is scanned");
-    assert_eq!(count(&replica, soon), 3, "a key has expired in another slot");
-    remove_silently(&engine, &replica, &key(6));
-    assert_eq!(count(&replica, soon + 49), 3, "the result of the scan is cached");
-    assert_eq!(count(&replica, soon + 50), 1, "the next expiry causes another scan");
-    assert_eq!(count(&replica, soon + 90), 1, "only the other slot is scanned; this one uses its counter again");
+    for (number, expiry) in (0..).zip([Some(soon), Some(soon + 50), None]) {
+        put(&replica, &key(number), expiry, false);
+        remove_silently(&engine, &replica, &key(number));
+    }
+    assert_eq!([soon - 1, soon, soon + 50, soon + 49, soon - 1].map(|at| count(&replica, at)), [3, 2, 1, 2, 3]);
+    assert!((900_000..=1_000_025).contains(&replica.mean_ttl_ms(0)));
 }
 
 #[test]
-fn a_restored_slot_with_expiring_keys_is_scanned_once() {
-    let engine = Arc::new(MemoryEngine::new());
+fn renewals_do_not_grow_the_index_and_other_writes_do_not_enter_it() {
+    let (replica, soon) = (super::replica(), wall_ms() + 1_000_000);
+    put(&replica, &key(0), None, false);
+    assert_eq!(replica.unsaved_bytes().1, 0);
+    put(&replica, &key(1), Some(soon), false);
+    let bytes = replica.unsaved_bytes().1;
+    (1..100).for_each(|later| put(&replica, &key(1), Some(soon + later), false));
+    assert_eq!(replica.unsaved_bytes().1, bytes);
+}
+
+#[test]
+fn a_count_merges_many_pages_of_the_tables_and_of_memory() {
+    let (replica, soon) = (super::replica(), wall_ms() + 1_000_000);
+    let key = |number: u64| StorageKey::new(0, &number.to_be_bytes()).unwrap();
+    (0..1200).for_each(|number| put(&replica, &key(number), Some(soon + number / 400), false));
+    replica.checkpoint(1).unwrap();
+    (0..600).for_each(|half| put(&replica, &key(2 * half), Some(soon + 1), false));
+    assert_eq!([0, 1, 2].map(|later| count(&replica, soon + later)), [1000, 200, 0]);
+}
+
+fn restart(engine: &Arc<MemoryEngine>, incarnation: u64) -> Arc<Replica> {
     let replica = replica_over(engine.clone(), Hlc(0));
-    let soon = wall_ms() + 1_000_000;
-    put(&replica, &key(0), Some(soon), false);
+    replica.restore_summaries(incarnation);
+    replica
+}
+
+#[test]
+fn a_checkpoint_is_rejected_after_another_release_has_run_or_a_commit_has_failed() {
+    let engine = Arc::new(MemoryEngine::new());
+    replica_over(engine.clone(), Hlc(0)).checkpoint(1).unwrap();
+    assert!(restart(&engine, 3).is_backfilling());
+    let replica = restart(&engine, 2);
+    assert!(!replica.is_backfilling());
+    engine.refuse_writes(true);
+    replica.put(&mut Batch::new(), &key(0), &value("v", Basis::Local), Conflict::Siblings, None, wall_ms()).unwrap();
+    engine.refuse_writes(false);
     put(&replica, &key(1), None, false);
-    replica.store().commit_barrier().unwrap();
-    let again = replica_over(engine.clone(), Hlc(0));
-    again.counts_restored(&replica.counts_saved()).unwrap();
-    assert_eq!((again.keyspace(0), again.keyspace(1)), ((2, 1), (0, 0)));
-    assert_eq!(count(&again, soon - 1), 2);
-    remove_silently(&engine, &again, &key(0));
-    assert_eq!(count(&again, soon - 1), 2, "the soonest expiry is now known");
-    assert_eq!(count(&again, soon), 1);
+    assert!(restart(&engine, 3).is_backfilling());
+}
+
+#[test]
+fn a_checkpoint_waits_for_earlier_writes_and_leaves_out_later_ones() {
+    let (engine, mut batch) = (Arc::new(MemoryEngine::with_crashes()), Batch::new());
+    let replica = replica_over(engine.clone(), Hlc(0));
+    replica.put(&mut batch, &key(0), &value("v", Basis::Local), Conflict::Siblings, None, wall_ms()).unwrap();
+    replica.checkpoint(1).unwrap();
+    assert!(restart(&engine, 2).is_backfilling());
+    put(&replica, &key(3), None, false);
+    drop(batch);
+    replica.checkpoint(1).unwrap();
+    engine.crash(0);
+    assert_eq!(restart(&engine, 2).keyspace(0), (2, 0));
+}
+
+#[test]
+fn an_audit_tolerates_writes_and_notices_a_missing_record() {
+    for is_missing in [false, true] {
+        let engine = Arc::new(MemoryEngine::new());
+        let replica = replica_over(engine.clone(), Hlc(0));
+        (0..4).for_each(|number| put(&replica, &key(number), None, false));
+        let mut audit = replica.begin_audit(Slots::ALL);
+        (2..6).for_each(|number| put(&replica, &key(number), Some(wall_ms()), number == 2));
+        if is_missing {
+            remove_silently(&engine, &replica, &key(0));
+        }
+        while replica.audit_page(&mut audit).unwrap().1 || replica.audit_index().unwrap().1 {}
+        assert_eq!(replica.is_backfilling(), is_missing);
+    }
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn the_summaries_equal_a_recount_after_power_cuts(steps in proptest::collection::vec((0u8..8, 0u8..12), 1..60)) {
+        let (engine, soon) = (Arc::new(MemoryEngine::with_crashes()), wall_ms() + 1_000_000);
+        let (mut replica, mut incarnation) = (replica_over(engine.clone(), Hlc(0)), 1);
+        replica.checkpoint(incarnation).unwrap();
+        for (number, kind) in steps {
+            match kind {
+                0 => {
+                    engine.crash(number.into());
+                    incarnation += 1;
+                    replica = restart(&engine, incarnation);
+                    prop_assert_eq!((replica.is_backfilling(), replica.wrong_sums()), (false, None));
+                }
+                1 => replica.checkpoint(incarnation).unwrap(),
+                2 => drop(super::stability::reap(&replica, replica.clock.last(), true)),
+                _ => put(&replica, &key(number), (kind > 6).then_some(soon + u64::from(kind)), kind < 5),
+            }
+        }
+        super::stability::reap(&replica, Hlc::from_ms(soon + 1000), true);
+        prop_assert_eq!((replica.gc_candidates.tombstones(), replica.keyspace(0).1), (0, 0));
+    }
+
     /// Checks the count after any sequence of writes, deletes, expiries and clock advances.
     #[test]
     fn the_count_equals_the_number_of_live_keys(
@@ -103,6 +175,9 @@ proptest! {
                 naive.insert(number, expiry.unwrap_or(u64::MAX));
             }
             now_ms += elapsed_ms;
+            if ttl_ms % 5 == 0 {
+                replica.checkpoint(1).unwrap();
+            }
             if counted {
                 let live = naive.values().filter(|until| **until > now_ms).count() as u64;
                 prop_assert_eq!(count(&replica, now_ms), live);

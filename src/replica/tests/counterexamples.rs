@@ -123,7 +123,8 @@ fn a_context_is_pruned_only_when_the_whole_object_is_below_the_watermark() {
     // A's delete y:9 covers x:5 and has reached A and B. The watermark is 7, and C still holds x:5.
     let mut a = written([sibling(2, 5, Some("x")), sibling(3, 9, None)]);
     let c = written([sibling(2, 5, Some("x"))]);
-    let below = GcBounds { gc_watermark: Hlc(7), drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0) };
+    let below =
+        GcBounds { gc_watermark: Hlc(7), drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) };
     assert!(!a.collect_garbage(&below));
     assert_eq!(c.merge(a, Conflict::Siblings).live(wall_ms()).count(), 0, "x stays deleted");
 }

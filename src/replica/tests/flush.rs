@@ -87,6 +87,28 @@ fn a_flush_takes_effect_before_the_purge() {
 }
 
 #[test]
+fn purging_a_small_database_skips_the_others_unless_the_trees_are_being_recounted() {
+    let scanned = [false, true].map(|is_recounting| {
+        let replica = replica();
+        for (database, number) in (0..3000).map(|number| (u8::from(number < 5), number)) {
+            let key = StorageKey::new(database, format!("key{number}").as_bytes()).unwrap();
+            take_in(&replica, &key, minted(9, 77), Conflict::Siblings);
+        }
+        replica.store().sync().unwrap();
+        if is_recounting {
+            replica.begin_backfill();
+        }
+        replica.apply_flush(&lines(1, &[(9, 77)]));
+        assert!(replica.is_purging_in(1) && !replica.is_purging_in(0));
+        let (mut purge, mut batch) = (replica.begin_purge(), Batch::new());
+        let bytes: usize = std::iter::from_fn(|| replica.purge_page(&mut purge, &mut batch).unwrap()).sum();
+        assert!(is_recounting || (replica.keyspace(0), replica.keyspace(1)) == ((2995, 0), (0, 0)));
+        bytes
+    });
+    assert!(scanned[0] < scanned[1] / 10, "{scanned:?}");
+}
+
+#[test]
 fn a_late_copy_survives_only_if_it_is_newer_than_the_flush() {
     let replica = replica();
     replica.apply_flush(&lines(0, &[(9, 50)]));

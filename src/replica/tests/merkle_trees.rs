@@ -49,30 +49,18 @@ fn equal_data_gives_equal_sums_regardless_of_history() {
         merge(&target, &key, source.read(&key).unwrap());
     }
     assert_eq!((source.trees.held(), target.trees.held()), (0b111, 0b111));
-    let again = replica_over(engine, Hlc(0));
+    let again = replica_over(engine.clone(), Hlc(0));
     again.count_all().unwrap();
     again.count_all().unwrap();
-    let restored = replica();
-    restored.trees_restored(&source.trees_saved(7), 7).unwrap();
+    source.checkpoint(7).unwrap();
+    let restored = replica_over(engine, Hlc(0));
+    restored.restore_summaries(8);
     for database in 0..4 {
         assert_eq!(sum(&source, database).count, if database < 3 { 33 + u64::from(database == 0) } else { 0 });
         for other in [&target, &again, &restored] {
             assert_eq!(sum(other, database), sum(&source, database), "database {database}");
         }
     }
-}
-
-#[test]
-fn saved_trees_are_rejected_if_damaged_or_from_another_incarnation() {
-    let source = replica();
-    put(&source, &value("a", Basis::Local)).unwrap();
-    let saved = source.trees_saved(7);
-    let fresh = replica();
-    assert!(fresh.trees_restored(&saved, 8).is_err());
-    assert!(fresh.trees_restored(&saved[..saved.len() - 1], 7).is_err());
-    assert!(fresh.trees_restored(&[], 7).is_err());
-    assert_eq!(fresh.trees.held(), 0);
-    assert!(fresh.trees_restored(&saved, 7).is_ok());
 }
 
 #[test]

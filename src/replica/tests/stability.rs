@@ -10,13 +10,13 @@ use crate::domain::object::gc::GcBounds;
 use crate::domain::object::test_support::{self, Home};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::{Conflict, Policy};
-use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::{Refusal, Request, Response};
 use crate::dynamo::message::operation::{Basis, Edit, Put, Work};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::gc::candidates::Reaped;
 use crate::replica::serve::{OldCopy, Terms};
+use crate::replica::summary::due_index::Consumer;
 use crate::replica::write::edit::Change;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
@@ -64,16 +64,16 @@ fn delete(replica: &Arc<Replica>) {
     put(replica, &Put { value: None, ..value("", Basis::Local) }).unwrap();
 }
 
-/// Reaps the key's leaf, treating all timestamps up to `gc_watermark` as stable.
+/// Reaps the keys that are due, treating all timestamps up to `gc_watermark` as stable.
 pub(super) fn reap(replica: &Arc<Replica>, gc_watermark: Hlc, may: bool) -> Reaped {
-    let below = GcBounds { gc_watermark, drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0) };
-    let (batch, reaped) = replica.reap(0, &[Run::leaf_of(key().token())], &below, &|_| may).unwrap();
+    let below = GcBounds { gc_watermark, drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) };
+    let (batch, reaped) = replica.reap(&below, &|_| may).unwrap();
     replica.submit(batch, false, |result| assert!(result.is_ok()));
     reaped
 }
 
 fn marked(replica: &Replica) -> bool {
-    replica.gc_candidates.collectable_leaves(0, Hlc(u64::MAX)).contains(&Run::leaf_of(key().token()))
+    replica.may_have_garbage()
 }
 
 fn sums(replica: &Replica) -> (u64, (u64, u64), i64) {
@@ -82,7 +82,7 @@ fn sums(replica: &Replica) -> (u64, (u64, u64), i64) {
 }
 
 #[test]
-fn after_a_pass_only_leaves_with_garbage_stay_marked() {
+fn after_a_pass_only_keys_with_garbage_stay_due() {
     let replica = replica();
     let keys: Vec<_> =
         (0..3000).map(|number| StorageKey::new(0, format!("key:{number}").as_bytes()).unwrap()).collect();
@@ -92,25 +92,21 @@ fn after_a_pass_only_leaves_with_garbage_stay_marked() {
             .for_each(|key| drop(replica.put(&mut batch, key, &put, Conflict::Siblings, None, wall_ms()).unwrap()));
     }
     replica.submit(batch, false, |result| assert!(result.is_ok()));
-    let below =
-        GcBounds { gc_watermark: replica.clock.last(), drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0) };
+    let below = GcBounds {
+        gc_watermark: replica.clock.last(),
+        drift_ms_max: 500,
+        is_member: &|_| true,
+        ids_from: Hlc(0),
+        settled: Hlc(0),
+    };
     let spared = &keys[..100];
-    let (batch, reaped) = replica
-        .reap(0, &replica.gc_candidates.collectable_leaves(0, Hlc(u64::MAX)), &below, &|key| !spared.contains(key))
-        .unwrap();
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
-
-    let left: Vec<_> = keys.iter().filter(|key| replica.store().get(key.as_bytes()).unwrap().is_some()).collect();
-    assert_eq!(reaped.records as usize + left.len(), keys.len());
-    // Each of the five scans that stop early may leave the rest of one leaf, and keeps that leaf marked.
-    assert!((100..=105).contains(&left.len()), "{} keys are left", left.len());
-    let marked = replica.gc_candidates.collectable_leaves(0, Hlc(u64::MAX));
-    assert!(left.iter().all(|key| marked.contains(&Run::leaf_of(key.token()))));
-    assert!(marked.len() <= 105, "{} leaves are marked", marked.len());
+    while replica.reap(&below, &|key| !spared.contains(key)).unwrap().1.has_more {}
+    assert!(keys.iter().filter(|key| replica.store().get(key.as_bytes()).unwrap().is_some()).eq(spared));
+    assert_eq!(replica.take_due(Consumer::Reaper, [u64::MAX; 3]).unwrap().0, spared.iter().cloned().collect());
 }
 
 #[test]
-fn one_delete_makes_only_its_own_leaf_due() {
+fn one_delete_makes_only_its_own_key_due() {
     let (replica, mut batch) = (replica(), Batch::new());
     let session = Put { expiry: Some(wall_ms() + 3_600_000), ..value("v", Basis::Local) };
     for number in 0..1000 {
@@ -119,33 +115,30 @@ fn one_delete_makes_only_its_own_leaf_due() {
     }
     replica.submit(batch, false, |result| assert!(result.is_ok()));
     delete(&replica);
-    let due = |gc_watermark| replica.gc_candidates.collectable_leaves(0, gc_watermark);
-    assert_eq!(due(replica.clock.last()), [Run::leaf_of(key().token())]);
-    reap(&replica, replica.clock.last(), true);
-    assert!(due(replica.clock.last()).is_empty());
-    assert!(due(Hlc::from_ms(wall_ms() + 7_200_000)).len() > 900);
+    let Reaped { records, bytes, has_more } = reap(&replica, replica.clock.last(), true);
+    assert!(records == 1 && bytes < 200 && !has_more);
+    assert!(reap(&replica, Hlc::from_ms(wall_ms() + 7_200_000), true).has_more);
 }
 
 #[test]
-fn an_expired_copy_is_found_once_it_is_due_even_after_the_reaper_has_scanned_its_leaf() {
+fn an_expired_copy_is_found_once_it_is_due() {
     let (replica, at) = (replica(), wall_ms() + 60_000);
     put(&replica, &Put { expiry: Some(at), ..value("a", Basis::Local) }).unwrap();
     reap(&replica, replica.clock.last(), true);
     let search = |until_ms| {
-        let leaves = replica.gc_candidates.expired_leaves(0, until_ms);
+        let keys = Vec::from_iter(replica.take_due(Consumer::Replacer, [until_ms + 1; 3]).unwrap().0);
         let bounds = DisposalBounds { until_ms, last_contact: Hlc(0) };
-        (leaves.len(), replica.expired_copies((0, &leaves), bounds, &|copy| copy.expired_ms + 5).unwrap().len())
+        (keys.len(), replica.expired_copies(&keys, bounds, &|copy| copy.expired_ms + 5).unwrap().len())
     };
     assert_eq!([at - 1, at, at + 4, at + 5, at + 6].map(search), [(0, 0), (1, 0), (0, 0), (1, 1), (0, 0)]);
 }
 
 #[test]
-fn a_write_that_is_uncommitted_during_a_scan_keeps_its_leaf_due() {
+fn the_reaper_does_not_miss_an_uncommitted_write() {
     let (replica, mut batch) = (replica(), Batch::new());
     let delete = Put { value: None, ..value("", Basis::Local) };
     replica.put(&mut batch, &key(), &delete, Conflict::Siblings, None, wall_ms()).unwrap();
-    assert_eq!(reap(&replica, replica.clock.last(), true).records, 0);
-    assert!(marked(&replica));
+    assert_eq!(reap(&replica, replica.clock.last(), true).records, 1);
 }
 
 #[test]
@@ -252,7 +245,7 @@ fn a_tombstone_stays_marked_until_it_is_stable_and_this_node_may_reap_it() {
     assert_eq!(reap(&replica, highest, false).records, 0);
     assert!(is_stored(&replica) && marked(&replica));
     assert_eq!(sums(&replica).2, 1);
-    assert_eq!(reap(&replica, highest, true).records, 1);
+    assert_eq!(reap(&replica, Hlc::from_ms(highest.ms() + 60_000), true).records, 1);
     assert!(!is_stored(&replica));
 }
 

@@ -8,13 +8,16 @@
 use super::keyed;
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
+use crate::domain::object::Sibling;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::difference::{Difference, Outline};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Held;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
+use crate::replica::summary::share::Share;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 
@@ -62,7 +65,7 @@ impl Replica {
         let _held = self.hints.hold(key, home);
         let summary = made.and_then(|made| self.store_made(batch, key, made)).or_else(|| {
             let merged = self.store.edit_indexed(batch, key.as_bytes(), |indexed| {
-                let before = indexed.summary(key);
+                let before = Share::of_index(key, indexed);
                 let deltas = self.take_difference(key, indexed, arriving)?;
                 self.note_changes(key, (&before, indexed), &deltas)?;
                 Some((indexed.summary(key), deltas))
@@ -92,8 +95,11 @@ impl Replica {
         if indexed.highest().max(difference.summary.seen.highest()) <= own_gc_watermark {
             // As in `Object::drop_reaped`: home nodes that collect garbage at different times would otherwise exchange
             // tombstones forever.
-            difference.part.siblings.retain(|sibling| sibling.value.is_some() || past.siblings.contains(sibling));
+            let is_kept =
+                |one: &Sibling<Held>| one.value.is_some() || one.is_counter_tombstone() || past.siblings.contains(one);
+            difference.part.siblings.retain(is_kept);
         }
+        self.drop_settled(&mut difference.part, &past);
         indexed.merge_difference(key, asked, difference)
     }
 
@@ -110,7 +116,7 @@ impl Replica {
         let Made { seen, record, indexed, deltas } = made;
         let summary = indexed.summary(key);
         let is_meant = |own: &Indexed, new: &Indexed| {
-            version(key, own) == seen && self.note_changes(key, (&seen.0, new), &deltas).is_some()
+            version(key, own) == seen && self.note_changes(key, (&Share::of_index(key, own), new), &deltas).is_some()
         };
         self.store.replace_with_index(batch, (record, indexed), is_meant).ok()?.then_some(summary)
     }

@@ -17,7 +17,7 @@ use super::edit::Change;
 use super::fast_path::PackedChange;
 use super::increment::{Addition, Reading};
 use super::update::{unchanged, work_for};
-use crate::domain::causality::Hlc;
+use crate::domain::causality::{Context, Hlc};
 use crate::domain::collection::{AccessPattern, EncodedReply, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::changes::encode_changes;
@@ -26,6 +26,7 @@ use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::patch::is_worth_patching;
 use crate::domain::object::record::Record;
+use crate::domain::object::request::replacing_epoch;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, paged_bytes_min};
@@ -216,6 +217,34 @@ impl Draft {
         written.unwrap_or_else(Outcome::from)
     }
 
+    /// Runs a transaction's write on a decoded draft. Each command uses the one of the [two actors](replacing_epoch) with
+    /// this epoch that suits it.
+    pub fn write_under(
+        &mut self,
+        epoch: Hlc,
+        replica: &Replica,
+        (key, kind): (&StorageKey, &OperationKind),
+        now_ms: u64,
+    ) -> Outcome {
+        let Some(runs) = replica.split_creations(key.database(), kind) else {
+            self.set_actor_epoch(replacing_epoch(epoch));
+            return self.write(replica, key, kind, now_ms);
+        };
+        let (mut draft, mut replies, mut context, mut entry) = (self.clone(), Vec::new(), Context::new(), None);
+        for (creates, kind) in runs {
+            draft.set_actor_epoch(if creates { epoch } else { replacing_epoch(epoch) });
+            let edited = match draft.write(replica, key, &kind, now_ms) {
+                Outcome::Edited(edited) => edited,
+                failed => return failed,
+            };
+            context.join(&edited.context);
+            entry = edited.entry.or(entry);
+            replies.extend(edited.result.into_replies());
+        }
+        *self = draft;
+        Outcome::Edited(Box::new(Edited { result: EditResult::Replies(replies), context, entry }))
+    }
+
     /// Like [`Draft::change`], but does not decode the draft. Returns `None` if no fast path applies.
     fn change_packed(
         &mut self,
@@ -230,9 +259,7 @@ impl Draft {
             Form::Decoded(_) | Form::Paged(_) => return None,
         };
         let (mut change, mut copies) = (None, Copies::default());
-        let note = |_: &KeyValue, made: PackedChange| {
-            change = Some(PackedChange { after: made.after, ..earlier.unwrap_or(made) })
-        };
+        let note = |made: PackedChange| change = Some(PackedChange { after: made.after, ..earlier.unwrap_or(made) });
         let (result, record) = match kind {
             OperationKind::Put(put) => replica.build_put(key, old.as_ref(), put, now_ms, note)?,
             OperationKind::Edit(edit) => {

@@ -29,7 +29,6 @@ use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Evaluated, Update};
 use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
 use crate::replica::Replica;
-use crate::replica::clock::FUTURE_MS_MAX;
 use crate::storage::commit::batch::Batch;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
@@ -219,8 +218,10 @@ impl Replica {
             && (work.deletes() || work.clears() || decided.is_some()))
         .then(|| editing.object.clone());
         let work_replies = editing.apply(work)?;
-        if let Some(found) = found.filter(|found| editing.is_changed && !found.has_members()) {
-            crate::replica::inspection::note_minted(key, &editing.object.siblings[0], &found, None);
+        if let Some(found) = found.filter(|found| editing.is_changed && !found.has_members())
+            && let Some(minted) = editing.object.siblings.iter().find(|sibling| !sibling.is_counter_tombstone())
+        {
+            crate::replica::inspection::note_minted(key, minted, &found, None);
         }
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
         let result = edit.work.result(replies.unwrap_or(work_replies), is_changed);
@@ -297,7 +298,7 @@ impl RecordEdit<'_> {
                 self.write(united.as_ref().map_or(&writes[..], std::slice::from_ref), *expiry)?
                     .map_err(Full::failure)?
             }
-            Work::Resolve { seen, .. } if seen.highest().ms() > self.now_ms + FUTURE_MS_MAX => {
+            Work::Resolve { seen, .. } if self.replica.clock.is_from_future(seen.highest(), self.now_ms) => {
                 return Err(Failure::ContextFromFuture.into());
             }
             Work::Resolve { kind, member, seen } => {
@@ -335,7 +336,8 @@ impl RecordEdit<'_> {
     /// Increments the string to this value. Returns false if it has to be replaced instead.
     fn count_to(&mut self, value: &[u8]) -> Result<bool, NotStored> {
         let dot = Dot { hlc: self.replica.timestamp(self.now_ms, self.object.highest())?, actor: self.actor };
-        let entry = self.object.count_to(value, (dot, self.replica.tag), self.now_ms, self.doubtful);
+        let tracks = self.replica.tracks_increments(self.key.database());
+        let entry = self.object.count_to(value, (dot, self.replica.tag, tracks), self.now_ms, self.doubtful);
         if entry.is_some() {
             (self.first, self.is_changed, self.entry) = (self.first.or(Some(dot.hlc)), true, entry);
         }
@@ -412,6 +414,7 @@ impl RecordEdit<'_> {
             now_ms,
             timestamp: &mut timestamp,
             doubtful: self.doubtful,
+            tracks: replica.tracks_increments(self.key.database()),
         };
         let is_new = self.object.siblings.is_empty() && self.object.lifetime == Register::default();
         if is_new {

@@ -27,17 +27,16 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::field_expiry::FieldExpiry;
-use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::packed::{Packed, PackedEdit, Totals, put_string, string_bytes};
-use crate::domain::object::record::{self, Record, whole_behind};
+use crate::domain::object::record::{self, whole_behind};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held as StoredValue;
 use crate::domain::object::{Object, Sibling, paged_bytes_min, patch};
 use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
-use crate::replica::summary::backfill::state::Share;
-use crate::replica::summary::slot_counter::KeyState;
+use crate::replica::summary::share::Share;
+
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
@@ -95,18 +94,14 @@ impl Pending {
 /// The data needed to update the Merkle trees and key counters for a new packed record.
 #[derive(Clone, Copy)]
 pub(super) struct PackedChange {
-    pub(super) state_before: KeyState,
-    pub(super) digest_before: Digest,
+    pub(super) before: Share,
     pub(super) after: Totals,
 }
 
 impl PackedChange {
     #[inline]
     fn new(key: &StorageKey, before: Option<&Packed<'_>>, after: Totals) -> PackedChange {
-        let (state_before, digest_before) = before
-            .map(|held| (KeyState::until(held.register().1).with_fields(held.first_field_deadline()), held.digest(key)))
-            .unwrap_or_default();
-        PackedChange { state_before, digest_before, after }
+        PackedChange { before: before.map(|held| Share::of_packed(&held.totals(key))).unwrap_or_default(), after }
     }
 }
 
@@ -131,7 +126,7 @@ impl Replica {
 
     /// The fast path of [`Replica::put`]. The caller holds the key's lock.
     pub(super) fn put_packed(&self, key: &StorageKey, old: Option<&Bytes>, put: &Put, now_ms: u64) -> Option<Written> {
-        self.build_put(key, old, put, now_ms, |new, change| self.note_packed(key, new, change))
+        self.build_put(key, old, put, now_ms, |change| self.note_packed(key, change))
     }
 
     /// Builds the record of a put, and passes it to `note`.
@@ -142,7 +137,7 @@ impl Replica {
         old: Option<&Bytes>,
         put: &Put,
         now_ms: u64,
-        note: impl FnOnce(&KeyValue, PackedChange),
+        note: impl FnOnce(PackedChange),
     ) -> Option<Written> {
         let Put { value: Some(value), expiry, basis: Basis::Local, id: None } = put else { return None };
         let held = match old {
@@ -161,7 +156,7 @@ impl Replica {
             totals = put_string(key, (dot, value, *expiry), &context, out);
         });
         let new = KeyValue::new(new, key.as_bytes().len());
-        note(&new, PackedChange::new(key, held, totals));
+        note(PackedChange::new(key, held, totals));
         Some((Ok(Stored::whole(&new, context)), Some(new)))
     }
 
@@ -209,7 +204,7 @@ impl Replica {
         change: &Change<'_>,
         now_ms: u64,
     ) -> Option<Written> {
-        self.build_edit(key, old, change, now_ms, None, |new, change| self.note_packed(key, new, change))
+        self.build_edit(key, old, change, now_ms, None, |change| self.note_packed(key, change))
     }
 
     /// Builds the record of an edit, and passes it to `note`. `copies` receives the unchanged ranges of the object.
@@ -221,7 +216,7 @@ impl Replica {
         Change { edit, reading, .. }: &Change<'_>,
         now_ms: u64,
         copies: Option<&mut Copies>,
-        note: impl FnOnce(&KeyValue, PackedChange),
+        note: impl FnOnce(PackedChange),
     ) -> Option<Written> {
         let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
         let removes = |request: &Request| request.frees_space && !matches!(request.needs, AccessPattern::Fields { .. });
@@ -268,7 +263,7 @@ impl Replica {
             totals = held.put_members(key, &changes, &context, out, copies);
         });
         let new = KeyValue::new(new, key.as_bytes().len());
-        note(&new, PackedChange::new(key, Some(&held), totals));
+        note(PackedChange::new(key, Some(&held), totals));
         let stored = Stored { edited: Some(edited(&context)), first, ..Stored::whole(&new, context) };
         Some((Ok(stored), Some(new)))
     }
@@ -360,8 +355,8 @@ impl Replica {
                 None => None,
             };
             let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
-            let before = PackedChange::new(key, held, Totals::default());
-            if base.is_some_and(|base| base != before.digest_before) {
+            let PackedChange { before, .. } = PackedChange::new(key, held, Totals::default());
+            if base.is_some_and(|base| base != before.digest) {
                 return None;
             }
             let mut patched = None;
@@ -384,12 +379,12 @@ impl Replica {
             for (hlc, writer) in unseen.iter().filter(|(_, writer)| *writer != self.tag) {
                 self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
-            let change = PackedChange { after: copy.totals(key), ..before };
+            let change = PackedChange { before, after: copy.totals(key) };
             let new = patched.unwrap_or_else(|| {
                 let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
                 KeyValue::new(new, key.as_bytes().len())
             });
-            self.note_packed(key, &new, change);
+            self.note_packed(key, change);
             Some(new)
         };
         batch.removing(false);
@@ -431,15 +426,9 @@ impl Replica {
                 return None;
             }
             self.observe_timestamp(now_ms, copy.highest(), || copy.latest_writer());
-            let (before, digest) = (PackedChange::new(key, Some(&held), Totals::default()), copy.digest(key));
-            if self.backfill.counts_share(key, || Share::with(copy, digest)) {
-                self.counts.change(key, before.state_before, KeyState::of(copy));
-                self.trees.replace(key, before.digest_before, digest);
-                self.gc_candidates.add_tombstones(1);
-                self.gc_candidates.note_freed(held.siblings().map(|sibling| sibling.value.len()).sum());
-            }
+            self.update_summaries(key, &Share::of_packed(&held.totals(key)), &Share::of(key, copy));
+            self.gc_candidates.note_freed(held.siblings().map(|sibling| sibling.value.len()).sum());
             self.flushes.seen.note(key.database(), copy, self.tag);
-            self.gc_candidates.note(key, copy, self.clock.drift_ms_max());
             let new = whole_behind(key.as_bytes(), kept, encoded.len(), |out| out.extend_from_slice(encoded));
             Some(KeyValue::new(new, key.as_bytes().len()))
         };
@@ -469,21 +458,8 @@ impl Replica {
     }
 
     /// Like [`Replica::note_change`], for a packed record.
-    pub(super) fn note_packed(&self, key: &StorageKey, new: &KeyValue, change: PackedChange) {
-        let PackedChange { state_before, digest_before, after } = change;
-        let decoded = || Record::decode(&new.shared_value().unwrap_or_default()).unwrap_or_default().object;
-        if self.backfill.counts_share(key, || Share::with(&decoded(), after.digest)) {
-            self.counts.change(
-                key,
-                state_before,
-                KeyState::until(after.expiry).with_fields(after.first_field_deadline),
-            );
-            self.trees.replace(key, digest_before, after.digest);
-        }
-        if after.may_have_garbage() {
-            let expires_ms = earlier(after.expiry, after.first_field_deadline);
-            self.gc_candidates.note_from(key, after.collectable_from(self.clock.drift_ms_max()), expires_ms);
-        }
+    pub(super) fn note_packed(&self, key: &StorageKey, change: PackedChange) {
+        self.update_summaries(key, &change.before, &Share::of_packed(&change.after));
     }
 }
 

@@ -104,6 +104,7 @@ impl Replica {
             writer: self.tag,
             timestamp,
             now_ms,
+            tracks: self.tracks_increments(key.database()),
         };
         let (actor_epoch, added) = match object.increment(&named(actor_epoch), conflict, doubtful) {
             Err(NotAdded::ActorFull) => (timestamp, object.increment(&named(timestamp), conflict, doubtful)),

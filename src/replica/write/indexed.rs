@@ -20,19 +20,18 @@ use crate::domain::object::changes::{read_patched_changes, resolve};
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, PatchedDelta};
 use crate::domain::object::edit::{Editor, NotEdited};
-use crate::domain::object::gc::gone;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::in_place::Unlogged;
 use crate::domain::object::record::Record;
-use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::{Edit, Edited, Failure, NewExpiry, Work};
-use crate::replica::clock::{FUTURE_MS_MAX, wall_ms};
+use crate::replica::clock::wall_ms;
 use crate::replica::patch::encode_for_replicas;
-use crate::replica::summary::backfill::state::Share;
-use crate::replica::summary::slot_counter::KeyState;
+use crate::replica::summary::due_index::Consumer;
+use crate::replica::summary::share::Share;
+
 use crate::replica::{Replica, refusal};
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
@@ -136,7 +135,7 @@ impl Replica {
                 return None;
             }
             self.expired.note_index(key, indexed, now_ms);
-            let before = indexed.summary(key);
+            let (before, share) = (indexed.summary(key), Share::of_index(key, indexed));
             let IndexChanges { replies, deltas, first, entry, .. } =
                 self.edit_index((key, indexed), &edit.work, false, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
@@ -148,7 +147,7 @@ impl Replica {
                     changes.filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min())),
                 )
             });
-            self.note_changes(key, (&before, indexed), &deltas)?;
+            self.note_changes(key, (&share, indexed), &deltas)?;
             Some((Made { replies, context: indexed.context().clone(), first, entry, changed }, deltas))
         });
         self.drop_flushed_since(flushed, batch, key);
@@ -260,13 +259,13 @@ impl Replica {
                 return None;
             }
             self.expired.note_index(key, indexed, now_ms);
-            let own = indexed.summary(key);
+            let (own, share) = (indexed.summary(key), Share::of_index(key, indexed));
             let before = if is_broken(Mutation::ChangesAppliedUnseen) { own.clone() } else { before };
             let deltas = resolve(deltas, indexed.context(), &|name| indexed.base(name))?;
             let mut lifetimes = deltas.iter().map(|delta| delta.written.lifetime);
             let is_slow = lifetimes.any(|new| new > own.newest && is_slow_to_expire(indexed, new.1, now_ms));
             let deltas = offload::run_if(is_slow, || indexed.apply(key, &before, deltas))?;
-            self.note_changes(key, (&own, indexed), &deltas)?;
+            self.note_changes(key, (&share, indexed), &deltas)?;
             Some(((), deltas))
         };
         let _held = self.hints.hold(key, home);
@@ -299,36 +298,24 @@ impl Replica {
     pub(in crate::replica) fn note_changes(
         &self,
         key: &StorageKey,
-        (before, indexed): (&Summary, &Indexed),
+        (before, indexed): (&Share, &Indexed),
         deltas: &[Delta],
     ) -> Option<()> {
-        if deltas.is_empty() || indexed.has_failed() {
-            return deltas.is_empty().then_some(());
+        if deltas.is_empty() {
+            return Some(());
         }
-        let digest = indexed.summary(key).digest;
-        let first_field_deadline = indexed.first_field_deadline();
+        // Finding the deadlines may read a page too.
+        let after = Some(Share::of_index(key, indexed)).filter(|_| !indexed.has_failed())?;
+        self.update_summaries(key, before, &after);
         // The deadline tree omits the earlier deadlines of a field with siblings.
-        let written = deltas.iter().filter_map(|delta| delta.written.first_field_deadline());
-        let state = KeyState::until(indexed.expiry()).with_fields(written.chain(first_field_deadline).min());
-        let after = || Share::living(state, digest);
-        if self.backfill.counts_share(key, after) {
-            self.trees.replace(key, before.digest, digest);
-            self.counts.change(key, KeyState::until(before.newest.1), state);
-        }
-        if let Some(deadline) = first_field_deadline {
-            self.gc_candidates.note_from(key, gone(deadline, self.clock.drift_ms_max()), Some(deadline));
-        }
-        if let Some(expiry) = indexed.expiry() {
-            self.gc_candidates.note_expiry(key, expiry);
+        if self.expired.is_watched()
+            && let Some(at_ms) = deltas.iter().filter_map(|delta| delta.written.first_field_deadline()).min()
+            && indexed.first_field_deadline().is_none_or(|first_ms| at_ms < first_ms)
+        {
+            self.remind(Consumer::Events, at_ms, key);
         }
         for Delta { written, .. } in deltas {
             self.flushes.seen.note(key.database(), written, self.tag);
-        }
-        let has_past = |delta: &&Delta| {
-            delta.written.lifetime.1.is_some() || delta.written.siblings.iter().any(|sibling| sibling.value.is_none())
-        };
-        if let Some(delta) = deltas.iter().rfind(has_past) {
-            self.gc_candidates.note(key, &delta.written, self.clock.drift_ms_max());
         }
         Some(())
     }
@@ -384,13 +371,20 @@ impl IndexEdit<'_> {
 
     fn settle(&mut self, (kind, member): (Kind, &Member), seen: &Context) -> Result<(), Stop> {
         let is_plain = kind == self.indexed.kind()
-            && seen.highest().ms() <= self.now_ms + FUTURE_MS_MAX
+            && !self.replica.clock.is_from_future(seen.highest(), self.now_ms)
             && self.size().has_room(member.name.len() + member.value.len() + MEMBER_BYTES);
         let before = self.indexed.part_with(BTreeSet::from([&member.name[..]])).filter(|_| is_plain);
         let (before, actor, highest) = (before.ok_or(Stop::NeedsAll)?, self.actor()?, self.indexed.highest());
         let (replica, now_ms, mut after) = (self.replica, self.now_ms, before.clone());
         let mut timestamp = |above: Hlc| replica.timestamp(now_ms, above.max(highest)).ok();
-        let mut editor = Editor { actor, writer: replica.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+        let mut editor = Editor {
+            actor,
+            writer: replica.tag,
+            now_ms,
+            timestamp: &mut timestamp,
+            doubtful: &|_| false,
+            tracks: replica.tracks_increments(self.database),
+        };
         after.settle_member((kind, member), seen, &mut editor)?;
         self.first = Some(after.newest());
         self.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
@@ -432,7 +426,14 @@ impl IndexEdit<'_> {
         }
         let (replica, actor, now_ms) = (self.replica, self.actor()?, self.now_ms);
         let mut timestamp = |above: Hlc| replica.timestamp(now_ms, above).ok();
-        let mut editor = Editor { actor, writer: replica.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+        let mut editor = Editor {
+            actor,
+            writer: replica.tag,
+            now_ms,
+            timestamp: &mut timestamp,
+            doubtful: &|_| false,
+            tracks: replica.tracks_increments(self.database),
+        };
         self.planned = self.indexed.plan(write, &mut editor);
         if self.planned.is_some() {
             self.indexed.set_actor_epoch(Some(actor.actor_epoch));
@@ -460,7 +461,14 @@ impl IndexEdit<'_> {
             first.get_or_insert(timestamp);
             Some(timestamp)
         };
-        let mut editor = Editor { actor, writer: replica.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+        let mut editor = Editor {
+            actor,
+            writer: replica.tag,
+            now_ms,
+            timestamp: &mut timestamp,
+            doubtful: &|_| false,
+            tracks: replica.tracks_increments(self.database),
+        };
         if let [write] = writes
             && size.has_room(write.bytes())
             && self.indexed.edit_in_place(write, &mut editor, &mut self.unlogged)?
@@ -475,7 +483,7 @@ impl IndexEdit<'_> {
         if after.lifetime != before.lifetime || !after.has_members() {
             return Err(Stop::NeedsAll);
         }
-        let members = |part: &Object<Held>| part.siblings.len() - part.strings();
+        let members = |part: &Object<Held>| part.siblings.iter().filter(|sibling| sibling.name.is_some()).count();
         let size_after = Size {
             bytes: (size.bytes + after.encoded_bytes()).saturating_sub(before.encoded_bytes()),
             members: (size.members + members(&after)).saturating_sub(members(&before)),

@@ -25,9 +25,11 @@ use crate::domain::object::indexed::encoded::Encoded;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::record::{Record, inline_collection_bytes_max, is_large_collection, is_slow_collection};
 use crate::domain::object::summary::Summary;
+use crate::domain::object::tracked::has_tracked;
 use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
+use crate::replica::summary::share::Share;
 use crate::storage::error::StorageError;
 
 use crate::replica::{Refusal, Replica, refusal};
@@ -249,7 +251,7 @@ impl Replica {
         }
         copy.set_actor_epoch(after.actor_epoch);
         let digest = copy.summary(key).digest;
-        let note = || self.note_change_from(key, (&before, before.digest(key)), (&after.object, Some(digest)));
+        let note = || self.note_change_from(key, (&before, Share::of(key, &before)), (&after.object, Some(digest)));
         let _held = self.hints.hold(key, terms.home);
         let stored = self.store.put_paged(batch, key.as_bytes(), (&copy, delta::hash(object)), old, note);
         if !stored.map_err(|error| refusal("could not store a copy", &error))? {
@@ -338,13 +340,13 @@ impl Replica {
         let flushed = self.flushes.version();
         let merged = self.merged(key, seen.as_ref(), Incoming::Whole(copy.clone()), terms)?;
         let made = merged.as_ref().map(|merged @ Merged { before, after }| {
-            (merged, before.digest(key), after.object.digest(key), keyed(key, after))
+            (merged, Share::of(key, before), after.object.digest(key), keyed(key, after))
         });
         let stored = self.store_merged(batch, key, (terms.home, bytes, flushed), |old| match made {
             _ if old != seen => (Err(Refusal::Lacks), None),
             None => (Ok(()), None),
-            Some((Merged { before, after }, digest, new_digest, keyed)) => {
-                self.note_change_from(key, (before, digest), (&after.object, Some(new_digest)));
+            Some((Merged { before, after }, share, new_digest, keyed)) => {
+                self.note_change_from(key, (before, share), (&after.object, Some(new_digest)));
                 self.damaged_values.remove(key);
                 (Ok(()), Some(keyed))
             }
@@ -393,6 +395,16 @@ impl Replica {
         Ok(())
     }
 
+    /// Removes the counter tombstones that `held` lacks because this node has collected them or would do so. Otherwise,
+    /// home nodes that collect at different times would send them back and forth.
+    pub(super) fn drop_settled(&self, copy: &mut Object<Held>, held: &Object<Held>) {
+        if has_tracked(&copy.context) {
+            let settled = self.settled_watermark();
+            copy.siblings
+                .retain(|sibling| !sibling.is_settled_tombstone(settled) || held.sibling(&sibling.dot).is_some());
+        }
+    }
+
     /// Merges a copy with a record. Returns `None` if the record does not change.
     fn merged(
         &self,
@@ -436,10 +448,12 @@ impl Replica {
             merged.end_expired(self.clock.now_ms());
         }
         if merged.may_have_garbage() {
-            merged.drop_reaped(own_gc_watermark, self.clock.drift_ms_max(), stored);
+            merged.drop_reaped(own_gc_watermark, self.clock.expiry_margin_ms(own_gc_watermark), stored);
+            self.drop_settled(&mut merged, stored);
         }
-        let brings_only_past =
-            stored.siblings.is_empty() && merged.is_garbage(own_gc_watermark, self.clock.drift_ms_max());
+        let brings_only_past = stored.siblings.is_empty()
+            && !merged.has_value()
+            && merged.is_garbage(own_gc_watermark, self.clock.expiry_margin_ms(own_gc_watermark));
         if !damaged && ((merged == *stored && old.is_some()) || brings_only_past) {
             return Ok(None);
         }

@@ -5,28 +5,63 @@
 //! - Where [regions write concurrently](Replica::merges_regions), the result of a float increment or of `INCREX` is
 //!   stored as an [increment](crate::domain::object::sum). Elsewhere a majority orders these commands, and they replace
 //!   the value, which keeps the key on the fast paths.
+//! - There, a value that `SET NX` or a related command creates is the base of a [shared counter](crate::domain::object::counter).
 
 use crate::domain::collection::{Change, Request, Write};
 use crate::domain::update;
-use crate::replica::{MergesRegions, Replica};
+use crate::dynamo::message::operation::{Edit, OperationKind, Work};
+use crate::replica::{Merging, MergingOf, Replica};
+use bytes::Bytes;
 
 const ZADD_OPTIONS: [&[u8]; 6] = [b"nx", b"xx", b"gt", b"lt", b"ch", b"incr"];
 
 impl Replica {
-    /// Sets the function behind [`Replica::merges_regions`]. A second call changes nothing.
-    pub fn set_merges_regions(&self, merges: MergesRegions) {
-        let _ = self.merges_regions.set(merges);
+    /// Sets the function that says how each stored database merges. A second call changes nothing.
+    pub fn set_merging(&self, merging: MergingOf) {
+        let _ = self.merging.set(merging);
+    }
+
+    fn merging(&self, database: u8) -> Merging {
+        self.merging.get().map_or(Merging::Ordered, |merging| merging(database))
+    }
+
+    /// Whether increments in a stored database are [tracked](crate::domain::object::tracked).
+    pub(super) fn tracks_increments(&self, database: u8) -> bool {
+        self.merging(database) == Merging::Tracked
     }
 
     /// Whether writes to a stored database have to merge with those of other regions.
     pub fn merges_regions(&self, database: u8) -> bool {
-        self.merges_regions.get().is_some_and(|merges| merges(database))
+        self.merging(database) != Merging::Ordered
     }
 
     /// Whether the result of any of these updates has to be stored as an increment.
     #[inline]
     pub(super) fn counts_updates(&self, database: u8, requests: &[update::Request]) -> bool {
         requests.iter().any(increments_string) && self.merges_regions(database)
+    }
+
+    /// If an operation may create the base of a shared counter, splits it into runs of commands that do or do not.
+    pub(super) fn split_creations(&self, database: u8, kind: &OperationKind) -> Option<Vec<(bool, OperationKind)>> {
+        let OperationKind::Edit(edit) = kind else { return None };
+        match &edit.work {
+            Work::Update(requests) => self.split(database, requests, |one| creates(&one.arguments), Work::Update),
+            Work::Run(requests) => self.split(database, requests, |one| creates(&one.arguments), Work::Run),
+            _ => None,
+        }
+    }
+
+    fn split<R: Clone>(
+        &self,
+        database: u8,
+        requests: &[R],
+        creates: impl Fn(&R) -> bool,
+        work: fn(Vec<R>) -> Work,
+    ) -> Option<Vec<(bool, OperationKind)>> {
+        (requests.iter().any(&creates) && self.merges_regions(database)).then(|| {
+            let runs = requests.chunk_by(|one, next| creates(one) == creates(next));
+            runs.map(|run| (creates(&run[0]), Edit::kind(work(run.to_vec())))).collect()
+        })
     }
 
     /// Turns the write of an evaluated command into an increment, if it has to be stored as one.
@@ -41,6 +76,17 @@ impl Replica {
             changes[0] = Change::CountTo(member.clone());
         }
     }
+}
+
+/// Whether a command writes a string or hash field only if it is absent.
+fn creates(arguments: &[Bytes]) -> bool {
+    let [name, _key, rest @ ..] = arguments else { return false };
+    let is = |argument: &Bytes, word: &str| argument.eq_ignore_ascii_case(word.as_bytes());
+    is(name, "setnx")
+        || is(name, "hsetnx")
+        || (is(name, "set") && rest.iter().skip(1).any(|option| is(option, "nx")))
+        || (is(name, "hsetex")
+            && rest.iter().take_while(|option| !is(option, "fields")).any(|option| is(option, "fnx")))
 }
 
 /// Whether an update adds to the number in a string.

@@ -173,7 +173,7 @@ impl Offer {
     fn finish_record(&mut self, replica: &Replica, key: &StorageKey, mut draft: Draft) -> Option<()> {
         let whole = |record: &KeyValue| record.shared_value().map(|record| Offered::Object(object_bytes(&record)));
         if let Some((new, change, copies)) = draft.take_packed() {
-            (self.base, self.state) = (change.digest_before, whole(&new));
+            (self.base, self.state) = (change.before.digest, whole(&new));
             self.result = Some(Finished::Packed(new, change, copies));
         } else if draft.is_changed {
             let mut before = self.record.as_ref().map(Record::decode).transpose().ok()?.unwrap_or_default().object;
@@ -234,7 +234,7 @@ impl Offer {
             None => true,
             Some(Finished::Paged(draft)) => draft.store(replica, batch, key, now_ms).is_ok(),
             Some(Finished::Packed(new, change, _)) => {
-                self.replace(replica, batch, (key, &new), now_ms, || replica.note_packed(key, &new, change))
+                self.replace(replica, batch, (key, &new), now_ms, || replica.note_packed(key, change))
             }
             Some(Finished::Decoded(new, objects)) => {
                 self.replace(replica, batch, (key, &new), now_ms, || replica.note_change(key, &objects[0], &objects[1]))

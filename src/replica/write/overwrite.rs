@@ -6,7 +6,7 @@
 //! Records, outcomes, Merkle trees and key counters are the same as on the general path; the tests run both. This
 //! module changes nothing and falls back to the general path if the collection has neither a loaded index nor pages, or
 //! if anything was flushed or may be garbage-collected. It also does so if the collection has expired, unless a delete
-//! covers all of it.
+//! covers all of it, or if its members may have [tracked increments](crate::domain::object::tracked).
 
 use super::edit::Size;
 use super::{NotStored, Stored, keyed, stored};
@@ -21,7 +21,7 @@ use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::operation::{Basis, Edit, EditResult, Edited, Failure, Put, Work};
 use crate::replica::Replica;
-use crate::replica::clock::FUTURE_MS_MAX;
+use crate::replica::summary::share::Share;
 use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
@@ -40,7 +40,7 @@ impl Replica {
     ) -> Option<Result<Stored, NotStored>> {
         let given = match (&put.basis, &put.id) {
             (Basis::Local, None) => None,
-            (Basis::Given(context), None) if context.highest().ms() <= now_ms + FUTURE_MS_MAX => Some(&**context),
+            (Basis::Given(context), None) if !self.clock.is_from_future(context.highest(), now_ms) => Some(&**context),
             _ => return None,
         };
         self.overwrite(batch, key, (now_ms, given.filter(|_| put.value.is_none())), |indexed| {
@@ -107,8 +107,14 @@ impl Replica {
                 first.get_or_insert(timestamp);
                 Some(timestamp)
             };
-            let mut editor =
-                Editor { actor, writer: self.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+            let mut editor = Editor {
+                actor,
+                writer: self.tag,
+                now_ms,
+                timestamp: &mut timestamp,
+                doubtful: &|_| false,
+                tracks: false,
+            };
             object.edit(writes.first()?, *expiry, &mut editor).ok()?;
             let before = Size { bytes: indexed.bytes(), members: indexed.len() };
             let has_room = !object.has_members() || !Size::of(&object).outgrows(before);
@@ -168,7 +174,7 @@ impl Replica {
         let now_ms = self.clock.now_ms();
         let removed = self.store.replace_indexed(batch, key.as_bytes(), |indexed| {
             let before = indexed.part(&[]).filter(|_| self.is_current(key, indexed, now_ms) && is_meant(indexed))?;
-            self.note_change_from(key, (&before, indexed.summary(key).digest), (&Object::default(), None));
+            self.note_change_from(key, (&before, Share::of_index(key, indexed)), (&Object::default(), None));
             Some(((), KeyValue::removed(key.as_bytes())))
         });
         Ok(removed?.is_some())
@@ -184,7 +190,7 @@ impl Replica {
     ) -> Result<Option<Object<Held>>, StorageError> {
         self.store.replace_indexed(batch, key.as_bytes(), |indexed| {
             let new = Record { actor_epoch: indexed.actor_epoch(), object: remains(indexed)? };
-            self.note_change_from(key, (&indexed.part(&[])?, indexed.summary(key).digest), (&new.object, None));
+            self.note_change_from(key, (&indexed.part(&[])?, Share::of_index(key, indexed)), (&new.object, None));
             let write = if new.object.is_empty() { KeyValue::removed(key.as_bytes()) } else { keyed(key, &new) };
             Some((new.object, write))
         })
@@ -212,10 +218,11 @@ impl Replica {
             // If no member remains, it does not matter whether they have expired.
             let removes_all = deleted.is_some_and(|deleted| deleted.descends(indexed.context()));
             let is_current = self.is_current(key, indexed, if removes_all { 0 } else { now_ms });
-            let before = indexed.part(&[]).filter(|_| !self.is_incomplete(key) && is_current)?;
+            let before =
+                indexed.part(&[]).filter(|_| !self.is_incomplete(key) && is_current && !indexed.has_tracked())?;
             let new = replace(indexed)?;
             self.gc_candidates.note_freed(indexed.bytes());
-            self.note_change_from(key, (&before, indexed.summary(key).digest), (&new.object, None));
+            self.note_change_from(key, (&before, Share::of_index(key, indexed)), (&new.object, None));
             let keyed = keyed(key, &new);
             Some((stored(&keyed.shared_value().unwrap_or_default(), new), keyed))
         });

@@ -23,6 +23,7 @@ use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
+use crate::replica::summary::share::Share;
 use crate::replica::{Refusal, Replica, refusal};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::staging::{Replaced, Staging};
@@ -139,7 +140,7 @@ impl Sides {
 
     /// Applies the changes of the merge to a local copy that has itself changed since the start.
     fn apply(&self, indexed: &mut Indexed, mut changes: Delta) -> Option<((), Vec<Delta>)> {
-        let (then, before) = (&self.base.past.context, indexed.summary(&self.key));
+        let (then, before) = (&self.base.past.context, Share::of_index(&self.key, indexed));
         // The other copy may have removed a member that this node received during the merge. The collected changes
         // would not include that removal.
         let has_gained = |(actor, hlc): &(Actor, Hlc)| then.get(actor) < indexed.context().get(actor).min(Some(*hlc));
@@ -147,7 +148,10 @@ impl Sides {
             && indexed.context().descends(then)
             && self.replica.is_current(&self.key, indexed, self.replica.clock.now_ms())
             && self.check_age().is_ok();
-        changes.written.siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        // The result of a merge replaces the counter tombstone that came with the head.
+        changes.written.siblings.reverse();
+        changes.written.siblings.sort_by_key(|sibling| sibling.dot);
+        changes.written.siblings.dedup_by_key(|sibling| sibling.dot);
         let deltas = is_valid.then(|| indexed.apply(&self.key, &self.base.summary, vec![changes]))??;
         self.replica.note_changes(&self.key, (&before, indexed), &deltas).map(|()| ((), deltas))
     }
@@ -233,8 +237,12 @@ impl PiecewiseMerge {
         let stable_at = Some(sides.own_gc_watermark()).filter(|gc_watermark| highest <= *gc_watermark);
         if stable_at.is_some() {
             // As in `Object::drop_reaped`, tombstones that this node has collected must not come back.
-            merged.past.siblings.retain(|one| sides.base.past.sibling(&one.dot).is_some());
+            merged
+                .past
+                .siblings
+                .retain(|one| one.is_counter_tombstone() || sides.base.past.sibling(&one.dot).is_some());
         }
+        replica.drop_settled(&mut merged.past, &sides.base.past);
         let changes = Delta { actor_epoch: Hlc(0), removed: Vec::new(), written: sides.theirs.past.clone() };
         Ok(PiecewiseMerge {
             changes: snapshot.is_some().then_some((changes, 0)),
@@ -284,16 +292,18 @@ impl PiecewiseMerge {
         *oldest =
             theirs.siblings.iter().chain(&*oldest).min_by_key(|one| (own.context.covers(&one.dot), one.dot)).cloned();
         if let Some((asked, differs)) = &self.outline {
-            theirs.siblings.extend(own.siblings.iter().filter(|one| !is_disputed(&one.dot, asked, differs)).cloned());
+            let is_omitted =
+                |one: &&Sibling<Held>| !is_disputed(&one.dot, asked, differs) && theirs.sibling(&one.dot).is_none();
+            theirs.siblings.extend(Vec::from_iter(own.siblings.iter().filter(is_omitted).cloned()));
             theirs.siblings.sort_by_key(|sibling| sibling.dot);
         }
         let mut merged = own.merged(theirs, arrival.conflict);
         merged.end_expired(self.now_ms);
         if let Some(gc_watermark) = self.stable_at {
-            merged.drop_reaped(gc_watermark, replica.clock.drift_ms_max(), own);
+            merged.drop_reaped(gc_watermark, replica.clock.expiry_margin_ms(gc_watermark), own);
         }
         self.sides.check_age()?;
-        self.has_members |= !merged.siblings.is_empty();
+        self.has_members |= merged.has_members();
         if self.has_members && self.has_strings {
             return Err(NotMerged::NeedsWhole);
         }
@@ -326,6 +336,9 @@ impl PiecewiseMerge {
     pub fn finish(self, batch: &mut Batch) -> Result<(), NotMerged> {
         let PiecewiseMerge { sides, snapshot, builder, mut staging, changes, .. } = self;
         let Sides { replica, key, base, arrival: Arrival { gc_watermark, conflict, home, .. }, .. } = &sides;
+        let share = snapshot
+            .as_ref()
+            .map_or_else(|| Share::with(&base.sample, base.summary.digest), |own| Share::of_index(key, own));
         // The snapshot would retain the pages that are about to be removed.
         drop(snapshot);
         if !self.has_members {
@@ -342,7 +355,7 @@ impl PiecewiseMerge {
         let is_installed = staging.install(batch, &built, |now| {
             let accepts = base.is_unchanged(key, now) && sides.check_age().is_ok();
             if accepts {
-                replica.note_change_from(key, (&base.sample, base.summary.digest), (&built.sample, Some(built.digest)));
+                replica.note_change_from(key, (&base.sample, share), (&built.sample, Some(built.digest)));
             }
             accepts
         })?;

@@ -83,6 +83,13 @@ impl<'a> Renewed<'a> {
     }
 }
 
+impl Replica {
+    /// Whether a command with these arguments sets the deadline of a key or a field.
+    pub fn sets_deadline(&self, arguments: &[Bytes]) -> bool {
+        self.evaluator.get().is_some_and(|evaluator| (evaluator.sets_deadline)(arguments))
+    }
+}
+
 impl Offer {
     /// The Unix millisecond from which voters must refuse this offer, if its writes may renew anything.
     #[inline]

@@ -119,7 +119,8 @@ impl Replica {
         }
         // The commands depend only on the expiry, so other threads may change members until the edit takes the key's
         // lock.
-        let _only_update = self.paged_updates[key.token().0 as usize % self.paged_updates.len()].lock();
+        let _only_update =
+            crate::runtime::offload::lock(&self.paged_updates[key.token().0 as usize % self.paged_updates.len()]);
         let expiry = self.probe_indexed(key)?.expiry(now_ms);
         // Read the clock again. With an earlier time, a repeated `EXPIRE` could shorten the expiry, which rewrites
         // every member.

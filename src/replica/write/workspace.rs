@@ -20,7 +20,7 @@ use crate::replica::Replica;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use indexmap::IndexMap;
 use indexmap::map::Entry;
 use std::sync::Arc;
@@ -49,6 +49,8 @@ struct UndoLog {
     count: usize,
     /// The previous contents of the drafts that have been written since then, by position.
     overwritten: HashMap<usize, Slot>,
+    /// The positions of the pinned drafts that have been read since then, and not written afterwards.
+    read: HashSet<usize>,
 }
 
 /// A draft, and what the workspace knows about it.
@@ -122,6 +124,7 @@ impl Workspace {
             self.restore(&mut log);
         }
         log.overwritten.clear();
+        log.read.clear();
         self.undo = Some(UndoLog { count: self.drafts.len(), ..log });
     }
 
@@ -220,8 +223,13 @@ impl Workspace {
         bytes_max: u64,
         now_ms: u64,
     ) -> Option<Outcome> {
-        let read = match self.drafts.get_mut(key).filter(|slot| slot.draft.is_changed || slot.is_pinned) {
-            Some(slot) => slot.draft.read(replica, (key, kind), bytes_max, now_ms),
+        let read = match self.drafts.get_full_mut(key).filter(|(_, _, slot)| slot.draft.is_changed || slot.is_pinned) {
+            Some((at, _, slot)) => {
+                if let Some(log) = self.undo.as_mut().filter(|_| slot.is_pinned) {
+                    log.read.insert(at);
+                }
+                slot.draft.read(replica, (key, kind), bytes_max, now_ms)
+            }
             None => decode_borrowed(replica, key, self.borrowed.get(key)?).map(|object| match kind {
                 OperationKind::GetMetadata | OperationKind::Probe => {
                     Outcome::GotMetadata(Box::new(object.into_metadata()))
@@ -233,11 +241,13 @@ impl Workspace {
     }
 
     /// Runs a write on the key's draft, which is loaded first if necessary. `region`: as in [`transaction_epoch`].
+    /// Until the cluster `is_upgraded`, transactions use only the actor that release 0.6 knows.
     pub fn write(
         &mut self,
         replica: &Replica,
         operation: &Operation,
         (policy, region): (Policy, Option<&str>),
+        is_upgraded: bool,
         now_ms: u64,
     ) -> Outcome {
         let Operation { key, kind, .. } = operation;
@@ -256,11 +266,18 @@ impl Workspace {
             log.overwritten.entry(at).or_insert_with(|| slot.clone());
         }
         let draft = &mut slot.draft;
-        if self.undo.is_some() && !is_broken(Mutation::TransactionUnderOwnActor) {
-            draft.set_actor_epoch(transaction_epoch(key, region));
-        }
         self.needs_fsync |= policy.dw > 0;
-        let outcome = draft.write(replica, key, kind, now_ms);
+        // A script that finds a key absent and then sets it does the same as `SET NX`.
+        let creates = self.undo.as_mut().is_some_and(|log| log.read.remove(&at))
+            && draft.object().is_some_and(|object| object.shown(now_ms).is_none());
+        let outcome = if self.undo.is_none() || is_broken(Mutation::TransactionUnderOwnActor) {
+            draft.write(replica, key, kind, now_ms)
+        } else if is_upgraded && !creates {
+            draft.write_under(transaction_epoch(key, region), replica, (key, kind), now_ms)
+        } else {
+            draft.set_actor_epoch(transaction_epoch(key, region));
+            draft.write(replica, key, kind, now_ms)
+        };
         if is_new && !draft.is_changed && draft.object().is_some_and(Object::is_empty) {
             // The key is still absent, so there is nothing to commit or to wait for.
             self.drafts.pop();

@@ -8,13 +8,14 @@
 //! - All state belongs to the thread that runs the simulation, so simulations on different threads are independent.
 
 use crate::domain::causality::{Context, Dot};
-use crate::domain::fault_injection::mutate;
+use crate::domain::fault_injection::{Mutation, is_broken, mutate};
+use crate::util::simulated::HAS_REAL_FRAMES;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::{Handle, Id};
 
@@ -24,10 +25,17 @@ const BLOCKED_MS_MAX: u64 = 3;
 /// The maximum delay of a duplicated frame, in simulated milliseconds.
 const DUPLICATE_DELAY_MS_MAX: u64 = 3_000;
 
+/// The free space on a disk that is not full.
+const FREE_BYTES: u64 = 16 << 30;
+
+/// The free space on a full disk. It is below the default of `free-space-min-bytes`, but leaves room for deletes.
+const FULL_FREE_BYTES: u64 = 200 << 20;
+
 /// The state of a simulated machine that survives a restart of its node.
 pub struct Host {
     skew_ms: AtomicI64,
     boots: AtomicU64,
+    is_disk_full: AtomicBool,
     random: Mutex<StdRng>,
 }
 
@@ -37,6 +45,7 @@ impl Host {
         Arc::new(Host {
             skew_ms: AtomicI64::new(0),
             boots: AtomicU64::new(1),
+            is_disk_full: AtomicBool::new(false),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
         })
     }
@@ -44,6 +53,11 @@ impl Host {
     /// Makes the machine's next node find that it has rebooted.
     pub fn reboot(&self) {
         self.boots.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Fills the machine's disk, or frees that space again.
+    pub fn set_disk_full(&self, is_full: bool) {
+        self.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Sets how far its wall clock is ahead of the simulation's, in milliseconds.
@@ -55,6 +69,30 @@ impl Host {
 thread_local! {
     /// The runtime of each host's present incarnation.
     static HOSTS: RefCell<Vec<(Id, Arc<Host>)>> = const { RefCell::new(Vec::new()) };
+    /// The wall clock of a thread in [lockstep](super::lockstep), which cannot ask Turmoil.
+    static ADOPTED_WALL_MS: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// The state of the simulation's thread that a thread in [lockstep](super::lockstep) needs.
+pub(super) struct Surroundings {
+    host: Option<Arc<Host>>,
+    wall_ms: u64,
+    mutation: Option<Mutation>,
+    has_real_frames: bool,
+}
+
+impl Surroundings {
+    pub(super) fn current() -> Surroundings {
+        let mutation = Mutation::ALL.into_iter().find(|mutation| is_broken(*mutation));
+        Surroundings { host: current(), wall_ms: wall_ms(), mutation, has_real_frames: HAS_REAL_FRAMES.get() }
+    }
+
+    pub(super) fn adopt(self) {
+        self.host.iter().for_each(enter);
+        ADOPTED_WALL_MS.set(Some(self.wall_ms));
+        mutate(self.mutation);
+        HAS_REAL_FRAMES.set(self.has_real_frames);
+    }
 }
 
 /// Associates the current runtime with `host`.
@@ -72,7 +110,7 @@ pub fn leave() {
     MINTED.with_borrow_mut(Vec::clear);
     mutate(None);
     DUPLICATE_ONE_IN.set(0);
-    crate::util::simulated::HAS_REAL_FRAMES.set(false);
+    HAS_REAL_FRAMES.set(false);
 }
 
 /// A write as seen by the replica that assigned its dot. Checkers compare the final state with these records.
@@ -125,12 +163,20 @@ fn current() -> Option<Arc<Host>> {
 
 /// The host's wall clock in Unix milliseconds. Outside a host, this is the simulation's clock.
 pub fn wall_ms() -> u64 {
+    if let Some(adopted) = ADOPTED_WALL_MS.get() {
+        return adopted;
+    }
     #[cfg(feature = "turmoil")]
     let now = turmoil::since_epoch().unwrap_or_default().as_millis() as u64;
     #[cfg(not(feature = "turmoil"))]
     let now = 0_u64;
     let skew_ms = current().map_or(0, |host| host.skew_ms.load(Ordering::Relaxed));
     now.saturating_add_signed(skew_ms)
+}
+
+/// The free space on the host's disk.
+pub fn free_bytes() -> u64 {
+    if current().is_some_and(|host| host.is_disk_full.load(Ordering::Relaxed)) { FULL_FREE_BYTES } else { FREE_BYTES }
 }
 
 /// How many times the host has booted.

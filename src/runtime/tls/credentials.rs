@@ -209,7 +209,7 @@ fn unreadable(setting: &'static str, path: &str, why: &io::Error) -> TlsError {
     TlsError::Unreadable { setting, path: redacted(path), why: why.to_string() }
 }
 
-fn unusable(setting: &'static str, path: &str, why: String) -> TlsError {
+pub(super) fn unusable(setting: &'static str, path: &str, why: String) -> TlsError {
     TlsError::Unusable { setting, path: path.to_owned(), why }
 }
 

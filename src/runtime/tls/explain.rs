@@ -96,6 +96,25 @@ pub(super) fn rejected_key(key: &PrivateKeyDer<'_>, public_key: &[u8]) -> String
     )
 }
 
+/// Explains why other nodes would reject this node's certificate. `usage` is the extended key usage that it needs.
+pub(super) fn own_certificate(error: &Error, usage: &str) -> String {
+    use CertificateError::{BadSignature, ExpiredContext, InvalidPurposeContext, NotValidYetContext, UnknownIssuer};
+    let cause = match error {
+        Error::InvalidCertificate(UnknownIssuer | BadSignature) => {
+            "no trusted CA has signed it; append its intermediate certificates to the file, or add its CA to \
+             tls-ca-cert-file on every node"
+                .to_owned()
+        }
+        Error::InvalidCertificate(InvalidPurposeContext { .. }) => {
+            format!("its extendedKeyUsage lacks {usage}; have it issued with serverAuth and clientAuth")
+        }
+        Error::InvalidCertificate(ExpiredContext { .. }) => "its chain has expired; renew it".to_owned(),
+        Error::InvalidCertificate(NotValidYetContext { .. }) => "it is not valid yet; check the clock".to_owned(),
+        other => handshake(io::Error::other(other.clone())).to_string(),
+    };
+    format!("other nodes would reject this certificate: {cause}")
+}
+
 /// Returns the certificate verifier's own error, for the cases that rustls has no variant for.
 pub(super) fn verifier_error(error: &Error) -> Option<&webpki::Error> {
     match error {

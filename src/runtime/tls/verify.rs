@@ -13,7 +13,13 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+
+/// The name under which a node dials another. It is a placeholder, because a node is identified by its CA and its ID.
+pub(super) fn node_name() -> ServerName<'static> {
+    ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED))
+}
 
 /// Accepts the certificates that a trusted CA has signed, regardless of their names.
 #[derive(Debug)]
@@ -35,6 +41,18 @@ impl CaVerifier {
         let clients = clients.build().map_err(|error| TlsError::Refused(error.to_string()))?;
         let algorithms = provider.signature_verification_algorithms;
         Ok(Arc::new(CaVerifier { ca_certificates: ca_certificates.clone(), algorithms, clients, is_optional }))
+    }
+
+    /// Verifies this node's own chain as a node that dials it would.
+    pub(super) fn check_as_server(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        self.verify_server_cert(leaf, intermediates, &node_name(), &[], UnixTime::now()).map(drop)
+    }
+
+    /// Verifies this node's own chain as a node that it dials would.
+    pub(super) fn check_as_client(&self, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        self.verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
     }
 
     /// Ignores `error` if its only cause is that the certificate is a CA certificate, and this node trusts that CA.

@@ -5,6 +5,7 @@
 
 use pkcs8::der::asn1::{AnyRef, GeneralizedTime, UtcTime};
 use pkcs8::der::{Decode, Reader, SliceReader};
+use rustls::pki_types::CertificateDer;
 
 /// The fields of a certificate that this node inspects.
 pub(super) struct Fields<'a> {
@@ -12,6 +13,8 @@ pub(super) struct Fields<'a> {
     pub(super) is_v1: bool,
     /// The whole `subjectPublicKeyInfo` element.
     pub(super) public_key: &'a [u8],
+    issuer: &'a [u8],
+    subject: &'a [u8],
     validity: &'a [u8],
 }
 
@@ -21,8 +24,8 @@ pub(super) fn fields(certificate: &[u8]) -> Option<Fields<'_>> {
     let mut fields = children(children(certificate)?.next()?)?.peekable();
     // Version 1 omits the version.
     let is_v1 = fields.next_if(|field| field.starts_with(&[VERSION_TAG])).is_none();
-    let [_serial, _algorithm, _issuer, validity, _subject, public_key] = std::array::from_fn(|_| fields.next());
-    Some(Fields { is_v1, public_key: public_key?, validity: validity? })
+    let [_serial, _algorithm, issuer, validity, subject, public_key] = std::array::from_fn(|_| fields.next());
+    Some(Fields { is_v1, public_key: public_key?, issuer: issuer?, subject: subject?, validity: validity? })
 }
 
 /// Returns the end of a certificate's validity in Unix seconds, or `None` if it cannot be read.
@@ -33,6 +36,29 @@ pub(super) fn expires_s(certificate: &[u8]) -> Option<i64> {
         Err(_) => GeneralizedTime::from_der(not_after).ok()?.to_unix_duration(),
     };
     Some(since_epoch.as_secs().cast_signed())
+}
+
+/// Returns the earliest expiry on the path from the first certificate of `chain` to a `trusted` one. Certificates off
+/// that path do not count, because bundles often keep expired CAs.
+pub(super) fn chain_expires_s(chain: &[CertificateDer<'_>], trusted: &[CertificateDer<'_>]) -> Option<i64> {
+    let mut current: &[u8] = chain.first()?;
+    let mut earliest = expires_s(current)?;
+    for _ in chain {
+        let anchor = issuer_among(trusted, current);
+        let Some((end, issuer)) = anchor.or_else(|| issuer_among(chain, current)) else { break };
+        (earliest, current) = (earliest.min(end), issuer);
+        if anchor.is_some() {
+            break;
+        }
+    }
+    Some(earliest)
+}
+
+/// Returns the longest-lived candidate that has the name of a certificate's issuer, with its expiry.
+fn issuer_among<'a>(candidates: &'a [CertificateDer<'_>], certificate: &[u8]) -> Option<(i64, &'a [u8])> {
+    let issuer = fields(certificate)?.issuer;
+    let named = candidates.iter().filter(|candidate| fields(candidate).is_some_and(|found| found.subject == issuer));
+    named.filter_map(|candidate| Some((expires_s(candidate)?, &candidate[..]))).max()
 }
 
 /// Returns the first DER element, including its tag and length.

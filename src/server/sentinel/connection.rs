@@ -80,9 +80,11 @@ impl Port {
             while let Some(request) = parser.next(&mut input).transpose() {
                 let reply = match &request {
                     Ok(request) => dialogue.run(&topology, &request.arguments),
-                    Err(fault) => Reply::error(format!("ERR {fault}")),
+                    Err(fault) => Some(Reply::error(format!("ERR {fault}"))),
                 };
-                write(stream, &reply.encoded(dialogue.session.protocol)).await?;
+                if let Some(reply) = reply {
+                    write(stream, &reply.encoded(dialogue.session.protocol)).await?;
+                }
                 if request.is_err() || dialogue.session.closing {
                     return Ok(());
                 }

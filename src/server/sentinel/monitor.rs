@@ -62,7 +62,13 @@ fn observe(server: &Server, probation: &mut Probation, now: Duration) -> Roster 
         let is_healthy = node.responds() && !node.health.stays_suspected() && !is_stalled;
         let serves = is_healthy && !is_stopping && ports.incarnation == node.incarnation && view.is_in_ring(at);
         let host = endpoint(endpoints, node, &node.host).unwrap_or(&node.host).to_owned();
-        Some(Sentinel { id: node.id, host, ports, status: probation.observe(node.id, serves, now) })
+        Some(Sentinel {
+            id: node.id,
+            host,
+            weight: node.weight,
+            ports,
+            status: probation.observe(node.id, serves, now),
+        })
     };
     Roster(view.nodes.iter().enumerate().filter(|(_, node)| !node.is_distant).filter_map(sentinel).collect())
 }

@@ -118,6 +118,13 @@ impl Table {
         }
     }
 
+    /// Invalidates some keys at the end of a reader's batch.
+    pub fn invalidate_later(&mut self, id: u64, keys: impl Iterator<Item = Bytes>) {
+        if let Some(reader) = self.readers.get_mut(&id) {
+            reader.late.extend(keys);
+        }
+    }
+
     /// Ends a reader's batch, and invalidates the keys that have changed while it was reading them.
     pub fn end_batch(&mut self, id: u64, effects: &mut Effects) {
         let Some(reader) = self.readers.get_mut(&id).map(std::mem::take) else { return };

@@ -21,6 +21,19 @@ pub enum Line {
     Readers,
 }
 
+impl Line {
+    /// Identifies the line among all nodes, if its clients compete.
+    pub fn number(&self) -> Option<u32> {
+        match self {
+            Line::List => Some(0),
+            Line::SortedSet => Some(1),
+            Line::Group(name) => Some(crc32fast::hash(name)),
+            // Claimers with different idle times take different entries.
+            Line::Claimers(..) | Line::Readers => None,
+        }
+    }
+}
+
 /// The lines of one key. Tickets increase with the time of arrival.
 pub struct Lines<T>(BTreeMap<Line, BTreeMap<u64, T>>);
 
@@ -34,6 +47,11 @@ impl<T> Lines<T> {
     /// Whether no client waits.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Whether a client waits in a line with this [number](Line::number).
+    pub fn has(&self, number: Option<u32>) -> bool {
+        self.0.keys().any(|line| line.number() == number)
     }
 
     /// Whether a client waits for a consumer group.

@@ -14,8 +14,9 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::group_commit::GroupCommit;
@@ -42,6 +43,15 @@ enum CommitBy {
 pub(super) struct InlineState {
     pub is_running: AtomicBool,
     pub wake: Notify,
+    /// Held while a serving thread writes to a file, so that a hung disk blocks only one of them.
+    writing: Mutex<()>,
+}
+
+impl InlineState {
+    /// Lets a serving thread write to a file, unless the write of another one is blocked.
+    pub(super) fn try_write(&self) -> Option<MutexGuard<'_, ()>> {
+        self.writing.try_lock_for(Duration::from_micros(500))
+    }
 }
 
 /// Queues submitted batches and arranges for them to be committed.

@@ -33,6 +33,7 @@ use super::recovery::{OnReopened, Recovery};
 use super::settings::{Committed, Fsync};
 use super::shared::Shared;
 use crate::storage::data_dir::commit_id::CommitId;
+use crate::storage::derived::{JOURNAL_KEY, last_number, note};
 use crate::storage::engine::{Keyspace, Write};
 use crate::storage::error::StorageError;
 
@@ -70,6 +71,8 @@ pub(super) struct GroupCommit {
     upkeep_at: Instant,
     writes: Vec<Write>,
     versions: Vec<Version>,
+    /// The notes for the next commit.
+    notes: Vec<u8>,
     places: HashMap<(Keyspace, Bytes), usize>,
     recovery: Recovery,
     io_worker: Arc<IoWorker>,
@@ -94,6 +97,7 @@ impl GroupCommit {
             upkeep_at: now,
             writes: Vec::new(),
             versions: Vec::new(),
+            notes: Vec::new(),
             places: HashMap::default(),
             recovery: Recovery::new(last),
             io_worker,
@@ -140,6 +144,9 @@ impl GroupCommit {
             shared.counters.object_failures.fetch_add(1, Ordering::Release);
         }
         self.writes.clear();
+        if !self.notes.is_empty() {
+            self.notes = note(last_number(&self.notes), &[]).into_vec();
+        }
         let fsync_us = std::mem::take(&mut self.waited).as_micros() as u64;
         let committed = Committed { durable: !self.dirty, number: self.last.number, fsync_us };
         shared.counters.submissions.fetch_add(group.len() as u64, Ordering::Relaxed);
@@ -197,7 +204,10 @@ impl GroupCommit {
         // Obsolete keys go last, so that their removal overrides any write to them. The record that made them obsolete
         // already contains that data.
         for key in gone {
-            self.versions.extend(shared.pending_writes.version_of(&key));
+            if let Some((version, notes)) = shared.pending_writes.take_obsolete(&key) {
+                self.versions.push(version);
+                self.notes.extend_from_slice(&notes);
+            }
             self.writes.push(Write::remove(Keyspace::Objects, &key));
         }
         let sound = group.iter().map(|submission| &submission.parts).filter(|parts| parts.refused.is_none());
@@ -216,6 +226,7 @@ impl GroupCommit {
     fn take(&mut self, shared: &Shared, entry_id: EntryId, gone: &mut Vec<Bytes>) {
         let offered = Place { group: self.group, index: self.writes.len() };
         let Some(taken) = shared.pending_writes.take(entry_id, offered) else { return };
+        self.notes.extend_from_slice(&taken.notes);
         if taken.index == self.writes.len() {
             self.writes.push(Write { space: Keyspace::Objects, keyed: taken.keyed });
             self.versions.push(taken.version);
@@ -239,12 +250,17 @@ impl GroupCommit {
         }
         let (next, keys) = (self.last.next(&self.writes), self.writes.len() as u64);
         let (added, removed) = self.hints_changed(shared);
+        if !self.notes.is_empty() {
+            // Recovery reads the last write back, which is impossible for the journal.
+            self.writes.insert(self.writes.len() - 1, Write::put(Keyspace::Meta, JOURNAL_KEY, &self.notes));
+        }
         // The commit id file only refers to fsynced batches, so other batches need not store their id.
         if sync {
             self.writes.push(next.write());
         }
         shared.stall.wait(&*shared.engine)?;
         shared.commit(&self.writes, false).inspect_err(|error| self.recovery.broke(shared, &self.writes, error))?;
+        self.notes.clear();
         shared.counters.hints_changed(added, removed);
         self.recovery.committed(self.writes.last());
         (self.last, self.dirty, self.has_logged_id) = (next, true, sync);

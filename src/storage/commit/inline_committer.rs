@@ -117,6 +117,7 @@ impl Committer {
 
     /// Commits the queued submissions if they are light. Returns false if the commit thread must be woken.
     fn commit_light(&self, group: &mut Vec<Submission>) -> bool {
+        let Some(_writing) = self.inline.try_write() else { return false };
         let Some(mut group_commit) = self.group_commit.try_lock() else { return false };
         let fsync = self.shared.fsync();
         if !self.may_commit_inline(&group_commit, fsync) || !self.queue.take_light(group) {

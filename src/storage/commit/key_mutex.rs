@@ -2,10 +2,6 @@
 
 use crate::runtime::offload;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::time::Duration;
-
-/// A thread that has waited this long for a key hands its other tasks to another thread.
-const OFFLOAD_AFTER: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 pub(super) struct KeyMutex {
@@ -24,7 +20,7 @@ pub(super) struct KeyGuard<'a> {
 impl KeyMutex {
     #[inline]
     pub(super) fn lock(&self, hash: u64) -> KeyGuard<'_> {
-        let mut held = self.held.lock();
+        let mut held = offload::lock(&self.held);
         if !held.is_empty() {
             self.wait_for(hash, &mut held);
         }
@@ -41,8 +37,8 @@ impl KeyMutex {
 
     #[cold]
     fn wait_for(&self, hash: u64, held: &mut MutexGuard<'_, Vec<u64>>) {
-        if self.released.wait_while_for(held, |held| held.contains(&hash), OFFLOAD_AFTER).timed_out() {
-            offload::run_if(true, || self.released.wait_while(held, |held| held.contains(&hash)));
+        if self.released.wait_while_for(held, |held| held.contains(&hash), offload::LOCK_PATIENCE).timed_out() {
+            offload::wait_if(true, || self.released.wait_while(held, |held| held.contains(&hash)));
         }
     }
 }

@@ -15,6 +15,7 @@ use hashbrown::HashTable;
 use parking_lot::Mutex;
 
 use super::key_mutex::{KeyGuard, KeyMutex};
+use crate::storage::derived::{Notes, notes_in};
 use crate::storage::key_value::KeyValue;
 
 /// Enough stripes that a few threads rarely contend, but few enough to stay in the CPU cache.
@@ -39,6 +40,8 @@ struct Stripe {
 struct Entries {
     entries: HashTable<Entry>,
     last_version: u64,
+    /// The notes of the edits in progress, each with the hash of its key.
+    annotations: Vec<(u64, Notes)>,
 }
 
 struct Entry {
@@ -50,6 +53,8 @@ struct Entry {
     taken: Place,
     /// Obsolete keys to remove in the same commit. Usually empty.
     gone: Vec<Bytes>,
+    /// The notes that no group has taken yet, oldest first.
+    notes: Notes,
 }
 
 /// Identifies an entry while it is pending. A later entry for the same key has a different id.
@@ -79,6 +84,8 @@ pub(super) struct Taken {
     pub keyed: KeyValue,
     /// Obsolete keys to remove in the same commit.
     pub gone: Vec<Bytes>,
+    /// The notes of the changes since the entry was last taken.
+    pub notes: Notes,
 }
 
 /// Identifies one version of an entry.
@@ -116,21 +123,29 @@ impl KeyLock<'_> {
 
     /// Stores a pending value and returns its entry's id. The `gone` keys are removed in the same commit.
     pub(super) fn put_with(&self, keyed: KeyValue, gone: Vec<Bytes>) -> EntryId {
-        self.stripe.entries.lock().put(self.hash, keyed, gone)
+        let mut entries = self.stripe.entries.lock();
+        let notes = entries.take_annotations(self.hash);
+        entries.put(self.hash, keyed, gone, notes)
     }
 }
 
 impl Entries {
-    fn put(&mut self, hash: u64, keyed: KeyValue, gone: Vec<Bytes>) -> EntryId {
+    fn take_annotations(&mut self, hash: u64) -> Notes {
+        let at = self.annotations.iter().position(|(of, _)| *of == hash);
+        at.map(|at| self.annotations.swap_remove(at).1).unwrap_or_default()
+    }
+
+    fn put(&mut self, hash: u64, keyed: KeyValue, gone: Vec<Bytes>, notes: Notes) -> EntryId {
         self.last_version += 1;
         let version = self.last_version;
         if let Some(entry) = self.entries.find_mut(hash, |entry| entry.keyed.key() == keyed.key()) {
             entry.keyed = keyed;
             entry.version = version;
             entry.gone.extend(gone);
+            entry.notes.extend_from_slice(&notes);
             return EntryId { hash, first: entry.first };
         }
-        let entry = Entry { hash, keyed, first: version, version, taken: Place::default(), gone };
+        let entry = Entry { hash, keyed, first: version, version, taken: Place::default(), gone, notes };
         self.entries.insert_unique(hash, entry, |entry| entry.hash);
         EntryId { hash, first: version }
     }
@@ -181,7 +196,32 @@ impl PendingWrites {
     /// Stores a pending block or page. The caller must hold the lock of its record's key.
     pub(super) fn put_behind(&self, keyed: KeyValue) -> EntryId {
         let hash = hash(keyed.key());
-        self.stripe(hash).entries.lock().put(hash, keyed, Vec::new())
+        self.stripe(hash).entries.lock().put(hash, keyed, Vec::new(), Notes::new())
+    }
+
+    /// Stores the block that holds the changes of a locked record, together with their note.
+    pub(super) fn put_block(&self, record: &KeyLock<'_>, block: KeyValue) -> EntryId {
+        let (hash, notes) = (hash(block.key()), record.stripe.entries.lock().take_annotations(record.hash));
+        self.stripe(hash).entries.lock().put(hash, block, Vec::new(), notes)
+    }
+
+    /// Keeps a note for the record or block that the holder of the key's lock is about to store.
+    pub(super) fn annotate(&self, key: &[u8], note: Notes) {
+        let hash = hash(key);
+        let annotations = &mut self.stripe(hash).entries.lock().annotations;
+        debug_assert!(annotations.iter().all(|(of, _)| *of != hash), "an annotated change is stored");
+        annotations.push((hash, note));
+    }
+
+    /// Waits for the edits in progress.
+    pub(super) fn wait_for_edits(&self) {
+        self.stripes.iter().flat_map(|stripe| &stripe.changing).for_each(KeyMutex::wait_for_all);
+    }
+
+    /// Whether some note up to this number is in no group yet.
+    pub(super) fn has_notes_up_to(&self, last: u64) -> bool {
+        let is_early = |entry: &Entry| notes_in(&entry.notes).next().is_some_and(|(number, _)| number <= last);
+        self.stripes.iter().any(|stripe| stripe.entries.lock().entries.iter().any(is_early))
     }
 
     /// Returns the id and size of a key's entry, or `None` if the key has no pending write.
@@ -191,10 +231,12 @@ impl PendingWrites {
         entries.find(hash, key).map(|entry| (EntryId { hash, first: entry.first }, entry.keyed.bytes()))
     }
 
-    /// The version of a key's entry; `None` if there is none.
-    pub(super) fn version_of(&self, key: &[u8]) -> Option<Version> {
+    /// Takes the notes of an obsolete key's entry, and returns them with its version.
+    pub(super) fn take_obsolete(&self, key: &[u8]) -> Option<(Version, Notes)> {
         let hash = hash(key);
-        self.stripe(hash).entries.lock().find(hash, key).map(|entry| Version { hash, version: entry.version })
+        let mut entries = self.stripe(hash).entries.lock();
+        let entry = entries.entries.find_mut(hash, |entry| entry.keyed.key() == key)?;
+        Some((Version { hash, version: entry.version }, std::mem::take(&mut entry.notes)))
     }
 
     /// Returns an entry's current value, or `None` if it has been written.
@@ -213,7 +255,13 @@ impl PendingWrites {
         }
         let version = Version { hash: entry_id.hash, version: entry.version };
         let gone = entry.gone.clone();
-        Some(Taken { index: entry.taken.index, version, keyed: entry.keyed.clone(), gone })
+        Some(Taken {
+            index: entry.taken.index,
+            version,
+            keyed: entry.keyed.clone(),
+            gone,
+            notes: std::mem::take(&mut entry.notes),
+        })
     }
 
     /// The last group that took an entry, or zero if none has. `None` if the entry has been written.

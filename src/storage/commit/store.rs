@@ -48,6 +48,7 @@ pub use super::settings::{Committed, Done, Fsync, StoreSettings};
 use super::shared::Shared;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
+use crate::storage::derived::note;
 use crate::storage::engine::{Engine, Keyspace, Pending, Visit, Write, check_key};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
@@ -216,6 +217,25 @@ impl Store {
         Ok(answer)
     }
 
+    /// Adds a [note](crate::storage::derived) to the change that the closure of an edit is making. Call it at most once,
+    /// from that closure.
+    pub fn annotate(&self, key: &[u8], number: u64, body: &[u8]) {
+        self.shared.pending_writes.annotate(key, note(number, body));
+    }
+
+    /// Waits until the edits in progress are visible.
+    pub fn wait_for_edits(&self) {
+        self.shared.pending_writes.wait_for_edits();
+    }
+
+    /// Makes the changes with notes up to this number durable, unless their commits have failed. Returns false if one of
+    /// them has not been submitted yet.
+    pub fn sync_notes(&self, last: u64) -> Result<bool, StorageError> {
+        self.wait_for_edits();
+        self.commit_barrier()?;
+        if self.shared.pending_writes.has_notes_up_to(last) { Ok(false) } else { self.sync().map(|()| true) }
+    }
+
     /// Makes edits that are committed together even if another batch touches some of their keys first. No group is
     /// gathered meanwhile, so `edit` must not submit a batch or wait for one.
     pub fn atomically<T>(&self, batch: &mut Batch, edit: impl FnOnce(&mut Batch) -> T) -> T {
@@ -296,6 +316,11 @@ impl Store {
     /// [`Fsync`].
     pub fn submit(&self, mut batch: Batch, sync: bool, done: Done) {
         self.committer.submit(std::mem::take(&mut batch.parts), sync, done);
+    }
+
+    /// Runs a small write to another file of this disk on a serving thread, unless the disk is blocking one already.
+    pub fn write_inline<T>(&self, write: impl FnOnce() -> T) -> Option<T> {
+        self.committer.inline.try_write().map(|_writing| write())
     }
 
     /// Applies backpressure: waits while more than [`StoreSettings::queued_bytes_max`] bytes are queued. Returns at

@@ -3,7 +3,7 @@
 //! # Layout
 //! ```text
 //! 0..8    "dynfile\n"
-//! 8..10   format, big-endian u16: 1
+//! 8..10   format, big-endian u16: 1, or 7 in the file `identity` of a node that has confirmed its upgrade
 //! 10..14  length of the body, big-endian u32
 //! 14..    body
 //! then    CRC32 of the file's name and all preceding bytes, big-endian u32
@@ -27,7 +27,10 @@ use crate::storage::damage_log;
 use crate::storage::uncached_file::evict_from_page_cache;
 
 const MAGIC: &[u8; 8] = b"dynfile\n";
-const FORMAT: u16 = 1;
+/// The format that every release reads.
+pub(super) const FORMAT: u16 = 1;
+/// This release's format version. The layout is the same, but earlier releases refuse the file.
+pub(super) const RAISED_FORMAT: u16 = 7;
 const HEADER_BYTES: usize = 14;
 
 /// The maximum size of a body in bytes. The limit exists because the whole file is read into memory.
@@ -112,6 +115,11 @@ pub fn absent_if_damaged(read: Result<Option<Vec<u8>>, FileError>) -> Result<Opt
 
 /// Reads the checksummed file `name` in `dir`. Returns `None` if there is no such file.
 pub fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, FileError> {
+    Ok(read_with_format(dir, name)?.map(|(_, body)| body))
+}
+
+/// Like [`read`], but also returns the file's format.
+pub(super) fn read_with_format(dir: &Path, name: &str) -> Result<Option<(u16, Vec<u8>)>, FileError> {
     let path = dir.join(name);
     let failed = |error| FileError::failed(&path, error);
     let file = match File::open(&path) {
@@ -124,14 +132,14 @@ pub fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, FileError> {
     (&file).take(most + 1).read_to_end(&mut bytes).map_err(failed)?;
     let (first, second) = bytes.split_at(bytes.len() / 2);
     for (copy, other, other_at) in [(first, second, first.len()), (second, first, 0)] {
-        let Ok(body) = unseal(&path, name, copy.to_vec()) else { continue };
+        let Ok(unsealed) = unseal(&path, name, copy.to_vec()) else { continue };
         if copy != other {
             damage_log::record(&path, "repairing it from its second copy");
             if let Err(error) = overwrite(&path, &file, copy, other_at as u64) {
                 tracing::warn!(%error, path = %path.display(), "could not repair the file; the next read will try again");
             }
         }
-        return Ok(Some(body));
+        return Ok(Some(unsealed));
     }
     unseal(&path, name, bytes).map(Some)
 }
@@ -178,23 +186,28 @@ pub(super) fn names_uncached(dir: &Path) -> Result<Vec<String>, FileError> {
 }
 
 /// Encodes a file. Only data that can be recomputed reaches 4 MiB, so such files are not worth a second copy.
-fn content(name: &str, body: &[u8]) -> Vec<u8> {
-    seal(name, body).repeat(if body.len() < 4 << 20 { 2 } else { 1 })
+fn content(name: &str, format: u16, body: &[u8]) -> Vec<u8> {
+    seal(name, format, body).repeat(if body.len() < 4 << 20 { 2 } else { 1 })
 }
 
 /// Writes the checksummed file `name` in `dir`, replacing what was there.
 pub fn write(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
+    write_with_format(dir, name, FORMAT, body)
+}
+
+/// Like [`write`](fn@write), with this format in the file's header.
+pub(super) fn write_with_format(dir: &Path, name: &str, format: u16, body: &[u8]) -> Result<(), FileError> {
     let path = dir.join(name);
     if body.len() > BODY_BYTES_MAX {
         return Err(FileError::failed(&path, io::Error::other(format!("a body of {} bytes is too long", body.len()))));
     }
-    replace(dir, name, &content(name, body)).map_err(|error| FileError::failed(&path, error))
+    replace(dir, name, &content(name, format, body)).map_err(|error| FileError::failed(&path, error))
 }
 
 /// Like [`write`](fn@write), but without an fsync. The file survives a process crash but not a power failure.
 pub(in crate::storage) fn write_unsynced(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     let (path, temporary) = (dir.join(name), temporary(dir, name));
-    let jotted = fs::write(&temporary, content(name, body)).and_then(|()| fs::rename(&temporary, &path));
+    let jotted = fs::write(&temporary, content(name, FORMAT, body)).and_then(|()| fs::rename(&temporary, &path));
     jotted.map_err(|error| FileError::failed(&path, error))
 }
 
@@ -244,10 +257,10 @@ fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
     hasher.finalize().to_be_bytes()
 }
 
-fn seal(name: &str, body: &[u8]) -> Vec<u8> {
+fn seal(name: &str, format: u16, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len() + 4);
     bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&FORMAT.to_be_bytes());
+    bytes.extend_from_slice(&format.to_be_bytes());
     bytes.extend_from_slice(&(body.len() as u32).to_be_bytes());
     bytes.extend_from_slice(body);
     let seal = checksum(name, &bytes);
@@ -255,14 +268,14 @@ fn seal(name: &str, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn unseal(path: &Path, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, FileError> {
+fn unseal(path: &Path, name: &str, mut bytes: Vec<u8>) -> Result<(u16, Vec<u8>), FileError> {
     let damaged = || FileError::Damaged { path: path.to_path_buf() };
     if bytes.len() < HEADER_BYTES + 4 || !bytes.starts_with(MAGIC) {
         return Err(damaged());
     }
     // Check the format first, because a later format may store the checksum elsewhere.
     let found = u16::from_be_bytes([bytes[8], bytes[9]]);
-    if found > FORMAT {
+    if found > FORMAT && found != RAISED_FORMAT {
         return Err(FileError::Newer { path: path.to_path_buf(), found });
     }
     let length = u32::from_be_bytes([bytes[10], bytes[11], bytes[12], bytes[13]]) as usize;
@@ -272,7 +285,7 @@ fn unseal(path: &Path, name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, FileEr
     }
     bytes.truncate(end);
     bytes.drain(..HEADER_BYTES);
-    Ok(bytes)
+    Ok((found, bytes))
 }
 
 #[cfg(test)]
@@ -304,13 +317,13 @@ mod tests {
             check_all(dir.path()).unwrap();
             assert_eq!(fs::read(&path).unwrap(), intact, "byte {at}");
         }
-        fs::write(&path, seal("a", b"older")).unwrap();
+        fs::write(&path, seal("a", FORMAT, b"older")).unwrap();
         assert_eq!(read(dir.path(), "a").unwrap(), Some(b"older".to_vec()));
     }
 
     #[test]
     fn a_newer_format_is_not_reported_as_damage() {
-        let mut bytes = seal("a", b"body");
+        let mut bytes = seal("a", FORMAT, b"body");
         bytes[9] = 2;
         assert_eq!(unseal(Path::new("a"), "a", bytes), Err(FileError::Newer { path: "a".into(), found: 2 }));
     }
@@ -318,8 +331,8 @@ mod tests {
     proptest! {
         #[test]
         fn every_bit_flip_and_truncation_is_detected(body in proptest::collection::vec(any::<u8>(), 0..60), at in any::<prop::sample::Index>(), bit in 0u8..8) {
-            let sealed = seal("name", &body);
-            prop_assert_eq!(unseal(Path::new("name"), "name", sealed.clone()), Ok(body));
+            let sealed = seal("name", FORMAT, &body);
+            prop_assert_eq!(unseal(Path::new("name"), "name", sealed.clone()), Ok((FORMAT, body)));
             let mut flipped = sealed.clone();
             flipped[at.index(sealed.len())] ^= 1 << bit;
             prop_assert!(unseal(Path::new("name"), "name", flipped).is_err());

@@ -23,6 +23,8 @@
 //!   before the log's fsync.
 //! - [`blob_gc`](super::blob_gc) decides when a blob is deleted. A reader detects that a blob has just been deleted,
 //!   and looks the key up again.
+//! - A power failure can leave zeros in place of blobs that were not fsynced. They are not damage, and the scan after the
+//!   next start truncates them. If the disk has zeroed a value that is in use, that value's checksum reveals it.
 //! - A file that could not be read to its end is never deleted as a whole.
 //! - While a snapshot [pins](Blobs::pin) a file, nothing in that file is deleted.
 
@@ -42,6 +44,7 @@ use quick_cache::sync::Cache;
 use super::blob_gc::{Blob, BlobGc, Gone, Named};
 use super::blob_stubs::{self, is_stub, needs_stub};
 use super::parallel_fsync;
+use super::slow_reads::SlowReads;
 use crate::domain::object::record::{self, Record};
 use crate::domain::object::value::{BlobRef, BlobValue, Held};
 use crate::runtime::env::Instant;
@@ -59,6 +62,9 @@ pub(super) const BLOB_BYTES_MIN: usize = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"DYNBLOB\x01";
 const HEAD_BYTES: usize = 10;
+
+/// The smallest unit that a disk writes or loses.
+const SECTOR_BYTES: u64 = 512;
 
 /// Values are checksummed and written in chunks that fit into the CPU cache.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -117,6 +123,7 @@ struct Postponed {
 pub(super) struct Blobs {
     folder: PathBuf,
     next: AtomicU64,
+    slow_reads: SlowReads,
     active: Mutex<Option<ActiveFile>>,
     ready: Mutex<Vec<Ready>>,
     /// Files whose contents or names may not be durable. There can be many, so they are reopened for the fsync.
@@ -157,6 +164,7 @@ impl Blobs {
         Ok(Blobs {
             next: AtomicU64::new(found.first().map_or(1, |newest| newest + 1)),
             folder,
+            slow_reads: SlowReads::default(),
             active: Mutex::default(),
             ready: Mutex::default(),
             unsynced: Mutex::default(),
@@ -395,12 +403,18 @@ impl Blobs {
                 // truncating the log here.
                 crc => Some(crc.at(&path)?),
             };
-            if crc != Some(blob.crc) {
+            if crc != Some(blob.crc) || self.is_in_tail(write.key(), blob).at(&path)? {
                 return Ok(false);
             }
             sound.insert(*blob);
         }
         Ok(true)
+    }
+
+    /// Whether the scan will truncate a blob. A value that consists of zeros has a valid checksum even there.
+    fn is_in_tail(&self, key: &[u8], blob: &BlobRef) -> io::Result<bool> {
+        let at = blob.offset.saturating_sub((HEAD_BYTES + key.len()) as u64);
+        Ok(matches!(Found { at, ..Found::open(&self.folder, blob.file)? }.next()?, Next::Tail))
     }
 
     /// Whether a value is on the disk as it was written. Reads it in chunks, bypassing the caches.
@@ -482,6 +496,10 @@ impl Blobs {
 
     /// Reads one blob into a buffer of at least `capacity` bytes.
     fn read_blob(&self, blob: &BlobRef, capacity: u32) -> io::Result<Option<Vec<u8>>> {
+        self.slow_reads.run(|| self.read_file(blob, capacity))
+    }
+
+    fn read_file(&self, blob: &BlobRef, capacity: u32) -> io::Result<Option<Vec<u8>>> {
         let mut file = match File::open(path(&self.folder, blob.file)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file?,
@@ -584,7 +602,14 @@ impl Blobs {
                         self.waits_since.lock().get_or_insert_with(Instant::now);
                     }
                 }
-                Next::End => {
+                // The blobs behind the gap have not been counted, so the file has to stay.
+                Next::Gap => *scanning = None,
+                Next::End | Next::Tail => {
+                    if matches!(next, Next::Tail)
+                        && let Err(error) = found.truncate(&self.folder)
+                    {
+                        tracing::debug!(%error, "could not reclaim the unwritten end of a blob file yet");
+                    }
                     let gone = self.blob_gc.lock().closed(found.number);
                     gone.into_iter().for_each(|gone| self.reclaim(gone));
                     *scanning = None;
@@ -635,6 +660,10 @@ enum Next {
     Blob(Bytes, Blob),
     /// The end of the file, or a partial write by a killed process.
     End,
+    /// A header that never reached the disk, followed only by zeros.
+    Tail,
+    /// A header that never reached the disk in full, although other data did.
+    Gap,
     /// A corrupted header.
     Damage,
 }
@@ -645,6 +674,33 @@ impl Found {
         Ok(Found { number, bytes: file.metadata()?.len(), file, at: 0 })
     }
 
+    fn truncate(&self, folder: &Path) -> io::Result<()> {
+        File::options().write(true).open(path(folder, self.number))?.set_len(self.at)
+    }
+
+    /// Explains an invalid header that ends at `end`. It was never written if all of it is zero, or one of its sectors.
+    fn unreadable(&self, end: u64) -> io::Result<Next> {
+        let sectors = (self.at.next_multiple_of(SECTOR_BYTES)..end).step_by(SECTOR_BYTES as usize);
+        let first = (self.at, (self.at + HEAD_BYTES as u64).next_multiple_of(SECTOR_BYTES));
+        for (from, to) in [first].into_iter().chain(sectors.map(|from| (from, from + SECTOR_BYTES))) {
+            if self.is_zero(from, to.min(self.bytes))? {
+                return Ok(if self.is_zero(self.at, self.bytes)? { Next::Tail } else { Next::Gap });
+            }
+        }
+        Ok(Next::Damage)
+    }
+
+    fn is_zero(&self, from: u64, to: u64) -> io::Result<bool> {
+        for at in (from..to).step_by(CHUNK_BYTES) {
+            let mut chunk = vec![0; CHUNK_BYTES.min((to - at) as usize)];
+            self.file.read_exact_at(&mut chunk, at)?;
+            if chunk.iter().any(|byte| *byte != 0) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     fn next(&mut self) -> io::Result<Next> {
         if self.at == 0 {
             let mut magic = [0; MAGIC.len()];
@@ -653,7 +709,7 @@ impl Found {
             }
             self.file.read_exact_at(&mut magic, 0)?;
             if magic != MAGIC {
-                return Ok(Next::Damage);
+                return self.unreadable(MAGIC.len() as u64);
             }
             self.at = magic.len() as u64;
         }
@@ -674,7 +730,7 @@ impl Found {
         crc.update(&head[4..]);
         crc.update(&key);
         if crc.finalize().to_be_bytes() != head[..4] {
-            return Ok(Next::Damage);
+            return self.unreadable(offset);
         }
         let end = offset + u64::from(value_bytes);
         if end > self.bytes {

@@ -383,6 +383,7 @@ mod tests {
         table_bytes: 10_000,
         partition_bytes: 50_000,
         partitions_max: 4,
+        filter_bytes: 1 << 20,
     };
 
     type Entry = (Bytes, Option<Bytes>);

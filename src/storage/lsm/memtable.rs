@@ -37,6 +37,9 @@ const PAGE_ENTRIES: usize = 256;
 /// The maximum number of buckets that one insertion scans for eviction. This is more than enough for one entry.
 const BUCKETS_PER_CALL: usize = 8;
 
+/// Once the entries exceed their budget by `1 / EXCESS_SHARE`, a read also evicts from its own shard.
+const EXCESS_SHARE: u64 = 32;
+
 /// The number of keys that are prefetched together.
 const KEYS_AHEAD: usize = 16;
 
@@ -60,6 +63,8 @@ pub(super) struct Memtable {
     /// The size of all entries. Clean entries are evicted while it exceeds `bytes_max`.
     bytes: AtomicU64,
     bytes_max: u64,
+    /// The part of `bytes_max` that Bloom filters use.
+    lent_bytes: AtomicU64,
     /// The headroom to free after a flush, so that the next table can grow.
     spare_bytes: u64,
     /// The next shard to evict from.
@@ -87,10 +92,20 @@ impl Memtable {
             active_bytes: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             bytes_max,
+            lent_bytes: AtomicU64::new(0),
             spare_bytes: table_bytes.min(bytes_max),
             hand: AtomicUsize::new(0),
             snapshots: Mutex::default(),
         }
+    }
+
+    /// Sets how much of the budget is used elsewhere.
+    pub(super) fn lend(&self, bytes: u64) {
+        self.lent_bytes.store(bytes.min(self.bytes_max - self.spare_bytes), Ordering::Relaxed);
+    }
+
+    fn budget(&self) -> u64 {
+        self.bytes_max - self.lent_bytes.load(Ordering::Relaxed)
     }
 
     fn shard(&self, head: u64) -> &Mutex<Buckets> {
@@ -229,7 +244,7 @@ impl Memtable {
         self.active_bytes.store(self.active_bytes() + added - removed_active, Ordering::Relaxed);
         self.bytes.fetch_add(added, Ordering::Relaxed);
         self.bytes.fetch_sub(removed_bytes, Ordering::Relaxed);
-        self.make_room(self.bytes_max, BUCKETS_PER_CALL);
+        self.make_room(self.budget(), BUCKETS_PER_CALL);
     }
 
     /// Bytes of the entries that belong to the table that is being filled.
@@ -261,11 +276,15 @@ impl Memtable {
         if buckets.changes != change_token {
             return;
         }
+        if self.bytes() > self.budget() + self.budget() / EXCESS_SHARE {
+            // The keys of one hash tag fill a single shard, whose turn comes too rarely.
+            self.bytes.fetch_sub(buckets.make_room_for(bytes, BUCKETS_PER_CALL), Ordering::Relaxed);
+        }
         buckets.put(entry);
         // Count the entry under the lock, before a writer can replace it and subtract its size.
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         drop(buckets);
-        self.make_room(self.bytes_max, BUCKETS_PER_CALL);
+        self.make_room(self.budget(), BUCKETS_PER_CALL);
     }
 
     /// Returns the next unflushed entries in `from..to` (unbounded if `to` is `None`) from tables up to `last`.
@@ -334,7 +353,7 @@ impl Memtable {
             self.bytes.fetch_sub(gone_bytes, Ordering::Relaxed);
         }
         // Allow two passes over all buckets.
-        self.make_room(self.bytes_max - self.spare_bytes, 2 * buckets_most * self.shards.len());
+        self.make_room(self.budget() - self.spare_bytes, 2 * buckets_most * self.shards.len());
     }
 
     /// Evicts all clean entries, and prevents reads in progress from caching the records that they find.
@@ -647,6 +666,20 @@ mod tests {
             .flat_map(|buckets| buckets.buckets.iter().map(HashTable::allocation_size).collect::<Vec<_>>())
             .sum();
         assert!(bytes <= count as usize * BUCKET_BYTES_PER_ENTRY_MAX, "{bytes} bytes for {count} entries");
+    }
+
+    #[test]
+    fn reads_of_one_slot_stay_within_the_budget_that_filters_leave() {
+        let entries = Memtable::new(8 << 20, 0);
+        entries.lend(4 << 20);
+        let mut hits = 0;
+        for number in 0..20_000u64 {
+            let key = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 14).to_be_bytes();
+            entries.remember(&key, Some(&[0; 1000]), entries.look(&key).unwrap_err());
+            hits += u32::from(entries.look(&key).is_ok());
+            assert!(entries.bytes() < 5 << 20, "{} bytes", entries.bytes());
+        }
+        assert!(hits > 19_000, "only {hits} new entries were cached");
     }
 
     #[test]

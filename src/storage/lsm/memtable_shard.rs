@@ -229,6 +229,19 @@ impl Buckets {
         tidy(bucket);
         freed
     }
+
+    /// Evicts until `bytes` are freed, but visits at most `filled_max` buckets that have entries, and none twice.
+    pub(super) fn make_room_for(&mut self, bytes: u64, filled_max: usize) -> u64 {
+        let (mut freed, mut filled) = (0, 0);
+        for _ in 0..self.buckets.len() {
+            freed += self.make_room();
+            filled += usize::from(!self.buckets[self.hand as usize].is_empty());
+            if freed >= bytes || filled == filled_max {
+                break;
+            }
+        }
+        freed
+    }
 }
 
 #[cfg(test)]

@@ -101,7 +101,10 @@ impl DiskSettings {
         let table_bytes = self.memtable_bytes.min(TABLE_BYTES_MAX);
         let (partition_bytes_max, partitions) =
             self.disk_limit.map_or((u64::MAX, 1), |limit| (limit / LIMITED_PARTITIONS, 2 * LIMITED_PARTITIONS));
+        // A filter that is not in memory costs far more reads than the records that would fit in its place save.
+        let row_cache_bytes = self.record_bytes.saturating_sub((FULL_TABLES_MAX as u64 + 1) * self.memtable_bytes);
         TableSettings {
+            filter_bytes: self.cache_bytes + row_cache_bytes / 4 * 3,
             cache_bytes: self.cache_bytes,
             open_files: tables(),
             table_bytes,

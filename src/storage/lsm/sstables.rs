@@ -12,6 +12,7 @@
 //! - [`version`]: the set of tables, and the order in which reads search them.
 //! - [`manifest`]: a version stored on disk.
 //! - [`policy`]: chooses the runs to merge next, as a pure function.
+//! - [`garbage`]: estimates how much space a merge would free.
 //! - [`compaction`]: the thread that merges them.
 //! - [`tree`]: adds tables, serves reads and installs new versions.
 //! - [`blocks`] and [`salvage`]: read the intact parts of a damaged table, and replace that table.
@@ -27,6 +28,7 @@
 mod blocks;
 mod compaction;
 mod compression;
+mod garbage;
 mod manifest;
 mod merge;
 mod policy;

@@ -15,6 +15,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 use super::blob_gc::{Blob, Named};
 use super::blob_stubs::{LiveStubs, is_stub};
 use super::blobs::{BLOB_BYTES_MIN, Blobs};
+use super::derived_tables::DerivedTables;
 use super::disk_tables::{DiskTables, FLUSHED_KEY, Snapshot};
 use super::edited_keys::EditedKeys;
 use super::fsync_failure::FsyncFailure;
@@ -24,6 +25,7 @@ use super::meta_memtable::{Key, MemtableRange, MetaMemtable};
 use super::preallocated_segments::PreallocatedSegments;
 use super::read_ahead::ReadAhead;
 use super::settings::{DiskSettings, FULL_TABLES_MAX, LOG_BYTES_MAX, LOG_SHARE};
+use super::slow_reads::SlowReads;
 use super::value_files::ValueFiles;
 use super::wal::Unsynced;
 use super::write_delay::{DELAYED_FROM, WriteDelay};
@@ -31,6 +33,7 @@ use crate::domain::object::delta::is_block;
 use crate::domain::object::patch::patched_bytes_min;
 use crate::domain::object::record::{Record, is_string, is_whole};
 use crate::storage::checkpoint::Checkpoint;
+use crate::storage::derived::is_journal;
 use crate::storage::engine::{Keyspace, Pending, Visit, Write};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
@@ -48,6 +51,7 @@ const DIFFED_RECORD_BYTES_MIN: usize = 2 << 10;
 /// The engine's state, except for the log. It is shared with the background threads.
 pub(super) struct EngineState {
     pub(super) tables: DiskTables,
+    pub(super) derived: DerivedTables,
     log_folder: PathBuf,
     memtable_bytes: u64,
     /// The memtable for objects.
@@ -67,6 +71,7 @@ pub(super) struct EngineState {
     /// Keys whose next commit decides which blobs of their current record become garbage.
     pending_edits: Mutex<BTreeSet<Bytes>>,
     pub(super) read_ahead: ReadAhead,
+    pub(super) slow_reads: SlowReads,
     /// Keys of records with large values that an older release left in its tables.
     misplaced: Mutex<BTreeSet<Bytes>>,
     /// Whether the log has been replayed. Blobs that are replaced during the replay are found by the scan of the blob
@@ -123,11 +128,20 @@ pub(super) struct ReadSnapshot {
 
 impl EngineState {
     /// Creates a state with empty memtables. Call `begin_segment` before the first change.
-    pub(super) fn new(tables: DiskTables, blobs: Blobs, log_folder: PathBuf, settings: &DiskSettings) -> EngineState {
+    pub(super) fn new(
+        tables: DiskTables,
+        derived: DerivedTables,
+        blobs: Blobs,
+        log_folder: PathBuf,
+        settings: &DiskSettings,
+    ) -> EngineState {
+        let memtable = Memtable::new(settings.record_bytes, settings.memtable_bytes);
+        memtable.lend(tables.objects().borrowed_bytes());
         let state = EngineState {
             tables,
+            derived,
             memtable_bytes: settings.memtable_bytes,
-            memtable: Memtable::new(settings.record_bytes, settings.memtable_bytes),
+            memtable,
             memory: RwLock::default(),
             others_bytes: AtomicU64::new(0),
             waiting: Mutex::new(()),
@@ -139,6 +153,7 @@ impl EngineState {
             edited: EditedKeys::default(),
             pending_edits: Mutex::default(),
             read_ahead: ReadAhead::default(),
+            slow_reads: SlowReads::default(),
             misplaced: Mutex::default(),
             is_replayed: AtomicBool::new(false),
             write_delay: Mutex::new(WriteDelay::new(settings.memtable_bytes)),
@@ -158,7 +173,7 @@ impl EngineState {
 
     /// Prefetches objects: from disk into memory if reads have been slow, and otherwise into the CPU cache.
     pub(super) fn fetch_ahead(&self, keys: &[&[u8]]) -> Option<Pending> {
-        if self.read_ahead.is_slow() {
+        if self.slow_reads.are_common() {
             let absent = keys.iter().filter(|key| !self.memtable.has(key)).map(|key| Bytes::copy_from_slice(key));
             let absent: Vec<Bytes> = absent.collect();
             if !absent.is_empty() {
@@ -185,9 +200,7 @@ impl EngineState {
             Ok(record) => return Ok(record),
             Err(change_token) => change_token,
         };
-        let begun = Instant::now();
-        let found = self.tables.get(Keyspace::Objects, key)?;
-        self.read_ahead.note(super::read_ahead::was_from_disk(begun.elapsed()));
+        let found = self.slow_reads.run(|| self.tables.get(Keyspace::Objects, key))?;
         if found.is_some() || is_ahead {
             self.memtable.remember(key, found.as_deref(), change_token);
         }
@@ -328,7 +341,13 @@ impl EngineState {
         }
         self.memtable.apply(objects.clone(), &mut replaced);
         self.stubs.apply(objects, &mut replaced);
-        let mut others = writes.iter().filter(|write| write.space != Keyspace::Objects).peekable();
+        writes
+            .iter()
+            .filter(|write| is_journal(write))
+            .filter_map(Write::value)
+            .for_each(|notes| self.derived.append(notes));
+        let mut others =
+            writes.iter().filter(|write| write.space != Keyspace::Objects && !is_journal(write)).peekable();
         if others.peek().is_some() {
             let mut memory = self.memory.write();
             for write in others {
@@ -480,7 +499,10 @@ impl EngineState {
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.tables.disk_bytes() + self.log_bytes.load(Ordering::Relaxed) + self.blobs.bytes()
+        self.tables.disk_bytes()
+            + self.derived.disk_bytes()
+            + self.log_bytes.load(Ordering::Relaxed)
+            + self.blobs.bytes()
     }
 
     fn count_log_bytes(&self) {

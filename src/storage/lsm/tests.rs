@@ -407,7 +407,7 @@ fn on_a_slow_disk_read_ahead_loads_the_records_of_a_batch() {
     let keys: Vec<[u8; 2]> = (0..30).map(|key| [key, key]).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     assert!(engine.fetch_ahead(&keys).is_none(), "no slow read has been seen yet");
-    (0..64).for_each(|_| engine.state.read_ahead.note(true));
+    (0..64).for_each(|_| engine.state.slow_reads.note(true));
     let reading = engine.fetch_ahead(&keys).expect("no record is cached");
     assert!(reading.blocking_recv().is_err(), "completion drops the sender");
     assert!(engine.fetch_ahead(&keys).is_none(), "all are in memory");

@@ -5,7 +5,7 @@
 
 use crate::cluster::linearizable::clients::{ALL_NODES, Promise};
 use crate::cluster::linearizable::commands::Kind;
-use crate::cluster::linearizable::history::Form;
+
 use crate::cluster::linearizable::workload::Mix;
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::node::Node;
@@ -155,12 +155,10 @@ impl Terms<'_> {
         if self.kinds.iter().any(may_fail) { Promise::Order } else { Promise::Availability }
     }
 
-    /// Leaves out what a regional database does not run atomically: commands on several keys, and `EXEC` without `WATCH`.
+    /// Leaves out what one of the kinds does not run atomically.
     pub fn restrict(&self, mix: &mut Mix) {
         if self.has(DatabaseKind::Regional) {
-            mix.several_keys = false;
-            let unwatched = mix.transactions.iter_mut().filter(|form| **form == Form::Multi);
-            unwatched.for_each(|form| *form = Form::Script { declares_keys: true, busy_ms: 0 });
+            mix.restrict_to_regional();
         }
     }
 

@@ -28,8 +28,7 @@ const ROUTES: &[(&str, IsAllowed)] = &[
     ("route_backup_batches", |scenario| scenario.has_event(Event::Backup)),
     ("transaction_groups", |_| true),
     ("transactions_recovered", |_| true),
-    // No workload asks for this route, because it is not atomic in a crash.
-    ("transactions_in_place", |_| false),
+    ("transactions_in_place", |scenario| scenario.mix.in_place && scenario.setup.regions.is_none()),
     (UNISOLATED, |scenario| scenario.has_event(Event::LostMajority)),
     ("hedged_reads", |_| true),
     ("read_repairs", |_| true),

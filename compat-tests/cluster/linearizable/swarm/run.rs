@@ -8,7 +8,7 @@ use super::shared_keys::SharedKeys;
 use super::stalls::Stalls;
 use super::subscribers;
 use crate::cluster::linearizable::clients::{ALL_NODES, Clients, Placement, Promise};
-use crate::cluster::linearizable::faults::Fault;
+use crate::cluster::linearizable::faults::{Disks, Fault};
 use crate::cluster::linearizable::{CLIENTS, delay_links, skew_clocks};
 use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::disk::BadDisk;
@@ -26,6 +26,9 @@ use std::time::UNIX_EPOCH;
 
 /// The node whose disk can hang.
 const NODE_WITH_DISK: usize = 1;
+
+/// The node that can lose power. Its clock is never wrong, which would need another preloaded library.
+const NODE_WITH_POWER_CUTS: usize = 0;
 
 /// Runs a scenario, and prints a line for each step. After a failure, it saves the histories and the nodes' logs.
 pub fn passes(scenario: &Scenario, routes: &mut Routes) -> bool {
@@ -65,8 +68,8 @@ fn promise(homes: &[Vec<usize>; 2], affected: &[usize], down: Option<usize>) -> 
 }
 
 struct Run<'a> {
-    /// The disk that can hang. It is dropped first, because a node cannot exit while its disk hangs.
-    disk: Option<StillDisk>,
+    /// These are dropped first, because a node cannot exit while its disk hangs.
+    disks: Disks,
     cluster: Cluster,
     _slow_disk: Option<BadDisk>,
     scenario: &'a Scenario,
@@ -86,11 +89,16 @@ impl<'a> Run<'a> {
         let (setup, threads) = (&scenario.setup, scenario.setup.io_threads.to_string());
         let mut cluster =
             Cluster::prepared_linked(setup.nodes, &[("io-threads", &threads), ("appendfsync", setup.appendfsync)]);
-        let needs_disk = scenario.steps.iter().any(|step| step.fault == Fault::HungDisk);
-        let disk = needs_disk.then(|| StillDisk::mount(&cluster.nodes[NODE_WITH_DISK].dir, 2048)).flatten();
+        let has = |fault| scenario.steps.iter().any(|step| step.fault == fault);
+        let hanging =
+            has(Fault::HungDisk).then(|| StillDisk::mount(&cluster.nodes[NODE_WITH_DISK].dir, 2048)).flatten();
         let slow_disk = setup.fsync_ms.and_then(|_| BadDisk::new());
         if let Some(disk) = &slow_disk {
             cluster.nodes.iter_mut().for_each(|node| node.environment = disk.environment());
+        }
+        let volatile = has(Fault::PowerCut).then(BadDisk::new).flatten();
+        if let Some(disk) = &volatile {
+            cluster.nodes[NODE_WITH_POWER_CUTS].environment = disk.environment();
         }
         if setup.wrong_clocks {
             skew_clocks(&mut cluster);
@@ -122,7 +130,7 @@ impl<'a> Run<'a> {
         let details = vec![format!("{scenario}\n0 ms is second {:.3} in the logs", began.as_secs_f64() % 60.0)];
         let (random, homes) = (Random::new(!scenario.seed), HashMap::new());
         Run {
-            disk,
+            disks: Disks { hanging, volatile },
             cluster,
             _slow_disk: slow_disk,
             scenario,
@@ -139,7 +147,11 @@ impl<'a> Run<'a> {
     fn suffer(&mut self, number: usize, step: Step, routes: &mut Routes) {
         let (Step { fault, event }, down, start) = (step, self.scenario.setup.down, self.clients.start());
         let serving = self.cluster.nodes.len() - usize::from(down.is_some() || event == Some(Event::Leave));
-        let fault = if fault == Fault::HungDisk && self.disk.is_none() { Fault::Nothing } else { fault };
+        let fault = match fault {
+            Fault::HungDisk if self.disks.hanging.is_none() => Fault::Nothing,
+            Fault::PowerCut if self.disks.volatile.is_none() => Fault::Kill,
+            fault => fault,
+        };
         let terms = self.scenario.terms(number);
         let cut = terms.filter(|terms| terms.is_cut).map(|terms| terms.regions);
         let [victim, peer] = self.draw_victim_and_peer(fault, serving, cut);
@@ -172,7 +184,7 @@ impl<'a> Run<'a> {
         let stalls = Stalls::during(&self.addresses_except(faulty), start, || {
             self.create_keys(number, victim, &affected);
             self.clients.set_faulty(faulty);
-            let Run { cluster, clients, shared_keys, random, disk, .. } = &mut *self;
+            let Run { cluster, clients, shared_keys, random, disks, .. } = &mut *self;
             let mut suffer = || {
                 clients.run_steadily_during(|| {
                     let background = begin(event, cluster, peer);
@@ -186,7 +198,7 @@ impl<'a> Run<'a> {
                         // Between two strikes, the victim has time to become the first home node again.
                         thread::sleep(random.milliseconds(if strike == 0 { 3..300 } else { 500..1200 }));
                         let (before, began_ms) = (Counters::read(cluster), start.elapsed().as_millis());
-                        fault.inflict(cluster, [victim, peer], disk.as_ref(), random);
+                        fault.inflict(cluster, [victim, peer], disks, random);
                         if let Some(regions) = cut {
                             // The end of the fault has healed all links of the victim.
                             regions.set_cut(cluster, victim, strike + 1 < fault.strikes());
@@ -239,6 +251,7 @@ impl<'a> Run<'a> {
     fn draw_victim_and_peer(&mut self, fault: Fault, serving: usize, cut: Option<&Regions>) -> [usize; 2] {
         let victim = match (fault, cut) {
             (Fault::HungDisk, _) => NODE_WITH_DISK,
+            (Fault::PowerCut, _) => NODE_WITH_POWER_CUTS,
             (Fault::Nothing, _) | (_, None) => self.random.below(serving),
             (_, Some(regions)) => return regions.draw_neighbours(serving, &mut self.random),
         };

@@ -9,7 +9,8 @@ use crate::cluster::linearizable::{DISTANCES_MS, kinds, sizes};
 use crate::harness::random::Random;
 use std::fmt;
 
-/// The first steps of consecutive seeds take the faults in turn, so that a few seeds cover them all.
+/// The first steps of consecutive seeds take the faults in turn, so that a few seeds cover them all. Power cuts
+/// come in the later steps.
 const ROTATING_STEPS: usize = 3;
 
 /// The multiples of this number have regions. It shares no factor with the periods of the other dimensions.
@@ -109,18 +110,7 @@ pub struct Scenario {
 impl Scenario {
     pub fn draw(seed: u64) -> Scenario {
         let random = &mut Random::new(seed);
-        let forms = 1 + random.below(3);
-        let mix = Mix {
-            pipelines: random.one_in(2),
-            watches: random.one_in(2),
-            blocking: !random.one_in(3),
-            any_type_writes: random.one_in(2),
-            several_keys: true,
-            deadlines: random.one_in(3),
-            transactions: random.subset(Mix::default().transactions, forms),
-            transaction_percent: *random.pick(&[0, 0, 15, 15, 50, 100]),
-            templates: random.one_in(2).then_some(3),
-        };
+        let mix = Mix::draw(random);
         let (nodes, down) = *random.pick(&[(3, None), (5, None), (5, Some(4))]);
         let (appendfsync, fsync_ms) = match random.below(6) {
             0 => ("always", Some(10)),
@@ -230,7 +220,7 @@ fn draw_kinds(random: &mut Random) -> (Vec<Kind>, Option<Kind>) {
 }
 
 fn draw_steps(seed: u64, setup: &Setup, random: &mut Random) -> Vec<Step> {
-    let (chosen, all) = (chosen("SWARM_FAULTS", &FAULTS, |(name, _)| name), &FAULTS[1..]);
+    let (chosen, all) = (chosen("SWARM_FAULTS", &FAULTS, |(name, _)| name), &FAULTS[1..FAULTS.len() - 1]);
     let mut has_ring_changed = false;
     let draw = |step: usize| {
         let breaks_link = setup.down.is_some() && !random.one_in(3);
@@ -239,6 +229,8 @@ fn draw_steps(seed: u64, setup: &Setup, random: &mut Random) -> Vec<Step> {
             None if step < ROTATING_STEPS => {
                 all[(seed as usize + step * all.len().div_ceil(ROTATING_STEPS)) % all.len()].1
             }
+            // With a node down, a rebooted one would stay unsure, and so remain a fault in every later step.
+            None if setup.down.is_none() && !seed.is_multiple_of(3) => Fault::PowerCut,
             // In these faults, two nodes are most likely to write a key at once.
             None if breaks_link => Fault::BrokenLink,
             None => Fault::ShortCut,

@@ -55,7 +55,8 @@ impl Stalls {
             let (sent, returned) = (failure.operation.sent, failure.operation.returned);
             let has_met =
                 |stall: &Range<Duration>| stall.start < returned && sent < stall.end + (stall.end - stall.start);
-            failure.excuse = self.0.iter().any(has_met).then_some(Excuse::Stall);
+            failure.excuse =
+                self.0.iter().any(has_met).then_some(Excuse::Stall).filter(|stall| stall.covers(&failure.error));
         }
     }
 }

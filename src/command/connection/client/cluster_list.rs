@@ -1,13 +1,12 @@
 //! `CLIENT LIST` with `client-list-scope cluster`.
 //!
-//! Contract: the reply omits the nodes that do not respond within the request timeout, and those of release 0.5.
+//! Contract: the reply omits the nodes that do not respond within the request timeout.
 
 use super::line::describe;
 use crate::command::CommandContext;
 use crate::command::step::Step;
 use crate::dynamo::message::status::{ListedClient, StatusRequest};
 use crate::membership::view::Node;
-use crate::peer::handshake::Level;
 use crate::resp::reply::Reply;
 use crate::session::clients::Clients;
 
@@ -23,7 +22,7 @@ pub fn list(context: &CommandContext, is_wanted: impl Fn(&ListedClient) -> bool 
     Step::Wait(Box::pin(async move {
         let view = coordinator.view();
         let mut nodes: Vec<&Node> = view.nodes.iter().collect();
-        nodes.retain(|node| node.link.as_ref().map_or(node.id == view.own().id, |link| link.supports(Level::V6)));
+        nodes.retain(|node| node.link.as_ref().map_or(node.id == view.own().id, |link| link.is_up()));
         let mut lines = String::new();
         for response in coordinator.inquiries.ask_status(&nodes, StatusRequest::Clients).await.into_iter().flatten() {
             let Ok(clients) = postcard::from_bytes::<Option<Vec<ListedClient>>>(&response) else { continue };

@@ -4,6 +4,7 @@ use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, text};
 use crate::resp::reply::Reply;
+use crate::session::clients::Clients;
 use crate::session::tracking::{Options, Tracking};
 use bytes::Bytes;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,7 +14,7 @@ const PREFIXES_MAX: usize = 1000;
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix …] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
 pub fn tracking(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let result = options(context, &arguments[3..]).and_then(|(options, is_broadcast)| {
+    let result = options(&context.server.clients, &arguments[3..]).and_then(|(options, is_broadcast)| {
         if is(&arguments[2], "ON") {
             return turn_on(context, options, is_broadcast);
         } else if !is(&arguments[2], "OFF") {
@@ -25,8 +26,18 @@ pub fn tracking(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     result.unwrap_or_else(done)
 }
 
+/// Checks a `CLIENT TRACKING` request without applying it. It may redirect to one of `clients`.
+pub fn check(clients: &Clients, arguments: &[Bytes]) -> Result<(), Reply> {
+    let (options, is_broadcast) = options(clients, &arguments[3..])?;
+    if is(&arguments[2], "ON") {
+        check_modes(None, &options, is_broadcast).map_err(Reply::error)
+    } else {
+        is(&arguments[2], "OFF").then_some(()).ok_or_else(syntax_error)
+    }
+}
+
 /// The options, and whether `BCAST` is among them.
-fn options(context: &CommandContext, arguments: &[Bytes]) -> Result<(Options, bool), Reply> {
+fn options(clients: &Clients, arguments: &[Bytes]) -> Result<(Options, bool), Reply> {
     let (mut options, mut is_broadcast, mut rest) = (Options::default(), false, arguments.iter());
     while let Some(option) = rest.next() {
         if is(option, "BCAST") {
@@ -45,7 +56,7 @@ fn options(context: &CommandContext, arguments: &[Bytes]) -> Result<(Options, bo
                 return Err(Reply::error("ERR A client can only redirect to a single other client"));
             }
             options.redirect = integer(id)? as u64;
-            if context.server.clients.get(options.redirect).is_none() {
+            if clients.get(options.redirect).is_none() {
                 return Err(Reply::error("ERR The client ID you want redirect to does not exist"));
             }
         } else {

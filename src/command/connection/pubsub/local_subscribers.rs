@@ -80,11 +80,10 @@ impl Subscribers for LocalSubscribers {
     fn channels(&self) -> Channels {
         let Some(server) = self.0.upgrade() else { return Channels::default() };
         let register = server.clients.subscriptions.read();
-        if register.count(Kind::Pattern) > 0 {
-            return Channels::ALL.with_events(register.wants_events());
-        }
-        Channels::named(register.subscribed(Kind::Channel, None).chain(register.subscribed(Kind::Shard, None)))
-            .with_events(register.wants_events())
+        let mut channels =
+            Channels::named(register.subscribed(Kind::Channel, None).chain(register.subscribed(Kind::Shard, None)));
+        channels.add(&Channels::matching(register.subscribed(Kind::Pattern, None)));
+        channels.with_events(register.wants_events())
     }
 }
 

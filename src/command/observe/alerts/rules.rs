@@ -58,6 +58,20 @@ pub const RULES: &[Rule] = &[
         remedy: "Put the data back if you have it, then run DYN.ACCEPTLOSS on any node.",
     },
     Rule {
+        name: "DynamisWritesAtRisk",
+        severity: "critical",
+        conditions: &[grew("dynamis_unsure_waits_expired_total", 5)],
+        problem: "{node} has lost power, and serves keys whose latest writes only a missing node may have.",
+        remedy: "Start the missing node, and check the last writes before the power failure.",
+    },
+    Rule {
+        name: "DynamisKeysAwaitNode",
+        severity: "warning",
+        conditions: &[grew("dynamis_unsure_waits_total", 2)],
+        problem: "{node} refuses keys whose latest writes only a missing node may have.",
+        remedy: "Start the missing node, or run CLUSTER FORGET if it is gone for good.",
+    },
+    Rule {
         name: "DynamisDiskNotWritable",
         severity: "critical",
         conditions: &[Condition::Zero("dynamis_disk_writable")],
@@ -191,8 +205,15 @@ pub const RULES: &[Rule] = &[
         name: "DynamisCertificateExpires",
         severity: "warning",
         conditions: &[Condition::Below("dynamis_tls_certificate_left_seconds", 14.0 * 86_400.0)],
-        problem: "The certificate of {node} has expired or expires within 14 days.",
-        remedy: "Replace the file named by tls-cert-file. No restart is needed.",
+        problem: "The certificate of {node}, or one of its issuers, has expired or expires within 14 days.",
+        remedy: "Renew it in tls-cert-file, tls-client-cert-file or tls-ca-cert-file. No restart is needed.",
+    },
+    Rule {
+        name: "DynamisCertificateUnusable",
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_tls_files_unusable", 0.0)],
+        problem: "The certificate files of {node} are unusable.",
+        remedy: "Correct them as its log says, before the node restarts and loses its previous certificate.",
     },
     Rule {
         name: "DynamisBackupOld",

@@ -7,6 +7,7 @@ use crate::command::dynamis::backup::{last_backup_age_s, origin};
 use crate::command::dynamis::regions;
 use crate::command::observe::{background, margins};
 use crate::domain::ring_config::Phase;
+use crate::peer::handshake::PROTOCOL_LEVEL;
 use crate::repair::stability;
 use crate::storage::damage_log;
 use std::sync::Arc;
@@ -34,6 +35,8 @@ section! {
     "cluster_name": view.cluster_name,
     "cluster_id": format!("{:016x}", view.cluster_id),
     "restored_from": origin(server),
+    "upgrade_confirmed": u8::from(server.coordinator.membership().all_support(PROTOCOL_LEVEL))
+        => gauge("dynamis_upgrade_confirmed", "1 once the upgrade to this release is confirmed."),
     "members": view.nodes.len()
         => gauge("dynamis_members", "Nodes in the cluster."),
     "members_up": members.members_up
@@ -50,6 +53,9 @@ section! {
     "regions_broken_promises": margins::broken_promises(&view)
         => gauge("dynamis_regions_broken_promises",
             "Local quorums that the kinds of the databases promise, but their regions lack."),
+    "regions_collisions_total": replica.stats.region_collisions.load(Relaxed)
+        => counter("dynamis_regions_collisions_total",
+            "Conditional writes, such as SET NX, that have met a concurrent write of another region."),
     "failure_detection_ms_max": members.failure_detection_max.as_millis()
         => gauge("dynamis_failure_detection_max_seconds",
             "Maximum time until an unresponsive node is marked as down.").per(1_000.0),
@@ -96,6 +102,14 @@ section! {
         => gauge("dynamis_first_home_stepped_back", "1 while this node leaves its keys' writes to faster nodes."),
     "pops_put_back": server.coordinator.deliveries.put_back.load(Relaxed)
         => counter("dynamis_pops_put_back_total", "Blocking pops that were undone because their reply may not have been sent."),
+    "unsure": u8::from(server.coordinator.participant.is_unsure())
+        => gauge("dynamis_unsure", "1 from a power failure until all nodes have compared their data."),
+    "unsure_drafts": server.coordinator.locks.drafts.lost_votes()
+        => gauge("dynamis_unsure_drafts", "Keys with an interrupted write of this node that only another node may have."),
+    "unsure_waits": server.coordinator.participant.unsure_waits.load(Relaxed)
+        => counter("dynamis_unsure_waits_total", "Times a copy did not count, because an absent node may have a newer one."),
+    "unsure_waits_expired": server.coordinator.participant.unsure_waits_expired.load(Relaxed)
+        => counter("dynamis_unsure_waits_expired_total", "Times a copy counted only because the wait for an absent node had run out."),
     "transaction_groups": server.coordinator.executor.committed.load(Relaxed)
         => counter("dynamis_transaction_groups_total", "Groups of transactions that this node committed."),
     "transactions_recovered": server.coordinator.participant.recovered.load(Relaxed)
@@ -202,6 +216,8 @@ section! {
     "settling_round": u8::from(stable.in_round),
     "clocks_wrong": replica.clock.time.wrong_clocks().len()
         => gauge("dynamis_clocks_wrong", "Nodes whose clock offset currently exceeds the allowed limit."),
+    "clocks_disputed": u8::from(replica.clock.time.dispute().is_some())
+        => gauge("dynamis_clocks_disputed", "1 while clocks disagree and no majority settles the time."),
     "clock_drift_ms_max": replica.clock.drift_ms_seen()
         => gauge("dynamis_clock_drift_max_seconds", "Largest clock offset observed for any node.").per(1_000.0),
     "clock_correction_ms": replica.clock.time.correction_ms()
@@ -210,7 +226,7 @@ section! {
     "rebuilding": u8::from(replica.is_rebuilding())
         => gauge("dynamis_rebuilding", "1 while this node is rebuilding lost copies from other nodes."),
     "filling": u8::from(replica.is_rebuilding()),
-    "lost_slots": replica.fenced_slots()
+    "lost_slots": replica.lost_slot_count()
         => gauge("dynamis_lost_slots", "Slots that lost data and are refused until DYN.ACCEPTLOSS is run."),
     "backfill_running": u8::from(replica.is_backfilling())
         => gauge("dynamis_backfill_running", "1 while keys are being counted after an unclean shutdown."),
@@ -279,6 +295,8 @@ section! {
         => counter("dynamis_compactions_failed_total", "Compactions that failed and will be retried."),
     "compaction_bytes": store.background.compaction_bytes
         => counter("dynamis_compaction_bytes_total", "Bytes written by compactions."),
+    "reclaimable_bytes": store.background.reclaimable_bytes
+        => gauge("dynamis_reclaimable_bytes", "Estimated size of the overwritten and deleted values in sorted tables."),
     "flushed_bytes": store.background.flushed_bytes
         => counter("dynamis_flushed_bytes_total", "Bytes flushed from memtables to sorted tables."),
     "compaction_backlog_bytes": store.background.compaction_backlog_bytes
@@ -306,7 +324,10 @@ section! {
         => gauge("dynamis_clients_not_reading",
             "Clients that have not read any of their pending replies for at least five seconds."),
     "tls_certificate_left_s": server.tls.left_s(server.coordinator.now_ms()).map_or(-1, |left_s| left_s.max(0))
-        => gauge("dynamis_tls_certificate_left_seconds", "Time until this node's certificate expires."),
+        => gauge("dynamis_tls_certificate_left_seconds", "Time until a certificate in this node's chain expires."),
+    "tls_files_unusable": u64::from(server.tls.has_unusable_files())
+        => gauge("dynamis_tls_files_unusable",
+            "1 if the TLS files cannot be loaded, or other nodes would reject their certificate."),
 }
 
 /// One line for each node whose clock is too far off.

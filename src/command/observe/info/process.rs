@@ -249,7 +249,7 @@ pub(super) fn keyspace(server: &Arc<Server>, out: &mut String) {
         let stored = mapping.stored(database);
         let (keys, expires) = server.coordinator.replica().keyspace(stored);
         if keys > 0 {
-            let ttl_ms = if expires > 0 { server.lifetimes.left_ms(stored, server.coordinator.now_ms()) } else { 0 };
+            let ttl_ms = if expires > 0 { server.coordinator.replica().mean_ttl_ms(stored) } else { 0 };
             line(out, format_args!("db{database}:keys={keys},expires={expires},avg_ttl={ttl_ms}"));
         }
     }

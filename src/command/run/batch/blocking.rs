@@ -10,11 +10,12 @@
 //! - Inside `EXEC` or a script, a blocking command runs once, like any other.
 
 use super::isolation::Isolation;
+use super::message::Shape;
 use super::pending_reply::PendingReply;
 use crate::command::table::Entry;
 use crate::command::types::blocking::Block;
 use crate::command::{Server, failure};
-use crate::coordinator::deliveries::Delivery;
+use crate::coordinator::deliveries::{Delivery, Popped};
 use crate::domain::key::StorageKey;
 use crate::resp::decode;
 use crate::resp::reply::Reply;
@@ -36,6 +37,13 @@ pub enum Attempt {
     Blocked(usize),
     /// The attempt has produced a reply, which may contain popped elements.
     Answered(Option<Delivery>),
+    /// The attempt has produced a reply for a client of another node, which has to deliver these elements.
+    Relayed(Option<Popped>),
+}
+
+/// Whether a blocking command removes elements that then exist only in its reply.
+pub fn is_pop(entry: &Entry) -> bool {
+    matches!(entry.command.name, "blpop" | "brpop" | "blmpop" | "bzpopmin" | "bzpopmax" | "bzmpop")
 }
 
 /// How a request would wait if it started now.
@@ -81,7 +89,8 @@ pub fn join(
     })
 }
 
-/// Ends the transaction of the attempt at `position`, which has its reply. A forwarded attempt brings its `delivery`.
+/// Ends the transaction of the attempt at `position`, which has its reply. An attempt that has run at another node
+/// brings its `delivery`, and one that runs for another node is `proxied`.
 pub async fn finish(
     server: &Server,
     session: &mut Session,
@@ -89,11 +98,16 @@ pub async fn finish(
     pending: &mut [PendingReply],
     (position, line): (usize, Line),
     mut delivery: Option<Delivery>,
+    proxied: Option<Shape>,
 ) -> Attempt {
-    let mut group = None;
+    let (deliveries, mut logged) = (&server.coordinator.deliveries, None);
     if let Some(popped) = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().take()) {
-        group = server.coordinator.group_of(&session.caller).await;
-        delivery = Some(server.coordinator.deliveries.begin(popped, session.caller.ticket().as_deref()).await);
+        let id = match proxied {
+            Some(Shape::Pop { id, .. }) => id,
+            _ => delivery.insert(deliveries.begin(None)).id,
+        };
+        deliveries.log(id, server.coordinator.group_of(&session.caller).await, &popped).await;
+        logged = Some((id, popped));
     }
     let found_nothing = is_null(&pending[position]);
     // An empty result usually needs no commit, but `XREADGROUP` may have created its consumer.
@@ -106,15 +120,25 @@ pub async fn finish(
     let mut has_failed = false;
     if let Some(Reply::Error(line)) = &attempt.reply {
         has_failed = failure::is_temporary(line) || (found_nothing && failure::is_in_doubt(line));
-        match (delivery.take(), group) {
-            (Some(delivery), _) if !failure::is_in_doubt(line) => delivery.settle(),
-            (Some(delivery), Some(group)) => delivery.await_recovery(server.coordinator.participant.clone(), group),
-            (delivery, _) => drop(delivery),
+        let delivery = delivery.take();
+        match logged.take() {
+            Some((id, _)) if failure::is_in_doubt(line) => deliveries.note_doubt(id),
+            Some((id, _)) => delivery.map_or_else(|| deliveries.forget(id), Delivery::settle),
+            None => {}
         }
     }
     let waits = has_failed || is_null(attempt);
     let Some(waiter) = session.waiter.as_mut().filter(|waiter| waits && waiter.ended.is_none()) else {
-        session.waiter = None;
+        if let Some(waiter) = session.waiter.take().filter(|_| !matches!(attempt.reply, Some(Reply::Error(_)))) {
+            waiter.succeed();
+        }
+        let popped = logged.map(|(_, popped)| popped);
+        if proxied.is_some() {
+            return Attempt::Relayed(popped);
+        }
+        if let (Some(delivery), Some(popped)) = (&mut delivery, popped) {
+            delivery.popped = Some(popped);
+        }
         return Attempt::Answered(delivery);
     };
     waiter.block(session.client.share(), has_failed);

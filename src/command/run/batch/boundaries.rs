@@ -43,9 +43,10 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             self.isolation.record_replies(self.session, &self.pending);
         }
         if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
-            let RequestBatch { server, session, isolation, pending, delivery, .. } = self;
+            let RequestBatch { server, session, isolation, pending, delivery, proxied, .. } = self;
             self.attempt =
-                blocking::finish(server, session, isolation, pending, (position, line), delivery.take()).await;
+                blocking::finish(server, session, isolation, pending, (position, line), delivery.take(), *proxied)
+                    .await;
             return;
         }
         self.commit_or_retry().await;
@@ -148,13 +149,13 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         self.is_script(next) && self.session.transaction.is_none() && self.may_delegate()
     }
 
-    /// Whether several scripts that may share a transaction start here. Monitors and client tracking require each
+    /// Whether several scripts that may share a transaction start here. Monitors and tracked reads require each
     /// script to run separately.
     fn starts_scripts(&self, next: usize) -> bool {
         self.is_script(next)
             && self.is_script(next + 1)
             && self.session.transaction.is_none()
-            && self.session.tracking.is_none()
+            && self.session.tracking.as_ref().is_none_or(|tracking| tracking.ignores_reads())
             && !self.server.clients.is_watched()
     }
 

@@ -2,8 +2,8 @@
 //! or a command that [changes a collection, a counter or a whole key](edits). A lone [script] also has one.
 //!
 //! Contract: [`run`] produces the same replies, statistics and records as the general path ([`super::run`]). It leaves
-//! a batch to the general path if it could involve a transaction, a pause, a subscription, disabled replies or the
-//! cluster view. A single `GET` costs two thirds of what it costs on the general path.
+//! a batch to the general path if it could involve a transaction, a pause, a subscription, disabled replies or a
+//! redirect. A single `GET` costs two thirds of what it costs on the general path.
 
 mod edits;
 mod reads;
@@ -15,6 +15,7 @@ use super::pending_reply::ClientReply;
 use super::upgrade;
 use crate::command::Server;
 use crate::command::arguments::target::{reply_or_error, written};
+use crate::command::cluster::redirect;
 use crate::command::failure::WRONG_TYPE;
 use crate::command::observe::executed::Executed;
 use crate::command::observe::observers;
@@ -40,6 +41,16 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     let is_plain =
         fast_path_switch::is_open() && is_plain_session(session) && !server.pause.is_on() && !server.is_loading();
     let (entry, path) = if is_plain { common(requests)? } else { return None };
+    if session.port_kind == PortKind::ClusterView {
+        let map = server.cluster_map();
+        let refusal =
+            |request: &Request| redirect::refusal(&map, session.cluster_session, entry.command, &request.arguments);
+        if matches!(path, FastPath::Script | FastPath::Update)
+            || requests.iter().any(|request| refusal(request).is_some())
+        {
+            return None;
+        }
+    }
     let is_paged = |request: &Request| {
         let database = server.coordinator.databases().stored(session.database);
         server.coordinator.replica().has_index(&StorageKey::any(database, &request.arguments[1]))
@@ -90,7 +101,6 @@ fn common(requests: &[Request]) -> Option<(&'static Entry, FastPath)> {
 fn is_plain_session(session: &Session) -> bool {
     session.authenticated
         && session.user.is_unlimited()
-        && session.port_kind == PortKind::Plain
         && session.transaction.is_none()
         && session.replies == Replies::On
         && !session.is_listening()
@@ -119,8 +129,7 @@ pub async fn run(
     }
     if matches!(path, FastPath::Edit | FastPath::Update | FastPath::Increment { .. }) {
         let (replies, waits) = edits::run(server, session, requests, (entry, path)).await;
-        let answers: Vec<_> =
-            replies.into_iter().map(|reply| ClientReply { reply, protocol: session.protocol, after: 0 }).collect();
+        let answers: Vec<_> = replies.into_iter().map(|reply| client_reply(session, reply)).collect();
         count(server, session, entry, requests, &answers, (started.elapsed().as_micros() as u64, waits));
         return answers;
     }
@@ -149,12 +158,18 @@ pub async fn run(
         FastPath::GetHash => reads::hgetall(outcome, session.protocol, || *now_ms),
         _ => reply_or_error(written(outcome).map(|_| Reply::Ok)),
     };
-    let answer = |outcome| ClientReply { reply: reply(outcome), protocol: session.protocol, after: 0 };
+    let answer = |outcome| client_reply(session, reply(outcome));
     // `collect` would reallocate the buffer of the outcomes to shrink it.
     let mut answers = Vec::with_capacity(outcomes.len());
     answers.extend(outcomes.into_iter().map(answer));
     count(server, session, entry, requests, &answers, (took.as_micros() as u64, waits));
     answers
+}
+
+#[inline]
+fn client_reply(session: &Session, reply: Reply) -> ClientReply {
+    let reply = if session.port_kind == PortKind::ClusterView { redirect::translate_error(reply) } else { reply };
+    ClientReply { reply, protocol: session.protocol, after: 0 }
 }
 
 /// The operation for a request whose key is storable.
@@ -281,9 +296,8 @@ mod tests {
             Session::new(client, true)
         };
         assert!(is_plain_session(&session()));
-        let changes: [fn(&mut Session); 7] = [
+        let changes: [fn(&mut Session); 6] = [
             |session| session.authenticated = false,
-            |session| session.port_kind = PortKind::ClusterView,
             |session| session.begin_transaction(),
             |session| session.replies = Replies::Off,
             |session| session.replies = Replies::SkipNext,

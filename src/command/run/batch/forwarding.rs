@@ -6,11 +6,11 @@
 //! - A segment that may have had an effect never runs again. If its response is lost, its replies come from the
 //!   [ledger](crate::dynamo::ledger). If that cannot tell, its writes return `NOQUORUM`.
 //! - A segment that has certainly had no effect runs on this node instead.
-//! - A blocking pop whose outcome stays unknown keeps waiting, because the executor puts its elements back.
+//! - A blocking pop whose outcome stays unknown keeps waiting, because its elements are put back.
 
 use super::message::{self, Header, Ran, Shape, Verdict};
 use super::segment::Segment;
-use super::{Presence, RequestBatch};
+use super::{Presence, RequestBatch, blocking};
 use crate::command::table::{self, Found, flag};
 use crate::command::{failure, script};
 use crate::coordinator::forwards::{Effects, Forwarded};
@@ -20,6 +20,7 @@ use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::Fate;
 use crate::dynamo::message::operation::Failure;
 use crate::peer::frame::PROGRESS_MAX;
+use crate::peer::handshake::Level;
 use crate::peer::link::Link;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -27,13 +28,13 @@ use crate::resp::request::Request;
 use crate::session::transaction::Watched;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use tokio::time::Instant;
 
 impl<P: Presence + Sync> RequestBatch<'_, P> {
-    /// Whether transactions may run outside the connection's session. Invalidations, a subscriber's own messages and
-    /// the output of `MONITOR` have to stay in order with the replies.
+    /// Whether transactions may run outside the connection's session. A subscriber's own messages and the output
+    /// of `MONITOR` have to stay in order with the replies.
     pub(super) fn may_delegate(&self) -> bool {
         !self.server.coordinator.is_single_node()
-            && self.session.tracking.is_none()
             && !self.session.is_listening()
             && !self.server.clients.is_watched()
             && !self.server.is_loading()
@@ -49,7 +50,8 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         while policy.quorums_overlap()
             && let Some(segment) = self.segment(first)
         {
-            let executor = match segment.is_portable() {
+            // Only this node can track the reads, and invalidate the client's own writes before their replies.
+            let executor = match segment.is_portable() && self.session.tracking.is_none() {
                 true => coordinator.routing.choose_executor(&segment.keys, self.session.stored(), policy.w).await,
                 false => None,
             };
@@ -60,10 +62,14 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             self.timings.read();
             self.show(self.pending[first].found);
             let is_runnable = segment.totals.scripts == 0 || self.can_delegate_scripts(&segment).await;
+            let scripts_started = (segment.totals.scripts > 0).then(Instant::now);
             let mut verdict = match executor {
                 Some(executor) if is_runnable => self.forward(&executor, &segment, policy).await,
                 _ => Verdict::Declined,
             };
+            self.lost_run = scripts_started
+                .filter(|_| matches!(verdict, Verdict::Declined))
+                .and_then(|started| server.scripts.inherit_run(&self.session.caller, started));
             if matches!(verdict, Verdict::Declined) && segment.shape == Shape::Mixed {
                 verdict =
                     if is_runnable { Box::pin(self.run_here(self.copy_of(&segment))).await } else { Verdict::Split };
@@ -117,19 +123,31 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
 
     async fn forward(&mut self, executor: &Link, segment: &Segment, policy: Policy) -> Verdict {
         let coordinator = &self.server.coordinator;
+        let (shape, delivery) = match segment.shape {
+            Shape::Attempt { has_blocked }
+                if self.pending[segment.positions.start].found.is_some_and(blocking::is_pop) =>
+            {
+                if !executor.supports(Level::V7) {
+                    return Verdict::Declined;
+                }
+                let delivery = coordinator.deliveries.begin(Some(executor.peer().tag()));
+                (Shape::Pop { has_blocked, id: delivery.id }, Some(delivery))
+            }
+            shape => (shape, None),
+        };
         let effects = match segment.totals.has_effects {
             // A record shows only that the writes are on a majority.
             _ if policy.n < 3 || policy.w > policy.n / 2 + 1 => Effects::Unrecorded,
             true => Effects::Recorded(RequestKind::TaggedExecute),
             false => Effects::None,
         };
-        self.session.caller.flush_messages(&coordinator.pubsub).await;
+        self.session.caller.flush_messages(&coordinator.pubsub, executor.peer()).await;
         let (id, forwarded) = coordinator
             .routing
-            .forward(executor, self.encode(segment), effects, (&segment.keys, self.session.stored()))
+            .forward(executor, self.encode(segment, shape), effects, (&segment.keys, self.session.stored()))
             .await;
         let recorded = matches!(forwarded, Forwarded::Lost(..)).then_some(id);
-        let verdict = match forwarded {
+        let mut verdict = match forwarded {
             Forwarded::Answered(body) => message::decode_response(&body),
             Forwarded::Lost(..) if is_broken(Mutation::RepeatsLostForward) => Some(Verdict::Declined),
             Forwarded::Lost(fates, _) => match &fates[..] {
@@ -141,32 +159,34 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 _ => None,
             },
         };
-        if self.is_blocking_pop(segment) && !matches!(verdict, None | Some(Verdict::InDoubt(_))) {
-            coordinator.forwards.settle_pop(executor.peer().tag(), id);
+        match (delivery, &mut verdict) {
+            (Some(mut delivery), Some(Verdict::Ran(ran))) if ran.popped.is_some() => {
+                delivery.popped = ran.popped.take().map(|popped| *popped);
+                self.delivery = Some(delivery);
+            }
+            (None, _) | (_, None | Some(Verdict::InDoubt(_))) => {}
+            (Some(delivery), _) => delivery.settle(),
         }
         let mut ran = match verdict {
             Some(Verdict::Ran(ran)) => ran,
             Some(verdict) => return verdict,
             _ if !segment.totals.has_effects => return Verdict::Declined,
             _ => {
-                let failed = if self.is_blocking_pop(segment) { Failure::Aborted } else { Failure::ForwardLost };
+                let failed = if matches!(shape, Shape::Pop { .. }) { Failure::Aborted } else { Failure::ForwardLost };
                 let replies = self.errors(segment, &failure::reply(failed.clone()), &failed);
                 return Verdict::Ran(Ran { replies, ..Ran::default() });
             }
         };
         self.session.caller.publish_relayed(&coordinator.pubsub, &ran.relayed.messages, recorded);
         self.session.caller.acks.note_relayed(std::mem::take(&mut ran.relayed));
-        if let Some(handover) = ran.handover.take() {
-            self.delivery = Some(Box::pin(coordinator.deliveries.take_over(executor, *handover)).await);
-        }
         Verdict::Ran(ran)
     }
 
-    fn encode(&self, segment: &Segment) -> Vec<u8> {
+    fn encode(&self, segment: &Segment, shape: Shape) -> Vec<u8> {
         let (session, requests, has_scripts) = (&*self.session, self.requests_of(segment), segment.totals.scripts > 0);
         let user = Some(&*session.user).filter(|user| has_scripts && !user.is_unlimited());
         let header = Header {
-            shape: segment.shape,
+            shape,
             keys: segment.keys.to_vec(),
             databases: session.databases,
             database: session.database,
@@ -182,12 +202,6 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
 
     pub(super) fn watched_by(&self, segment: &Segment) -> Vec<Watched> {
         if segment.totals.has_exec { self.session.watches.to_vec() } else { Vec::new() }
-    }
-
-    fn is_blocking_pop(&self, segment: &Segment) -> bool {
-        let name = self.pending[segment.positions.start].found.map(|entry| entry.command.name);
-        matches!(segment.shape, Shape::Attempt { .. })
-            && matches!(name, Some("blpop" | "brpop" | "blmpop" | "bzpopmin" | "bzpopmax" | "bzmpop"))
     }
 
     /// The replies of a segment that has failed as a whole. Its reads have changed nothing, so they report only the cause.

@@ -5,12 +5,13 @@
 //! with the replies in the client's protocol. Both are prefixed with their lengths, and decoded without copying.
 
 use crate::command::Server;
-use crate::coordinator::deliveries::Handover;
+use crate::coordinator::deliveries::Popped;
 use crate::coordinator::request::acks::Relayed;
 use crate::domain::key::Token;
 use crate::domain::key::databases::Databases;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::failover::RecordedReplies;
+use crate::dynamo::message::pops::PopId;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -34,6 +35,8 @@ pub enum Shape {
     Exec,
     /// Any other combination. Its units follow different rules during a failure, so they run separately if it aborts.
     Mixed,
+    /// A forwarded attempt of a blocking pop. It needs protocol level 7.
+    Pop { has_blocked: bool, id: PopId },
 }
 
 /// The state of the client's connection that a segment needs.
@@ -94,7 +97,7 @@ pub struct Ran {
     /// The acknowledgements of its writes, and its messages.
     pub relayed: Relayed,
     /// The elements that a blocking pop has removed.
-    pub handover: Option<Box<Handover>>,
+    pub popped: Option<Box<Popped>>,
 }
 
 /// A hash of the time limit, permissions and function libraries that apply to some scripts. An executor declines them
@@ -168,7 +171,7 @@ pub fn decode_record(record: &[u8], shape: Shape) -> Option<Ran> {
     let mut ran = Ran { replies: replies.into_iter().map(decode_reply).collect(), ..Ran::default() };
     ran.relayed.messages = messages;
     if let Some(popped) = popped {
-        ran.handover = Some(Box::new(Handover::recovered(postcard::from_bytes(&popped).ok()?)));
+        ran.popped = Some(postcard::from_bytes(&popped).ok()?);
     }
     // A script that is alone in an `EXEC` commits by itself, and records only its own reply.
     if shape == Shape::Exec && ran.replies.len() == 1 {

@@ -89,7 +89,11 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
     let policy = coordinator.session_policy(stored, (r, w));
     let agrees = databases == coordinator.databases()
         && header.fingerprint.is_none_or(|hash| hash == message::fingerprint(server, user.as_deref(), requests.iter()));
+    // A node of release 0.6 would expect this one to put the elements back.
+    let is_unowned_pop = matches!(shape, Shape::Attempt { .. })
+        && matches!(table::find(&requests[0].arguments), Found::Command(entry) if blocking::is_pop(entry));
     if !agrees
+        || is_unowned_pop
         || server.is_stopping()
         || server.is_loading()
         || !coordinator.routing.can_execute(&keys, stored, policy.w)
@@ -155,7 +159,7 @@ pub(super) fn run<'a>(
             // Without a transaction, the writes would leave no record for their origin.
             return Verdict::Declined;
         }
-        if let Shape::Attempt { has_blocked } = shape {
+        if let Shape::Attempt { has_blocked } | Shape::Pop { has_blocked, .. } = shape {
             batch.begin_detached_attempt(has_blocked);
         }
         batch.now_ms = server.coordinator.now_ms_for(&batch.session.caller);
@@ -175,7 +179,7 @@ impl RequestBatch<'_, Detached> {
             // A script opens its own transaction.
             Shape::Scripts => None,
             Shape::Exec => options(self.requests.get(1..self.asked - 1)?, None),
-            Shape::Commands | Shape::Attempt { .. } => {
+            Shape::Commands | Shape::Attempt { .. } | Shape::Pop { .. } => {
                 let kind = self.pending[0].found?.command.transaction_kind(&self.requests[0].arguments, || false);
                 // Any other command is here for the order of its keyspace events.
                 options(&self.requests[..], kind.or(Some(TransactionKind::PlainWrites)))
@@ -220,7 +224,7 @@ impl RequestBatch<'_, Detached> {
             (Some(_), Attempt::Blocked(_)) => self.pending[0].reply = Some(failure::reply(Failure::Aborted)),
             (Some(Reply::Error(line)), _) if failure::is_in_doubt(&line) => return Verdict::InDoubt(line),
             (Some(_), _) if shape == Shape::Mixed => return Verdict::Split,
-            (_, Attempt::Answered(Some(delivery))) => ran.handover = delivery.hand_over().map(Box::new),
+            (_, Attempt::Relayed(popped)) => ran.popped = popped.map(Box::new),
             _ => {}
         }
         for position in reply_order(&self.pending, self.asked) {

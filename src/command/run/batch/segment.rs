@@ -3,7 +3,8 @@
 //! # Contract
 //! - A segment starts with a transaction. It includes the later transactions of the pipeline, the plain commands between
 //!   them, and the plain commands that directly follow them on the same keys.
-//! - All its requests are admitted, and depend only on their keys, so any node can run them.
+//! - All its requests are admitted, and depend only on their keys, so any node can run them. The exception is
+//!   `CLIENT CACHING`, because the segments of a tracking connection stay on its node.
 
 use super::admit::admit;
 use super::isolation::{SHARED_MAX, SHARED_SCRIPTS_MAX};
@@ -70,6 +71,8 @@ pub struct Totals {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Unit {
     Plain,
+    /// `CLIENT CACHING`, which applies to the next unit and so cannot be the last.
+    Caching,
     Command(TransactionKind),
     Script,
     Exec,
@@ -88,7 +91,7 @@ impl<P> RequestBatch<'_, P> {
         let leader = self.add_unit(&mut segment)?;
         segment.bytes_max = BYTES_MAX;
         segment.shape = match (leader, &self.session.waiter) {
-            (Unit::Plain, _) => return None,
+            (Unit::Plain | Unit::Caching, _) => return None,
             (_, Some(waiter)) => {
                 return Some(Segment { shape: Shape::Attempt { has_blocked: waiter.has_blocked() }, ..segment });
             }
@@ -105,6 +108,9 @@ impl<P> RequestBatch<'_, P> {
             is_mixed |= unit != leader || unit == Unit::Exec;
             if is_mixed && first < self.mixes_from {
                 break;
+            }
+            if unit == Unit::Caching {
+                continue;
             }
             let (locked, added) = segment.keys.split_at(keys);
             if unit != Unit::Plain || (is_adjacent && added.iter().all(|key| locked.contains(key))) {
@@ -135,6 +141,9 @@ impl<P> RequestBatch<'_, P> {
             (at + 1..=exec).try_for_each(|position| self.admitted(position).map(drop))?;
             segment.positions.end = exec + 1;
             return self.add_exec(segment, &self.requests[at + 1..exec]);
+        }
+        if entry.name == "client|caching" && self.session.tracking.is_some() {
+            return Some(Unit::Caching);
         }
         if !uses_only_keys(entry) || (!is_first && blocking::wanted_outside_multi(entry, arguments).is_some()) {
             return None;

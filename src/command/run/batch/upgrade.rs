@@ -1,5 +1,5 @@
-//! The upgrade gate: refuses the requests that the previous release could not evaluate or store, until every node runs
-//! this release. The rows of the command table say which requests those are.
+//! The upgrade gate: refuses the requests that the previous release could not evaluate or store, until the upgrade is
+//! confirmed. The rows of the command table say which requests those are.
 //!
 //! Contract: a refused request changes nothing. After `MULTI`, it is refused when it is queued, which discards the
 //! transaction. In a script, `redis.call` raises the error.
@@ -14,5 +14,9 @@ use bytes::Bytes;
 #[inline]
 pub(super) fn refusal(server: &Server, Entry { command, .. }: &Entry, arguments: &[Bytes]) -> Option<Reply> {
     let (level, _) = command.needs_level.filter(|(_, is_new)| command.takes(arguments.len()) && is_new(arguments))?;
-    Some(failure::reply(Failure::OutdatedNode(server.coordinator.membership().node_below(level)?)))
+    let membership = server.coordinator.membership();
+    (!membership.all_support(level)).then(|| match membership.node_below(level) {
+        Some(node) => failure::reply(Failure::OutdatedNode(node)),
+        None => Reply::error("ERR this command needs a confirmed upgrade; nothing was changed; run DYN.CONFIRMUPGRADE"),
+    })
 }

@@ -338,6 +338,10 @@ impl Host for Fake {
         self.closing
     }
 
+    fn may_overtake_start(&self, next: usize) -> bool {
+        !matches!(self.orders[next], Order::Now)
+    }
+
     fn reads_server_state(&self, next: usize) -> bool {
         matches!(self.orders[next], Order::Around)
     }
@@ -455,14 +459,16 @@ async fn a_later_step_that_uses_an_undeclared_key_panics() {
 
 #[tokio::test]
 async fn a_start_step_waits_for_earlier_commands_and_does_not_block_later_ones() {
-    let orders = vec![Order::Set(1, 1), Order::Start(1), Order::Get(1), Order::Start(1), Order::Start(0)];
+    let orders = vec![Order::Set(1, 1), Order::Start(1), Order::Bump(vec![2]), Order::Start(1), Order::Start(0)];
     let (answers, rounds) = rounds_of(orders).await;
     assert_eq!(
         answers,
         ["Some(Ok)", "Some(Integer(1))", "Some(Integer(1))", "Some(Integer(2))", "Some(Integer(2))"],
         "the first one replies only after a later one has started"
     );
-    assert_eq!(rounds, [1, 1]);
+    assert_eq!(rounds, [2, 1]);
+    let (_, rounds) = rounds_of(vec![Order::Set(1, 1), Order::Start(0), Order::Now, Order::Set(2, 1)]).await;
+    assert_eq!(rounds, [1, 1], "the host keeps the third command behind the start");
 }
 
 #[tokio::test]

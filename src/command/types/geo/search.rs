@@ -241,7 +241,7 @@ fn search(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
         true => Scored { score: found.distance / metres, ..found.member }.kept(),
         false => found.member.kept(),
     };
-    store_at(stored, keys, SORTED_SET, found.iter().map(kept).collect())
+    store_at(stored, SORTED_SET, found.iter().map(kept).collect())
 }
 
 /// `GEOSEARCH key FROMMEMBER member|FROMLONLAT longitude latitude BYRADIUS radius unit|BYBOX width height unit

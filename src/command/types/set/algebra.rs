@@ -68,7 +68,7 @@ fn reply_with(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
 }
 
 fn store_result(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
-    store(keys, SET, join(&sets(keys, 1)?, usize::MAX).into_iter().map(member).collect())
+    store(SET, join(&sets(keys, 1)?, usize::MAX).into_iter().map(member).collect())
 }
 
 /// The members of each set in `keys[from..]`.
@@ -119,7 +119,7 @@ mod tests {
             ("SDIFF s t", "*[\"a\", \"b\"]"),
             ("SINTERSTORE q s t", ":1; q: Set c="),
             ("SINTERSTORE q s none", ":0; q: delete"),
-            ("SINTERSTORE none s none", ":0"),
+            ("SINTERSTORE none s none", ":0; none: delete"),
             ("SDIFFSTORE s s t", ":2; s: Set a= b="),
             ("SUNIONSTORE new t h", "-WRONGTYPE Operation against a key holding the wrong kind of value"),
             ("SINTERCARD 2 s s LIMIT 2", ":2"),

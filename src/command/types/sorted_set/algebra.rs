@@ -147,7 +147,7 @@ fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, output: Output
         Join::Difference => difference(&sources),
     };
     if is_stored {
-        return store(keys, SORTED_SET, found.iter().map(Scored::kept).collect());
+        return store(SORTED_SET, found.iter().map(Scored::kept).collect());
     }
     if output == Output::Counted {
         return Effect::reply(number(found.len()));

@@ -174,7 +174,7 @@ pub fn zrevrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 pub fn zrangestore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let options = Options::read(&call.arguments[5..], None, None, true)?;
     let found = options.select(&call.arguments[3..5], || scored(keys, 1))?;
-    store(keys, SORTED_SET, found.iter().map(Scored::kept).collect())
+    store(SORTED_SET, found.iter().map(Scored::kept).collect())
 }
 
 /// `ZCOUNT key min max`: how many members have a score in the range.

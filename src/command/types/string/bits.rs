@@ -129,30 +129,27 @@ fn bitpos_at(target: Target, arguments: &[Bytes]) -> Result<Step, Reply> {
 
 /// Reads the destination and every source, then writes the destination.
 fn bitop_at(join: Join, targets: Vec<Target>) -> Step {
+    // Keyspace events depend on whether the destination exists, so it is read too.
     let reads: Operations = targets.iter().map(|target| target.clone().operation(OperationKind::GetString)).collect();
     let writer = targets[0].clone();
     let then = move |outcomes: Outcomes, now_ms| {
         let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
-        or_reply(objects.and_then(|mut objects| {
+        or_reply(objects.and_then(|objects| {
             let values = objects[1..].iter().map(|object| string(object, now_ms).map(Option::unwrap_or_default));
             let values = values.collect::<Result<Vec<Bytes>, Reply>>()?;
             let claim = writer.allowance.claim(values.iter().map(Bytes::len).max().unwrap_or(0))?;
-            Ok(keep(writer, objects.swap_remove(0), join.of(&values), now_ms).holding(claim))
+            Ok(keep(writer, join.of(&values)).holding(claim))
         }))
     };
     Step::Ask(reads, Then::With(Box::new(then)))
 }
 
-/// Stores the result in the destination, whose current value is `there`. An empty result deletes it.
-fn keep(writer: Target, there: Object, result: Vec<u8>, now_ms: u64) -> Step {
+/// Stores the result in the destination. An empty result deletes it as `DEL` does, even if it has expired.
+fn keep(writer: Target, result: Vec<u8>) -> Step {
     let reply = Reply::Integer(result.len() as i64);
-    if !result.is_empty() {
-        return writer.change(put(Some(result.into()), None, Basis::Local), reply);
-    }
-    match there.shown(now_ms) {
-        Some(_) => writer.change(Edit::kind(Work::deletion()), reply),
-        None => Step::Reply(reply),
-    }
+    let write =
+        if result.is_empty() { Edit::kind(Work::deletion()) } else { put(Some(result.into()), None, Basis::Local) };
+    writer.change(write, reply)
 }
 
 #[cfg(test)]

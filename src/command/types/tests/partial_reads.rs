@@ -20,7 +20,8 @@ use std::collections::BTreeSet;
 fn indexed(held: Held) -> Option<Indexed> {
     let (actor, mut object) = (Actor { node: NodeTag(7), actor_epoch: Hlc(1) }, Object::default());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor = Editor { actor, writer: actor.node, now_ms: 0, timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor =
+        Editor { actor, writer: actor.node, now_ms: 0, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
     object.edit(&Write::Replace(held), None, &mut editor).unwrap();
     Indexed::of(Record { actor_epoch: None, object })
 }

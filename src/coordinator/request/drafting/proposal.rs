@@ -2,18 +2,22 @@
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::draft_gate::OpenKey;
+use crate::coordinator::draft_log::Logged;
 use crate::coordinator::ledger::{Ticket, record};
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::placement::{keeps_its_homes, policy};
 use crate::coordinator::request::waits::Cause;
+use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::Record;
+use crate::dynamo::plain_write::draft::{Draft, Effects, Event};
+use crate::dynamo::plain_write::lost_vote::LostVote;
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use crate::membership::view::View;
 use crate::replica::write::offer::{Budget, NoOffer, Offer, Offered};
@@ -101,6 +105,7 @@ impl Replies {
 }
 
 /// The work that results from one event of a round.
+#[derive(Default)]
 pub struct Actions {
     pub batch: Batch,
     /// The positions of the proposals that wait for the batch's commit.
@@ -119,20 +124,17 @@ pub struct Proposal {
     pub offer: Offer,
     /// See [`Offer::cutoff_ms`].
     pub cutoff_ms: Option<u64>,
-    pub effect: Effect,
-    pub votes: Votes,
+    pub draft: Draft,
+    /// No timestamp in the draft is higher.
+    timestamp: Hlc,
     /// The forwarded writes among the operations, if the draft changes anything.
     pub records: Vec<Record>,
-    /// Whether a task is settling the draft.
-    pub is_being_settled: bool,
-    /// The decision that ends a draft which the votes have left in doubt.
-    pub last_resort: Option<Decision>,
     /// The policy, with the highest W among the operations.
     pub policy: Policy,
-    /// Whether this node's commit has succeeded, once that is known.
-    pub is_stored: Option<bool>,
+    /// Whether some operation has a lower W.
+    has_lower_w: bool,
     /// Present until the votes have decided.
-    pub open: Option<OpenKey>,
+    open: Option<OpenKey>,
     /// The operations that have no reply yet.
     pub operations: Operations,
 }
@@ -149,8 +151,10 @@ impl Proposal {
     ) -> Option<Proposal> {
         let (replica, key) = (&*coordinator.replica, operations[0].operation.key.clone());
         let (mut strictest, mut effect) = (policy(view, &operations[0].operation), effect_of(&operations[0].operation));
+        let mut has_lower_w = false;
         for Queued { operation, .. } in &operations[1..] {
             let Policy { w, dw, .. } = policy(view, operation);
+            has_lower_w |= w != strictest.w;
             (strictest.w, strictest.dw) = (strictest.w.max(w), strictest.dw.max(dw));
             effect = effect.max(effect_of(operation));
         }
@@ -191,84 +195,117 @@ impl Proposal {
             key,
             offer,
             cutoff_ms,
-            effect,
-            votes,
+            draft: Draft::new(effect, votes),
+            timestamp: replica.clock.last(),
             records,
-            is_being_settled: false,
-            last_resort: None,
             policy: strictest,
-            is_stored: None,
+            has_lower_w,
             open: Some(open),
             operations,
         })
     }
 
-    /// Acts on a vote, or on the result of this node's commit. `at` is the proposal's position in its round.
-    pub fn advance(&mut self, (coordinator, view): (&Coordinator, &View), at: u32, actions: &mut Actions, now_ms: u64) {
+    /// This node's vote, for a draft that these nodes may accept.
+    pub fn vote(&self, view: &View, voters: impl Iterator<Item = u16>) -> LostVote {
+        LostVote {
+            key: self.key.clone(),
+            base: self.offer.base,
+            timestamp: self.timestamp,
+            is_renewal: self.cutoff_ms.is_some(),
+            voters: voters.map(|node| view.nodes[usize::from(node)].tag).collect(),
+        }
+    }
+
+    /// Passes an event to the draft, and performs those of its effects that need no message. `at` is the proposal's
+    /// position in its round.
+    pub fn step(
+        &mut self,
+        (coordinator, view, logged): (&Coordinator, &View, &Logged),
+        (at, event): (u32, Event<'_>),
+        actions: &mut Actions,
+        now_ms: u64,
+    ) -> Effects {
+        let effects = self.draft.step(event);
         // The home nodes of the next ring do not vote. They get the draft as an ordinary write, like distant nodes.
         let is_moving = !keeps_its_homes(view, &self.key);
-        if self.open.is_some() {
-            let Some(decision) = self.votes.decision(self.effect).or(self.last_resort) else { return };
-            self.close((coordinator, view), decision, at, actions, now_ms);
+        if effects.loses_vote {
+            coordinator.locks.drafts.lose(self.vote(view, self.draft.holders()), logged.clone());
+        }
+        if let Some(decision) = effects.decision {
+            let _open = self.open.take();
+            if !self.close(coordinator, decision, at, actions, now_ms) {
+                coordinator.replica.retire_all_actors();
+                self.step((coordinator, view, logged), (at, Event::Stored(false)), actions, now_ms);
+            }
             self.offer.discard();
             // The round lasts until the slowest peer has responded, and only those nodes need the base after this.
             self.offer.record.take_if(|_| !view.has_regions() && !is_moving);
         }
-        let acknowledged = self.votes.count(Vote::Accepted) + u8::from(self.is_stored == Some(true));
-        // With DW 1, only this node fsyncs the draft.
-        let is_durable = self.policy.dw != 1 || self.is_stored == Some(true);
-        if !self.operations.is_empty() && ((acknowledged >= self.policy.w && is_durable) || self.effect == Effect::None)
-        {
-            coordinator.stats.drafted.add(self.operations.len() as u64);
-            actions.replies.succeed(std::mem::take(&mut self.operations));
+        if !self.operations.is_empty() {
+            self.reply((coordinator, view), &mut actions.replies);
+        }
+        if effects.fails {
+            self.fail((coordinator, view), actions);
         }
         let copies = view.policies[usize::from(self.key.database())].n;
-        if (acknowledged == copies && !is_moving) || self.votes.count(Vote::Pending) > 0 {
-            return;
-        }
-        if self.is_stored == Some(false) {
-            self.fail((coordinator, view), actions);
-        } else if let Some(state) = self.offer.state.take_if(|_| self.is_stored.is_some()) {
-            let is_unchecked = self.effect == Effect::Overwrites && self.votes.count(Vote::Accepted) == 0;
+        if let Some(state) =
+            self.offer.state.take_if(|_| effects.replicates && (self.draft.acknowledged() < copies || is_moving))
+        {
+            let (votes, overwrites) = (self.draft.votes().clone(), self.draft.effect == Effect::Overwrites);
             // A node that got no offer probably has the draft's base.
-            let may_patch = (view.has_regions() || is_moving)
-                && self.effect != Effect::Overwrites
-                && self.votes.count(Vote::Refused) == 0;
+            let may_patch = (view.has_regions() || is_moving) && !overwrites && votes.count(Vote::Refused) == 0;
             let write = Unreplicated {
                 key: self.key.clone(),
                 state,
                 base: self.offer.record.take().filter(|_| may_patch),
                 policy: self.policy,
-                votes: self.votes.clone(),
-                is_unchecked,
+                is_unchecked: overwrites && votes.count(Vote::Accepted) == 0,
+                votes,
             };
             actions.unreplicated.push((write, std::mem::take(&mut self.operations)));
         }
+        effects
     }
 
-    /// Stores or discards the draft, and releases its key.
+    /// Replies to the operations that have their quorums.
+    fn reply(&mut self, (coordinator, view): (&Coordinator, &View), replies: &mut Replies) {
+        let finished: Operations;
+        if self.draft.satisfies(self.policy.w, self.policy.dw) {
+            finished = std::mem::take(&mut self.operations);
+        } else if self.has_lower_w {
+            let has_quorum = |queued: &Queued| self.draft.satisfies(policy(view, &queued.operation).w, self.policy.dw);
+            (finished, self.operations) = std::mem::take(&mut self.operations).into_iter().partition(has_quorum);
+        } else {
+            return;
+        }
+        coordinator.stats.drafted.add(finished.len() as u64);
+        replies.succeed(finished);
+    }
+
+    /// Stores or discards the draft. Returns false if the store has refused it.
     fn close(
         &mut self,
-        (coordinator, view): (&Coordinator, &View),
+        coordinator: &Coordinator,
         decision: Decision,
         at: u32,
         actions: &mut Actions,
         now_ms: u64,
-    ) {
-        let _open = self.open.take();
+    ) -> bool {
         let replica = &coordinator.replica;
         actions.has_closed = true;
         let has_run = matches!(decision, Decision::Commit | Decision::Retry).then_some(decision == Decision::Commit);
         coordinator.participant.ledger.end_draft(&self.records, has_run);
         match decision {
-            Decision::Retry => return actions.replies.decline(self.operations.drain(..)),
+            Decision::Retry => {
+                actions.replies.decline(self.operations.drain(..));
+                return true;
+            }
             Decision::Abandon => {
-                coordinator.locks.drafts.abandon(self.key.token(), replica.clock.last());
                 self.operations.iter().flat_map(|queued| &queued.ticket).for_each(|ticket| ticket.set_in_doubt());
                 if !is_broken(Mutation::AbandonedDraftKeepsActor) {
                     replica.retire_actor(&mut actions.batch, &self.key, now_ms);
                 }
-                return self.fail((coordinator, view), actions);
+                return true;
             }
             Decision::CommitUnchecked => {
                 // The next draft would overtake this write, and make the replicas look ahead of it.
@@ -284,23 +321,22 @@ impl Proposal {
             .stats
             .puts
             .add(self.operations.iter().filter(|queued| !queued.operation.kind.is_read()).count() as u64);
-        if self.effect == Effect::None {
-            return;
+        if self.draft.effect == Effect::None {
+            return true;
         }
-        if self.offer.store(replica, &mut actions.batch, &self.key, now_ms) {
+        let is_stored = self.offer.store(replica, &mut actions.batch, &self.key, now_ms);
+        if is_stored {
             actions.committing.push(at);
             actions.sync |= self.policy.dw > 0;
-        } else {
-            replica.retire_all_actors();
-            self.is_stored = Some(false);
         }
+        is_stored
     }
 
     /// Fails a write that this node has not stored. Anti-entropy spreads the write from any node that has stored it.
     fn fail(&mut self, (coordinator, view): (&Coordinator, &View), actions: &mut Actions) {
         view.nodes.iter().for_each(|node| coordinator.replica.in_flight.miss(node.tag));
         coordinator.stats.quorums_missed.fetch_add(self.operations.len() as u64, Relaxed);
-        let failure = Failure::WriteUnsure { acknowledged: self.votes.count(Vote::Accepted), needed: self.policy.w };
+        let failure = Failure::WriteUnsure { acknowledged: self.draft.acknowledged(), needed: self.policy.w };
         actions.replies.fail(std::mem::take(&mut self.operations), &failure);
     }
 }

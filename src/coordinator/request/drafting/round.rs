@@ -1,9 +1,11 @@
 //! The I/O of the drafts that start together: one frame for each peer, and one storage batch for each response.
 
+mod offering;
 mod settling;
 
 use super::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
 use crate::coordinator::Coordinator;
+use crate::coordinator::draft_log::{Logged, Records};
 use crate::coordinator::first_homes::TakeoverGuard;
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
@@ -18,16 +20,16 @@ use crate::dynamo::message::data::{Refusal, Response, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::put_trailer;
 use crate::dynamo::message::operation::Outcome;
+use crate::dynamo::plain_write::draft::{Effects, Event, Stage};
+use crate::dynamo::plain_write::voting::vote_of;
 use crate::dynamo::quorum::draft::{Effect, Vote, Votes};
 use crate::dynamo::standing::Standing;
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::offer::{Budget, Offered};
 use crate::runtime::env::boxed;
-use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
@@ -57,6 +59,8 @@ pub struct Round {
 struct State {
     proposals: Vec<Proposal>,
     turn: Option<TakeoverGuard>,
+    /// This node's votes, until its log has the result of every draft.
+    logged: Logged,
 }
 
 impl Round {
@@ -149,7 +153,7 @@ impl Round {
             let mut body = requests.into_body_as(RequestKind::Draft);
             let records = || ops.iter().map(|at| &proposals[*at as usize].records);
             let cutoffs = || ops.iter().map(|at| proposals[*at as usize].cutoff_ms);
-            if cutoffs().any(|cutoff| cutoff.is_some()) && coordinator.membership().all_support(Level::V6) {
+            if cutoffs().any(|cutoff| cutoff.is_some()) {
                 put_trailer(
                     &mut body,
                     RequestKind::RenewingDraft,
@@ -161,7 +165,11 @@ impl Round {
             (node, body, ops)
         };
         let frames: Vec<_> = outbound.frames.into_iter().map(frame).collect();
-        let state = Mutex::new(State { proposals, turn });
+        let mut records = Records::default();
+        for proposal in proposals.iter().filter(|proposal| proposal.draft.effect != Effect::None) {
+            records.add(&proposal.vote(&view, proposal.draft.votes().nodes()));
+        }
+        let state = Mutex::new(State { proposals, turn, logged: Logged::new() });
         let round = Arc::new(Round {
             coordinator: coordinator.clone(),
             view,
@@ -172,17 +180,20 @@ impl Round {
             runtime: Handle::current(),
             state,
         });
-        for (node, body, ops) in frames {
-            let waiting = round.clone();
-            let done = move |result: Result<Bytes, CallError>| waiting.responded(node, &ops, result);
-            match &round.view.nodes[usize::from(node)].link {
-                Some(link) => link.call_from(round.sent, body, timeout, Box::new(done)),
-                None => done(Err(CallError::NotSent)),
+        let waiting = round.clone();
+        round.when_logged(records, move || {
+            for (node, body, ops) in frames {
+                let round = waiting.clone();
+                let done = move |result: Result<Bytes, CallError>| round.responded(node, &ops, result);
+                match &waiting.view.nodes[usize::from(node)].link {
+                    Some(link) => link.call_from(waiting.sent, body, timeout, Box::new(done)),
+                    None => done(Err(CallError::NotSent)),
+                }
             }
-        }
-        if leaves_out {
-            round.settle_if_unanswered();
-        }
+            if leaves_out {
+                waiting.settle_if_unanswered();
+            }
+        });
     }
 
     /// Handles a peer's votes on the proposals at `positions`, or the failure of the call.
@@ -200,48 +211,55 @@ impl Round {
         let mut responses =
             result.ok().and_then(|body| read_responses(&body, positions.len()).ok()).into_iter().flatten();
         self.event(positions, &[Cause::Peer(*tag, Some(now))], &mut |proposal| {
-            let vote = match responses.next() {
-                None => missing,
-                Some(Response::Same | Response::Applied { .. }) => Vote::Accepted,
-                Some(Response::Refused(Refusal::Storage)) => Vote::Unknown,
-                Some(refusal) => {
-                    self.coordinator.stats.drafts_refused.fetch_add(1, Relaxed);
-                    let key = proposal.key.token();
-                    if refusal != Response::Refused(Refusal::Ahead)
-                        || self.coordinator.locks.drafts.differs_again(key, now, now - self.sent)
-                    {
-                        self.coordinator.suspend_drafts(key);
-                    }
-                    match refusal {
-                        Response::Refused(Refusal::Ahead | Refusal::Locked | Refusal::Lacks) => Vote::Deferred,
-                        Response::Behind(watermark) => {
-                            self.coordinator.replica.pass(watermark);
-                            Vote::Refused
-                        }
-                        _ => Vote::Refused,
-                    }
+            let Some(response) = responses.next() else { return Event::Voted(node, missing) };
+            let (vote, key) = (vote_of(&response), proposal.key.token());
+            if matches!(vote, Vote::Deferred | Vote::Refused) {
+                self.coordinator.stats.drafts_refused.fetch_add(1, Relaxed);
+                if response != Response::Refused(Refusal::Ahead)
+                    || self.coordinator.locks.drafts.differs_again(key, now, now - self.sent)
+                {
+                    self.coordinator.suspend_drafts(key);
                 }
-            };
-            proposal.votes.record(node, vote);
+                if let Response::Behind(watermark) = response {
+                    self.coordinator.replica.pass(watermark);
+                }
+            }
+            Event::Voted(node, vote)
         });
     }
 
-    /// Applies an event to some proposals, and performs the resulting I/O after releasing the lock.
-    fn event(self: &Arc<Self>, positions: &[u32], causes: &[Cause], apply: &mut dyn FnMut(&mut Proposal)) {
-        let mut actions = Actions {
-            batch: Batch::new(),
-            committing: Vec::new(),
-            replies: Replies::default(),
-            unreplicated: Vec::new(),
-            has_closed: false,
-            sync: false,
-        };
+    /// Passes an event of this node's own to one proposal, and returns its effects.
+    fn step(self: &Arc<Self>, at: u32, event: Event<'_>) -> Effects {
+        self.event(&[at], &[Cause::Own { fsync_us: 0 }], &mut |_| event)
+    }
+
+    /// Passes an event of this node's own to all proposals.
+    fn step_all(self: &Arc<Self>, event: Event<'_>) {
+        let positions = Vec::from_iter(0..self.state.lock().proposals.len() as u32);
+        self.event(&positions, &[Cause::Own { fsync_us: 0 }], &mut |_| event);
+    }
+
+    /// Passes events to some proposals, and performs the resulting I/O after releasing the lock. Returns the effects of
+    /// the last event.
+    fn event<'a>(
+        self: &Arc<Self>,
+        positions: &[u32],
+        causes: &[Cause],
+        event: &mut dyn FnMut(&Proposal) -> Event<'a>,
+    ) -> Effects {
+        let (mut actions, mut effects) = (Actions::default(), Effects::default());
         let (now_ms, mut state) = (self.coordinator.now_ms(), self.state.lock());
-        for at in positions {
-            let proposal = &mut state.proposals[*at as usize];
-            apply(proposal);
-            proposal.advance((&self.coordinator, &self.view), *at, &mut actions, now_ms);
-            self.start_settling(*at, proposal);
+        let State { proposals, logged, .. } = &mut *state;
+        for &at in positions {
+            let proposal = &mut proposals[at as usize];
+            let event = event(proposal);
+            effects = proposal.step((&self.coordinator, &self.view, logged), (at, event), &mut actions, now_ms);
+            if effects.polls {
+                self.start_settling(at);
+            }
+        }
+        if !logged.is_empty() && proposals.iter().all(|proposal| proposal.draft.stage() > Stage::Storing) {
+            logged.clear();
         }
         if state.proposals.iter().all(|proposal| proposal.operations.is_empty()) {
             state.turn = None;
@@ -255,13 +273,14 @@ impl Round {
             let (round, peer) = (self.clone(), causes[0]);
             self.coordinator.replica.submit(batch, sync, move |result| {
                 let own = Cause::Own { fsync_us: result.as_ref().map_or(0, |committed| committed.fsync_us) };
-                round.event(&committing, &[peer, own], &mut |proposal| proposal.is_stored = Some(result.is_ok()));
+                round.event(&committing, &[peer, own], &mut |_| Event::Stored(result.is_ok()));
             });
         }
         replies.deliver(causes);
         if has_closed {
             self.coordinator.schedule_drafts();
         }
+        effects
     }
 
     /// Sends stored drafts as ordinary writes to the home nodes that lack them, or to their fallback nodes.
@@ -289,8 +308,12 @@ impl Round {
 impl Drop for Round {
     fn drop(&mut self) {
         // After a panic or during a shutdown, a peer may have accepted a draft that was never decided.
-        if self.state.get_mut().proposals.iter().any(|proposal| proposal.open.is_some()) {
-            self.coordinator.replica.retire_all_actors();
+        let State { proposals, logged, .. } = self.state.get_mut();
+        for proposal in proposals.iter_mut().filter(|proposal| proposal.draft.is_open()) {
+            if proposal.draft.step(Event::Interrupted).loses_vote {
+                self.coordinator.locks.drafts.lose(proposal.vote(&self.view, proposal.draft.holders()), logged.clone());
+                self.coordinator.replica.retire_all_actors();
+            }
         }
     }
 }
@@ -318,12 +341,12 @@ fn contact(coordinator: &Coordinator, view: &View, node: u16) -> Contact {
 fn add_offer(
     outbound: &mut Outbound,
     replica: &Replica,
-    Proposal { key, offer, votes, effect, policy, .. }: &Proposal,
+    Proposal { key, offer, draft, policy, .. }: &Proposal,
     at: u32,
     gc_watermark: Hlc,
 ) -> u64 {
-    let patch = if *effect == Effect::Overwrites { None } else { offer.patch(replica, key) };
-    for node in votes.nodes() {
+    let patch = if draft.effect == Effect::Overwrites { None } else { offer.patch(replica, key) };
+    for node in draft.votes().nodes() {
         let frame = outbound.frame(node);
         frame.ops.push(at);
         frame.requests.read(key, offer.base);

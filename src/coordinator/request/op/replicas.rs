@@ -339,7 +339,7 @@ impl Op {
         match &mut self.state {
             OpState::Put { machine, .. } => {
                 if machine.is_home(node) {
-                    ctx.coordinator.replica.in_flight.miss(ctx.tag(node));
+                    ctx.coordinator.replica.note_missed(ctx.tag(node), &self.key);
                 }
                 let mut sends = machine.failed(node, sent);
                 if !self.decided && machine.verdict() == Verdict::Lost {

@@ -115,10 +115,10 @@ impl RunningGroup {
         // The epoch must be entered before the view is loaded and the timestamp is taken.
         let (epoch, view, clock) =
             (participant.replica.in_flight.enter(), participant.peers.view(), &participant.replica.clock);
-        let mut timestamp = clock.timestamp(participant.replica.clock.now_ms(), Hlc(0));
+        let mut timestamp = clock.timestamp(clock.trusted_ms(), Hlc(0));
         if timestamp.is_err() {
             clock.leased().await;
-            timestamp = clock.timestamp(participant.replica.clock.now_ms(), Hlc(0));
+            timestamp = clock.timestamp(clock.trusted_ms(), Hlc(0));
         }
         let id = GroupId { timestamp: timestamp.map_err(|_| Failure::ClockSpent)?, executor: view.own().tag };
         participant.own_groups.running.lock().insert(id);
@@ -163,9 +163,9 @@ impl RunningGroup {
         }))
     }
 
-    /// The group's identifier.
-    pub fn id(&self) -> GroupId {
-        self.header.id
+    /// The group's identifier and acceptors.
+    pub fn header(&self) -> &GroupHeader {
+        &self.header
     }
 
     /// The home nodes of a key.

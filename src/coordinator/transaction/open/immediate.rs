@@ -29,6 +29,10 @@ impl Open {
         if self.must_stop() || operations.len() > OPERATIONS_MAX || is_large(written_bytes(operations)) {
             return None;
         }
+        if !coordinator.replica.clock.time.is_certain() {
+            // Only the general path checks whether an operation depends on the time.
+            return None;
+        }
         for Operation { key, .. } in &*operations {
             self.try_cover(coordinator, state, key)?;
         }

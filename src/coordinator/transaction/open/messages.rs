@@ -53,7 +53,7 @@ impl Open {
             is_repeatable: is_forwarded && !self.is_in_place(),
         });
         if let State::Member(turn, written) = state
-            && (!is_forwarded || (pubsub.drops_copies() && (self.is_in_place() || !written.is_empty())))
+            && (!is_forwarded || self.is_in_place() || !written.is_empty())
         {
             turn.group().messages.push(held.clone());
         }

@@ -36,8 +36,10 @@ impl Open {
         self.lock_undeclared(coordinator, state, operations).await.map_err(|failure| self.fail_with(failure))?;
         match self.check_room(coordinator, state, operations) {
             Ok(()) => Ok(None),
-            Err(failure) if self.kind.needs_workspace() => Err(self.fail_with(failure)),
-            Err(_) => self.continue_in_place(coordinator, state).await,
+            Err(failure) if self.kind.continues_in_place(&failure, matches!(state, State::Alone(_))) => {
+                self.continue_in_place(coordinator, state).await
+            }
+            Err(failure) => Err(self.fail_with(failure)),
         }
     }
 
@@ -115,7 +117,9 @@ impl Open {
                 for Operation { key, kind, .. } in operations {
                     if replica.is_incomplete(key) {
                         return Err(Failure::Damaged);
-                    } else if !replica.takes(kind) {
+                    }
+                    // A transaction that began with room may have published messages, so it finishes from the reserve.
+                    if self.may_abort && !replica.takes(kind) {
                         return Err(Failure::Storage("its disk is full or has failed".to_owned()));
                     }
                 }
@@ -138,7 +142,7 @@ impl Open {
             }
             _ => return Ok(()),
         }
-        if let Some(slots) = operations.iter().find_map(|operation| replica.fenced(&operation.key)) {
+        if let Some(slots) = operations.iter().find_map(|operation| replica.lost_slots(&operation.key)) {
             return Err(Failure::DataLost { slots });
         }
         // A transaction that cannot continue in place is measured after its operations, which may only replace drafts.

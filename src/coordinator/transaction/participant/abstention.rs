@@ -39,7 +39,7 @@ impl Participant {
     }
 
     pub(super) fn list_groups(&self) -> Response {
-        let Ok(now) = self.replica.clock.timestamp(self.replica.clock.now_ms(), Hlc(0)) else {
+        let Ok(now) = self.replica.clock.timestamp(self.replica.clock.trusted_ms(), Hlc(0)) else {
             return Response::Refused;
         };
         // The running groups must be read first, because an executor adds a group that is in doubt to its participant

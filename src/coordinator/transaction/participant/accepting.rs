@@ -5,9 +5,9 @@ use super::{Held, Participant, State};
 use crate::coordinator::ledger::SharedLedger;
 use crate::coordinator::transaction::calls::Respond;
 use crate::coordinator::transaction::locks::LockSet;
-use crate::coordinator::transaction::scope::Scope;
+use crate::coordinator::transaction::scope::{Scope, spare_token};
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::{StorageKey, Token};
+use crate::domain::key::StorageKey;
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Record, RequestId, Response, Write, encode};
 use crate::dynamo::paxos::Acceptor;
@@ -88,12 +88,12 @@ impl Participant {
     pub(super) fn lock_written(&self, group: &GroupHeader, held: &mut Held, writes: &[Write]) {
         if !offload::is_large(writes.len(), 0) {
             let view = self.peers.glance();
+            let scope = Scope::of(group);
             let is_missing = |key: &&StorageKey| {
-                held.locks.get(key.token()).is_none()
-                    && Scope::of(group).homes(&view, key).all().any(|home| usize::from(home) == view.me)
+                [key.token(), spare_token(key)].iter().all(|token| held.locks.get(*token).is_none())
+                    && scope.homes(&view, key).all().any(|home| usize::from(home) == view.me)
             };
-            let missing: Vec<Token> =
-                writes.iter().map(|write| &write.key).filter(is_missing).map(StorageKey::token).collect();
+            let missing = scope.lock_tokens(&view, writes.iter().map(|write| &write.key).filter(is_missing));
             if !missing.is_empty() {
                 held.locks.request(&self.locks, &missing.into());
             }

@@ -68,10 +68,9 @@ impl Participant {
     /// Returns `None` if this node's copy is incomplete or damaged.
     fn summarize(&self, key: &StorageKey, after_ms: u64) -> Option<Inspected> {
         let whole = || Some(inspected(&self.replica.peek_as_home(key).ok()?.into_metadata(), key, after_ms));
+        // A summary does not depend on the time. At the present time, a copy that has missed a renewal would be read whole.
         self.replica
-            .read_indexed(key, self.replica.clock.now_ms(), |index| {
-                (index.summary(key), index.nearest_deadlines(after_ms).next)
-            })
+            .read_indexed(key, 0, |index| (index.summary(key), index.nearest_deadlines(after_ms).next))
             .or_else(whole)
     }
 

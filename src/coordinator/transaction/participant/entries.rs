@@ -21,6 +21,9 @@ use crate::runtime::offload;
 use std::sync::Arc;
 use tokio::time::Instant;
 
+/// Recording more of a group's keys for repair would hold the voter's lock for too long.
+const MISSED_KEYS_MAX: usize = 4096;
+
 impl Participant {
     /// The function that creates the resources of a group when the voter opens it.
     pub(super) fn hold(&self) -> impl FnOnce(bool) -> Held {
@@ -81,7 +84,13 @@ impl Participant {
         // with the nodes that missed the writes.
         match ending {
             _ if !state.groups.contains_key(&group.id) => {}
-            Ending::Executed { missed } => missed.iter().for_each(|node| self.replica.in_flight.miss(*node)),
+            Ending::Executed { missed } => {
+                for node in missed {
+                    let writes = state.accepted_writes(group.id).iter().take(MISSED_KEYS_MAX);
+                    writes.for_each(|write| self.replica.missed_keys.add(node, &write.key));
+                    self.replica.in_flight.miss(node);
+                }
+            }
             Ending::Recovered { .. } => view.nodes.iter().for_each(|node| self.replica.in_flight.miss(node.tag)),
         }
         self.proceed(&mut state, group.id, next);

@@ -37,7 +37,7 @@ impl Participant {
         if self.replica.is_writable() || !self.replica.store().takes_removals() {
             return None;
         }
-        let locked = keys.filter(|key| self.locks.is_locked(key.token()));
+        let locked = keys.filter(|key| self.is_locked_in_any_region(key));
         let locked: BTreeSet<Bytes> = locked.map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
         (!locked.is_empty()).then(|| self.replica.store().exempt(locked))
     }

@@ -1,9 +1,10 @@
 //! Grants a group's locks at a home node.
 
 use super::notes::note_key;
-use super::{Participant, QUEUE_WAIT, tokens};
+use super::{Participant, QUEUE_WAIT};
 use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::coordinator::transaction::footprint::LOCK_BYTES;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Conditional, Decision, GroupHeader, Response, Write, encode};
@@ -41,8 +42,8 @@ impl Participant {
         // declined would count as never accepted, which this node may no longer know.
         let too_late = if matches!(purpose, Purpose::Accept(_)) { Response::Refused } else { Response::Declined };
         // The request joins the lock queues before this returns, because the next frame may release the group.
+        let tokens = self.tokens(&group, &keys);
         let locks = {
-            let tokens = tokens(&keys);
             let mut state = self.state.lock();
             let request = LockRequest { header: &group, may_wait, is_large: tokens.is_wide() };
             let held = match state.enqueue(request, self.replica.gc_watermark(), self.hold()) {
@@ -77,13 +78,22 @@ impl Participant {
             if timeout(QUEUE_WAIT, granted).await.is_err() {
                 return respond(Response::Queued);
             }
-            if matches!(purpose, Purpose::Report { compares: true, .. })
-                && let Err(response) = Box::pin(participant.compare_with_homes(&group, &keys)).await
-            {
+            let drafts = &participant.locks.drafts;
+            debug_assert!(
+                !tokens.iter().any(|token| drafts.is_open(*token))
+                    || [Mutation::LockIgnoresDraft, Mutation::PlainWriteIgnoresLock].into_iter().any(is_broken),
+                "a node with an open draft grants no lock"
+            );
+            let has_lost_vote = drafts.lost_votes() > 0 && keys.iter().any(|key| !drafts.lost_votes_on(key).is_empty());
+            let compared = match purpose {
+                Purpose::Report { compares, .. } if compares || has_lost_vote => {
+                    Box::pin(participant.compare_locked(&group, &keys)).await
+                }
+                Purpose::Accept(_) if has_lost_vote => Err(too_late.clone()),
+                _ => Ok(()),
+            };
+            if let Err(response) = compared {
                 return respond(response);
-            }
-            if participant.locks.drafts.would_hide(keys.iter().map(StorageKey::token), group.id.timestamp) {
-                return respond(too_late);
             }
             let (response, inspection) = match &purpose {
                 Purpose::Report { fetched, .. } => {

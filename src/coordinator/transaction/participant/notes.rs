@@ -5,7 +5,7 @@
 //! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request or one
 //! [staged](super::staging) write. A barred executor has a note under `transaction/barred/` and its tag.
 
-use super::{Participant, tokens};
+use super::Participant;
 use crate::coordinator::transaction::calls::Respond;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::transaction::{GroupId, Response, decode, encode};
@@ -80,8 +80,8 @@ impl Participant {
         let mut state = self.state.lock();
         for (number, note) in notes {
             match state.restore(number, note, self.hold()) {
-                Some(Restored::Lock(held, keys)) => {
-                    held.locks.request(&self.locks, &tokens(&keys));
+                Some(Restored::Lock(held, header, keys)) => {
+                    held.locks.request(&self.locks, &self.tokens(&header, &keys));
                     held.keys.push(keys);
                     held.locks.fence();
                 }

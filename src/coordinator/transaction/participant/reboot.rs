@@ -1,26 +1,20 @@
-//! Lets a node take part in transactions after a power failure, which may have taken the end of its log.
+//! Detects a power failure, which may have taken the end of this node's log.
 //!
 //! Such a node is *unsure*: it may have lost writes, locks and votes that it had acknowledged. It stays unsure until a
-//! round of [causal stability](crate::dynamo::stability) has compared all copies. That can take minutes, so it compares
-//! each key when it is asked for the key's lock.
-//!
-//! # Contract
-//! - An unsure node accepts no drafts. It grants a lock only after it has caught up with every reachable home node, and
-//!   only if none of them holds the key for a group that it has forgotten.
-//! - If all of those are unsure too, it may have to [wait](crate::dynamo::transaction::reboot) for an absent one.
-//! - A process that was merely killed has lost nothing, and is not unsure.
+//! round of [causal stability](crate::dynamo::stability) has compared all copies. That can take minutes, so it
+//! [compares](super::comparing) each key on demand. A process that was merely killed has its whole log, and is not unsure.
 
-use super::{Entry, Participant, tokens};
-use crate::coordinator::transaction::calls::Calls;
+use super::{Entry, Participant, QUEUE_WAIT};
+use crate::coordinator::transaction::calls::{Calls, Respond};
 use crate::coordinator::transaction::scope::Scope;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Source, Write};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Write};
 use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::placement::Placement;
-use crate::dynamo::transaction::reboot::Comparison;
+use crate::dynamo::transaction::reboot::BOOT_WAIT;
 use crate::membership::view::View;
-use crate::peer::frame::PROGRESS_MAX;
+use crate::peer::handshake::Level;
 use crate::runtime::env::boot::boot_id;
 use crate::storage::commit::store::Fsync;
 use crate::storage::engine::Keyspace;
@@ -30,7 +24,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// The key in the `Meta` keyspace that holds the last start's [`boot_id`], or [`UNSURE`].
 const BOOT_KEY: Bytes = Bytes::from_static(b"boot");
@@ -60,63 +54,65 @@ impl Participant {
     /// Records that all copies have been compared since the reboot.
     pub(super) fn become_sure(&self) {
         self.boot.is_unsure.store(false, Relaxed);
+        *self.boot.compared.lock() = Default::default();
         if let Some((id, _)) = self.boot.start.get() {
             self.log(BOOT_KEY, id.clone(), false, Response::Done, Box::new(drop));
         }
     }
 
-    /// Catches up with the other home nodes of keys that a group has locked here. An error is the response to the group.
-    pub(super) async fn compare_with_homes(
-        self: &Arc<Self>,
-        group: &GroupHeader,
-        keys: &[StorageKey],
-    ) -> Result<(), Response> {
-        let (view, mut placement, known) =
-            (self.peers.view(), Placement::default(), self.groups_in_line(group.id, keys));
-        let sets: Vec<usize> =
-            (0..).zip(keys).map(|(at, key)| placement.add(at, Scope::of(group).homes(&view, key))).collect();
-        let keys_of = |node: u16| placement.share(node).iter().map(|at| keys[*at as usize].clone());
-        let is_other = |node: &u16| usize::from(*node) != view.me && !view.nodes[usize::from(*node)].is_dead;
-        let mut absent: Nodes = placement.shares.keys().copied().filter(is_other).collect();
-        // The executor has to get its response even if another node is silent.
-        let mut calls = Calls::new(self, &view, self.peers.request_timeout() / 2).extended(PROGRESS_MAX);
-        for &node in &absent {
-            calls.send(node, Request::InspectUnlocked(keys_of(node).collect(), known.clone()));
+    /// The time since this node started.
+    pub(super) fn uptime(&self) -> Duration {
+        self.boot.start.get().map_or(Duration::MAX, |(_, started)| started.elapsed())
+    }
+
+    /// Lets a recovery know if this node's promise does not prove that it never voted on the group.
+    pub(super) fn qualify_promise(&self, group: &GroupHeader, respond: Respond) -> Respond {
+        let is_durable = group.needs_fsync || self.replica.store().fsync() == Fsync::Always;
+        if !self.is_unsure() || is_durable || self.peers.membership.node_below(Level::V7).is_some() {
+            return respond;
         }
-        let (mut sources, mut sure) = (Vec::new(), Nodes::new());
-        while let Some((from, response)) = calls.next().await {
-            sure.extend(matches!(response, Response::Copies(_)).then_some(from));
-            let copies = match response {
-                Response::Copies(copies) | Response::UnsureCopies(copies) => copies,
-                Response::Queued => return Err(Response::Queued),
-                _ => continue,
-            };
-            absent.retain(|node| *node != from);
-            let node = view.nodes[usize::from(from)].tag;
-            let summaries = keys_of(from).zip(copies.summaries);
-            sources.extend(summaries.filter_map(|(key, summary)| Some(Source { key, node, summary: summary? })));
+        let unsure = Response::UnsurePromise(self.uptime() < BOOT_WAIT);
+        Box::new(move |response| respond(if response == Response::Promised(None) { unsure } else { response }))
+    }
+
+    /// Whether this node is one of a minority that would refuse keys if another node stopped.
+    pub fn depends_on_peers(&self) -> bool {
+        self.is_unsure() && self.replica.store().fsync() != Fsync::Always && !self.boot.is_widespread.load(Relaxed)
+    }
+
+    /// Finds out whether most nodes have lost power together with this one.
+    pub(super) async fn count_unsure_peers(self: &Arc<Self>) {
+        if !self.is_unsure() {
+            return;
         }
-        let fsyncs_always = self.replica.store().fsync() == Fsync::Always;
-        let uptime = self.boot.start.get().map_or(Duration::MAX, |(_, started)| started.elapsed());
-        let must_wait = keys.iter().zip(sets).any(|(key, set)| {
-            let (homes, dw) = (&placement.homes[set], view.policies[usize::from(key.database())].dw);
-            let [sure, absent] = [&sure, &absent].map(|nodes| homes.count(|node| nodes.contains(&node)));
-            Comparison { sure, absent, dw, fsyncs_always, uptime }.must_wait()
-        });
-        if must_wait || self.catch_up_with(sources).await != Response::Done { Err(Response::Abstained) } else { Ok(()) }
+        let (view, mut unsure) = (self.peers.view(), 0);
+        let mut calls = Calls::new(self, &view, self.peers.request_timeout());
+        let nodes: Nodes = (0..view.nodes.len() as u16).collect();
+        calls.send_to_all(&nodes, &Request::InspectUnlocked(Vec::new(), Vec::new()));
+        while let Some((_, response)) = calls.next().await {
+            unsure += usize::from(matches!(response, Response::UnsureCopies(_)));
+        }
+        self.boot.is_widespread.store(2 * unsure > nodes.len(), Relaxed);
     }
 
     /// A group, and the others that wait here for one of its keys. Waiting for them at another node would deadlock.
-    fn groups_in_line(&self, id: GroupId, keys: &[StorageKey]) -> Vec<GroupId> {
-        let (tokens, state) = (tokens(keys), self.state.lock());
+    pub(super) fn groups_in_line(&self, group: &GroupHeader, keys: &[StorageKey]) -> Vec<GroupId> {
+        let (tokens, state) = (self.tokens(group, keys), self.state.lock());
         let waits = |entry: &&Entry| entry.held.locks.overlaps(&tokens);
-        state.locking_groups().filter(waits).map(|entry| entry.header.id).chain([id]).collect()
+        state.locking_groups().filter(waits).map(|entry| entry.header.id).chain([group.id]).collect()
     }
 
     /// Serves [`Request::InspectUnlocked`].
     pub(super) async fn inspect_unlocked(&self, keys: &[StorageKey], known: &[GroupId]) -> Response {
-        let is_rival =
-            |entry: &Entry| !known.contains(&entry.header.id) && keys.iter().any(|key| entry.held.holds(key.token()));
+        // The requester may have accepted a draft that is still open here, and then lost it.
+        for key in keys.iter().filter(|key| self.locks.drafts.is_open(key.token())) {
+            if timeout(QUEUE_WAIT + self.peers.round_trip(), self.locks.drafts.closed(key.token())).await.is_err() {
+                return Response::Queued;
+            }
+        }
+        let is_rival = |entry: &Entry| {
+            !known.contains(&entry.header.id) && keys.iter().any(|key| entry.held.holds_in_any_region(key))
+        };
         if self.state.lock().groups.values().any(is_rival) {
             return Response::Queued;
         }

@@ -1,7 +1,7 @@
 //! Serves the transaction requests of executors and recoveries.
 
+use super::Participant;
 use super::granting::Purpose;
-use super::{Participant, tokens};
 use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::coordinator::transaction::scope::Scope;
 use crate::dynamo::message::change::Ballot;
@@ -40,7 +40,7 @@ impl Participant {
             Admission::CompareFirst => true,
             Admission::Deny(response) => return respond(response),
             Admission::FenceAndAbstain(group, keys) => {
-                let tokens = tokens(keys);
+                let tokens = self.tokens(group, keys);
                 let locks = self.state.lock().open(group, self.hold()).held.locks.request(&self.locks, &tokens);
                 locks.iter().for_each(|lock| lock.fence(0));
                 return respond(Response::Abstained);
@@ -61,6 +61,7 @@ impl Participant {
                 self.lock(proposal.group.clone(), keys, false, Purpose::Accept(proposal), respond)
             }
             Request::Vote(group, ballot, decision) => {
+                let respond = if ballot == Ballot::default() { respond } else { self.qualify_promise(&group, respond) };
                 self.vote(Batch::new(), group, ballot, decision, (false, &[]), respond)
             }
             Request::Propose(group, writes) => {
@@ -109,6 +110,9 @@ impl Participant {
             }
             Request::InspectUnlocked(keys, known) => {
                 spawn_work(async move { respond(participant.inspect_unlocked(&keys, &known).await) })
+            }
+            Request::Withdraw(withdrawals, keys) => {
+                spawn_work(async move { respond(participant.withdraw(withdrawals, &keys).await) })
             }
             // A node that may have forgotten the group does not admit this request.
             Request::Remembers(_) => respond(Response::Done),

@@ -18,7 +18,6 @@ use crate::dynamo::transaction::homes::{Nodes, enough_to_end};
 use crate::dynamo::transaction::voter::notes::Note;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
-use crate::peer::handshake::Level;
 use crate::runtime::offload;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -39,7 +38,6 @@ impl Participant {
         for write in writes.iter_mut().filter(|write| write.bytes() >= value_bytes_min()) {
             let is_replicated = self.peers.glance().policies[usize::from(write.key.database())].n > 1;
             if is_replicated
-                && self.peers.membership.all_support(Level::V6)
                 && let Some(patch) = self.replica.patch_write(write)
                 && let Some(entry) = self.state.lock().groups.get_mut(&id)
             {

@@ -6,6 +6,7 @@ use crate::domain::collection::{Change, Held, Kind, Member, Write, score, score_
 use crate::domain::object::counter::Increment;
 use crate::domain::object::edit::Editor;
 use crate::domain::object::gc::GcBounds;
+use crate::domain::object::request::{actor_of, replacing_epoch};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
 use crate::domain::sketch::Sketch;
@@ -22,6 +23,8 @@ struct Region {
     kind: Option<Kind>,
     object: Object,
     node: u64,
+    /// The actor of the open transaction.
+    transaction: Option<Actor>,
     /// One bit for each write that the region has received.
     received: u8,
 }
@@ -47,12 +50,14 @@ impl Region {
     }
 
     fn dot(&self) -> Dot {
-        Dot { hlc: Hlc(self.object.highest().0 + 1), actor: Actor { node: NodeTag(self.node), actor_epoch: Hlc(1) } }
+        let own = Actor { node: NodeTag(self.node), actor_epoch: Hlc(1) };
+        Dot { hlc: Hlc(self.object.highest().0 + 1), actor: self.transaction.unwrap_or(own) }
     }
 
     fn change(&mut self, kind: Kind, change: Change) {
         let (actor, timestamp) = (self.dot().actor, &mut |above: Hlc| Some(Hlc(above.0 + 1)));
-        let mut editor = Editor { actor, writer: actor.node, now_ms: 0, timestamp, doubtful: &|_| false };
+        let mut editor =
+            Editor { actor, writer: actor.node, now_ms: 0, timestamp, doubtful: &|_| false, tracks: false };
         self.object.edit(&Write::Change(kind, vec![change]), None, &mut editor).unwrap();
     }
 
@@ -63,17 +68,29 @@ impl Region {
         }
     }
 
+    fn set_in_transaction(&mut self, value: Bytes, is_conditional: bool) {
+        // Unlike the hashes of real regions, these epochs keep the order of the nodes.
+        let epoch = Hlc((1 << 63) | (self.node << 32));
+        let epoch = if is_conditional { epoch } else { replacing_epoch(epoch) };
+        self.transaction = Some(actor_of(NodeTag(self.node), epoch));
+        self.set(value);
+        self.transaction = None;
+    }
+
     fn count_to(&mut self, value: Bytes) {
         match self.kind {
             Some(kind) => self.change(kind, Change::CountTo(Member { name: NAME.into(), value })),
-            None => assert!(self.object.count_to(&value, (self.dot(), NodeTag(self.node)), 0, |_| false).is_some()),
+            None => {
+                assert!(self.object.count_to(&value, (self.dot(), NodeTag(self.node), false), 0, |_| false).is_some())
+            }
         }
     }
 
     /// Uses an integer increment where a client could.
     fn add(&mut self, amount: f64) {
         let Dot { hlc: timestamp, actor } = self.dot();
-        let increment = Increment { amounts: &[amount as i64], actor, writer: actor.node, timestamp, now_ms: 0 };
+        let increment =
+            Increment { amounts: &[amount as i64], actor, writer: actor.node, timestamp, now_ms: 0, tracks: false };
         match self.kind {
             _ if amount.fract() != 0.0 || self.number().fract() != 0.0 => {
                 self.count_to(self.encoded(self.number() + amount));
@@ -106,6 +123,7 @@ fn explore(regions: &[Region], steps: usize, write: &dyn Fn(&mut Region, usize),
             drift_ms_max: 0,
             is_member: &|_| true,
             ids_from: stable,
+            settled: Hlc(0),
         });
         return check(&all);
     };
@@ -137,7 +155,7 @@ fn every_increment_counts_once() {
             let mut start = Region { kind, ..Region::default() };
             let create = |region: &mut Region| {
                 if let (Some(base), None) = (base, region.value()) {
-                    region.set(region.encoded(base));
+                    region.set_in_transaction(region.encoded(base), true);
                 }
             };
             if is_shared || kind == Some(Kind::SortedSet) {
@@ -181,13 +199,34 @@ fn every_addition_to_a_hyperloglog_stays() {
 #[test]
 fn only_equal_values_that_were_incremented_merge() {
     let [mut one, mut same, mut other] = three(&Region::default());
-    [(&mut one, "5"), (&mut same, "5"), (&mut other, "7")].into_iter().for_each(|(at, value)| at.set(value.into()));
+    [(&mut one, "5"), (&mut same, "5"), (&mut other, "7")]
+        .into_iter()
+        .for_each(|(at, value)| at.set_in_transaction(value.into(), true));
     other.receive(&one);
     other.receive(&same);
     assert_eq!(other.object.shown_values(0).collect::<Vec<_>>(), ["5", "5", "7"]);
     one.add(1.0);
     other.receive(&one);
     assert_eq!(other.object.shown_values(0).collect::<Vec<_>>(), ["6", "7"]);
+}
+
+#[test]
+fn an_unconditional_write_of_the_base_resets_a_counter() {
+    let plain: fn(&mut Region) = |region| region.set("0".into());
+    let isolated: fn(&mut Region) = |region| region.set_in_transaction("0".into(), false);
+    let starts = [plain, isolated, |region| region.set_in_transaction("0".into(), true), |_| {}];
+    for kind in [None, Some(Kind::Hash)] {
+        for (start, reset) in starts.into_iter().flat_map(|start| [(start, plain), (start, isolated)]) {
+            let [mut counting, mut resetting, _] = three(&Region { kind, ..Region::default() });
+            start(&mut counting);
+            counting.add(1000.0);
+            // Each write advances the region's clock, so the last one is the newest sibling.
+            (0..5).for_each(|_| reset(&mut resetting));
+            counting.receive(&resetting);
+            counting.add(1.0);
+            assert_eq!((counting.number(), counting.object.siblings.len()), (1.0, 2));
+        }
+    }
 }
 
 #[test]

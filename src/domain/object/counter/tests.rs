@@ -22,8 +22,14 @@ fn put_concurrent(object: &mut Object, value: &'static str, node: u64, hlc: u64,
 }
 
 fn try_add(object: &mut Object, node: u64, hlc: u64, amounts: &[i64]) -> Result<(Numbers, Entry), NotAdded> {
-    let increment =
-        Increment { amounts, actor: actor(node), writer: NodeTag(node), timestamp: Hlc(hlc), now_ms: NOW_MS };
+    let increment = Increment {
+        amounts,
+        actor: actor(node),
+        writer: NodeTag(node),
+        timestamp: Hlc(hlc),
+        now_ms: NOW_MS,
+        tracks: false,
+    };
     object.increment(&increment, Conflict::Siblings, |_| false)
 }
 
@@ -136,6 +142,7 @@ fn reusing_an_actor_after_handoff_would_lose_increments() {
     add(&mut with_old_actor, 1, 9, 1);
     assert_eq!(shown(&merged(&kept, &with_old_actor)), "1", "reusing the actor loses its earlier sum");
     let increment = Increment {
+        tracks: false,
         amounts: &[1],
         actor: Actor { node: NodeTag(1), actor_epoch: Hlc(9) },
         writer: NodeTag(1),
@@ -150,7 +157,14 @@ fn reusing_an_actor_after_handoff_would_lose_increments() {
 fn possibly_collected_sibling_is_neither_incremented_nor_replaced() {
     let mut object = Object::default();
     add(&mut object, 1, 5, 3);
-    let increment = Increment { amounts: &[1], actor: actor(2), writer: NodeTag(2), timestamp: Hlc(9), now_ms: NOW_MS };
+    let increment = Increment {
+        amounts: &[1],
+        actor: actor(2),
+        writer: NodeTag(2),
+        timestamp: Hlc(9),
+        now_ms: NOW_MS,
+        tracks: false,
+    };
     let (numbers, entry) = object.increment(&increment, Conflict::Siblings, |old| old.dot.hlc <= Hlc(7)).unwrap();
     assert_eq!((numbers.as_slice(), entry.sibling.hlc), ([Some(4)].as_slice(), Hlc(9)));
     object.siblings.remove(0);

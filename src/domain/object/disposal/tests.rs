@@ -79,7 +79,8 @@ impl Model {
             }
             Shape::Counter => {
                 let (actor, timestamp) = (Actor { node: NodeTag(1), actor_epoch: Hlc(1) }, Hlc::from_ms(now_ms));
-                let increment = Increment { amounts: &[1], actor, writer: actor.node, timestamp, now_ms };
+                let increment =
+                    Increment { amounts: &[1], actor, writer: actor.node, timestamp, now_ms, tracks: false };
                 near.object.increment(&increment, Conflict::Siblings, |_| false).unwrap();
             }
         }

@@ -10,10 +10,12 @@ use super::pieces::{Head, Sampler, whole_bytes_max};
 use super::root::Layout;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
+use crate::domain::object::delta::Removed;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Register};
 use crate::util::btree::{BulkLoader, Entry, Pages, RankedMap, Unwritten};
+use bytes::Bytes;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -70,6 +72,8 @@ impl Builder {
             scores: RankedMap::default(),
             pages: None,
             tombstones: Vec::new(),
+            counter_tombstones: Default::default(),
+            oldest_removal: None,
             digests: 0,
             changes: 0,
         };
@@ -89,6 +93,15 @@ impl Builder {
     pub fn add(&mut self, part: &Object<Held>, write: Write<'_>) -> Option<()> {
         let (indexed, mut entries) = (&mut self.indexed, Vec::with_capacity(part.siblings.len()));
         for member in &part.siblings {
+            if member.is_tracked() {
+                // The head may have a counter tombstone for this sibling, which the part has taken into account.
+                let name = Some(Bytes::copy_from_slice(&member.name_hash().to_le_bytes()));
+                indexed.take_counter_tombstone(&Removed { dot: member.dot, name, value: None });
+            }
+            if member.is_counter_tombstone() {
+                indexed.put_tombstone(member.clone());
+                continue;
+            }
             let entry = indexed.fits(member).then(|| IndexEntry::of(member))?;
             entries.push((entry::key(indexed.kind, entry.name()).0, entry));
         }

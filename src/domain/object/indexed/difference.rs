@@ -102,7 +102,7 @@ impl Indexed {
         differs: Vec<bool>,
         mut siblings: Vec<Sibling<Held>>,
     ) -> Difference {
-        siblings.extend(self.tombstones.iter().cloned());
+        siblings.extend(self.all_tombstones().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         let part = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
         Difference { summary: self.summary(key), differs, part }

@@ -11,10 +11,12 @@ use super::difference::{Difference, Outline, add_to_bucket, is_disputed};
 use super::entry::{self, IndexEntry};
 use super::root::Layout;
 use super::{Indexed, name_of};
-use crate::domain::causality::{Dot, Hlc, NodeTag};
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
+use crate::domain::object::delta::Removed;
 use crate::domain::object::encode::Siblings;
 use crate::domain::object::summary::Summary;
+use crate::domain::object::tracked::increment_dots;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, Sibling};
 use crate::util::btree::{RankedMap, Unwritten};
@@ -53,9 +55,7 @@ impl<'a> Encoded<'a> {
         let sample = sample(empty, &siblings)?;
         let (mut header, mut members, mut fits) = (Indexed::without_siblings(&sample, None)?, 0, true);
         let count = |sibling: &Sibling<Held>, _| {
-            for (actor, hlc, _) in &sibling.increments {
-                header.seen.add(Dot { hlc: *hlc, actor: *actor });
-            }
+            increment_dots(&sibling.increments).for_each(|dot| header.seen.add(dot));
             match (&sibling.name, &sibling.value) {
                 (None, None) => header.put_tombstone(sibling.clone()),
                 _ if header.fits(sibling) => {
@@ -84,8 +84,8 @@ impl<'a> Encoded<'a> {
     /// Drops the collection's tombstones, as garbage collection does.
     pub fn drop_tombstones(&mut self) {
         self.sample.siblings.retain(|sibling| sibling.value.is_some());
-        for tombstone in std::mem::take(&mut self.header.tombstones) {
-            self.header.count_out(tombstone.digest(), tombstone.encoded_bytes());
+        for tombstone in Vec::from_iter(self.header.all_tombstones().map(Removed::of)) {
+            self.header.take_out(&tombstone);
         }
     }
 

@@ -60,7 +60,9 @@ impl Indexed {
         self.context.add(dot);
         self.seen.add(dot);
         // A replica that applies a delta drops the tombstones that the delta omits, so include them.
-        deltas.push(self.written(self.past().siblings));
+        let mut tombstones = self.tombstones.clone();
+        tombstones.sort_unstable_by_key(|tombstone| tombstone.dot);
+        deltas.push(self.written(tombstones));
         Some(deltas)
     }
 

@@ -9,6 +9,7 @@ use super::Indexed;
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::object::delta::{Delta, Removed};
 use crate::domain::object::gc::{GcBounds, gone};
+use crate::domain::object::tracked::{increment_dots, tracked_dots};
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use std::collections::BTreeSet;
@@ -24,13 +25,13 @@ impl Indexed {
     pub fn collectable_from(&self) -> Option<Hlc> {
         let from = if self.tombstones.is_empty() { self.expiry().map(Hlc::from_ms) } else { Some(Hlc(0)) };
         let whole = from.map(|from| self.highest().max(from));
-        whole.into_iter().chain(self.first_field_deadline().map(Hlc::from_ms)).min()
+        whole.into_iter().chain(self.first_field_deadline().map(Hlc::from_ms)).chain(self.oldest_removal).min()
     }
 
     /// Whether [`Object::drop_stable`] would take out any sibling. Returns `None` if a page could not be read.
     pub fn has_stable(&self, gc_watermark: Hlc, may: impl Fn(&Dot) -> bool) -> Option<bool> {
         let is_dropped = |sibling: &Sibling<Held>| sibling.highest() <= gc_watermark && may(&sibling.dot);
-        let mut is_any = self.rivals.iter().chain(&self.tombstones).any(is_dropped);
+        let mut is_any = self.rivals.iter().chain(self.all_tombstones()).any(is_dropped);
         if self.lowest <= gc_watermark {
             self.members.for_each(|entry| is_any = is_any || is_dropped(&entry.sibling(self.kind)))?;
         }
@@ -58,13 +59,14 @@ impl Indexed {
         if self.is_over(below.gc_watermark.ms()) {
             return None;
         }
-        if self.tombstones.is_empty() || self.highest() > below.gc_watermark {
-            return Some(Vec::new());
+        let mut garbage = self.settled_tombstones(below.settled);
+        if !self.tombstones.is_empty() && self.highest() <= below.gc_watermark && self.oldest_removal.is_none() {
+            if self.context.entries().len() > ENTRIES_KEPT {
+                self.prune_actors(below)?;
+            }
+            garbage.extend(self.tombstones.iter().map(Removed::of));
         }
-        if self.context.entries().len() > ENTRIES_KEPT {
-            self.prune_actors(below)?;
-        }
-        Some(vec![self.discard(self.tombstones.iter().map(Removed::of).collect())?])
+        Some(if garbage.is_empty() { Vec::new() } else { vec![self.discard(garbage)?] })
     }
 
     /// Removes some of the fields whose deadlines are causally stable. Returns `None` if there are none, or if the whole
@@ -93,7 +95,8 @@ impl Indexed {
         let (mut named, mut seen) = (BTreeSet::new(), Context::new());
         let mut note = |dot: Dot, increments: &[_]| {
             named.insert(dot.actor);
-            increments.iter().for_each(|(actor, hlc, _)| seen.add(Dot { hlc: *hlc, actor: *actor }));
+            named.extend(tracked_dots(increments).map(|dot| dot.actor));
+            increment_dots(increments).for_each(|dot| seen.add(dot));
         };
         self.rivals.iter().for_each(|rival| note(rival.dot, &rival.increments));
         self.members.for_each(|entry| note(entry.dot, entry.increments()))?;

@@ -95,7 +95,7 @@ pub(super) fn pushed_name(push: &Change, dot: Dot, writer: NodeTag) -> [u8; STEP
 
 impl Indexed {
     /// Applies a simple write in place. It must consist of puts, pushes and deadlines, of removals, or of a stream's mix of both.
-    /// It must name no member with rivals, and be a single put or leave at least one member untouched. For any other
+    /// It must name no member with rivals or tracked increments, and be a single put or leave at least one member untouched. For any other
     /// write, this returns `false` and changes nothing.
     /// After an error, discard the index if it has [changed](Indexed::changes).
     pub fn edit_in_place(
@@ -157,12 +157,13 @@ impl Indexed {
     #[inline]
     pub(super) fn are_simple(&self, changes: &[Change], removes: bool, now_ms: u64) -> bool {
         let may_remove = removes || is_ordered_mix(changes);
+        let is_single = |name: &[u8]| !self.has_rival(name) && !self.is_tracked(name);
         let is_simple = |change: &Change| match change {
-            Change::Put(member) => !self.has_rival(&member.name),
+            Change::Put(member) => is_single(&member.name),
             Change::PutExpiring(Member { name, .. }, _) | Change::Expire(name, _) => {
-                self.kind == Kind::Hash && !self.has_rival(name)
+                self.kind == Kind::Hash && is_single(name)
             }
-            Change::Remove(name) => may_remove && !self.has_rival(name),
+            Change::Remove(name) => may_remove && is_single(name),
             Change::PushHead(_) | Change::PushTail(_) => true,
             Change::Add(..)
             | Change::CountTo(_)

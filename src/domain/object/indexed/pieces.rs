@@ -10,7 +10,7 @@
 
 use super::Indexed;
 use super::entry::{self, IndexEntry};
-use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::causality::{Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::domain::object::record::inline_collection_bytes_max;
@@ -21,7 +21,7 @@ use crate::util::btree::{Entry, Key};
 use crate::util::codec::{Damaged, Reader, put_u8, put_u64};
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A larger collection is transferred in pieces. A piece ends once it takes this much memory.
 pub fn whole_bytes_max() -> usize {
@@ -167,6 +167,8 @@ fn position(member: &Sibling<Held>) -> Key<'_> {
 pub struct Input {
     /// The context, the newest register, and the members that have been read but not taken, in the order of pieces.
     buffered: Object<Held>,
+    /// The counter tombstones, sorted by dot. Each joins the part in which another copy has its sibling.
+    removed: Vec<Sibling<Held>>,
     /// The offset of the next piece, if there is one.
     next: Option<u64>,
 }
@@ -176,15 +178,20 @@ impl Input {
     pub fn in_pieces(head: &Head) -> Input {
         let buffered =
             Object { context: head.past.context.clone(), siblings: Vec::new(), lifetime: head.summary.newest };
-        Input { buffered, next: Some(0) }
+        Input { buffered, removed: counter_tombstones(&head.past), next: Some(0) }
     }
 
     /// The members with a prefix of a copy that is in memory. `newest` comes from the copy's summary.
     pub fn whole(mut object: Object<Held>, newest: Register, prefix: &[u8]) -> Input {
+        let removed = counter_tombstones(&object);
         object.siblings.retain(|sibling| sibling.name.as_ref().is_some_and(|name| name.name.starts_with(prefix)));
         object.siblings.sort_unstable_by(|one, other| position(one).cmp(&position(other)));
-        Input { buffered: Object { lifetime: newest, ..object }, next: None }
+        Input { buffered: Object { lifetime: newest, ..object }, removed, next: None }
     }
+}
+
+fn counter_tombstones(object: &Object<Held>) -> Vec<Sibling<Held>> {
+    object.siblings.iter().filter(|sibling| sibling.is_counter_tombstone()).cloned().collect()
 }
 
 /// Cuts several copies at the same names. It holds at most one piece of each.
@@ -221,7 +228,16 @@ impl MergeJoin {
             siblings.sort_by_cached_key(|sibling| sibling.dot);
             Object { context: buffered.context.clone(), siblings, lifetime: buffered.lifetime }
         };
-        Some(self.0.iter_mut().map(part).collect())
+        let mut parts: Vec<Object<Held>> = self.0.iter_mut().map(part).collect();
+        if self.0.iter().any(|input| !input.removed.is_empty()) {
+            let dots: BTreeSet<Dot> = parts.iter().flat_map(|part| &part.siblings).map(|member| member.dot).collect();
+            for (part, Input { removed, .. }) in parts.iter_mut().zip(&self.0) {
+                let found = dots.iter().filter_map(|dot| removed.binary_search_by_key(dot, |one| one.dot).ok());
+                part.siblings.extend(found.map(|at| removed[at].clone()));
+                part.siblings.sort_by_key(|sibling| sibling.dot);
+            }
+        }
+        Some(parts)
     }
 }
 

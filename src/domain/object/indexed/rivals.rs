@@ -1,9 +1,11 @@
 //! The rivals of an index: siblings that share their name with a newer sibling, because both were written concurrently.
 //!
-//! They stay in memory and in the root record until their members are written again. Most collections have none.
+//! They stay in memory and in the root record until their members are written again. Most collections have none. The
+//! same structure holds the [counter tombstones](super::counters).
 
 use crate::domain::causality::Dot;
 use crate::domain::object::Sibling;
+use crate::domain::object::delta::Removed;
 use crate::domain::object::value::Held;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -58,7 +60,7 @@ impl Rivals {
 
     pub(super) fn push(&mut self, rival: Sibling<Held>) {
         self.memory_bytes += memory_of(&rival);
-        let name = rival.name.as_ref().map(|name| name.name.clone()).unwrap_or_default();
+        let name = Removed::of(&rival).name.unwrap_or_default();
         let shard = Arc::make_mut(&mut self.shards).entry(shard_of(&name)).or_default();
         Arc::make_mut(shard).entry(name).or_insert_with(|| Vec::with_capacity(1)).push(rival);
     }

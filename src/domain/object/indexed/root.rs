@@ -100,6 +100,7 @@ impl Indexed {
             scores: self.scores.snapshot(pages.clone()),
             pages,
             tombstones: self.tombstones.clone(),
+            counter_tombstones: self.counter_tombstones.clone(),
             ..*self
         }
     }
@@ -112,7 +113,8 @@ impl Indexed {
 
     /// About how much memory the index takes.
     pub fn memory_bytes(&self) -> usize {
-        size_of::<Indexed>() + self.rivals.memory_bytes() + self.members.memory_bytes() + self.scores.memory_bytes()
+        let in_root = self.rivals.memory_bytes() + self.counter_tombstones.memory_bytes();
+        size_of::<Indexed>() + in_root + self.members.memory_bytes() + self.scores.memory_bytes()
     }
 
     /// The size of the data that has not been written to pages yet.
@@ -195,6 +197,7 @@ impl Indexed {
         let Object { context, siblings, lifetime } = Object::<Held>::decode(&reader.shared()?)?;
         reader.finish()?;
         let (rivals, tombstones): (Vec<_>, Vec<_>) = siblings.into_iter().partition(|sibling| sibling.name.is_some());
+        let (counters, tombstones): (Vec<_>, Vec<_>) = tombstones.into_iter().partition(Sibling::is_counter_tombstone);
         Ok(Indexed {
             actor_epoch: (actor_epoch != Hlc::default()).then_some(actor_epoch),
             kind,
@@ -209,6 +212,8 @@ impl Indexed {
             scores,
             pages: Some(pages),
             tombstones,
+            oldest_removal: counters.iter().filter_map(Sibling::removed_at).min(),
+            counter_tombstones: counters.into_iter().collect(),
             digests: digest.0,
             bytes: layout.bytes,
             changes: 0,
@@ -244,7 +249,7 @@ pub fn writes_in(stored: &Bytes) -> Vec<(NodeTag, Hlc)> {
     }
     if is_root(stored) {
         let Ok(indexed) = Indexed::read(stored, Arc::new(NoPages)) else { return Vec::new() };
-        return indexed.rivals.iter().chain(&indexed.tombstones).map(write).collect();
+        return indexed.rivals.iter().chain(indexed.all_tombstones()).map(write).collect();
     }
     entries_in::<IndexEntry>(stored).iter().map(|entry| (entry.writer, entry.dot.hlc)).collect()
 }

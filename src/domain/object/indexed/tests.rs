@@ -22,8 +22,14 @@ const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 /// Uses timestamps just above the object's highest, which exposes a part that omits that timestamp.
 fn edit(object: &mut Object<Held>, write: &Write) -> bool {
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor =
-        Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor = Editor {
+        actor: ACTOR,
+        writer: ACTOR.node,
+        now_ms: 5,
+        timestamp: &mut timestamp,
+        doubtful: &|_| false,
+        tracks: false,
+    };
     object.edit(write, None, &mut editor).unwrap().is_changed
 }
 
@@ -86,7 +92,7 @@ proptest! {
         let mut planned = Indexed::of_object(&object, Some(ACTOR.actor_epoch)).unwrap();
         let (mut edited, mut timestamp) = (planned.clone(), |above: Hlc| Some(Hlc(above.0 + 1)));
         let mut editor =
-            Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+            Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
         let sorted = |mut delta: Delta| {
             delta.removed.sort_by_key(|one| one.dot);
             delta
@@ -250,7 +256,7 @@ proptest! {
                     let mut after = before.clone();
                     let mut timestamp = |_: Hlc| { last += 1; Some(Hlc(last)) };
                     let actor = Actor { node: NodeTag(at as u64 + 1), actor_epoch: Hlc(at as u64 + 2) };
-                    let mut editor = Editor { actor, writer: actor.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+                    let mut editor = Editor { actor, writer: actor.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
                     if after.edit(&write, None, &mut editor).unwrap().is_changed {
                         let summary = nodes[at].summary(&key);
                         let delta = nodes[at].take(actor.actor_epoch, &before, after).unwrap();
@@ -282,7 +288,7 @@ proptest! {
                         // A real node would recognize older messages by their timestamps.
                         sent.clear();
                         let Record { actor_epoch, mut object } = all[at].clone();
-                        let bounds = GcBounds { gc_watermark: Hlc(last), drift_ms_max: 0, is_member: &|_| true, ids_from: Hlc(0) };
+                        let bounds = GcBounds { gc_watermark: Hlc(last), drift_ms_max: 0, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) };
                         object.collect_garbage(&bounds);
                         nodes[at] = Indexed::of(Record { actor_epoch, object }).unwrap();
                     }
@@ -428,7 +434,7 @@ proptest! {
         let base = whole.encode();
         let mut block = Block::behind(hash(&base));
         let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-        let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+        let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
         for steps in steps.chunks(batch) {
             let (before, mut unlogged, mut is_changed) = (writer.summary(&key), Unlogged::default(), false);
             for step in steps {
@@ -459,8 +465,14 @@ fn a_mix_of_puts_and_removals_in_place_matches_the_edit_of_the_whole_object() {
     let mut whole = filled(Kind::Hash, 9);
     let (mut indexed, mut unlogged) = (Indexed::of(whole.clone()).unwrap(), Unlogged::default());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor =
-        Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor = Editor {
+        actor: ACTOR,
+        writer: ACTOR.node,
+        now_ms: 5,
+        timestamp: &mut timestamp,
+        doubtful: &|_| false,
+        tracks: false,
+    };
     let put = |at| Change::Put(Member { name: bytes(at), value: bytes(1) });
     let write = Write::Change(Kind::Hash, vec![put(0), Change::Remove(bytes(1)), Change::Remove(bytes(2)), put(9)]);
     assert!(indexed.edit_in_place(&write, &mut editor, &mut unlogged).unwrap());

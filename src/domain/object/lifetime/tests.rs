@@ -29,6 +29,7 @@ fn run_gc(home: &mut Home, watermark_ms: u64) -> bool {
         drift_ms_max: DRIFT_MS,
         is_member: &is_member,
         ids_from: Hlc(0),
+        settled: Hlc(0),
     })
 }
 

@@ -47,15 +47,13 @@ struct Table {
     members: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, ChangeReport>,
     forced: BTreeSet<NodeId>,
-    may_pre_copy: bool,
 }
 
 impl Table {
     fn new(nodes: &[u8]) -> Table {
         let members = nodes.iter().map(|n| id(*n)).collect();
         let (desired_state, reports, forced) = Default::default();
-        let mut table =
-            Table { configuration: first(nodes), desired_state, members, reports, forced, may_pre_copy: false };
+        let mut table = Table { configuration: first(nodes), desired_state, members, reports, forced };
         table.all_say(true, false);
         table
     }
@@ -78,7 +76,6 @@ impl Table {
             reports: &self.reports,
             ring: &ring_of(&self.configuration),
             forced: &self.forced,
-            may_pre_copy: self.may_pre_copy,
         })
     }
 
@@ -100,6 +97,11 @@ impl Table {
         self.configuration.phase
     }
 
+    fn finish_pre_copy(&mut self) {
+        self.all_say(true, true);
+        assert_eq!(self.advance(), Phase::Transfer);
+    }
+
     fn join(&mut self, n: u8) {
         self.members.insert(id(n));
         self.desired_state.place(id(n), own(1));
@@ -109,7 +111,7 @@ impl Table {
 
 #[test]
 fn reads_switch_only_after_a_transfer_has_followed_the_pre_copy() {
-    let mut table = Table { may_pre_copy: true, ..Table::new(&[1, 2, 3]) };
+    let mut table = Table::new(&[1, 2, 3]);
     for newcomer in [4, 5] {
         table.join(newcomer);
         for phase in [Phase::PreCopy, Phase::Transfer] {
@@ -124,20 +126,12 @@ fn reads_switch_only_after_a_transfer_has_followed_the_pre_copy() {
 }
 
 #[test]
-fn a_node_of_the_previous_release_ends_the_pre_copy() {
-    let mut table = Table { may_pre_copy: true, ..Table::new(&[1, 2, 3]) };
-    table.join(4);
-    assert_eq!(table.advance(), Phase::PreCopy);
-    table.may_pre_copy = false;
-    assert_eq!(table.advance(), Phase::Transfer);
-}
-
-#[test]
-fn a_join_takes_three_steps_and_each_waits_for_its_precondition() {
+fn a_join_takes_four_steps_and_each_waits_for_its_precondition() {
     let mut table = Table::new(&[1, 2, 3]);
     assert_eq!(table.next(), Err(Waiting::Nothing));
     table.join(4);
-    assert_eq!(table.advance(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::PreCopy);
+    table.finish_pre_copy();
     assert_eq!(table.configuration.ring, first(&[1, 2, 3]).ring, "reads still use the old ring");
     // Rule 8: reports about the previous version do not count.
     assert_eq!(table.next(), Err(Waiting::ToKnow((1..=4).map(id).collect())));
@@ -156,7 +150,7 @@ fn a_join_takes_three_steps_and_each_waits_for_its_precondition() {
     assert_eq!(table.next(), Err(Waiting::ToKnow([id(2)].into())));
     table.says(2, true, false, false);
     assert_eq!(table.advance(), Phase::Stable);
-    assert_eq!((table.configuration.version, table.next()), (3, Err(Waiting::Nothing)));
+    assert_eq!((table.configuration.version, table.next()), (4, Err(Waiting::Nothing)));
 }
 
 /// Rule 2: requests merge into one change, even while it is in progress. After the switch they wait for the next
@@ -168,10 +162,11 @@ fn requested_changes_are_merged_until_the_switch() {
     table.advance();
     let target = table.configuration.other.clone().unwrap();
     table.join(5);
-    assert_eq!(table.advance(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::PreCopy);
     let wider = table.configuration.other.clone().unwrap();
     assert_eq!(wider.positions[..4], target.positions[..], "positions already planned are unchanged");
     assert_eq!(wider.nodes().len(), 5);
+    table.finish_pre_copy();
     table.all_say(true, true);
     assert_eq!(table.advance(), Phase::Switched);
     table.join(6);
@@ -179,7 +174,7 @@ fn requested_changes_are_merged_until_the_switch() {
     assert_eq!(table.advance(), Phase::Stable);
     assert!(table.configuration.ring.position_of(&id(6)).is_none());
     table.all_say(true, false);
-    assert_eq!(table.advance(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::PreCopy);
     assert!(table.configuration.target().position_of(&id(6)).is_some());
 }
 
@@ -190,6 +185,7 @@ fn a_change_is_cancelled_before_the_switch_and_not_after() {
     table.join(4);
     table.desired_state.place(id(1), RequestedPosition::None);
     table.advance();
+    table.finish_pre_copy();
     let mut cancelled = table.clone();
     cancelled.desired_state.cancel(&table.configuration);
     assert_eq!(cancelled.advance(), Phase::Stable);
@@ -214,6 +210,7 @@ fn leaving_node_is_removed_once_it_reports_empty_after_losing_its_position() {
     let mut table = Table::new(&[1, 2, 3, 4]);
     table.desired_state.place(id(4), RequestedPosition::None);
     table.advance();
+    table.finish_pre_copy();
     table.all_say(true, true);
     table.advance();
     table.all_say(true, false);
@@ -234,6 +231,7 @@ fn nodes_are_declared_dead_only_if_enough_home_nodes_remain() {
     let mut table = Table::new(&[1, 2, 3, 4, 5]);
     table.join(6);
     table.advance();
+    table.finish_pre_copy();
     table.all_say(true, true);
     table.advance();
     table.desired_state.place(id(2), RequestedPosition::Dead);
@@ -248,7 +246,7 @@ fn nodes_are_declared_dead_only_if_enough_home_nodes_remain() {
     assert!(forced.next().unwrap().removed.contains(&id(3)), "a forced removal accepts data loss");
     // The first dead node's replicas must be restored before another node is declared dead.
     table.says(3, true, false, false);
-    for phase in [Phase::Stable, Phase::Transfer, Phase::Switched] {
+    for phase in [Phase::Stable, Phase::PreCopy, Phase::Transfer, Phase::Switched] {
         assert_eq!(table.advance(), phase);
         assert!(!table.configuration.removed.contains(&id(3)));
         table.all_say(true, true);
@@ -263,7 +261,7 @@ fn a_dead_zone_is_removed_in_one_vote_or_node_by_node_without_waiting_for_it() {
         let mut table = Table::in_zones("aaabbbccc");
         for dead in [1, 2, 3].chunks(step) {
             dead.iter().for_each(|n| table.desired_state.place(id(*n), RequestedPosition::Dead));
-            assert_eq!(table.advance(), Phase::Transfer);
+            assert_eq!(table.advance(), Phase::PreCopy);
         }
         assert_eq!(table.configuration.removed, [1, 2, 3].map(id).into());
         assert_eq!((table.configuration.version, table.configuration.target().nodes().len()), (3 / step as u64, 6));
@@ -292,7 +290,7 @@ fn a_ring_is_evened_out_only_by_a_change_that_moves_data() {
         let mut table = Table::in_zones("aaabbcc");
         assert_eq!(table.next(), Err(Waiting::Nothing));
         request(&mut table);
-        assert_eq!(table.advance(), Phase::Transfer);
+        assert_eq!(table.advance(), Phase::PreCopy);
         assert!(matches!(table.next(), Err(Waiting::ToKnow(_))), "the transfer is not restarted");
         assert!(!table.configuration.ring.is_even);
         table.configuration.target().is_even
@@ -312,7 +310,7 @@ fn invalid_configuration_is_never_proposed() {
     table.desired_state.splits(15);
     assert_eq!(table.next(), Err(Waiting::Nothing));
     table.desired_state.splits(14);
-    assert_eq!(table.advance(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::PreCopy);
     assert_eq!(table.configuration.check(), Ok(()));
 }
 
@@ -341,7 +339,7 @@ fn the_first_vote_waits_until_all_know_the_same_members() {
     assert_eq!(table.next(), Err(Waiting::ToKnow([id(3)].into())));
     // A node that is being declared dead does not have to confirm it.
     table.desired_state.place(id(3), RequestedPosition::Dead);
-    assert_eq!(table.advance(), Phase::Transfer);
+    assert_eq!(table.advance(), Phase::PreCopy);
 }
 
 /// A node of the model. `acts_by` is its current version, and `runs` is the oldest version that a running request uses.
@@ -423,15 +421,7 @@ impl Model {
         let has_deaths = !actor.desired_state.deaths(configuration).is_empty();
         let ring = &if has_deaths { ring_of(configuration) } else { Ring::new(&[], Partitions::new(1).unwrap()) };
         let (desired_state, forced) = (&actor.desired_state, &BTreeSet::new());
-        let facts = Facts {
-            configuration,
-            desired_state,
-            members: &members,
-            reports: &reports,
-            ring,
-            forced,
-            may_pre_copy: true,
-        };
+        let facts = Facts { configuration, desired_state, members: &members, reports: &reports, ring, forced };
         if let Ok(following) = next(facts) {
             assert_eq!((following.version, following.before), (configuration.version + 1, configuration.digest()));
             assert_eq!(following.check(), Ok(()));

@@ -32,7 +32,7 @@ pub enum Note {
 #[derive(Debug)]
 pub enum Restored<'a, H> {
     /// The keys of a granted lock.
-    Lock(&'a mut H, Arc<[StorageKey]>),
+    Lock(&'a mut H, GroupHeader, Arc<[StorageKey]>),
     /// The keys of accepted writes.
     Writes(&'a mut H, GroupHeader, Arc<[Write]>),
     /// A patch, and the write that it stands for.
@@ -49,7 +49,7 @@ impl<H> Voter<H> {
             Note::Lock(header, keys) => {
                 let group = self.open(&header, hold);
                 (group.notes, group.has_lock) = (number, true);
-                return Some(Restored::Lock(&mut group.held, keys));
+                return Some(Restored::Lock(&mut group.held, header, keys));
             }
             Note::Vote(header, acceptor) => {
                 self.votes.open.insert(header.id, acceptor.clone());

@@ -156,15 +156,7 @@ impl World {
         let Node { known, reports, acceptor, .. } = &self.nodes[&by];
         let (configuration, desired_state) = (&known.state.configuration(), &known.state.desired_state);
         let (members, forced) = (&known.state.present().map(|member| member.id).collect(), &BTreeSet::new());
-        let due = next(Facts {
-            configuration,
-            desired_state,
-            members,
-            reports,
-            ring: &self.ring,
-            forced,
-            may_pre_copy: true,
-        });
+        let due = next(Facts { configuration, desired_state, members, reports, ring: &self.ring, forced });
         self.is_at_rest = due == Err(Waiting::Nothing);
         let Ok(following) = due else { return };
         let proposal = Proposal { configuration: following, desired_state: desired_state.clone() };

@@ -1,48 +1,19 @@
-//! The progress of the backfill, and the contribution of one record to the key counts and Merkle trees.
+//! The progress of the backfill.
 
 use crate::domain::key::{SLOTS, StorageKey, Token};
-use crate::domain::object::Object;
-use crate::domain::object::digest::Digest;
-use crate::domain::object::value::Value;
-use crate::replica::gc::candidates::state::is_tombstone;
 use crate::replica::summary::frontier::{Frontier, Read};
-use crate::replica::summary::slot_counter::KeyState;
+use crate::replica::summary::share::Share;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use tokio::sync::watch;
-
-/// One record's contribution to the summaries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::replica) struct Share {
-    pub(super) weight: KeyState,
-    pub(super) digest: Digest,
-    pub(super) is_tombstone: bool,
-}
-
-impl Share {
-    pub fn of<V: Value>(key: &StorageKey, object: &Object<V>) -> Share {
-        Share::with(object, object.digest(key))
-    }
-
-    /// The contribution of a large collection with this state and digest.
-    pub fn living(weight: KeyState, digest: Digest) -> Share {
-        Share { weight, digest, is_tombstone: false }
-    }
-
-    /// The contribution of an object with this digest. `part` must contain enough of the object to show whether it is
-    /// live and when it expires.
-    pub fn with<V: Value>(part: &Object<V>, digest: Digest) -> Share {
-        Share { weight: KeyState::of(part), digest, is_tombstone: is_tombstone(part) }
-    }
-}
 
 /// The progress of the backfill.
 pub(in crate::replica) struct Backfill {
     pub(super) frontier: Mutex<Frontier<Share>>,
     /// The width of the token range to try for the next page. The lock is held while a page is read.
-    pub(super) reading: Mutex<u64>,
+    pub(in crate::replica::summary) reading: Mutex<u64>,
     /// Whether the summaries of an earlier pass still have to be cleared.
-    pub(super) stale: AtomicBool,
+    pub(in crate::replica::summary) stale: AtomicBool,
     /// Slots below this number are counted. At [`SLOTS`] the backfill is complete, and writers skip the frontier.
     pub(super) counted: AtomicU32,
     pub(super) keys: AtomicU64,
@@ -73,6 +44,11 @@ impl Backfill {
     /// contribution. Call it under the key's lock.
     pub fn counts_share(&self, key: &StorageKey, after: impl FnOnce() -> Share) -> bool {
         !self.is_running() || self.frontier.lock().changes(key.as_bytes(), after)
+    }
+
+    /// A number that changes whenever a backfill begins.
+    pub fn pass(&self) -> u64 {
+        self.frontier.lock().pass()
     }
 
     /// Whether some slots are not counted yet.

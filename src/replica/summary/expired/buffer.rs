@@ -6,7 +6,7 @@ use crate::domain::object::field_expiry::NearestDeadlines;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::value::Value;
 use crate::dynamo::expiry_events::{Expired, Expiry};
-use crate::replica::summary::slot_counter::KeyState;
+use crate::dynamo::message::keys::State;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -122,7 +122,7 @@ impl ExpiredKeys {
         after: &Object<V>,
         now_ms: u64,
     ) {
-        let at_ms = KeyState::of(before).until_ms();
+        let at_ms = State::until_ms_of(before);
         if at_ms == 0 || at_ms > now_ms {
             return self.found_fields(key, before.nearest_deadlines(now_ms));
         }

@@ -1,7 +1,6 @@
 //! The in-memory Merkle tree of each database, and the leaves that must be recomputed.
 
 use crate::domain::key::{DATABASES, StorageKey};
-use crate::domain::object::digest::Digest;
 use crate::dynamo::merkle::sum::Sum;
 use crate::dynamo::merkle::tree::{Run, Tree};
 use parking_lot::Mutex;
@@ -30,24 +29,10 @@ pub struct DirtyLeaf {
 }
 
 impl Trees {
-    /// Replaces a key's digest. Call it under the key's lock.
-    pub(in crate::replica) fn replace(&self, key: &StorageKey, before: Digest, after: Digest) {
-        if before != after {
-            self.tree(key.database()).change(key.token(), before, after);
-        }
-    }
-
     /// Prefetches the leaf of a key that is about to change.
     pub(in crate::replica) fn prefetch(&self, key: &StorageKey) {
         if let Some(tree) = self.databases[usize::from(key.database())].get() {
             tree.prefetch(key.token());
-        }
-    }
-
-    /// Adds a key that was not in the tree.
-    pub(in crate::replica::summary) fn add(&self, key: &StorageKey, digest: Digest) {
-        if digest != Digest(0) {
-            self.tree(key.database()).change(key.token(), Digest(0), digest);
         }
     }
 
@@ -89,8 +74,13 @@ impl Trees {
         held.fold(0, |held, (database, _)| held | 1 << database)
     }
 
+    /// The first leaf at or after `from` in which a database holds something.
+    pub(in crate::replica) fn next_held(&self, database: u8, from: u32) -> Option<u32> {
+        self.databases[usize::from(database)].get()?.next_held(from)
+    }
+
     /// The leaves that hold something, with their databases.
-    pub(in crate::replica) fn leaves_held(&self) -> Vec<(u8, u32)> {
+    fn leaves_held(&self) -> Vec<(u8, u32)> {
         let trees = self.databases.iter().enumerate().filter_map(|(database, tree)| Some((database, tree.get()?)));
         let leaves =
             |(database, tree): (usize, &Tree)| tree.leaves_held().into_iter().map(move |leaf| (database as u8, leaf));
@@ -101,7 +91,7 @@ impl Trees {
         self.databases.iter().filter_map(OnceLock::get).for_each(Tree::clear);
     }
 
-    pub(super) fn tree(&self, database: u8) -> &Tree {
+    pub(in crate::replica::summary) fn tree(&self, database: u8) -> &Tree {
         self.databases[usize::from(database)].get_or_init(Tree::default)
     }
 }

@@ -58,8 +58,14 @@ pub(super) fn write(
     let needed = changes.iter().filter(|change| !matches!(change, Change::Remove(_))).count().max(1);
     let timestamps: Option<SmallVec<[Hlc; 8]>> = (0..needed).map(|_| replica.timestamp(now_ms, highest).ok()).collect();
     let mut timestamps = timestamps?.into_iter();
-    let mut editor =
-        Editor { actor, writer: replica.tag, now_ms, timestamp: &mut |_| timestamps.next(), doubtful: &|_| false };
+    let mut editor = Editor {
+        actor,
+        writer: replica.tag,
+        now_ms,
+        timestamp: &mut |_| timestamps.next(),
+        doubtful: &|_| false,
+        tracks: replica.tracks_increments(database),
+    };
     let edited = object.edit(write, None, &mut editor).expect("each change has a timestamp, and none needs a position");
     if !edited.is_changed {
         return Some(Err(unchanged(vec![reply])));

@@ -13,6 +13,7 @@ use crate::domain::object::record::{Record, inline_collection_bytes_max};
 use crate::domain::object::summary::Summary;
 use crate::dynamo::message::operation::{Basis, Edited, Failure, OperationKind, Outcome, Put, Work};
 use crate::replica::Replica;
+use crate::replica::summary::share::Share;
 use crate::replica::write::NotStored;
 use crate::replica::write::indexed::{IndexChanges, Stop};
 use crate::storage::commit::batch::Batch;
@@ -108,12 +109,14 @@ impl Paged {
         Some(Ok(Outcome::Edited(edited)))
     }
 
-    /// Returns the part of the collection that a write needs. An overwrite needs at most one member.
+    /// Returns the part of the collection that a write needs. An overwrite needs at most one member, unless
+    /// increments are tracked.
     pub(super) fn part_for(&self, kind: &OperationKind, now_ms: u64) -> Result<Record, Failure> {
         let indexed = &self.indexed;
         let object = match kind {
             _ if indexed.is_over(now_ms) => None,
             OperationKind::Increment(_) => return Err(Failure::WrongType),
+            _ if indexed.has_tracked() => None,
             OperationKind::Put(Put { basis, id: None, .. }) => match basis {
                 Basis::Given(context) => indexed.unseen_by(context),
                 Basis::Nothing => None,
@@ -152,6 +155,7 @@ impl Paged {
                 return None;
             }
             replica.expired.note_index(key, stored, now_ms);
+            let share = Share::of_index(key, stored);
             let (own, mut applied, draft) = (stored.summary(key), Vec::new(), kept.as_mut()?);
             let (before, deltas) = if draft.is_only_planned_on(&own) {
                 // Only a lost page can make this delta fail. Without the snapshot, the index need not copy its nodes.
@@ -164,7 +168,7 @@ impl Paged {
                 stored.set_actor_epoch(actor_epoch);
                 applied = stored.apply(key, &before, deltas)?;
             }
-            replica.note_changes(key, (&own, stored), &applied)?;
+            replica.note_changes(key, (&share, stored), &applied)?;
             Some(((), applied))
         });
         replica.drop_flushed_since(flushed, batch, key);

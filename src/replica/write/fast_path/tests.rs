@@ -4,6 +4,7 @@ use super::*;
 use crate::domain::causality::NodeTag;
 use crate::domain::collection::{AccessPattern, Evaluator, Selection};
 use crate::domain::object::flush::{FlushVector, FlushVectors};
+use crate::domain::object::record::Record;
 use crate::domain::object::test_support::{self, Home};
 use crate::domain::policy::Conflict::Siblings;
 use crate::dynamo::merkle::tree::Run;
@@ -109,7 +110,7 @@ impl Twins {
 
 /// The counters and Merkle sums that a replica derives from its records.
 fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug {
-    let garbage = (replica.gc_candidates.tombstones(), replica.gc_candidates.collectable_from());
+    let garbage = (replica.gc_candidates.tombstones(), replica.index_entries());
     (replica.keyspace(0), replica.trees.sums(0, &[Run { bits: 0, index: 0 }]), garbage, replica.seen_saver()(0))
 }
 
@@ -119,7 +120,7 @@ fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     proptest!(ProptestConfig::with_cases(200), |(states in states(), settled in moment(), flushed in moment())| {
         let [fast, general] = [replica_behind(), replica_behind()];
         for replica in [&fast, &general] {
-            replica.set_evaluator(Evaluator { update: |_, _, _| unreachable!(), evaluate_stream: |_, _, _| unreachable!(), evaluate, reply_in_place: |_, _| None, needs: |_| AccessPattern::All });
+            replica.set_evaluator(Evaluator { sets_deadline: |_| false, update: |_, _, _| unreachable!(), evaluate_stream: |_, _, _| unreachable!(), evaluate, reply_in_place: |_, _| None, needs: |_| AccessPattern::All });
             replica.raise_gc_watermark(settled);
             replica.apply_flush(&FlushVectors::from([(0, FlushVector::from_iter([(NodeTag(6), flushed)]))]));
         }
@@ -188,6 +189,10 @@ fn a_fast_path_edit_writes_the_same_bytes_as_the_general_path() {
             assert_eq!(format!("{fast:?}"), format!("{general:?}"));
             // The second edit adds no actor, so it copies most members without encoding them again.
             if let Some(record) = fast.1.and_then(|new| new.shared_value()) {
+                for replica in [&twins.fast, &twins.general] {
+                    let stored = keyed(&key, &Record::decode(&record).unwrap());
+                    replica.store.update(&mut Batch::new(), key.as_bytes(), |_| ((), Some(stored))).unwrap();
+                }
                 let change = Change { edit, reading: Reading::own(Hlc(1)) };
                 twins.fast.clock.raise(twins.general.clock.last());
                 let fast = twins.fast.edit_packed(&key, &record, &change, now_ms)?;
@@ -204,6 +209,7 @@ fn a_fast_path_edit_writes_the_same_bytes_as_the_general_path() {
 fn an_edit_merges_a_read_record_that_differs_from_the_stored_one() {
     let (mut twins, mut home) = (Twins { fast: replica_behind(), general: replica_behind(), keys: 0 }, Home::new(6));
     twins.fast.set_evaluator(Evaluator {
+        sets_deadline: |_| false,
         update: |_, _, _| unreachable!(),
         evaluate_stream: |_, _, _| unreachable!(),
         evaluate,
@@ -249,7 +255,7 @@ fn a_draft_is_accepted_only_on_its_base_and_has_the_result_of_a_merge() {
             let (key, mut copies, now_ms) = (twins.holding(&home.object), Copies::default(), wall_ms());
             let edit = &Edit { work: Work::Run(vec![request(line)]), seen: None, is_atomic: false };
             let (old, change) = (twins.record(&key)?, Change { edit, reading: Reading::own(Hlc(1)) });
-            let new = writer.build_edit(&key, &old, &change, now_ms, Some(&mut copies), |_, _| ())?.0.ok()?.object?;
+            let new = writer.build_edit(&key, &old, &change, now_ms, Some(&mut copies), |_| ())?.0.ok()?.object?;
             let (patch, base) = (patch::of_edit(&record::object_bytes(&old), &new, &copies), home.object.digest(&key));
             let draft = (&patch.as_ref().unwrap_or(&new)[..], Hlc(1));
             let accept = |base, admit: &dyn Fn() -> bool| {

@@ -38,6 +38,7 @@ fn evaluate(request: &Request, selection: &crate::domain::collection::Selection,
 }
 
 const EVALUATOR: Evaluator = Evaluator {
+    sets_deadline: |_| false,
     update: |_, _, _| unreachable!(),
     evaluate_stream: |_, _, _| unreachable!(),
     evaluate,

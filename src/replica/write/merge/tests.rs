@@ -23,7 +23,8 @@ fn terms(home: Option<NodeTag>) -> Terms {
 pub(in crate::replica::write) fn edited(mut object: Object, node: u64, fields: &[(usize, bool)]) -> Object {
     let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor = Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor =
+        Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
     for (field, is_written) in fields {
         let (name, value) = (field.to_string().into(), Bytes::from_static(&[b'v'; 1000]));
         let change = if *is_written { Change::Put(Member { name, value }) } else { Change::Remove(name) };

@@ -17,8 +17,14 @@ const OTHER: Actor = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
 fn edit(object: &mut Object, change: impl Iterator<Item = Change>) {
     let now_ms = wall_ms();
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor =
-        Editor { actor: OTHER, writer: OTHER.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor = Editor {
+        actor: OTHER,
+        writer: OTHER.node,
+        now_ms,
+        timestamp: &mut timestamp,
+        doubtful: &|_| false,
+        tracks: false,
+    };
     object.edit(&Write::Change(Kind::Hash, change.collect()), None, &mut editor).unwrap();
 }
 
@@ -49,6 +55,7 @@ pub(in crate::replica::write) fn committed<T>(replica: &Arc<Replica>, write: imp
 fn holding(object: &Object) -> Arc<Replica> {
     let replica = replica();
     replica.set_evaluator(Evaluator {
+        sets_deadline: |_| false,
         update: |_, _, _| unreachable!(),
         evaluate_stream: |_, _, _| unreachable!(),
         evaluate: |_, _, _| panic!("no command is run"),
@@ -120,7 +127,7 @@ proptest! {
         let register = Some(stored.first).filter(|first| *first != copy.siblings[0].dot.hlc);
         let mut timestamps = register.into_iter().chain(copy.siblings.iter().map(|sibling| sibling.dot.hlc));
         let mut timestamp = |_| timestamps.next();
-        let mut editor = Editor { actor, writer: actor.node, now_ms: wall_ms(), timestamp: &mut timestamp, doubtful: &|_| false };
+        let mut editor = Editor { actor, writer: actor.node, now_ms: wall_ms(), timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
         whole.edit(&write, expiry, &mut editor).unwrap();
         prop_assert_eq!((&held(&writer), &copy), (&whole, &whole));
 

@@ -26,7 +26,8 @@ fn put(number: usize, score: usize) -> Change {
 fn edited(mut object: Object, node: u64, changes: Vec<Change>) -> Object {
     let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor = Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor =
+        Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
     object.edit(&Write::Change(Kind::SortedSet, changes), None, &mut editor).unwrap();
     object
 }

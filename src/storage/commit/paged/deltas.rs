@@ -337,7 +337,11 @@ impl Store {
         if !removed.is_empty() {
             shared.pages.keep_for_readers(key, &removed);
         }
-        for keyed in block.into_iter().chain(note).chain(pages).chain(removed.iter().map(KeyValue::removed)) {
+        if let Some(block) = block {
+            let bytes = block.bytes();
+            batch.parts.touch(shared.pending_writes.put_block(changing, block), bytes);
+        }
+        for keyed in note.into_iter().chain(pages).chain(removed.iter().map(KeyValue::removed)) {
             let bytes = keyed.bytes();
             batch.parts.touch(shared.pending_writes.put_behind(keyed), bytes);
         }

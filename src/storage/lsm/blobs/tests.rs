@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::BLOB_BYTES_MIN;
+use super::{BLOB_BYTES_MIN, Found, Next};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::object::record::{Record, is_whole};
 use crate::domain::object::value::Held;
@@ -185,6 +185,30 @@ proptest! {
         // Allow for a partial page at each end of every blob, and for a diff inside each record.
         prop_assert!(held + u64::from(KEYS) * 2048 >= wanted && held <= wanted + 70 * 2 * 4096, "{held} bytes for {wanted}");
         prop_assert!(wanted > 0 || files(folder.path()).is_empty());
+    }
+}
+
+#[test]
+fn blobs_that_never_reached_the_disk_are_not_damage() {
+    for (fill, bytes) in [(0, usize::MAX), (0, 4096), (0xff, 1)] {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+        engine.commit(&[write(keyed(1, 1, BLOB_BYTES_MIN))], true).unwrap();
+        let file = files(folder.path()).remove(0);
+        let synced = std::fs::read(&file).unwrap().len();
+        engine.commit(&[write(with_value(2, 2, vec![0; BLOB_BYTES_MIN]))], false).unwrap();
+        engine.commit(&[write(keyed(3, 3, BLOB_BYTES_MIN))], false).unwrap();
+        drop(engine);
+        let mut contents = std::fs::read(&file).unwrap();
+        contents.iter_mut().skip(synced).take(bytes).for_each(|byte| *byte = fill);
+        std::fs::write(&file, &contents).unwrap();
+
+        let mut scan = Found { at: synced as u64, ..Found::open(&folder.path().join("blobs"), 1).unwrap() };
+        assert_eq!(matches!(scan.next().unwrap(), Next::Damage), fill != 0);
+        let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+        engine.give_back().unwrap();
+        let expected = if bytes == usize::MAX { (1, synced) } else { (3, contents.len()) };
+        assert_eq!((listing(&engine).len(), std::fs::read(&file).unwrap().len()), expected);
     }
 }
 

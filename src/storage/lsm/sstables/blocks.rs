@@ -1,4 +1,5 @@
-//! Reads the data blocks of a damaged table one by one, and continues after those that fail their checksum.
+//! Reads the data blocks of a damaged table one by one, and continues after those that fail their checksum. Also
+//! finds the block at an offset, for sampling.
 //!
 //! The iterators of lsm-tree stop at the first error and need the table's footer. Here the index locates the blocks if
 //! it is readable. Otherwise each block's header locates the next one, because data blocks come first in the file and
@@ -94,15 +95,37 @@ fn header_at(file: &File, offset: u64) -> Result<Header, Error> {
 
 /// Lists the data blocks from the table's index, which has one or two levels.
 fn indexed(file: &File, table: &Table) -> Result<Vec<BlockHandle>, Error> {
-    let children = |handle: BlockHandle| -> Result<Vec<BlockHandle>, Error> {
-        let block = IndexBlock::new(Block::from_file(file, handle, table.metadata.index_block_compression)?);
-        Ok(block.iter().map(|item| BlockHandle::new(item.offset, item.size)).collect())
-    };
+    let children = |handle| children(file, table, handle);
     let top = children(table.regions.tli)?;
     if table.regions.index.is_none() {
         return Ok(top);
     }
     Ok(top.into_iter().map(children).collect::<Result<Vec<_>, _>>()?.concat())
+}
+
+fn children(file: &File, table: &Table, handle: BlockHandle) -> Result<Vec<BlockHandle>, Error> {
+    let block = IndexBlock::new(Block::from_file(file, handle, table.metadata.index_block_compression)?);
+    Ok(block.iter().map(|item| BlockHandle::new(item.offset, item.size)).collect())
+}
+
+/// Reads the entry at about this offset of a table's file.
+pub(super) fn entry_at(file: &File, table: &Table, offset: u64) -> Result<Option<Entry>, Error> {
+    let starts_before = |handle: &BlockHandle| handle.offset().0 <= offset;
+    let mut handles = children(file, table, table.regions.tli)?;
+    if table.regions.index.is_some() {
+        let is_before =
+            |part: &BlockHandle| children(file, table, *part).is_ok_and(|all| all.first().is_some_and(starts_before));
+        let Some(part) = handles[..handles.partition_point(is_before)].last() else { return Ok(None) };
+        handles = children(file, table, *part)?;
+    }
+    let Some(block) = handles.into_iter().rfind(starts_before) else { return Ok(None) };
+    let (entries, mut end) = (entries(file, block)?, 0);
+    let size = |(key, value): &Entry| (key.len() + value.as_ref().map_or(0, |value| value.bytes().len())) as u64;
+    let wanted = entries.iter().map(size).sum::<u64>() * (offset - block.offset().0) / u64::from(block.size());
+    Ok(entries.into_iter().find(|entry| {
+        end += size(entry);
+        end > wanted
+    }))
 }
 
 fn entries(file: &File, handle: BlockHandle) -> Result<BlockEntries, Error> {

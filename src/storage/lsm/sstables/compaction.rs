@@ -14,6 +14,8 @@
 //! - A full compaction visits each partition once, even during a pause. If a partition's merge fails, it continues with
 //!   the next partition. It is requested when much of the data is garbage, so it tries a merge even if the input would
 //!   not fit on the disk, and splits the partition only if the output turns out too large.
+//! - With nothing else to do, the thread [surveys](garbage) the changed partitions, and merges those with much garbage if
+//!   the disk has plenty of room for the output.
 //! - When the [`Compactor`] is dropped, a merge in progress is abandoned within one step.
 
 use std::collections::HashMap;
@@ -26,6 +28,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 
+use super::garbage;
 use super::merge::Merge;
 use super::policy::{self, RunSize};
 use super::table::{Entries, Tier};
@@ -59,6 +62,13 @@ const STEP_BYTES: u64 = 256 << 10;
 /// An interim merge reads at most `1 / INTERIM_SHARE` of the suspended merge's input, so few are open at once.
 const INTERIM_SHARE: u64 = 8;
 
+/// The pause after a survey lasts this many times as long as the survey, and at least [`SURVEY_PAUSE_MIN`].
+const SURVEY_PAUSE_FACTOR: u32 = 50;
+const SURVEY_PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// A partition is idle if it has not changed for this long.
+const IDLE_AFTER: Duration = Duration::from_secs(60);
+
 /// How often a throttled merge checks whether to continue or stop.
 const NAP: Duration = Duration::from_millis(20);
 
@@ -73,7 +83,13 @@ pub(in crate::storage) struct Compactor {
 
 impl Compactor {
     pub(in crate::storage) fn start(tree: Arc<SsTables>, free_bytes: FreeBytes) -> std::io::Result<Compactor> {
-        let mut worker = Worker { tree: tree.clone(), free_bytes, failed: HashMap::new(), open: Vec::new() };
+        let mut worker = Worker {
+            tree: tree.clone(),
+            free_bytes,
+            failed: HashMap::new(),
+            open: Vec::new(),
+            survey_at: Instant::now(),
+        };
         let thread = std::thread::Builder::new().name("compact".into()).spawn(move || worker.run())?;
         Ok(Compactor { tree, thread: Some(thread) })
     }
@@ -97,6 +113,10 @@ enum Job {
     Interim { partition: usize, runs: usize },
     /// Merge all runs of a partition, as part of a full compaction.
     Sweep { partition: usize },
+    /// Estimate the garbage of a partition.
+    Survey { partition: usize },
+    /// Merge all runs of a partition, because much of it is garbage.
+    Reclaim { partition: usize },
     /// Cut a partition in two.
     Split { partition: usize },
 }
@@ -131,6 +151,8 @@ struct Worker {
     failed: HashMap<Bytes, (Instant, Duration)>,
     /// The suspended merges, followed by the running one.
     open: Vec<OpenMerge>,
+    /// When the next survey may start.
+    survey_at: Instant,
 }
 
 impl Worker {
@@ -190,7 +212,35 @@ impl Worker {
         let splits = largest.filter(|(at, partition)| partition.split(version.end_of(*at)).is_some());
         let largest = splits.max_by_key(|(_, partition)| partition.bytes());
         let sweep = || self.tree.sweep.lock().as_ref().map(|from| Job::Sweep { partition: version.partition_of(from) });
-        largest.map(|(partition, _)| Job::Split { partition }).or_else(sweep)
+        largest
+            .map(|(partition, _)| Job::Split { partition })
+            .or_else(sweep)
+            .or_else(|| self.choose_for_garbage(version, now))
+    }
+
+    fn choose_for_garbage(&self, version: &Version, now: Instant) -> Option<Job> {
+        let estimates = self.tree.garbage.lock();
+        let wasteful = version.partitions.iter().enumerate().filter(|(_, partition)| {
+            let is_idle = estimates.unchanged_for(partition) >= Some(IDLE_AFTER);
+            policy::is_wasteful(estimates.bytes(partition), partition.bytes(), self.tree.settings.table_bytes, is_idle)
+                && self.may_merge(partition, now)
+        });
+        let cheapest = wasteful.map(|(at, partition)| (partition.bytes() - estimates.bytes(partition), at)).min();
+        let outdated = estimates.most_outdated(version).filter(|_| now >= self.survey_at);
+        // INFO reads the estimates, and must not wait for the disk.
+        drop(estimates);
+        match cheapest.filter(|(live_bytes, _)| (self.free_bytes)().is_none_or(|free| *live_bytes <= free / 3)) {
+            Some((_, partition)) => Some(Job::Reclaim { partition }),
+            None => outdated.map(|partition| Job::Survey { partition }),
+        }
+    }
+
+    /// A survey that fails finds no garbage. Reads and the scrub report a damaged table.
+    fn survey(&mut self, version: &Version, at: usize) {
+        let begun = Instant::now();
+        let bytes = catch_unwind(AssertUnwindSafe(|| garbage::survey(version, at).unwrap_or(0))).unwrap_or(0);
+        self.tree.garbage.lock().record(&version.partitions[at], bytes);
+        self.survey_at = Instant::now() + SURVEY_PAUSE_MIN.max(SURVEY_PAUSE_FACTOR * begun.elapsed());
     }
 
     /// Chooses an interim merge of at most `bytes_max` bytes, preferring the partition with the most runs.
@@ -233,6 +283,10 @@ impl Worker {
 
     fn work(&mut self, version: &Version, job: Job) {
         let (partition, done) = match job {
+            Job::Survey { partition } => return self.survey(version, partition),
+            Job::Reclaim { partition } => {
+                (partition, self.rewrite(version, partition, version.partitions[partition].runs.len(), u64::MAX))
+            }
             Job::Sweep { partition } => (partition, self.sweep(version, partition)),
             Job::Split { partition } => (partition, self.split(version, partition)),
             Job::Merge { partition, runs } => (partition, self.merge(version, partition, runs)),
@@ -363,6 +417,9 @@ impl Worker {
         let merged = (!tables.is_empty()).then(|| Run { tables: tables.clone().into(), size });
         let exchanged = tree.exchange(|now| now.with_merged(&partition.from, runs, merged));
         exchanged.inspect_err(|_| tree.doubt(tables))?;
+        if is_oldest {
+            tree.garbage.lock().record(partition, 0);
+        }
         tree.counters.merges.fetch_add(1, Ordering::Relaxed);
         tree.counters.note_merged(read_in_step.load(Ordering::Relaxed), size.bytes - counted_bytes);
         Ok(())
@@ -393,12 +450,18 @@ mod tests {
     #[test]
     fn an_idle_thread_sleeps_after_the_retry_time_of_a_failed_merge_has_passed() {
         let folder = tempfile::tempdir().unwrap();
-        let settings =
-            Settings { cache_bytes: 1, open_files: 10, table_bytes: 100, partition_bytes: 100, partitions_max: 1 };
+        let settings = Settings {
+            cache_bytes: 1,
+            filter_bytes: 1,
+            open_files: 10,
+            table_bytes: 100,
+            partition_bytes: 100,
+            partitions_max: 1,
+        };
         let tree = Arc::new(SsTables::create(folder.path(), settings, &[]).unwrap());
         let now = Instant::now();
         let failed = HashMap::from([(Bytes::new(), (now, PAUSES.0)), (Bytes::from("b"), (now + PAUSES.0, PAUSES.0))]);
-        Worker { tree, free_bytes: Box::new(|| None), failed, open: Vec::new() }.rest();
+        Worker { tree, free_bytes: Box::new(|| None), failed, open: Vec::new(), survey_at: now }.rest();
         assert!(now.elapsed() >= PAUSES.0);
     }
 }

@@ -9,7 +9,8 @@
 //! [interim merges](choose_interim) combine the new runs, and flushes [keep pace](owed_bytes) with compaction.
 //!
 //! # Contract
-//! - Nothing is merged while there are at most [`runs_max`] runs and few tombstones.
+//! - Nothing is merged while there are at most [`runs_max`] runs, few tombstones and little
+//!   [garbage](is_wasteful).
 //! - [`choose`] returns at least two runs, or a single run to be rewritten only to drop its tombstones. Repeatedly
 //!   merging the runs that it returns always terminates.
 
@@ -80,6 +81,13 @@ pub(super) fn choose(from: &[u8], runs: &[RunSize]) -> Option<usize> {
         return Some(runs.len());
     }
     (runs.len() > runs_max(from)).then(|| grown(runs))
+}
+
+/// Whether a partition of `bytes` should be merged whole to free its garbage. At a third, overwrites cost two more writes
+/// per byte. A partition that receives no flushes can afford more.
+pub(super) fn is_wasteful(garbage_bytes: u64, bytes: u64, table_bytes: u64, is_idle: bool) -> bool {
+    // A few busy keys must not cause a merge after every flush.
+    garbage_bytes > if is_idle { bytes / 8 } else { (bytes / 3).max(2 * table_bytes) }
 }
 
 /// Returns how many of the newest runs to merge while a longer merge waits. `idle` lists the runs that are newer than

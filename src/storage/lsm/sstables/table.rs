@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::blocks::{Blocks, Entry, stored};
+use super::blocks::{Blocks, Entry, entry_at, stored};
 use super::compression::{Dictionaries, Stored};
 use crate::storage::damage::TableCheck;
 use crate::storage::damage_log;
@@ -145,9 +145,9 @@ pub(super) struct TableFolder {
 }
 
 impl TableFolder {
-    /// Creates the caches for blocks and open files. Bloom filters are pinned in memory until they total `cache_bytes`,
-    /// because a read checks one per run and cache lookups for them would dominate its cost.
-    pub(super) fn new(path: PathBuf, cache_bytes: u64, open_files: usize) -> TableFolder {
+    /// Creates the caches for blocks and open files. Bloom filters are pinned in memory until they total
+    /// `filter_bytes_max`, because a read checks one per run and cache lookups for them would dominate its cost.
+    pub(super) fn new(path: PathBuf, cache_bytes: u64, filter_bytes_max: u64, open_files: usize) -> TableFolder {
         TableFolder {
             path,
             cache: Arc::new(Cache::with_capacity_bytes(cache_bytes)),
@@ -155,7 +155,7 @@ impl TableFolder {
             descriptors: Arc::new(DescriptorTable::new(open_files)),
             next_id: AtomicU64::new(1),
             filter_bytes: Arc::default(),
-            filter_bytes_max: cache_bytes,
+            filter_bytes_max,
             dictionaries: Arc::default(),
             damaged: DamagedTables::default(),
         }
@@ -370,6 +370,11 @@ impl SsTable {
     fn watched(&self, items: impl Iterator<Item = Result<InternalValue, lsm_tree::Error>> + Send + 'static) -> Entries {
         let (table, damaged) = (self.table.clone(), self.damaged.clone());
         Box::new(items.map(move |item| entry(item.inspect_err(|error| damaged.add_if_corrupted(&table, error)))))
+    }
+
+    /// Reads the entry at about this offset of the file, bypassing the block cache.
+    pub(super) fn entry_at(&self, offset: u64) -> Result<Option<Entry>, lsm_tree::Error> {
+        entry_at(&File::open(&self.path)?, &self.table, offset)
     }
 
     /// Schedules this table's repair.

@@ -15,8 +15,14 @@ use crate::storage::damage::{Discard, slot_of};
 use crate::storage::engine::Background;
 use crate::storage::error::StorageError;
 
-const TINY: Settings =
-    Settings { cache_bytes: 1 << 20, open_files: 100, table_bytes: 4_000, partition_bytes: 16_000, partitions_max: 6 };
+const TINY: Settings = Settings {
+    cache_bytes: 1 << 20,
+    filter_bytes: 1 << 20,
+    open_files: 100,
+    table_bytes: 4_000,
+    partition_bytes: 16_000,
+    partitions_max: 6,
+};
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -105,13 +111,14 @@ fn numbered(from: u32, count: u32, value: Option<usize>) -> BTreeMap<Vec<u8>, Op
 }
 
 #[test]
-fn bloom_filters_are_pinned_in_memory_up_to_the_cache_size() {
+fn bloom_filters_are_pinned_in_memory_up_to_their_budget() {
     let folder = tempfile::tempdir().unwrap();
-    let settings = Settings { cache_bytes: 1_000, ..TINY };
+    let settings = Settings { cache_bytes: 400, filter_bytes: 1_000, ..TINY };
     let (tree, mut model) = (SsTables::create(folder.path(), settings, &[]).unwrap(), Model::new());
     (0..10).for_each(|batch| ingest(&tree, &mut model, &numbered(batch * 1_000, 1_000, Some(10))));
     let held = tree.folder.filter_bytes();
     assert!((1_000..2_000).contains(&held), "{held} bytes; expected at most one filter too many");
+    assert_eq!(tree.borrowed_bytes(), held - 400);
     let is_there = |key: u32| tree.get(&key.to_be_bytes()).unwrap().is_some();
     assert!((0..10_000).all(is_there) && !(10_000..11_000).any(is_there));
     drop(tree);
@@ -123,7 +130,7 @@ fn bloom_filters_are_pinned_in_memory_up_to_the_cache_size() {
 fn large_runs_leave_memory_for_the_filters_of_small_ones() {
     use super::table::{TableFolder, Tier};
     let directory = tempfile::tempdir().unwrap();
-    let folder = TableFolder::new(directory.path().to_owned(), 2_000, 100);
+    let folder = TableFolder::new(directory.path().to_owned(), 2_000, 2_000, 100);
     let write = |tier| {
         let mut writer = folder.begin(0, tier).unwrap();
         (0..100u32).for_each(|key| writer.add(key.to_be_bytes().into(), None).unwrap());
@@ -176,6 +183,32 @@ fn a_full_compaction_frees_a_disk_that_has_no_room_for_its_input() {
     wait_until("the compaction ends", || !tree.background().is_compacting_all);
     assert_eq!(tree.background().runs_most, 1);
     assert_eq!(listing(&tree, &[], None), model.into_iter().collect::<Vec<_>>());
+}
+
+#[test]
+fn a_few_small_entries_that_hide_many_bytes_cause_a_merge() {
+    use rand::{RngExt, SeedableRng};
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
+    let noise: Vec<u8> = (0..10_000).map(|_| random.random()).collect();
+    // Only the larger tables have a partitioned index.
+    for (table_bytes, replacement) in [(1 << 20, None), (2 << 20, Some(vec![1]))] {
+        let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+        let settings = Settings { table_bytes, partitions_max: 1, ..TINY };
+        let tree = Arc::new(SsTables::create(folder.path(), settings, &[]).unwrap());
+        let mut batch = numbered(0, 24_000, Some(1));
+        batch.values_mut().step_by(10).for_each(|value| *value = Some(noise.clone()));
+        ingest(&tree, &mut model, &batch);
+        ingest(&tree, &mut model, &batch.into_keys().step_by(20).map(|key| (key, replacement.clone())).collect());
+        let full = tree.disk_bytes();
+        tree.steer(true, 0);
+        let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+        wait_until("the garbage is estimated", || tree.background().reclaimable_bytes > 0);
+        let percent = 100 * tree.background().reclaimable_bytes / full;
+        assert!((35..65).contains(&percent), "{percent}%");
+        tree.steer(false, 0);
+        wait_until("it is freed", || tree.disk_bytes() < full * 6 / 10 && tree.background().reclaimable_bytes == 0);
+        assert!(listing(&tree, &[], None).into_iter().eq(model));
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use lsm_tree::{UserKey, UserValue};
 use parking_lot::{Condvar, Mutex};
 
 use super::compression::{Dictionaries, Encoder, Stored};
+use super::garbage::Estimates;
 use super::manifest;
 use super::policy::{self, RunSize};
 use super::table::{Adopted, SsTable, TableFolder, TableWriter, Tier};
@@ -26,6 +27,8 @@ use crate::storage::lsm::table_errors::read_error;
 pub(in crate::storage) struct Settings {
     /// Bytes for cached blocks.
     pub cache_bytes: u64,
+    /// Bytes for pinned Bloom filters. The part above `cache_bytes` is borrowed from the row cache.
+    pub filter_bytes: u64,
     /// How many files are kept open.
     pub open_files: usize,
     /// The size at which a run starts a new table.
@@ -47,6 +50,7 @@ pub(in crate::storage) struct SsTables {
     /// after a crash may need them.
     in_doubt: Mutex<Vec<Arc<SsTable>>>,
     pub(super) counters: Counters,
+    pub(super) garbage: Mutex<Estimates>,
     /// The mutex for `changed`, on which the compaction thread waits. It guards no data.
     pub(super) waiting: Mutex<()>,
     pub(super) changed: Condvar,
@@ -87,7 +91,8 @@ impl Counters {
 impl SsTables {
     /// Opens the tree in `folder`; `None` if there is none.
     pub(in crate::storage) fn open(folder: &Path, settings: Settings) -> Result<Option<SsTables>, OpenError> {
-        let folder = TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.open_files);
+        let folder =
+            TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.filter_bytes, settings.open_files);
         let Some(version) = manifest::read(&folder)? else { return Ok(None) };
         let tables = version.tables();
         folder.remove_others(|id| tables.contains_key(&id)).at(folder.path())?;
@@ -106,7 +111,8 @@ impl SsTables {
         runs: &[Vec<Adopted>],
     ) -> Result<SsTables, OpenError> {
         directories::create(folder)?;
-        let folder = TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.open_files);
+        let folder =
+            TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.filter_bytes, settings.open_files);
         // An interrupted attempt may have left tables behind.
         folder.remove_others(|_| false).at(folder.path())?;
         let mut partition = Partition { from: Bytes::new(), runs: Vec::new() };
@@ -134,6 +140,7 @@ impl SsTables {
             closing: AtomicBool::new(false),
             is_paused: AtomicBool::new(false),
             bytes_per_s_max: AtomicU64::new(0),
+            garbage: Mutex::default(),
             stuck: Mutex::default(),
             sweep: Mutex::default(),
             merging: Mutex::new(()),
@@ -242,6 +249,11 @@ impl SsTables {
         self.counters.read_since_ingestion.load(Ordering::Relaxed) < owed
     }
 
+    /// The memory that Bloom filters take from the row cache.
+    pub(in crate::storage) fn borrowed_bytes(&self) -> u64 {
+        self.folder.filter_bytes().saturating_sub(self.settings.cache_bytes)
+    }
+
     /// Returns the disk space that the tables use.
     pub(in crate::storage) fn disk_bytes(&self) -> u64 {
         let obsolete = self.obsolete_bytes();
@@ -276,7 +288,11 @@ impl SsTables {
     pub(in crate::storage) fn background(&self) -> Background {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let version = self.current.load();
+        let sweep = self.sweep.lock().clone();
         let due = |partition: &Arc<Partition>| {
+            if sweep.as_ref().is_some_and(|from| *from <= partition.from) {
+                return partition.bytes();
+            }
             let sizes: Vec<RunSize> = partition.runs.iter().map(|run| run.size).collect();
             let runs = policy::choose(&partition.from, &sizes).unwrap_or(0);
             sizes[..runs].iter().map(|size| size.bytes).sum::<u64>()
@@ -287,8 +303,9 @@ impl SsTables {
             compaction_bytes: read(&self.counters.written_bytes),
             flushed_bytes: read(&self.counters.ingested_bytes),
             runs_most: version.most_runs() as u64,
-            is_compacting_all: self.sweep.lock().is_some(),
+            is_compacting_all: sweep.is_some(),
             record_bytes: 0,
+            reclaimable_bytes: version.partitions.iter().map(|partition| self.garbage.lock().bytes(partition)).sum(),
             filter_bytes: self.folder.filter_bytes(),
             compaction_backlog_bytes: version.partitions.iter().map(due).sum(),
         }

@@ -52,7 +52,8 @@ impl Run {
         &self.tables[first..end.max(first)]
     }
 
-    fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Stored>>, lsm_tree::Error> {
+    /// Looks up a key. Returns `Some(None)` for a tombstone.
+    pub(super) fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Stored>>, lsm_tree::Error> {
         let at = self.tables.partition_point(|table| table.last() < key);
         match self.tables.get(at) {
             Some(table) if table.first() <= key => table.get(key, hash),

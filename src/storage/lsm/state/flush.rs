@@ -117,14 +117,12 @@ impl EngineState {
         !self.closing.load(Ordering::Acquire)
     }
 
-    /// Flushes a memtable's objects. A failed attempt (no space, no file descriptors) adds nothing and is retried,
+    /// Runs a step of a flush. A failed attempt (no space, no file descriptors) adds nothing and is retried,
     /// since the data is still in memory and in the log. Returns false if the engine is closing.
-    fn write_objects(&self, full: &LoggedTable) -> bool {
+    fn keep_trying(&self, step: impl Fn() -> Result<(), StorageError>) -> bool {
         let mut pause = RETRY_PAUSES.0;
         loop {
-            let entries = self.memtable.of_table(full.number);
-            let Err(error) = self.tables.ingest(Keyspace::Objects, entries, |entry| (entry.key(), entry.value()))
-            else {
+            let Err(error) = step() else {
                 return true;
             };
             tracing::warn!(%error, pause_ms = pause.as_millis() as u64, "could not flush a memtable; will retry, and \
@@ -139,18 +137,31 @@ impl EngineState {
     fn flush_memtable(&self, full: &LoggedTable) -> Result<(), String> {
         // Blobs must be durable before an SSTable refers to them.
         self.doubt.confirm(self.blobs.sync()).map_err(|error| error.to_string())?;
-        if !self.save_checkpoint(full) || !self.write_objects(full) {
+        // Neither a record nor its note may survive a power failure without the other.
+        let notes = self.derived.unspilled();
+        if !notes.is_empty() {
+            self.sync_log_after(None).map_err(|error| error.to_string())?;
+        }
+        let write_objects = || {
+            self.tables
+                .ingest(Keyspace::Objects, self.memtable.of_table(full.number), |entry| (entry.key(), entry.value()))
+        };
+        if !self.save_checkpoint(full)
+            || !self.keep_trying(|| self.derived.spill(&notes))
+            || !self.keep_trying(write_objects)
+        {
             return Ok(());
         }
         let failed = |error: StorageError| error.to_string();
         // Overwritten records were not flushed, and their replacements may exist only in later log segments.
-        self.sync_log_after(full).map_err(|error| error.to_string())?;
+        self.sync_log_after(full.segments.last()).map_err(|error| error.to_string())?;
         for space in [Keyspace::Hints, Keyspace::Meta] {
             let all = full.table.part(space, &[], None);
             self.tables.ingest(space, all.entries(), |entry| *entry).map_err(failed)?;
         }
         let forgotten = self.memory.write().full.pop_front();
         drop(forgotten);
+        self.memtable.lend(self.tables.objects().borrowed_bytes());
         self.memtable.mark_flushed(full.number);
         self.wake();
         wal::delete(&self.log_folder, &full.segments).map_err(|error| error.to_string())?;
@@ -159,9 +170,9 @@ impl EngineState {
         Ok(())
     }
 
-    /// Fsyncs the log segments that follow those of `full`.
-    fn sync_log_after(&self, full: &LoggedTable) -> std::io::Result<()> {
-        let after = |number: &u64| full.segments.last().is_none_or(|last| number > last);
+    /// Fsyncs the log segments that follow `last`, or all of them.
+    fn sync_log_after(&self, last: Option<&u64>) -> std::io::Result<()> {
+        let after = |number: &u64| last.is_none_or(|last| number > last);
         let numbers: Vec<u64> = {
             let memory = self.memory.read();
             let segments = memory.full.iter().flat_map(|full| &full.segments).chain(&memory.segments);

@@ -64,9 +64,10 @@ fn bitop_replaces_the_destination_and_clears_its_expiry() {
     assert_eq!((put.value.unwrap(), put.expiry, reply), ("cc".into(), None, Reply::Integer(2)));
     assert!(matches!(put.basis, Basis::Local));
     let nothing = Object::default;
-    let (work, reply) = edits(step(vec![there, nothing(), nothing()]));
-    assert_eq!((work.deletes(), reply), (true, Reply::Integer(0)));
-    assert_eq!(replies(step(vec![nothing(), nothing(), nothing()])), Reply::Integer(0));
+    for destination in [there, nothing()] {
+        let (work, reply) = edits(step(vec![destination, nothing(), nothing()]));
+        assert_eq!((work.deletes(), reply), (true, Reply::Integer(0)));
+    }
 }
 
 #[test]

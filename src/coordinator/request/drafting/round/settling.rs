@@ -1,6 +1,7 @@
 //! Settles a draft that is [in doubt](crate::dynamo::quorum::draft), by offering it again to the nodes that respond.
 
 use super::{Round, contact, missing_vote};
+use crate::coordinator::draft_log::Records;
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::drafting::proposal::Proposal;
 use crate::coordinator::request::evidence::Evidence;
@@ -8,7 +9,6 @@ use crate::coordinator::request::placement::{has_lost_majority, homes, voter_cou
 use crate::coordinator::request::waits::Cause;
 use crate::coordinator::transaction::locks::Lock;
 use crate::domain::causality::Dot;
-use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::summary::Summary;
@@ -16,15 +16,15 @@ use crate::dynamo::first_home::Contact;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::{Reoffer, Request};
 use crate::dynamo::message::transaction::{NewState, Write, decode};
-use crate::dynamo::quorum::draft::{Decision, Effect, TRACEABLE_VOTERS_MAX, Vote};
-use crate::peer::handshake::Level;
+use crate::dynamo::plain_write::draft::{Event, Poll};
+use crate::dynamo::quorum::draft::TRACEABLE_VOTERS_MAX;
 use crate::peer::link::CallError;
 use crate::runtime::env::boxed;
 use crate::util::codec::Reader;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use std::sync::Arc;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 impl Round {
     /// Starts to settle the drafts that are still open after a pause. If a draft's only voter fails, no response arrives
@@ -33,85 +33,95 @@ impl Round {
         let round = Arc::downgrade(self);
         self.runtime.spawn(boxed(async move {
             sleep(RETRY_PAUSE).await;
-            let Some(round) = round.upgrade() else { return };
-            (0..).zip(&mut round.state.lock().proposals).for_each(|(at, proposal)| round.start_settling(at, proposal));
+            round.upgrade().inspect(|round| round.step_all(Event::Overdue));
         }));
     }
 
-    /// Starts the task that ends the draft at a position, unless the outstanding votes do.
-    pub(super) fn start_settling(self: &Arc<Self>, at: u32, proposal: &mut Proposal) {
-        if proposal.open.is_none()
-            || proposal.effect == Effect::None
-            || std::mem::replace(&mut proposal.is_being_settled, true)
-        {
-            return;
-        }
+    /// Starts the task that polls the draft at a position.
+    pub(super) fn start_settling(self: &Arc<Self>, at: u32) {
         let round = self.clone();
         self.runtime.spawn(boxed(async move {
-            if let Some(decision) = round.settle(at).await {
-                round
-                    .event(&[at], &[Cause::Own { fsync_us: 0 }], &mut |proposal| proposal.last_resort = Some(decision));
-            }
+            round.settle(at).await;
         }));
     }
 
     /// Calls a function on a proposal, unless it has been decided.
     fn if_open<T>(&self, at: u32, visit: impl FnOnce(&mut Proposal) -> T) -> Option<T> {
-        Some(&mut self.state.lock().proposals[at as usize]).filter(|proposal| proposal.open.is_some()).map(visit)
+        Some(&mut self.state.lock().proposals[at as usize]).filter(|proposal| proposal.draft.is_open()).map(visit)
     }
 
-    /// Returns `None` once the votes have decided, and otherwise the last resort.
-    async fn settle(self: &Arc<Self>, at: u32) -> Option<Decision> {
-        let (coordinator, view, since) = (&self.coordinator, &*self.view, Instant::now());
+    /// Polls a draft until it is decided.
+    async fn settle(self: &Arc<Self>, at: u32) -> Option<()> {
+        let (coordinator, view) = (&self.coordinator, &*self.view);
         sleep(RETRY_PAUSE + coordinator.peers.round_trip()).await;
-        if is_broken(Mutation::DraftInDoubtRetried) {
-            return Some(Decision::Retry);
-        }
         let (key, policy) = self.if_open(at, |proposal| (proposal.key.clone(), proposal.policy))?;
         let _fence = self.fence_renewal(at);
         let own = coordinator.participant.inspect(std::slice::from_ref(&key)).await.summaries.pop().flatten();
         // A large draft usually needs no second offer, but only more time.
         let mut body = None;
         let link = |node: u16| view.nodes[usize::from(node)].link.as_ref();
-        let has_fallback = policy.sloppy && view.nodes.len() > usize::from(policy.n);
         loop {
-            let is_in_time = since.elapsed() < coordinator.lock_wait_max() * 3 / 4;
-            let responds =
-                |node| is_in_time && link(node).is_some() && contact(coordinator, view, node) != Contact::Skipped;
-            let is_current = |node: &u16| responds(*node) && contact(coordinator, view, *node) == Contact::Current;
-            let (nodes, is_pending, merges) = self.if_open(at, |Proposal { votes, effect, .. }| {
-                // The node that was left out may have been merely late, and the only voter may be the one that has failed.
-                if !votes.nodes().any(|node| is_current(&node)) {
-                    homes(view, &key, policy.n).filter(is_current).for_each(|node| votes.invite(node));
-                }
-                (votes.reoffer(responds), votes.count(Vote::Pending) > 0, votes.allows_unchecked(*effect))
-            })?;
-            for node in nodes {
+            self.invite_late_nodes(at)?;
+            let effects = {
+                let responsive = Vec::from_iter(
+                    self.if_open(at, |proposal| proposal.draft.votes().clone())?
+                        .nodes()
+                        .filter(|node| contact(coordinator, view, *node) != Contact::Skipped),
+                );
+                let poll = Poll {
+                    elapsed: self.sent.elapsed(),
+                    limits: coordinator.peers.limits(),
+                    responds: &|node| responsive.contains(&node),
+                    has_fallback: policy.sloppy && view.nodes.len() > usize::from(policy.n),
+                    is_split: has_lost_majority(view, &key, policy.n)
+                        || coordinator.is_best_effort(key.database(), policy),
+                    cannot_call: coordinator.first_homes.cannot_call(),
+                };
+                self.step(at, Event::Polled(poll))
+            };
+            for node in effects.reoffers {
                 if body.is_none() {
-                    body = self.if_open(at, |proposal| self.reoffer(proposal, own.clone()))?.map(|offer| offer.body());
+                    body = self
+                        .if_open(at, |proposal| self.reoffer(proposal, own.clone()))
+                        .flatten()
+                        .map(|offer| offer.body());
                 }
-                let Some(body) = &body else { return Some(Decision::Abandon) };
                 let round = self.clone();
                 let done = move |result| round.voted_again(at, node, result);
-                link(node)?.call(body.clone(), coordinator.peers.time_for(body.len()), Box::new(done));
+                match body.as_ref().zip(link(node)) {
+                    Some((body, link)) => {
+                        link.call(body.clone(), coordinator.peers.time_for(body.len()), Box::new(done))
+                    }
+                    None => {
+                        self.step(at, Event::Interrupted);
+                        done(Err(CallError::NotSent));
+                    }
+                }
             }
-            let may_commit = merges && has_fallback;
-            let is_split =
-                has_lost_majority(view, &key, policy.n) || coordinator.is_best_effort(key.database(), policy);
-            if !is_pending && may_commit && is_split {
-                return Some(if self.claim(at).await? { Decision::CommitUnchecked } else { Decision::Abandon });
+            if effects.claims {
+                let is_granted = self.claim(at).await?;
+                self.step(at, Event::Claimed(is_granted));
             }
-            // A broken link may return, and an origin that is recovering the draft relies on this node's vote.
-            let time = if may_commit || coordinator.first_homes.cannot_call() {
-                coordinator.peers.partition_wait_max()
-            } else {
-                coordinator.request_timeout()
-            };
-            if !is_pending && self.sent.elapsed() >= time {
-                return Some(Decision::Abandon);
-            }
+            self.if_open(at, |_| ())?;
             sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// Adds the home nodes that got no first offer. They may have been merely late, and the only voter may be the one
+    /// that has failed. Returns `None` if the draft is decided.
+    fn invite_late_nodes(self: &Arc<Self>, at: u32) -> Option<()> {
+        let is_current = |node: &u16| contact(&self.coordinator, &self.view, *node) == Contact::Current;
+        let (mut invited, mut records) = (Vec::new(), Records::default());
+        self.if_open(at, |proposal| {
+            if !proposal.draft.votes().nodes().any(|node| is_current(&node)) {
+                invited.extend(homes(&self.view, &proposal.key, proposal.policy.n).filter(is_current));
+                records.add(&proposal.vote(&self.view, invited.iter().copied()));
+            }
+        })?;
+        if !invited.is_empty() && self.try_log(&records) == Some(true) {
+            invited.into_iter().for_each(|node| drop(self.step(at, Event::Invited(node))));
+        }
+        Some(())
     }
 
     /// Keeps reads from finding a key expired at this node while a silent voter may have accepted its renewal.
@@ -146,14 +156,13 @@ impl Round {
             write: Write { key, state, gc_watermark: self.gc_watermark },
             is_traceable: is_dot == Some(true)
                 && locks_both_voters
-                && base.as_ref().is_some_and(|base| base.digest == proposal.offer.base)
-                && !self.coordinator.participant.is_unsure(),
+                && base.as_ref().is_some_and(|base| base.digest == proposal.offer.base),
             base: base.or(seen).unwrap_or_default(),
             mark,
             records: proposal.records.clone(),
             sync: proposal.policy.dw > 1,
         });
-        Some(match proposal.cutoff_ms.filter(|_| self.coordinator.membership().all_support(Level::V6)) {
+        Some(match proposal.cutoff_ms {
             Some(cutoff_ms) => Request::ReofferUntil(offer, cutoff_ms),
             None => Request::Reoffer(offer),
         })
@@ -162,7 +171,7 @@ impl Round {
     fn voted_again(self: &Arc<Self>, at: u32, node: u16, result: Result<Bytes, CallError>) {
         let vote = result.as_ref().ok().and_then(|body| decode(body)).unwrap_or(missing_vote(&result));
         let cause = Cause::Peer(self.view.nodes[usize::from(node)].tag, None);
-        self.event(&[at], &[cause], &mut |proposal| proposal.votes.record(node, vote));
+        self.event(&[at], &[cause], &mut |_| Event::Voted(node, vote));
     }
 
     /// Whether the origins of all forwarded writes in a draft are still waiting, and will not repeat them.

@@ -3,6 +3,7 @@
 use super::one_round::Verdict;
 use super::{Committed, QUEUED_MAX, Replication, RunningGroup};
 use crate::coordinator::pubsub::held;
+use crate::coordinator::request::placement::is_local;
 use crate::coordinator::transaction::distribution::Distribution;
 use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
 use crate::coordinator::transaction::learners::Learners;
@@ -73,7 +74,8 @@ impl RunningGroup {
     /// Publishes the messages. The group must still hold its locks, and every read must already see its writes.
     async fn publish(&mut self) {
         if !self.messages.is_empty() {
-            Box::pin(held::publish(std::mem::take(&mut self.messages), self.has_written)).await;
+            let are_local = self.keys().all(|key| is_local(&self.view, key.database()));
+            Box::pin(held::publish(std::mem::take(&mut self.messages), self.has_written, are_local)).await;
         }
     }
 

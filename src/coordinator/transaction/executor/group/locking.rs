@@ -11,7 +11,7 @@ use crate::dynamo::message::transaction::Response;
 use crate::dynamo::standing::Standing;
 use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::dynamo::transaction::lock_round::{Conditions, LockRound, Locking, NotLocked};
-use crate::peer::handshake::Level;
+use crate::dynamo::transaction::queue::SHARED_KEYS_MAX;
 use crate::runtime::offload;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -19,9 +19,6 @@ use tokio::time::Instant;
 
 /// How often a group checks whether the nodes that have not responded are still worth waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// A group with more keys than this fetches no copies with its locks.
-const FETCHED_KEYS_MAX: usize = 512;
 
 impl RunningGroup {
     /// Locks keys that the group does not hold yet. After an error, some nodes keep their locks until the group ends.
@@ -36,10 +33,8 @@ impl RunningGroup {
         let mut round = self.plan_round(keys, locking);
         let silences = self.participant.first_homes.silences.load(Relaxed);
         // Locking in order would wait for one node's fsync after another. Reserved keys can be locked at all nodes at once.
-        round.only_reserves = matches!(locking, Locking::InOrder(_))
-            && self.header.needs_fsync
-            && !offload::is_large(keys.len(), 0)
-            && self.participant.peers.membership.all_support(Level::V6);
+        round.only_reserves =
+            matches!(locking, Locking::InOrder(_)) && self.header.needs_fsync && !offload::is_large(keys.len(), 0);
         self.collect_with_spares(&mut round, keys, locking.patience()).await?;
         if round.only_reserves {
             round = self.plan_round(keys, Locking::Within(locking.patience()));
@@ -72,7 +67,7 @@ impl RunningGroup {
     }
 
     fn plan_round(&mut self, keys: &[StorageKey], locking: Locking) -> LockRound {
-        let (view, me, may_fetch) = (&self.view, self.view.me as u16, self.keys.len() + keys.len() <= FETCHED_KEYS_MAX);
+        let (view, me, may_fetch) = (&self.view, self.view.me as u16, self.keys.len() + keys.len() <= SHARED_KEYS_MAX);
         let mut round = LockRound::new(me, locking);
         round.wanted.reserve(keys.len());
         // Later messages could overtake a large request.

@@ -24,8 +24,14 @@ fn dot(node: usize, now_ms: u64) -> Dot {
 
 fn edit(object: &mut Object<Held>, write: &Write, Dot { hlc, actor }: Dot) {
     let mut timestamp = |above: Hlc| Some(hlc.max(Hlc(above.0 + 1)));
-    let mut editor =
-        Editor { actor, writer: actor.node, now_ms: hlc.ms(), timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor = Editor {
+        actor,
+        writer: actor.node,
+        now_ms: hlc.ms(),
+        timestamp: &mut timestamp,
+        doubtful: &|_| false,
+        tracks: false,
+    };
     object.edit(write, None, &mut editor).unwrap();
 }
 

@@ -20,7 +20,8 @@ fn start(kind: Kind) -> Record {
 /// Flips a bit in each named member, which starts as zeros if it is new.
 fn flip(indexed: &mut Indexed, actor: Actor, bits: &[(u8, usize)]) -> Delta {
     let (mut timestamp, mut unlogged) = (|above: Hlc| Some(Hlc(above.0 + 1)), Unlogged::default());
-    let mut editor = Editor { actor, writer: actor.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor =
+        Editor { actor, writer: actor.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
     for (name, bit) in bits {
         let name = Bytes::from(vec![1, *name]);
         let mut value = indexed.member(&name).map_or(vec![0; 700], |member| member.value.to_vec());

@@ -35,8 +35,14 @@ fn store(engine: &Arc<MemoryEngine>) -> Store {
 
 fn edit(object: &mut Object<Held>, write: &Write) {
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor =
-        Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
+    let mut editor = Editor {
+        actor: ACTOR,
+        writer: ACTOR.node,
+        now_ms: 5,
+        timestamp: &mut timestamp,
+        doubtful: &|_| false,
+        tracks: false,
+    };
     object.edit(write, None, &mut editor).unwrap();
 }
 

@@ -1,0 +1,163 @@
+//! The simulated swarm: Redis could have given every reply, however the faults overlap.
+//!
+//! Each seed draws a [`scenario`]. Its [`clients`] use the generator of the linearizability tests while an [`outage`]
+//! unfolds. The cluster must then recover by itself, and a real Redis [judges](judge) the history. [`terms`] has the
+//! only exceptions, which are those of the manual. A seed repeats its history exactly on the same source.
+//!
+//! | variable | effect |
+//! |---|---|
+//! | `SWARM_SEEDS=7,12` | `fixed_seeds` runs these seeds. For a single one, it prints every operation |
+//! | `SWARM_MINUTES=60` | how long `fresh_seeds` runs |
+//! | `SWARM_REGIONS=1` | `fresh_seeds` skips the seeds without regions |
+//! | `SIMULATION_FROM=1000` | the first seed of `fresh_seeds`, which otherwise comes from the time of day |
+
+mod clients;
+mod judge;
+mod outage;
+mod scenario;
+mod terms;
+
+use crate::linearizable::report::Report;
+use crate::{mutation, panics, variable, with_logging};
+use dynamis::domain::fault_injection::{Mutation, mutate};
+use judge::Judge;
+use outage::Record;
+use scenario::Scenario;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Mutex;
+use std::thread;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+const FIXED_SEEDS: Range<u64> = 0..24;
+
+/// Each seed gets a new thread, because the server keeps some state in thread-local variables.
+fn simulate(scenario: &Scenario, mutation: Option<Mutation>) -> Result<Record, String> {
+    let run = || {
+        mutate(mutation);
+        with_logging(|| panics::forbid(|| outage::run(scenario)))
+    };
+    let builder = thread::Builder::new().stack_size(16 << 20);
+    thread::scope(|scope| builder.spawn_scoped(scope, run).expect("a thread starts").join().expect("panics are caught"))
+}
+
+/// The result of one seed.
+#[derive(Default)]
+struct Verdict {
+    /// The broken promises.
+    findings: Vec<String>,
+    /// The faults, with their times.
+    events: Vec<String>,
+    counts: BTreeMap<&'static str, u64>,
+    report: Report,
+}
+
+fn run_seed(judge: &mut Judge, scenario: &Scenario, mutation: Option<Mutation>) -> Verdict {
+    let Record { pairs, failures, events, mut counts, recovery } = match simulate(scenario, mutation) {
+        Ok(record) => record,
+        Err(why) => return Verdict { findings: vec![why], ..Verdict::default() },
+    };
+    let (all, excused) = (pairs.len(), pairs.iter().filter(|pair| pair.is_excused).count());
+    let report = Report { failures, ..judge.check(pairs) };
+    let totals = [
+        ("pairs", all),
+        ("pairs checked only until an excuse", excused),
+        ("pairs undecided", report.undecided.len()),
+        ("operations", report.operations.len()),
+        ("errors", report.failures.len()),
+    ];
+    counts.extend(totals.map(|(name, count)| (name, count as u64)));
+    let findings = recovery.err().into_iter().chain(report.summary(str::to_owned)).collect();
+    Verdict { findings, events, counts, report }
+}
+
+/// Runs seeds on all cores, and panics afterwards if some have failed. Returns the totals of their counts.
+fn run_all(seeds: impl Iterator<Item = u64> + Send) -> BTreeMap<&'static str, u64> {
+    let (is_single, started) = (seeds.size_hint().1 == Some(1), Instant::now());
+    let (seeds, totals, failed) = (Mutex::new(seeds), Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    let work = || {
+        let mut judge = Judge::start();
+        for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
+            let scenario = Scenario::draw(seed, &judge.kinds);
+            let Verdict { findings, events, counts, report } = run_seed(&mut judge, &scenario, mutation());
+            if is_single {
+                println!("{}\n{}", report.history(), report.details(str::to_owned));
+            }
+            if !findings.is_empty() {
+                let (events, findings) = (events.join("\n  "), findings.join("\n"));
+                println!("\nFAILED {scenario}\n  {events}\n{findings}\n{}", replay_command(seed));
+                failed.lock().unwrap().push(seed);
+            }
+            for (name, count) in counts
+                .into_iter()
+                .chain([("seeds", 1), (scenario.setup.kind, u64::from(!scenario.setup.regions.is_empty()))])
+            {
+                *totals.lock().unwrap().entry(name).or_insert(0) += count;
+            }
+        }
+    };
+    let threads = if is_single { 1 } else { thread::available_parallelism().map_or(1, usize::from) };
+    thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
+    let (totals, failed) = (totals.into_inner().unwrap(), failed.into_inner().unwrap());
+    println!("\nIn {} seconds: {totals:#?}", started.elapsed().as_secs());
+    assert!(failed.is_empty(), "{} seeds failed: {failed:?}", failed.len());
+    totals
+}
+
+fn replay_command(seed: u64) -> String {
+    let mutation = mutation().map_or(String::new(), |mutation| format!("DYNAMIS_MUTATION={mutation:?} "));
+    let program = std::env::args().next().unwrap_or_default();
+    format!("{mutation}SWARM_SEEDS={seed} {program} swarm::fixed_seeds --nocapture")
+}
+
+#[test]
+fn fixed_seeds() {
+    if let Ok(seeds) = std::env::var("SWARM_SEEDS") {
+        let seeds: Vec<u64> = seeds.split(',').map(|seed| seed.parse().expect("SWARM_SEEDS lists numbers")).collect();
+        run_all(seeds.into_iter());
+        return;
+    }
+    let totals = run_all(FIXED_SEEDS);
+    let unchecked = totals["pairs checked only until an excuse"] + totals["pairs undecided"];
+    assert!(3 * unchecked < totals["pairs"], "too many pairs were not fully checked");
+    assert!(totals["transactions in place"] > 0, "no transaction wrote in place");
+    assert!(totals["collections with a node down"] > 0, "overlapping restarts stopped garbage collection");
+}
+
+#[test]
+#[ignore = "runs for SWARM_MINUTES, or for an hour"]
+fn fresh_seeds() {
+    let end = Instant::now() + Duration::from_secs(60 * variable("SWARM_MINUTES").unwrap_or(60));
+    let now = UNIX_EPOCH.elapsed().expect("it is after 1970");
+    let first = variable("SIMULATION_FROM").unwrap_or(now.as_secs() % 10_000_000 * 100);
+    println!("The first seed is {first}.");
+    let is_wanted =
+        |seed: &u64| variable("SWARM_REGIONS").is_none() || !Scenario::draw(*seed, &[]).setup.regions.is_empty();
+    run_all((first..).filter(is_wanted).take_while(|_| Instant::now() < end));
+}
+
+/// Each run has its own reference servers, as a replay does.
+#[test]
+fn a_seed_repeats_its_history() {
+    let histories = || {
+        let kinds = Judge::start().kinds;
+        Vec::from_iter((0..variable("SIMULATION_SEEDS").unwrap_or(3)).map(|seed| {
+            let Record { pairs, failures, .. } = simulate(&Scenario::draw(seed, &kinds), None).expect("the seed runs");
+            let operations = pairs.into_iter().flat_map(|pair| pair.operations).collect();
+            Report { operations, failures, ..Report::default() }.history()
+        }))
+    };
+    let (first, second) = (histories(), histories());
+    let differences = first.iter().zip(&second).map(|(a, b)| a.lines().zip(b.lines()).find(|(a, b)| a != b));
+    assert!(first == second, "the first difference of each seed: {:#?}", Vec::from_iter(differences));
+}
+
+#[test]
+#[ignore = "lists the first SIMULATION_SEEDS scenarios, so that you can pick seeds with certain faults"]
+fn list_scenarios() {
+    for Scenario { seed, setup, steps, .. } in
+        (0..variable("SIMULATION_SEEDS").unwrap_or(100)).map(|seed| Scenario::draw(seed, &[]))
+    {
+        println!("{seed} {setup:?} {steps:?}");
+    }
+}

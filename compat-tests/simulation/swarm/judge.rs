@@ -1,0 +1,88 @@
+//! Checks simulated histories against the reference servers, which run in real time.
+
+use super::clients::Pair;
+use crate::harness::reference::Reference::{self, OneNode, Redis7, Redis8, Valkey};
+use crate::linearizable::checker::{Checker, GAVE_UP};
+use crate::linearizable::commands::{self, Kind};
+use crate::linearizable::history::Operation;
+use crate::linearizable::model::Model;
+use crate::linearizable::report::{Report, Violation};
+use crate::linearizable::workload::now_s;
+use crate::linearizable::{redis_8, sizes};
+use crate::resp::Value;
+use crate::run::EPOCH_S;
+use std::collections::HashMap;
+
+/// Larger values would add little, because a simulated node has much lower thresholds.
+const VALUE_BYTES_MAX: usize = 20_000;
+
+/// A search that gives up is a failure unless this many writes are in doubt.
+const HARD_IN_DOUBT: usize = 6;
+
+/// A kind of key, and the dump from which its keys are created.
+pub type Sample = (Kind, Vec<u8>);
+
+pub struct Judge {
+    models: HashMap<Reference, Model>,
+    /// The kinds whose model is installed.
+    pub kinds: Vec<Sample>,
+}
+
+impl Judge {
+    pub fn start() -> Judge {
+        let start = |reference| Some((reference, Model::start(reference)?));
+        let mut models: HashMap<_, _> = [Redis7, Redis8, Valkey, OneNode].into_iter().filter_map(start).collect();
+        let mut kinds = [commands::kinds(), redis_8::kinds(), sizes::kinds()].concat();
+        kinds.retain(|kind| {
+            kind.bytes <= VALUE_BYTES_MAX && kind.name != "many-keys" && models.contains_key(&kind.model)
+        });
+        let with_dump = |kind: Kind| {
+            // Each Redis process dumps the members of a hash table in another order, which would change the history.
+            let source =
+                if kind.fill.starts_with("HSET") || kind.fill.starts_with("SADD") { OneNode } else { kind.model };
+            let dump = models.get_mut(&source).expect("the model is running").dump_after(&kind.fill);
+            (kind, dump)
+        };
+        let kinds = kinds.into_iter().map(with_dump).collect();
+        Judge { models, kinds }
+    }
+
+    pub fn check(&mut self, pairs: Vec<Pair>) -> Report {
+        self.models.values_mut().for_each(Model::reset);
+        let (mut report, shift_s) = (Report::default(), now_s() - EPOCH_S as i64);
+        for Pair { workload, operations, .. } in pairs {
+            let mut checker = Checker::new(workload.keys.clone(), workload.kind.bytes);
+            checker.record(operations.iter().map(|operation| shifted(operation.clone(), shift_s)).collect());
+            report.operations.extend(operations);
+            if let Err(window) = checker.check(self.models.get_mut(&workload.kind.model).expect("the model is running"))
+            {
+                let in_doubt = checker.in_doubt().count();
+                let is_undecided = in_doubt >= HARD_IN_DOUBT && window.starts_with(GAVE_UP);
+                let list = if is_undecided { &mut report.undecided } else { &mut report.violations };
+                list.push(Violation { keys: workload.keys, in_doubt, window });
+            }
+        }
+        report.violations.sort_by_key(|violation| (violation.in_doubt, violation.window.len()));
+        report
+    }
+}
+
+/// Moves the Unix times in an operation from the simulation's calendar to the model's.
+fn shifted(mut operation: Operation, shift_s: i64) -> Operation {
+    for (at, command) in operation.action.commands.iter_mut().enumerate() {
+        let name = String::from_utf8_lossy(&command[0]).into_owned();
+        let shift = if name.contains("PEXPIRE") { shift_s * 1000 } else { shift_s };
+        if name.ends_with("EXPIREAT") {
+            let time: i64 = String::from_utf8_lossy(&command[2]).parse().expect("a time is a number");
+            command[2] = (time + shift).to_string().into_bytes();
+        } else if name.ends_with("EXPIRETIME")
+            && let Some(Value::Array(times)) = operation.replies.as_mut().and_then(|replies| replies.get_mut(at))
+        {
+            times
+                .iter_mut()
+                .filter(|time| time.integer() > 0)
+                .for_each(|time| *time = Value::Integer(time.integer() + shift));
+        }
+    }
+    operation
+}

@@ -1,0 +1,340 @@
+//! Inflicts the faults of a scenario, and then waits for the cluster to recover without an operator.
+
+use super::clients::{Clients, Pair, Phase};
+use super::scenario::{Crash, Scenario, Setup, Step, Trouble};
+use crate::checker;
+use crate::faults::{End, Fault};
+use crate::harness::regions::NAMES;
+use crate::linearizable::history::Failure;
+use crate::moves::{self, Move};
+use crate::run::Run;
+use dynamis::peer::link::Link;
+use dynamis::storage::engine::Engine;
+use dynamis::util::simulated::HAS_REAL_FRAMES;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+const RECOVERY_MS_MAX: u64 = 120_000;
+
+/// The clients are busy for this long before each step, and for twice as long after it.
+const BUSY_MS: u64 = 500;
+
+/// A write in flight can reach its second disk this long after the first has lost it.
+const IN_FLIGHT_MAX: Duration = Duration::from_secs(2);
+
+/// How long a write takes from its fsync to its client.
+const REPLY_TIME: Duration = Duration::from_millis(10);
+
+/// What happened in a simulation.
+pub struct Record {
+    pub pairs: Vec<Pair>,
+    pub failures: Vec<Failure>,
+    pub events: Vec<String>,
+    pub counts: BTreeMap<&'static str, u64>,
+    pub recovery: Result<(), String>,
+}
+
+pub fn run(scenario: &Scenario) -> Result<Record, String> {
+    HAS_REAL_FRAMES.set(true);
+    let (setup, mut run) = (&scenario.setup, Run::new(scenario.plan())?);
+    if !setup.regions.is_empty() {
+        establish_regions(&mut run, setup)?;
+    }
+    let clients = Clients::new(scenario, run.machines.clone());
+    let has_fallbacks = setup.sloppy && setup.regions.is_empty() && run.machines.len() > 3;
+    clients.terms.borrow_mut().is_sloppy = has_fallbacks || setup.kind != "exact";
+    clients.terms.borrow_mut().is_regional = setup.kind == "regional";
+    clients.terms.borrow_mut().trusts_reboots = setup.dw > 1 || setup.appendfsync == "always";
+    run.start_clients(clients.clone().run());
+    let mut outage = Outage {
+        counted: vec![[0; 2]; run.machines.len()],
+        run,
+        scenario,
+        clients,
+        moves: Vec::new(),
+        last_loss: None,
+        events: Vec::new(),
+        counts: BTreeMap::from([("transactions in place", 0)]),
+    };
+    let recovery = outage.unfold().and_then(|()| outage.recover());
+    let Outage { mut run, clients, events, mut counts, .. } = outage;
+    counts.insert("simulated seconds", run.now().as_secs());
+    counts.insert("returns after self-healing", run.machines.iter().map(|machine| machine.former_nodes() as u64).sum());
+    // A node that is merely dropped stays in memory.
+    (0..run.machines.len()).for_each(|node| run.begin(&Fault::Down(node, End::Crashed(0.0))));
+    Ok(Record { pairs: clients.take_pairs(), failures: clients.failures.take(), events, counts, recovery })
+}
+
+fn establish_regions(run: &mut Run, setup: &Setup) -> Result<(), String> {
+    for (region, name) in setup.regions.iter().zip(NAMES) {
+        region.clone().try_for_each(|node| run.ask(node, &["CONFIG", "SET", "zone", name]).map(drop))?;
+    }
+    run.pass(1_000)?;
+    run.ask(0, &[&["DYN.REGIONS"], &NAMES[..setup.regions.len()]].concat())?;
+    for database in ["0", "1"] {
+        run.ask(0, &["DYN.DATABASE", database, "KIND", setup.kind])?;
+    }
+    for region in &setup.regions {
+        region.clone().for_each(|node| (0..region.start).for_each(|far| run.begin(&Fault::Slow(node, far, 20))));
+    }
+    run.pass(2_000)
+}
+
+struct Outage<'a> {
+    run: Run,
+    scenario: &'a Scenario,
+    clients: Rc<Clients>,
+    /// The ring changes that the operator has yet to request.
+    moves: Vec<moves::Planned>,
+    /// The last machine that lost writes in a power cut, and when.
+    last_loss: Option<(usize, Duration)>,
+    /// Each node's numbers of unisolated transactions and of those in place, at the last tick.
+    counted: Vec<[u64; 2]>,
+    events: Vec<String>,
+    counts: BTreeMap<&'static str, u64>,
+}
+
+impl Outage<'_> {
+    fn unfold(&mut self) -> Result<(), String> {
+        self.wait_for(Phase::Working)?;
+        self.run.machines.iter().for_each(|machine| machine.lags.set(self.scenario.setup.lagging_repair));
+        self.pass(BUSY_MS)?;
+        for step in &self.scenario.steps {
+            if !matches!(step, Step::Wait(_) | Step::AwaitWrite(_) | Step::AwaitLoneFsync(_)) {
+                self.note(&format!("{step:?}"));
+            }
+            match step {
+                Step::Begin(trouble) => self.begin(trouble),
+                Step::End(trouble) => self.end(trouble),
+                Step::Operator(what) => {
+                    self.clients.terms.borrow_mut().is_moving = true;
+                    self.moves.push((0, *what));
+                }
+                Step::Wait(ms) if self.scenario.setup.is_large() => {
+                    let watermark = |run: &Run| {
+                        run.machines
+                            .iter()
+                            .filter_map(|machine| Some(machine.latest_node()?.replica().gc_watermark()))
+                            .max()
+                    };
+                    let (before, is_first) = (watermark(&self.run), self.events.len() == 1);
+                    self.pass(*ms)?;
+                    *self.counts.entry("collections with a node down").or_default() +=
+                        u64::from(!is_first && watermark(&self.run) > before);
+                }
+                Step::Wait(ms) => self.pass(*ms)?,
+                Step::AwaitLoneFsync(node) => self.await_lone_fsync(*node)?,
+                Step::AwaitWrite(node) => {
+                    let commits = |run: &Run| -> u64 {
+                        let others = run.machines.iter().enumerate().filter(|(other, _)| other != node);
+                        others.map(|(_, machine)| machine.disk.commits()).sum()
+                    };
+                    let (before, limit) = (commits(&self.run), self.run.now() + Duration::from_millis(100));
+                    while commits(&self.run) == before && self.run.now() < limit {
+                        self.tick()?;
+                    }
+                }
+            }
+        }
+        self.pass(2 * BUSY_MS)
+    }
+
+    fn await_lone_fsync(&mut self, node: usize) -> Result<(), String> {
+        let synced = |run: &Run| {
+            Vec::from_iter(run.machines.iter().map(|machine| machine.disk.commits() - machine.disk.unsynced() as u64))
+        };
+        let (limit, mut since) = (self.run.now() + Duration::from_secs(2), None);
+        while self.run.now() < limit && since.is_none_or(|since| self.run.now() < since + REPLY_TIME) {
+            let before = synced(&self.run);
+            self.tick()?;
+            let after = synced(&self.run);
+            since = match Vec::from_iter((0..after.len()).filter(|at| after[*at] != before[*at]))[..] {
+                [] => since,
+                [only] if only == node => since.or(Some(self.run.now())),
+                _ => None,
+            };
+            let mut others =
+                self.run.machines[..self.scenario.setup.nodes].iter().enumerate().filter(|(at, _)| *at != node);
+            since = since.filter(|_| others.any(|(_, machine)| machine.disk.unsynced() > 0));
+        }
+        Ok(())
+    }
+
+    fn recover(&mut self) -> Result<(), String> {
+        self.run.machines.iter().for_each(|machine| machine.lags.set(false));
+        self.clients.phase.set(Phase::Stopping);
+        self.wait_for(Phase::Stopped)?;
+        self.until(Outage::obstacle)?;
+        let node = self.run.machines.iter().position(|machine| machine.is_up()).expect("some node is up");
+        let stable = self.run.send(node, &["DYN.STABLE", "60000"]);
+        self.until(|_| stable.borrow().is_none().then(|| "DYN.STABLE got no reply".to_owned()))?;
+        if let Some(error) = stable.take().filter(|reply| reply.is_error()) {
+            return Err(format!("The replicas did not converge: {error}"));
+        }
+        self.until(Outage::obstacle)?;
+        self.note("the cluster has recovered");
+        self.clients.terms.borrow_mut().note_recovery();
+        self.clients.phase.set(Phase::Inspecting);
+        self.wait_for(Phase::Done)
+    }
+
+    /// Describes what keeps the cluster from being healthy.
+    fn obstacle(&self) -> Option<String> {
+        if !self.moves.is_empty() || !self.run.are_moves_granted() {
+            return Some("the ring change was not accepted".to_owned());
+        }
+        for (number, machine) in self.run.machines.iter().enumerate() {
+            if machine.gone.get() != self.scenario.moves().any(|what| what == Move::Leave(number)) {
+                return Some(format!("n{number} has {}left the cluster", if machine.gone.get() { "" } else { "not " }));
+            }
+            if let Some(node) = &*machine.node.borrow()
+                && !(node.replica().is_writable() && node.view().nodes.iter().all(|peer| peer.is_reachable()))
+            {
+                return Some(format!("n{number} refuses writes or misses a peer"));
+            }
+        }
+        checker::unsettled(&self.run.machines, &[])
+    }
+
+    fn note(&mut self, event: &str) {
+        self.events.push(format!("{} ms: {event}", self.run.now().as_millis()));
+    }
+
+    fn wait_for(&mut self, phase: Phase) -> Result<(), String> {
+        self.until(|outage| (outage.clients.phase.get() != phase).then(|| format!("the clients are not {phase:?}")))
+    }
+
+    fn until(&mut self, obstacle: impl Fn(&Self) -> Option<String>) -> Result<(), String> {
+        for _ in 0..RECOVERY_MS_MAX / 50 {
+            if obstacle(self).is_none() {
+                return Ok(());
+            }
+            self.pass(50)?;
+        }
+        obstacle(self).map_or(Ok(()), |why| Err(format!("The cluster did not recover: {why}")))
+    }
+
+    fn pass(&mut self, ms: u64) -> Result<(), String> {
+        (0..ms).try_for_each(|passed| {
+            let busy_ms = if self.scenario.setup.is_large() { BUSY_MS / 4 } else { BUSY_MS };
+            self.clients.is_busy.set(passed < 2 * busy_ms || ms - passed < busy_ms);
+            self.tick()
+        })
+    }
+
+    fn tick(&mut self) -> Result<(), String> {
+        self.run.make(&mut self.moves, 0);
+        self.run.pass(1)?;
+        for node in 0..self.run.machines.len() {
+            self.count_transactions(node);
+            if self.run.machines[node].restarts.take() && !self.is_down(node) {
+                self.note(&format!("n{node} restarts itself"));
+                let restart = Trouble::Down(node, Crash::Kill);
+                self.clients.terms.borrow_mut().begin(&restart, self.run.now());
+                self.end(&restart);
+            }
+        }
+        Ok(())
+    }
+
+    fn count_transactions(&mut self, node: usize) {
+        let counters = self.run.machines[node].latest_node().map_or([0; 2], |node| {
+            [&node.stats.transactions_unisolated, &node.stats.transactions_in_place].map(|count| count.load(Relaxed))
+        });
+        let [unisolated, in_place] = std::mem::replace(&mut self.counted[node], counters);
+        if counters[0] > unisolated {
+            self.clients.unisolated_at.set(self.run.now());
+        }
+        if counters[1] > in_place {
+            *self.counts.entry("transactions in place").or_default() += counters[1] - in_place;
+        }
+    }
+
+    fn is_down(&self, node: usize) -> bool {
+        self.clients.terms.borrow().active().any(|trouble| matches!(trouble, Trouble::Down(down, _) if *down == node))
+    }
+
+    fn begin(&mut self, trouble: &Trouble) {
+        self.clients.terms.borrow_mut().begin(trouble, self.run.now());
+        match *trouble {
+            Trouble::Down(node, Crash::Stop) => self.run.begin(&Fault::Down(node, End::Stopped)),
+            Trouble::Down(node, Crash::Wipe) => self.run.begin(&Fault::Down(node, End::Wiped)),
+            Trouble::Down(node, Crash::Kill) => {
+                self.run.begin(&Fault::Down(node, End::Crashed(0.0)));
+                self.reset_connections(|_, to| to == node);
+            }
+            Trouble::Down(node, crash) => self.cut_power(node, crash),
+            Trouble::WrongClock(node, ahead_ms) => self.run.begin(&Fault::Jump(node, ahead_ms)),
+            Trouble::FullDisk(node) => self.run.machines[node].host.set_disk_full(true),
+            Trouble::Pause(_) | Trouble::Network(_) => {}
+        }
+        self.renew_network_faults();
+    }
+
+    /// Without DW, a write is gone if all its disks drop it. Except in a blackout, the other machines therefore happen to
+    /// fsync just in time, so that every write still has to survive.
+    fn cut_power(&mut self, node: usize, crash: Crash) {
+        let now = self.run.now();
+        match crash {
+            _ if self.scenario.setup.is_durable() => {}
+            Crash::Blackout => self.clients.terms.borrow_mut().note_blackout(now),
+            _ => {
+                let may_lose = self.last_loss.is_none_or(|(last, at)| last == node || at + IN_FLIGHT_MAX < now);
+                let synced = self.run.machines.iter().enumerate().filter(|(other, _)| *other != node || !may_lose);
+                synced.for_each(|(_, machine)| machine.disk.sync().expect("a simulated fsync succeeds"));
+                if may_lose {
+                    self.last_loss = Some((node, now));
+                }
+            }
+        }
+        // With twice the share, half of the cuts lose every unsynced commit.
+        self.run.begin(&Fault::Down(node, End::Crashed(2.0)));
+    }
+
+    fn end(&mut self, trouble: &Trouble) {
+        self.clients.terms.borrow_mut().end(trouble, self.run.now());
+        self.network_faults(trouble).iter().for_each(|fault| self.run.end(fault));
+        match *trouble {
+            Trouble::Down(node, _) => {
+                self.reset_connections(|_, to| to == node);
+                self.run.end(&Fault::Down(node, End::Stopped));
+            }
+            Trouble::WrongClock(node, _) => self.run.begin(&Fault::Jump(node, 0)),
+            Trouble::FullDisk(node) => self.run.machines[node].host.set_disk_full(false),
+            Trouble::Pause(_) => {}
+            Trouble::Network(Fault::Cut(a, b) | Fault::CutOneWay(a, b)) => {
+                self.reset_connections(|from, to| [(a, b), (b, a)].contains(&(from, to)));
+            }
+            Trouble::Network(_) => {
+                self.reset_connections(|from, to| trouble.nodes().contains(&from) != trouble.nodes().contains(&to));
+            }
+        }
+        self.renew_network_faults();
+    }
+
+    /// Simulated connections have neither retransmission nor keepalive, so one that has lost a segment would hang.
+    fn reset_connections(&self, crosses: impl Fn(usize, usize) -> bool) {
+        self.run.for_links(&crosses, Link::break_off);
+        self.run.for_links(&crosses, Link::close_incoming);
+    }
+
+    fn network_faults(&self, trouble: &Trouble) -> Vec<Fault> {
+        match trouble {
+            Trouble::Network(fault) => vec![fault.clone()],
+            Trouble::Pause(node) => (0..self.run.machines.len())
+                .filter(|other| other != node)
+                .map(|other| Fault::Hold(*node, other))
+                .collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// A link has only one state, which a crash or the end of another fault resets.
+    fn renew_network_faults(&mut self) {
+        let faults =
+            Vec::from_iter(self.clients.terms.borrow().active().flat_map(|trouble| self.network_faults(trouble)));
+        faults.iter().for_each(|fault| self.run.begin(fault));
+    }
+}

@@ -1,0 +1,92 @@
+//! What a migration needs from its two ends. One of them is a Dynamis cluster, and the other is Redis or Valkey.
+
+use crate::cli::loader::steps::Outcome;
+use crate::cli::side::Side;
+use crate::cli::source::Libraries;
+use crate::command::rdb::record::Record;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long the migration waits for one of its ends before it resumes copying.
+pub const SHORT_WAIT: Duration = Duration::from_secs(3);
+
+/// The end that is read. It adds what it learns to the migration's [changes](super::changes::Changes).
+pub trait SourceEnd {
+    fn side(&mut self) -> &mut dyn Side;
+
+    /// Returns the keys that do not exist.
+    fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String>;
+
+    /// Returns the keys with their approximate sizes.
+    fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String>;
+
+    fn libraries(&mut self) -> Result<Libraries, String>;
+
+    /// Starts or continues to follow the changes.
+    fn watch(&mut self) -> Result<(), String>;
+
+    /// Whether all changes from now on are expected to be reported.
+    fn is_connected(&self) -> bool;
+
+    /// Whether it can tell a write from expiry or repair. Otherwise only a comparison with the target reveals a write.
+    fn identifies_writes(&self) -> bool;
+
+    /// Waits until all changes so far have been reported. Returns false if that cannot be confirmed now.
+    fn catch_up(&mut self) -> Result<bool, String>;
+
+    /// Waits for the reports of the changes that a read has already seen in these keys. Returns false if some may be lost.
+    fn await_reports(&mut self, _database: u64, _keys: &[Bytes]) -> Result<bool, String> {
+        self.catch_up()
+    }
+
+    /// Notes that the target has all changes that were reported before the latest [`SourceEnd::watch`].
+    fn acknowledge(&mut self) {}
+
+    /// Waits until reads see every earlier write.
+    fn require_stable(&mut self) -> Result<(), String> {
+        Ok(())
+    }
+
+    /// Fails if one of the named servers has writes that were not followed.
+    fn require_no_split(&mut self) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+/// The record that a key should have, and the one that it has now, if that was read.
+pub type Write<'a> = (&'a Record, Option<Record>);
+
+/// The end that is written.
+pub trait TargetEnd {
+    fn side(&mut self) -> &mut dyn Side;
+
+    /// Whether at least one of the keys exists.
+    fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String>;
+
+    /// Replaces or deletes keys, and returns an outcome for each. After [`Outcome::Refused`], the key does not exist.
+    fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String>;
+
+    /// The `--skip` kind that leaves out a key which was refused with this error.
+    fn kind_of_refused(&self, _record: &Record, _error: &str) -> Option<&'static str> {
+        None
+    }
+
+    fn has_functions(&mut self) -> Result<bool, String>;
+
+    /// Replaces all function libraries with these sources.
+    fn set_functions(&mut self, wanted: &BTreeSet<Bytes>) -> Result<(), String>;
+
+    /// Whether it may have lost writes since the last call.
+    fn may_have_lost_writes(&mut self) -> Result<bool, String> {
+        Ok(false)
+    }
+
+    /// Whether no write is in doubt after at most [`SHORT_WAIT`].
+    fn is_stable(&mut self) -> Result<bool, String> {
+        Ok(true)
+    }
+
+    /// Waits until no write is in doubt. Fails if the target has not kept its keys.
+    fn require_stable(&mut self) -> Result<(), String>;
+}

@@ -1,0 +1,153 @@
+//! A Dynamis cluster as the source of a migration. It reads majorities, and polls one node with `DYN.CHANGES`.
+
+use super::changes::contains;
+use super::ends::{SHORT_WAIT, SourceEnd};
+use super::listener::Shared;
+use crate::cli::cluster::Cluster;
+use crate::cli::connection::{Endpoint, Shapes, encode};
+use crate::cli::pace::Pace;
+use crate::cli::side::{Cursor, Side, Value, index, pipelines};
+use crate::cli::source::{Libraries, library_name};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::io;
+use std::time::{Duration, Instant};
+
+/// While a node fails, changes are reported as missed once a second. A pass starts when that has stopped for this long.
+const CALM: Duration = Duration::from_millis(1500);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+pub struct FromDynamis {
+    cluster: Cluster,
+    /// The client for `DYN.CHANGES`. It stays with its node, because each new connection has missed changes.
+    feed: Cluster,
+    shared: Shared,
+    polled_at: Option<Instant>,
+    missed_at: Option<Instant>,
+}
+
+impl FromDynamis {
+    pub fn connect(endpoints: Vec<Endpoint>, shared: Shared) -> Result<FromDynamis, String> {
+        if let Some(database) = shared.selection.named_databases().find(|database| index(*database).is_err()) {
+            return Err(format!("the source has no database {database}, so nothing was changed; correct --db"));
+        }
+        let cluster = Cluster::connect(endpoints, shared.timeout, Pace::new(u64::MAX))?;
+        Ok(FromDynamis { feed: cluster.duplicate(cluster.current), cluster, shared, polled_at: None, missed_at: None })
+    }
+
+    /// Sends a `DYN.CHANGES` request, and notes the changes. Returns whether they are complete.
+    fn poll(&mut self, request: &[&str]) -> Result<bool, String> {
+        let previous = self.polled_at.replace(Instant::now());
+        let reply = self.feed.call(0, request)?;
+        let [status, listed] = reply.items() else { return Err("the reply to DYN.CHANGES is malformed".to_owned()) };
+        let (selection, mut changes) = (&self.shared.selection, self.shared.changes.lock());
+        if status.to_text() == "missed" {
+            (changes.needs_pass, self.missed_at) = (true, previous.map(|_| Instant::now()));
+        }
+        for pair in listed.items().chunks_exact(2) {
+            let (database, key) = (pair[0].integer().unsigned_abs(), pair[1].bulk());
+            if selection.target(database).is_some() && selection.matches(&key) {
+                changes.add(database, key, previous.unwrap_or_else(Instant::now));
+            }
+        }
+        Ok(status.to_text() == "complete")
+    }
+
+    /// Sends a command for each key, and returns the replies as numbers.
+    fn ask_each(&mut self, database: u64, command: &[&[u8]], keys: &[Bytes]) -> Result<Vec<i64>, String> {
+        let Ok(database) = index(database) else { return Ok(vec![0; keys.len()]) };
+        let mut numbers = Vec::with_capacity(keys.len());
+        for keys in pipelines(keys) {
+            let requests: Vec<Vec<&[u8]>> = keys.iter().map(|key| [command, &[&key[..]]].concat()).collect();
+            let (connection, mut encoded) = (self.cluster.connection(database)?, Vec::new());
+            requests.iter().for_each(|request| encode(&mut encoded, request));
+            let replies: io::Result<Vec<Reply>> =
+                connection.send(&encoded).and_then(|()| keys.iter().map(|_| connection.receive()).collect());
+            let replies = replies.map_err(|error| self.cluster.fail_over(&error)).unwrap_or_default();
+            for (at, request) in requests.iter().enumerate() {
+                numbers.push(match replies.get(at) {
+                    // A single call retries for as long as the operator allows.
+                    None | Some(Reply::Error(_)) => self.cluster.call(database, request)?.integer(),
+                    Some(reply) => reply.integer(),
+                });
+            }
+        }
+        Ok(numbers)
+    }
+}
+
+/// The target may have more databases than Dynamis. They count as empty here.
+impl Side for FromDynamis {
+    fn databases(&mut self) -> Result<BTreeSet<u64>, String> {
+        self.cluster.databases()
+    }
+
+    fn page(&mut self, database: u64, cursor: &mut Cursor) -> Result<Option<Vec<Bytes>>, String> {
+        if index(database).is_ok() { self.cluster.page(database, cursor) } else { Ok(None) }
+    }
+
+    fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String> {
+        if index(database).is_ok() {
+            self.cluster.read(database, keys)
+        } else {
+            Ok(keys.iter().map(Value::absent).collect())
+        }
+    }
+}
+
+impl SourceEnd for FromDynamis {
+    fn side(&mut self) -> &mut dyn Side {
+        self
+    }
+
+    fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String> {
+        let found = keys.iter().zip(self.ask_each(database, &[b"EXISTS"], keys)?);
+        Ok(found.filter(|(_, count)| *count == 0).map(|(key, _)| key.clone()).collect())
+    }
+
+    fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String> {
+        let sizes = self.ask_each(database, &[b"MEMORY", b"USAGE"], &keys)?;
+        Ok(keys.into_iter().zip(sizes).map(|(key, bytes)| (key, bytes.max(0) as usize)).collect())
+    }
+
+    fn libraries(&mut self) -> Result<Libraries, String> {
+        Ok(self.cluster.functions()?.into_iter().map(|code| (library_name(&code), BTreeSet::from([code]))).collect())
+    }
+
+    fn watch(&mut self) -> Result<(), String> {
+        self.poll(&["DYN.CHANGES"]).map(drop)
+    }
+
+    fn is_connected(&self) -> bool {
+        self.missed_at.is_none_or(|at| at.elapsed() >= CALM)
+    }
+
+    fn identifies_writes(&self) -> bool {
+        false
+    }
+
+    fn catch_up(&mut self) -> Result<bool, String> {
+        self.poll(&["DYN.CHANGES", "COMPLETE"])
+    }
+
+    /// A read can see a write that has not ended, and so has no report yet.
+    fn await_reports(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String> {
+        let deadline = Instant::now() + SHORT_WAIT;
+        loop {
+            self.watch()?;
+            let changes = self.shared.changes.lock();
+            let are_reported = keys.iter().all(|key| contains(&changes.dirty, database, key));
+            if are_reported || changes.needs_pass || Instant::now() >= deadline {
+                return Ok(!changes.needs_pass);
+            }
+            drop(changes);
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn require_stable(&mut self) -> Result<(), String> {
+        self.cluster.require_stable()
+    }
+}

@@ -1,0 +1,88 @@
+//! A Dynamis cluster as the target of a migration.
+
+use super::ends::{SHORT_WAIT, TargetEnd, Write};
+use crate::cli::cluster::Cluster;
+use crate::cli::connection::Shapes;
+use crate::cli::difference;
+use crate::cli::loader::steps::{self, Outcome};
+use crate::cli::loader::{BATCH_KEYS_MAX, writer};
+use crate::cli::side::{Side, index, pipelines};
+use crate::command::rdb::libraries;
+use crate::command::rdb::record::Record;
+use crate::domain::collection::{Held, Kind};
+use crate::runtime::env::wall_ms;
+use bytes::Bytes;
+use std::collections::BTreeSet;
+
+/// A key that expires sooner is replaced instead of edited, because it could vanish between two edits.
+const EDITED_LIFE_MS_MIN: u64 = 3_600_000;
+
+pub struct ToDynamis(pub Cluster);
+
+impl ToDynamis {
+    fn write_large(&mut self, database: u8, (wanted, present): &Write<'_>) -> Result<Outcome, String> {
+        let lasts = |present: &&Record| present.expiry.is_none_or(|at| at > wall_ms() + EDITED_LIFE_MS_MIN);
+        match (&wanted.held, present.as_ref().filter(lasts).map(|present| &present.held)) {
+            (Held::Collection(new), Some(Held::Collection(old)))
+                if new.kind == old.kind && matches!(new.kind, Kind::Hash | Kind::Set | Kind::SortedSet) =>
+            {
+                let (changed, removed) = difference::edits(new, old);
+                writer::write_each(&mut self.0, database, |send| steps::edit(wanted, new, &changed, &removed, send))
+            }
+            _ => writer::write_in_steps(&mut self.0, database, wanted, true),
+        }
+    }
+}
+
+impl TargetEnd for ToDynamis {
+    fn side(&mut self) -> &mut dyn Side {
+        &mut self.0
+    }
+
+    fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String> {
+        for keys in pipelines(keys) {
+            if self.0.call(index(database)?, &[&[Bytes::from("EXISTS")], keys].concat())?.integer() > 0 {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String> {
+        let (database, mut outcomes) = (index(database)?, vec![Outcome::InDoubt; writes.len()]);
+        let (small, large): (Vec<usize>, Vec<usize>) =
+            (0..writes.len()).partition(|at| steps::is_atomic(writes[*at].0));
+        for at in large {
+            outcomes[at] = self.write_large(database, &writes[at])?;
+        }
+        for positions in small.chunks(BATCH_KEYS_MAX) {
+            let batch: Vec<&Record> = positions.iter().map(|at| writes[*at].0).collect();
+            for (at, outcome) in positions.iter().zip(writer::write_batch(&mut self.0, database, &batch, true)?) {
+                outcomes[*at] = outcome;
+            }
+        }
+        // The copier has left out what Dynamis cannot store, so any refusal ends the migration.
+        let strict = |outcome| if let Outcome::Refused(line) = outcome { Outcome::Fatal(line) } else { outcome };
+        Ok(outcomes.into_iter().map(strict).collect())
+    }
+
+    fn has_functions(&mut self) -> Result<bool, String> {
+        Ok(!self.0.functions()?.is_empty())
+    }
+
+    fn set_functions(&mut self, wanted: &BTreeSet<Bytes>) -> Result<(), String> {
+        if *wanted != self.0.functions()? {
+            self.0.call(0, &[&b"FUNCTION"[..], b"RESTORE", &libraries::pack(wanted.iter()), b"FLUSH"])?;
+        }
+        Ok(())
+    }
+
+    fn is_stable(&mut self) -> Result<bool, String> {
+        self.0.poll()?;
+        Ok(self.0.members_down() == 0 && self.0.wait_until_stable(SHORT_WAIT)?.is_ok())
+    }
+
+    fn require_stable(&mut self) -> Result<(), String> {
+        self.0.require_stable()
+    }
+}

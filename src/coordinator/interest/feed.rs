@@ -1,0 +1,84 @@
+//! A feed collects the keys that change anywhere in the cluster, until its reader fetches them.
+
+use super::Interests;
+use crate::domain::key::StorageKey;
+use crate::dynamo::interest::Unread;
+use crate::dynamo::message::interest::{Subscribe, Topic, body};
+use crate::dynamo::message::transaction::decode;
+use crate::membership::view::Node;
+use crate::peer::handshake::Level;
+use foldhash::HashSet;
+use futures_util::future::join_all;
+use std::sync::Arc;
+
+/// The most feeds of one node.
+pub const FEEDS_MAX: usize = 8;
+
+/// How often [`Feed::catch_up`] asks a node whose reports are still in transit.
+const ATTEMPTS_MAX: usize = 8;
+
+/// Expiry is a change too, because it can uncover an older sibling.
+const TOPICS: [Topic; 2] = [Topic::AllKeys, Topic::Expiry];
+
+/// An open feed. Dropping it closes it.
+pub struct Feed {
+    interests: Arc<Interests>,
+    number: usize,
+    version: u64,
+}
+
+impl Feed {
+    /// Returns `None` if the node already has [`FEEDS_MAX`] feeds.
+    pub fn open(interests: &Arc<Interests>) -> Option<Feed> {
+        let mut state = interests.state.lock();
+        let number = (0..FEEDS_MAX).find(|number| !state.feeds.contains_key(number))?;
+        state.feeds.insert(number, Unread::default());
+        drop(state);
+        Some(Feed { interests: interests.clone(), number, version: interests.hold_topics(TOPICS) })
+    }
+
+    /// Waits until every later change will be reported. That takes at most two request timeouts.
+    pub async fn registered(&self) {
+        self.interests.topics_registered(self.version).await;
+    }
+
+    /// Removes the keys that have changed since the last call. Returns `None` if any key may have.
+    pub fn take(&self) -> Option<HashSet<StorageKey>> {
+        self.interests.state.lock().feeds.get_mut(&self.number)?.take()
+    }
+
+    /// Asks all nodes for their outstanding reports. Returns whether the feed now has every change that ended before
+    /// the call.
+    pub async fn catch_up(&self) -> bool {
+        self.interests.report_unsettled();
+        let (view, mut asked) = (self.interests.peers.view(), Vec::new());
+        for (at, node) in view.nodes.iter().enumerate() {
+            if at != view.me && !node.is_dead {
+                asked.push(self.catch_up_with(node));
+            }
+        }
+        join_all(asked).await.iter().all(Option::is_some)
+    }
+
+    async fn catch_up_with(&self, node: &Node) -> Option<()> {
+        let link = node.link.as_ref().filter(|link| node.is_reachable() && link.supports(Level::V7))?;
+        for attempt in 0..ATTEMPTS_MAX {
+            // The count is read before the request, so that a later report cannot make up for a lost one.
+            let (session, received) = self.interests.state.lock().subscriber.progress(&node.id)?;
+            let topics = if attempt == 0 { vec![Topic::Unsettled] } else { Vec::new() };
+            let request = body(&Subscribe { session, is_first: false, is_complete: false, topics });
+            let response = link.ask(request, self.interests.peers.request_timeout()).await.ok()?;
+            if decode::<Option<u64>>(&response)?? == received {
+                return Some(());
+            }
+        }
+        None
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        self.interests.state.lock().feeds.remove(&self.number);
+        self.interests.release_topics(TOPICS);
+    }
+}

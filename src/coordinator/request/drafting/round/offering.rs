@@ -1,0 +1,68 @@
+//! Holds back the offers of a round until this node has [logged](crate::coordinator::draft_log) its votes.
+
+use super::Round;
+use crate::coordinator::draft_log::Records;
+use crate::coordinator::peers::RETRY_PAUSE;
+use crate::dynamo::plain_write::draft::{Event, Stage};
+use crate::runtime::env::boxed;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// After this wait for a blocked disk, the writes run as transactions.
+const LOG_WAIT_MAX: Duration = Duration::from_millis(200);
+
+impl Round {
+    /// Logs the votes and calls `offer`, or else declines all drafts.
+    pub(super) fn when_logged(self: Arc<Self>, records: Records, offer: impl FnOnce() + Send + 'static) {
+        if let Some(is_logged) = self.try_log(&records) {
+            return self.proceed(is_logged, offer);
+        }
+        self.runtime.clone().spawn(boxed(async move {
+            while !self.give_up_if_overdue() {
+                sleep(RETRY_PAUSE / 10).await;
+                if let Some(is_logged) = self.try_log(&records) {
+                    return self.proceed(is_logged, offer);
+                }
+            }
+        }));
+    }
+
+    /// Returns whether the votes are logged, or `None` if the disk is blocking another thread.
+    pub(super) fn try_log(self: &Arc<Self>, records: &Records) -> Option<bool> {
+        if records.is_empty() {
+            return Some(true);
+        }
+        let logged = self.coordinator.replica.store().write_inline(|| {
+            self.coordinator.draft_queue.0.lock().logging = Arc::downgrade(self);
+            self.coordinator.locks.drafts.log.write(records)
+        })?;
+        let logged = logged.inspect_err(|error| {
+            tracing::warn!(%error, "could not log a draft, so its writes take a slower route; check this node's disk");
+        });
+        Some(logged.map(|logged| self.state.lock().logged.extend(logged)).is_ok())
+    }
+
+    fn proceed(self: &Arc<Self>, is_logged: bool, offer: impl FnOnce()) {
+        if !is_logged {
+            return self.step_all(Event::NotLogged);
+        }
+        // The drafts leave their first stage together, so either all of them were given up meanwhile, or none.
+        let are_open = self.state.lock().proposals.iter_mut().all(|proposal| {
+            proposal.draft.step(Event::Logged);
+            proposal.draft.stage() == Stage::Voting
+        });
+        if are_open {
+            offer();
+        }
+    }
+
+    /// Declines the drafts if they have waited too long for the log. Returns whether that time has passed.
+    pub(in crate::coordinator::request::drafting) fn give_up_if_overdue(self: &Arc<Self>) -> bool {
+        let is_overdue = self.sent.elapsed() >= LOG_WAIT_MAX;
+        if is_overdue {
+            self.step_all(Event::NotLogged);
+        }
+        is_overdue
+    }
+}

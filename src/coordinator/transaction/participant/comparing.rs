@@ -1,0 +1,267 @@
+//! Compares single keys with their other home nodes, while this node may have lost [writes](super::reboot) or
+//! [votes](crate::dynamo::plain_write::lost_vote).
+//!
+//! # Contract
+//! - Such a copy counts toward no lock and no read quorum before it has been compared. The exception is a key that has
+//!   lost its majority, whose remaining copies may be stale anyway.
+//! - An unsure node compares a key for every lock, because a group whose lock it has forgotten may still be running.
+//!   For the same reason, it neither offers nor accepts drafts.
+
+use super::Participant;
+use crate::coordinator::peers::RETRY_PAUSE;
+use crate::coordinator::request::placement::{among_voters, has_lost_majority, homes};
+use crate::coordinator::transaction::calls::Calls;
+use crate::coordinator::transaction::scope::Scope;
+use crate::domain::causality::NodeTag;
+use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::completeness::Source as Peer;
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Source, Withdrawal};
+use crate::dynamo::plain_write::lost_vote::LostVote;
+use crate::dynamo::standing::Standing;
+use crate::dynamo::transaction::homes::{Homes, Nodes};
+use crate::dynamo::transaction::reboot::{BOOT_WAIT, Comparison, Trust};
+use crate::membership::view::View;
+use crate::peer::frame::PROGRESS_MAX;
+use crate::peer::handshake::Level;
+use crate::runtime::ticks;
+use crate::storage::commit::store::Fsync;
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The number of compared keys that are remembered. Forgetting one costs another comparison.
+const COMPARED_MAX: usize = 100_000;
+
+/// How often a key is compared again while one of its home nodes is absent.
+const RECHECK: Duration = Duration::from_secs(1);
+
+/// The state of each node that was asked about a key.
+type Peers = SmallVec<[(u16, Peer); 4]>;
+
+/// The home nodes that order the plain commands of this node's region.
+fn voters(view: &View, key: &StorageKey) -> Nodes {
+    homes(view, key, among_voters(view, view.policies[usize::from(key.database())]).n).collect()
+}
+
+fn name(key: &StorageKey) -> (Token, u8) {
+    (key.token(), key.database())
+}
+
+impl Participant {
+    /// Whether any copy may need a comparison.
+    #[inline]
+    pub(in crate::coordinator) fn has_doubts(&self) -> bool {
+        self.is_unsure() || self.locks.drafts.lost_votes() > 0
+    }
+
+    /// Whether this node's copy has to be compared before it counts toward a read quorum. `writes` says that a write
+    /// depends on that read.
+    pub(in crate::coordinator) fn doubts(&self, view: &View, key: &StorageKey, writes: bool) -> bool {
+        let is_compared = || {
+            self.boot
+                .compared
+                .lock()
+                .get(&name(key))
+                .is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
+        };
+        let is_doubtful = (self.is_unsure() && !is_compared())
+            || self.locks.drafts.lost_votes_on(key).iter().any(|vote| writes || vote.is_renewal);
+        is_doubtful && !self.replica.is_incomplete(key) && {
+            let voters = voters(view, key);
+            voters.contains(&(view.me as u16)) && !has_lost_majority(view, key, voters.len() as u8)
+        }
+    }
+
+    /// Compares keys for plain commands. [`Participant::doubts`] then shows the result for each.
+    pub(in crate::coordinator) async fn compare(self: &Arc<Self>, keys: &[StorageKey]) {
+        let comparing = async {
+            let deadline = Instant::now() + self.peers.request_timeout() / 2;
+            loop {
+                let (view, known) = (self.peers.view(), self.state.lock().groups.keys().copied().collect());
+                let homes = keys.iter().map(|key| Homes::new(voters(&view, key), Nodes::new())).collect();
+                let results = [self.recover_writes(&view, keys, homes, known).await, self.recover_votes(keys).await];
+                if !results.contains(&Err(Response::Queued)) || Instant::now() >= deadline {
+                    return;
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+        };
+        // This node's own disk may hang.
+        let _ = timeout(self.peers.lock_wait_max(), Box::pin(comparing)).await;
+    }
+
+    /// Compares the keys that a group has locked here. An error is the response to the group.
+    pub(super) async fn compare_locked(
+        self: &Arc<Self>,
+        group: &GroupHeader,
+        keys: &[StorageKey],
+    ) -> Result<(), Response> {
+        let view = self.peers.view();
+        let homes = keys.iter().map(|key| Scope::of(group).homes(&view, key)).collect();
+        self.recover_writes(&view, keys, homes, self.groups_in_line(group, keys)).await?;
+        self.recover_votes(keys).await
+    }
+
+    /// Fetches what a power failure has taken, unless a group other than the `known` ones holds a key elsewhere.
+    async fn recover_writes(
+        self: &Arc<Self>,
+        view: &View,
+        keys: &[StorageKey],
+        homes: Vec<Homes>,
+        known: Vec<GroupId>,
+    ) -> Result<(), Response> {
+        if !self.is_unsure() {
+            return Ok(());
+        }
+        let asked = homes.iter().map(|homes| homes.all().collect()).collect();
+        let found =
+            self.merge_copies(view, keys, asked, &|_, keys| Request::InspectUnlocked(keys, known.clone())).await?;
+        let (now, fsyncs_always) = (Instant::now(), self.replica.store().fsync() == Fsync::Always);
+        let uptime = self.uptime();
+        let (mut compared, mut result) = (self.boot.compared.lock(), Ok(()));
+        for ((key, homes), peers) in keys.iter().zip(&homes).zip(found) {
+            // The voters of another region prove nothing about this region's writes.
+            let is_own = homes.read == voters(view, key);
+            if is_own && compared.get(&name(key)) == Some(&None) {
+                continue;
+            }
+            let others: Vec<Peer> = peers.iter().filter(|(node, _)| homes.is_read(*node)).map(|peer| peer.1).collect();
+            let policy = view.policies[usize::from(key.database())];
+            let trust = Comparison { policy, others: &others, fsyncs_always, uptime }.trust();
+            self.report(trust);
+            if trust == Trust::Withheld {
+                result = Err(Response::Uncompared);
+            } else if is_own {
+                if compared.len() >= COMPARED_MAX {
+                    compared.clear();
+                }
+                compared.insert(name(key), (trust != Trust::Proven).then_some(now + RECHECK));
+            }
+        }
+        result
+    }
+
+    fn report(&self, trust: Trust) {
+        match trust {
+            Trust::Withheld if self.unsure_waits.fetch_add(1, Relaxed).is_multiple_of(10_000) => tracing::warn!(
+                "this node may have lost a key's latest write in a crash or network fault, and the node that may have it \
+                 does not respond; requests for such keys get NOREPLICAS; start the missing node (DYN.MEMBERS shows it), \
+                 or run CLUSTER FORGET if it is gone for good"
+            ),
+            Trust::Assumed if self.unsure_waits_expired.fetch_add(1, Relaxed) == 0 => tracing::error!(
+                "this node has waited {BOOT_WAIT:?} after a power failure for a node that is still missing, and now serves \
+                 their keys without it; new writes can hide those that only the missing node has; start that node, and set \
+                 DW to rule this out"
+            ),
+            _ => {}
+        }
+    }
+
+    /// Withdraws the drafts that this node has lost, and fetches those that a voter has accepted.
+    pub(in crate::coordinator) async fn recover_votes(self: &Arc<Self>, keys: &[StorageKey]) -> Result<(), Response> {
+        let (view, gate) = (self.peers.view(), &self.locks.drafts);
+        let lost = keys.iter().map(|key| (key.clone(), gate.lost_votes_on(key))).filter(|(_, votes)| !votes.is_empty());
+        let lost: BTreeMap<StorageKey, Vec<LostVote>> = lost.collect();
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let request = |node: u16, keys: Vec<StorageKey>| {
+            if !view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| link.supports(Level::V7)) {
+                return Request::Inspect(keys);
+            }
+            let withdrawal = |vote: &LostVote| Withdrawal {
+                key: vote.key.token(),
+                drafter: view.own().tag,
+                base: vote.base,
+                timestamp: vote.timestamp,
+            };
+            Request::Withdraw(keys.iter().flat_map(|key| &lost[key]).map(withdrawal).collect(), keys)
+        };
+        let keys: Vec<StorageKey> = lost.keys().cloned().collect();
+        // A node that has handed a key over has no vote on it, and must not fetch it again.
+        let asked = keys
+            .iter()
+            .map(|key| Some(voters(&view, key)).filter(|all| all.contains(&(view.me as u16))).unwrap_or_default())
+            .collect();
+        let found = self.merge_copies(&view, &keys, asked, &request).await?;
+        let (copies, mut settled) = (self.inspect(&keys).await.summaries, Vec::new());
+        for ((votes, peers), own) in lost.values().zip(found).zip(copies) {
+            let absent = peers.iter().filter(|peer| peer.1 == Peer::Down);
+            let absent: Vec<NodeTag> = absent.map(|(node, _)| view.nodes[usize::from(*node)].tag).collect();
+            let (own, compared) = (own.unwrap_or_default(), peers.len() - absent.len());
+            // One draft may be the base of the next, so none is settled before all are.
+            match votes.iter().all(|vote| vote.is_settled(&own, (compared, &absent), self.replica.gc_watermark())) {
+                true => settled.push(votes),
+                false => self.report(Trust::Withheld),
+            }
+        }
+        settled.iter().flat_map(|votes| votes.iter()).for_each(|vote| gate.settle(vote));
+        if settled.len() == keys.len() { Ok(()) } else { Err(Response::Uncompared) }
+    }
+
+    /// Serves [`Request::Withdraw`].
+    pub(super) async fn withdraw(&self, withdrawals: Vec<Withdrawal>, keys: &[StorageKey]) -> Response {
+        if self.locks.drafts.withdraw(withdrawals) {
+            Response::Copies(self.inspect(keys).await)
+        } else {
+            Response::Queued
+        }
+    }
+
+    /// Asks some nodes about each key, and merges their copies into this node's.
+    async fn merge_copies(
+        self: &Arc<Self>,
+        view: &View,
+        keys: &[StorageKey],
+        asked: Vec<Nodes>,
+        request: &(dyn Fn(u16, Vec<StorageKey>) -> Request + Sync),
+    ) -> Result<Vec<Peers>, Response> {
+        let (mut found, mut shares) = (vec![Peers::new(); keys.len()], BTreeMap::<u16, Vec<usize>>::new());
+        for (at, nodes) in asked.into_iter().enumerate() {
+            for other in nodes.into_iter().filter(|node| usize::from(*node) != view.me) {
+                let node = &view.nodes[usize::from(other)];
+                found[at].push((other, if node.is_dead { Peer::Incomplete } else { Peer::Down }));
+                if !node.is_dead && node.standing() < Standing::Unheard {
+                    shares.entry(other).or_default().push(at);
+                }
+            }
+        }
+        // The requester has to get its response even if another node is silent.
+        let mut calls = Calls::new(self, view, self.peers.request_timeout() / 2).extended(PROGRESS_MAX);
+        for (node, share) in &shares {
+            calls.send(*node, request(*node, share.iter().map(|at| keys[*at].clone()).collect()));
+        }
+        let mut sources = Vec::new();
+        while let Some((from, response)) = calls.next().await {
+            let (copies, is_sure) = match response {
+                Response::Copies(copies) => (copies, true),
+                Response::UnsureCopies(copies) => (copies, false),
+                Response::Queued => return Err(Response::Queued),
+                _ => continue,
+            };
+            let node = view.nodes[usize::from(from)].tag;
+            for (at, summary) in shares[&from].iter().zip(copies.summaries) {
+                let state = if is_sure && summary.is_some() { Peer::Complete } else { Peer::Incomplete };
+                found[*at].iter_mut().filter(|peer| peer.0 == from).for_each(|peer| peer.1 = state);
+                sources.extend(summary.map(|summary| Source { key: keys[*at].clone(), node, summary }));
+            }
+        }
+        let is_merged = sources.is_empty() || self.catch_up_with(sources).await == Response::Done;
+        if is_merged { Ok(found) } else { Err(Response::Uncompared) }
+    }
+
+    /// Settles lost votes while their voters are up, so that a later failure blocks no key. It never returns.
+    pub(in crate::coordinator) async fn keep_comparing(self: &Arc<Self>) {
+        loop {
+            ticks::pause(RECHECK).await;
+            for keys in self.locks.drafts.collect_garbage(self.replica.gc_watermark()).chunks(256) {
+                // The votes that remain are tried again.
+                let _ = self.recover_votes(keys).await;
+            }
+            self.count_unsure_peers().await;
+        }
+    }
+}

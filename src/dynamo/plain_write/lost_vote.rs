@@ -1,0 +1,103 @@
+//! The vote of a node that no longer has its own draft, because it has restarted or has abandoned the draft.
+//!
+//! A voter may have accepted that draft, which is then chosen. If its node helped the third one to choose another write
+//! on the same base, repair would later hide one of the two. The node therefore logs each draft's key, base and voters
+//! before it sends an offer. If it loses the draft, it takes part in no write of that key until it has withdrawn the
+//! offers and merged the voters' copies. No timeout ends this wait.
+//!
+//! # Layout
+//! ```text
+//! 16 bytes  the digest of the base
+//! u64       the timestamp
+//! u8        1 for a renewal
+//! u8, u64…  the number of voters, and their tags
+//! u16, …    the length of the storage key, and that key
+//! ```
+
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::summary::Summary;
+use bytes::{Buf, Bytes};
+use smallvec::SmallVec;
+
+/// A write to a longer storage key runs as a transaction, because its vote would not fit into one page of the log.
+pub const KEY_BYTES_MAX: usize = 4000;
+
+/// What a node remembers of a draft.
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub struct LostVote {
+    /// The draft's key.
+    pub key: StorageKey,
+    /// The copy from which it was computed.
+    pub base: Digest,
+    /// No timestamp in the draft is higher. Once the GC watermark reaches it, all home nodes agree about the draft.
+    pub timestamp: Hlc,
+    /// Whether the draft may extend a deadline. Reads then wait too, because they might find the key expired.
+    pub is_renewal: bool,
+    /// The nodes that may have accepted it.
+    pub voters: SmallVec<[NodeTag; 2]>,
+}
+
+impl LostVote {
+    /// Whether `own` contains the draft if any node ever will. This node has merged the copies of the `compared` nodes
+    /// into `own`, after they promised to refuse the draft. The `absent` ones have not responded.
+    pub fn is_settled(&self, own: &Summary, (compared, absent): (usize, &[NodeTag]), collected: Hlc) -> bool {
+        // Garbage collection changes a digest too, but only if the whole object is below the watermark.
+        let is_recent = own.newest.0 > collected || own.seen.entries().iter().any(|(_, hlc)| *hlc > collected);
+        // Any other write was chosen by both voters, so it has either seen the draft or ruled it out.
+        let has_moved_on = compared > 0 && own.digest != self.base && is_recent;
+        has_moved_on || !self.voters.iter().any(|voter| absent.contains(voter))
+    }
+
+    /// Appends the encoded vote.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.base.0.to_le_bytes());
+        out.extend_from_slice(&self.timestamp.0.to_le_bytes());
+        out.extend_from_slice(&[self.is_renewal.into(), self.voters.len() as u8]);
+        self.voters.iter().for_each(|voter| out.extend_from_slice(&voter.0.to_le_bytes()));
+        out.extend_from_slice(&(self.key.as_bytes().len() as u16).to_le_bytes());
+        out.extend_from_slice(self.key.as_bytes());
+    }
+
+    /// Removes one vote from the start of some bytes.
+    pub fn read(bytes: &mut Bytes) -> Option<LostVote> {
+        let (base, timestamp) = (Digest(bytes.try_get_u128_le().ok()?), Hlc(bytes.try_get_u64_le().ok()?));
+        let (is_renewal, count) = (bytes.try_get_u8().ok()? == 1, bytes.try_get_u8().ok()?);
+        let voters = (0..count).map(|_| bytes.try_get_u64_le().ok().map(NodeTag)).collect::<Option<_>>()?;
+        let length = bytes.try_get_u16_le().ok().map(usize::from).filter(|length| *length <= bytes.len())?;
+        Some(LostVote { key: StorageKey::from_bytes(bytes.split_to(length))?, base, timestamp, is_renewal, voters })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn vote() -> LostVote {
+        let (key, voters) = (StorageKey::any(3, b"key"), [NodeTag(1), NodeTag(2)].into());
+        LostVote { key, base: Digest(7), timestamp: Hlc(20), is_renewal: true, voters }
+    }
+
+    #[test]
+    fn a_vote_is_read_whole_or_not_at_all() {
+        let mut encoded = Vec::new();
+        vote().encode(&mut encoded);
+        for length in 0..=encoded.len() {
+            let read = LostVote::read(&mut Bytes::copy_from_slice(&encoded[..length]));
+            assert_eq!(read, (length == encoded.len()).then(vote));
+        }
+    }
+
+    #[test]
+    fn an_absent_voter_is_awaited_unless_a_write_has_replaced_the_base() {
+        let is_settled = |digest, written, absent| {
+            let own = Summary { digest: Digest(digest), newest: (Hlc(written), None), ..Summary::default() };
+            vote().is_settled(&own, (1, &[NodeTag(absent)]), Hlc(10))
+        };
+        assert!(is_settled(7, 15, 3), "that node got no offer");
+        assert!(!is_settled(7, 15, 2));
+        assert!(is_settled(8, 15, 2));
+        assert!(!is_settled(8, 5, 2), "only garbage was collected");
+    }
+}

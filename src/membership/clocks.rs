@@ -1,0 +1,54 @@
+//! Reads the other nodes' clocks for the [cluster time](crate::replica::clock::cluster_time).
+
+use super::Membership;
+use super::call::ask;
+use crate::domain::causality::NodeId;
+use crate::dynamo::message::control::Control;
+use crate::peer::handshake::Level;
+use crate::peer::link::Link;
+use crate::replica::clock::NodeClock;
+use crate::runtime::env::{poll_once, spawn};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Reads another node's clock. A missing response is ignored.
+pub(super) async fn read(link: Arc<Link>, clock: Arc<NodeClock>) {
+    let (asked, request) = (Instant::now(), if link.supports(Level::V7) { Control::Time } else { Control::Clock });
+    let theirs = match ask(&link, request, TIMEOUT).await {
+        Ok(Control::TimeIs(wall_ms, settled_ms)) => (wall_ms, settled_ms),
+        Ok(Control::ClockShows(wall_ms)) => (wall_ms, None),
+        _ => return,
+    };
+    clock.record_peer_clock(link.peer(), theirs, u32::try_from(asked.elapsed().as_millis()).unwrap_or(u32::MAX));
+    link.record_round_trip(asked.elapsed());
+}
+
+impl Membership {
+    /// Checks an uncertain time as soon as a link is up. The driver may be waiting for the disk, while requests already
+    /// use the link.
+    pub(super) fn check_clock_with(&self, id: NodeId) {
+        let view = self.view();
+        if !self.clock.time.is_certain()
+            && let Some(link) = view.index_of(&id).and_then(|at| view.nodes[at].link.clone())
+        {
+            spawn(read(link, self.clock.clone()));
+        }
+    }
+
+    /// Waits for at most `limit` until another node's clock has been read, unless all of them are known to be down.
+    pub async fn clock_checked(&self, limit: Duration) {
+        let (deadline, view) = (Instant::now() + limit, self.view());
+        let may_respond = || {
+            let mut links = view.nodes.iter().filter(|node| !node.is_dead).filter_map(|node| node.link.as_ref());
+            links.any(|link| link.is_up() || poll_once(link.dialed()).is_none())
+        };
+        while self.clock.time.is_unchecked() && may_respond() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
