@@ -22,7 +22,7 @@ use crate::{mutation, panics, variable, with_logging};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use judge::Judge;
 use outage::Record;
-use scenario::Scenario;
+use scenario::{Scenario, Step, Trouble};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Mutex;
@@ -134,6 +134,18 @@ fn fresh_seeds() {
     let is_wanted =
         |seed: &u64| variable("SWARM_REGIONS").is_none() || !Scenario::draw(*seed, &[]).setup.regions.is_empty();
     run_all((first..).filter(is_wanted).take_while(|_| Instant::now() < end));
+}
+
+/// The first region has two of a key's three home nodes. If one of them is full, transactions need the distant one.
+#[test]
+fn one_full_disk_causes_no_error_in_an_exact_database_with_regions() {
+    let mut judge = Judge::start();
+    for full in (0..3).map(Trouble::FullDisk) {
+        let steps = vec![Step::Begin(full.clone()), Step::Wait(1_500), Step::End(full)];
+        let scenario = Scenario { steps, ..Scenario::draw(883_090_641, &judge.kinds) };
+        assert_eq!((scenario.setup.kind, scenario.setup.regions.len()), ("exact", 2));
+        assert_eq!(run_seed(&mut judge, &scenario, None).findings, [""; 0]);
+    }
 }
 
 /// Each run has its own reference servers, as a replay does.

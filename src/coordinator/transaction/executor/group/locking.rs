@@ -13,6 +13,7 @@ use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::dynamo::transaction::lock_round::{Conditions, LockRound, Locking, NotLocked};
 use crate::dynamo::transaction::queue::SHARED_KEYS_MAX;
 use crate::runtime::offload;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -123,9 +124,10 @@ impl RunningGroup {
         let is_local = view.has_regions()
             && !round.awaits_stragglers
             && round.homes().iter().all(|homes| homes.has_majority(|node| !view.is_distant(node) && serves(node)));
+        let is_local = AtomicBool::new(is_local);
         let conditions = Conditions {
             may_be_first: &|homes, node| first_homes.may_be_first(view, homes, node),
-            is_in_service: &|node| serves(node) && !(is_local && view.is_distant(node)),
+            is_in_service: &|node| serves(node) && !(is_local.load(Relaxed) && view.is_distant(node)),
             silence_max: peers.straggler_wait() + time_for_keys,
             timeout: peers.request_timeout() + time_for_keys,
         };
@@ -154,8 +156,11 @@ impl RunningGroup {
             };
             if let Response::Copies(copies) | Response::CopiesAndObjects(copies, _) = &response {
                 self.full.extend((!copies.is_writable).then_some(from));
-                // Another node should take the place of one that is full or about to stop.
-                round.awaits_stragglers |= self.full.contains(&from) || view.nodes[usize::from(from)].is_leaving();
+                // Another node should take the place of one that is full or about to stop, even if it is distant.
+                if self.full.contains(&from) || view.nodes[usize::from(from)].is_leaving() {
+                    round.awaits_stragglers = true;
+                    is_local.fetch_and(view.is_distant(from), Relaxed);
+                }
             }
             if round.count(from, response, started.elapsed(), &conditions)? {
                 calls.send(from, round.request(&self.header, from));
