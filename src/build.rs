@@ -1,4 +1,4 @@
-//! The build script. It tells the server its Git commit and its profile, and fixes Lua's string hash.
+//! The build script. It tells the server its Git commit and how it was built, and fixes Lua's string hash.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -26,9 +26,27 @@ fn main() {
     let commit = given.or_else(|| is_release.then(checked_out_commit)?).unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=DYNAMIS_COMMIT={commit}");
     // Cargo does not reveal the name of a custom profile.
-    if !is_release && env::var("OPT_LEVEL").is_ok_and(|level| level != "0") {
+    let is_quick = !is_release && env::var("OPT_LEVEL").is_ok_and(|level| level != "0");
+    if is_quick {
         println!("cargo::rustc-env=DYNAMIS_QUICK_BUILD=yes");
     }
+    println!("cargo::rustc-env=DYNAMIS_BUILD={}", describe_build(is_release, is_quick));
+}
+
+/// The second line of `--version`.
+fn describe_build(is_release: bool, is_quick: bool) -> String {
+    let variable = |name| env::var(name).unwrap_or_default();
+    let kind = match is_release {
+        true if variable("CARGO_ENCODED_RUSTFLAGS").contains("profile-use") => "profile-guided release",
+        true => "release",
+        false if is_quick => "quick",
+        false => "debug",
+    };
+    let compiler = output_of(&variable("RUSTC"), &["--version"]).unwrap_or_else(|| "rustc".to_owned());
+    let features = variable("CARGO_CFG_FEATURE");
+    let features = Vec::from_iter(features.split(',').filter(|name| !["", "default"].contains(name)));
+    let features = if features.is_empty() { "none".to_owned() } else { features.join(", ") };
+    format!("{kind} build for {} by {compiler}; features: {features}", variable("TARGET"))
 }
 
 /// Lua 5.1 hashes only 32 bytes of a string, so long, similar strings collide, and creating them takes quadratic time.
@@ -73,6 +91,10 @@ fn checked_out_commit() -> Option<String> {
 }
 
 fn git(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git").args(arguments).output().ok().filter(|output| output.status.success())?;
+    output_of("git", arguments)
+}
+
+fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
+    let output = Command::new(program).args(arguments).output().ok().filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
 }

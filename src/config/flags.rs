@@ -257,7 +257,13 @@ fn flag(setting: &'static Setting) -> Arg {
 /// The text of `--version`. The format version rises with each release that stores data that the previous release
 /// cannot read.
 fn version() -> &'static str {
-    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 7)")
+    concat!(
+        env!("CARGO_PKG_VERSION"),
+        " (commit ",
+        env!("DYNAMIS_COMMIT"),
+        ", format version 7)\n",
+        env!("DYNAMIS_BUILD")
+    )
 }
 
 #[cfg(test)]
@@ -342,6 +348,9 @@ mod tests {
         }
         assert!(!long.contains("--appendonly"));
         assert_eq!(read("--version"), Ok(Flags::Print(format!("dynamis-server {}\n", version()))));
-        assert!(version().ends_with(", format version 7)") && version().contains(env!("DYNAMIS_COMMIT")));
+        let (release, build) = version().split_once('\n').expect("two lines");
+        assert!(release.ends_with(", format version 7)") && release.contains(env!("DYNAMIS_COMMIT")));
+        assert!(build.contains(std::env::consts::ARCH) && build.contains(" by rustc 1."), "{build}");
+        assert_eq!(build.contains("s3"), cfg!(feature = "s3"), "{build}");
     }
 }
