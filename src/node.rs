@@ -152,17 +152,28 @@ impl Node {
                 tracing::warn!(%error, "could not save each node's latest write; the next start will find those in the log");
             }
             if let Err(error) = recovery::save_retired_actors(&replica, &data_dir) {
-                tracing::error!(%error, "could not record that this node lacks some of its own writes; the next start will recover as after a crash; check this node's disk");
+                tracing::error!(
+                    %error,
+                    "could not record that this node lacks some of its own writes; the next start will recover as \
+                     after a crash; check this node's disk"
+                );
                 return;
             }
             if let Err(error) = drafts.log.sync() {
-                tracing::error!(%error, "could not record the writes that were in flight; the next start will recover as after a crash; check this node's disk");
+                tracing::error!(
+                    %error,
+                    "could not record the writes that were in flight; the next start will recover as after a crash; \
+                     check this node's disk"
+                );
                 return;
             }
             replica.store().stop();
             // Give up the unused lease. Otherwise, the next incarnation's timestamps would start ahead of real time.
             if let Err(error) = data_dir.write_lease(replica.clock.end()) {
-                tracing::warn!(%error, "could not save the clock; after the next start, timestamps will be a few seconds ahead");
+                tracing::warn!(
+                    %error,
+                    "could not save the clock; after the next start, timestamps will be a few seconds ahead"
+                );
             }
         });
         if let Err(error) = stopped.await {

@@ -35,7 +35,11 @@ pub async fn run(replica: Arc<Replica>, incarnation: u64) {
             };
             if let Ok(Err(error)) = spawn_blocking(work).await {
                 if !std::mem::replace(&mut has_warned, true) {
-                    tracing::warn!(%error, "could not update the checkpoint of the key counts; no data is lost; will retry; check this node's disk");
+                    tracing::warn!(
+                        %error,
+                        "could not update the checkpoint of the key counts; no data is lost; will retry; check this \
+                         node's disk"
+                    );
                 }
                 if unsaved.1 > INDEX_BYTES_MAX {
                     replica.begin_backfill();

@@ -51,11 +51,15 @@ impl Replica {
     /// Sends a request to the derived tables, and starts to rebuild them if they are damaged.
     pub(super) fn derived(&self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
         self.store.engine().derived(request).inspect_err(|error| {
-if matches!(error, StorageError::Corrupt { .. }) {
-tracing::error!(%error, "the checkpoint of the key counts is damaged; no data is lost, and the records are being recounted; check this node's disk");
-self.begin_backfill();
-}
-})
+            if matches!(error, StorageError::Corrupt { .. }) {
+                tracing::error!(
+                    %error,
+                    "the checkpoint of the key counts is damaged; no data is lost, and the records are being \
+                     recounted; check this node's disk"
+                );
+                self.begin_backfill();
+            }
+        })
     }
 
     /// The size of the notes and of the index's changes since the last checkpoint began.
