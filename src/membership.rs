@@ -421,6 +421,11 @@ impl Membership {
         self.leaving.load(Ordering::Relaxed)
     }
 
+    /// How often a node may repeat a report to all others.
+    pub fn cycle(&self) -> Duration {
+        crate::dynamo::stability::cycle(self.glance().nodes.len(), self.detector.probe_period)
+    }
+
     /// The longest round trip to a connected node. Timers that wait for several nodes are derived from it.
     pub fn round_trip(&self) -> Duration {
         Duration::from_millis(self.round_trip_ms.load(Ordering::Relaxed))

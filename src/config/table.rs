@@ -541,8 +541,9 @@ settings! {
             "How often the failure detector probes another node, taking each in turn. A lower value detects \
              unresponsive nodes sooner, but sends more packets and causes more false alarms on busy machines. A \
              refused connection or late responses are noticed immediately in any case. Long links lengthen the \
-             period. INFO shows the resulting detection time as failure_detection_ms_max. Use the same value on all \
-             nodes.";
+             period. INFO shows the resulting detection time as failure_detection_ms_max. A node also sends its \
+             periodic reports to at most 40 nodes per period, so a higher value slows garbage collection in a large \
+             cluster. Use the same value on all nodes.";
         suspicion_timeout_ms("suspicion-timeout-ms"): u64 = "1200", "ms", Range::Between(20, 600_000), at_start,
             "How long a suspected node has to refute the suspicion before it is marked as down. A lower value detects \
              unresponsive nodes sooner; a higher one tolerates longer pauses and flapping links. After half of this \

@@ -91,10 +91,11 @@ pub enum ClockGoal {
     Watermark(Hlc),
 }
 
-/// How often a node raises its watermark and repeats its report. A cycle costs messages to every node, so it grows beyond
-/// 100 nodes, which keeps each node's messages per second constant.
-pub fn cycle(nodes: usize) -> Duration {
-    Duration::from_millis(10 * nodes.max(100) as u64)
+/// How often a node raises its watermark and repeats its report. A cycle costs messages to every node, so it grows with
+/// the cluster, which keeps each node's messages per second constant. By default, it takes a second for up to 100 nodes.
+pub fn cycle(nodes: usize, probe_period: Duration) -> Duration {
+    const REPORTS_PER_PROBE: u32 = 40;
+    (probe_period * nodes as u32 / REPORTS_PER_PROBE).max(Duration::from_secs(1))
 }
 
 /// Whether `own` starts the comparison with `other`. Each node starts about half of its comparisons.

@@ -36,9 +36,6 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How much longer each voter waits than the previous one before it proposes a step that is due.
 const PROPOSAL_STAGGER: Duration = Duration::from_millis(700);
 
-/// How often a progress report is repeated during a ring change.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
-
 impl Membership {
     /// Wakes on every new version of the configuration, once the view shows it.
     pub fn versions(&self) -> watch::Receiver<u64> {
@@ -132,7 +129,8 @@ impl Driver {
             self.refresh_change_status();
         }
         let last_sent = self.changes.last_sent.as_ref();
-        let is_fresh = last_sent.is_some_and(|(last_sent, at)| *last_sent == report && at.elapsed() < REPORT_EVERY);
+        let is_fresh =
+            last_sent.is_some_and(|(last_sent, at)| *last_sent == report && at.elapsed() < membership.cycle());
         // Reports continue after a change, because a restarted node must learn that every node knows the ring.
         let is_quiet = configuration.version == 0
             && is_known

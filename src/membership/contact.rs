@@ -30,8 +30,9 @@ const TICK: Duration = Duration::from_millis(100);
 /// The number of peers that get a heartbeat in each tick while all of them respond.
 const HEARTBEATS_PER_TICK: usize = 2;
 
-/// The number of unanswered ticks, beyond the round trip, after which a peer is overdue.
-const OVERDUE_TICKS: u32 = 2;
+/// A peer is overdue after the round trip and a sixth of `suspicion-timeout-ms`, but at least this many ticks. Asking
+/// all peers then delays further responses on busy machines, so the setting must be able to break that cycle.
+const OVERDUE_TICKS_MIN: u32 = 2;
 
 /// The shortest silence that counts as a loss of contact.
 const SILENCE_MIN: Duration = Duration::from_millis(500);
@@ -120,7 +121,8 @@ impl Membership {
             let view = self.view();
             let links = view.nodes.iter().filter_map(|node| Some((node, node.link.as_ref()?)));
             let links: Vec<_> = links.filter(|(_, link)| link.is_up()).collect();
-            let (limit, overdue) = (ticks(self.silence_max()), OVERDUE_TICKS + ticks(self.round_trip()));
+            let limit = ticks(self.silence_max());
+            let overdue = ticks(self.detector.suspicion / 6).max(OVERDUE_TICKS_MIN) + ticks(self.round_trip());
             let mut before = std::mem::take(&mut peers);
             for (node, link) in &links {
                 let mut symptoms = before.remove(&node.id).unwrap_or_default();

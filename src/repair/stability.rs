@@ -9,7 +9,7 @@
 //!   were running when it first asked. Such a request may hold a copy that predates a deletion. If the tombstone were
 //!   collected first, nothing would supersede that copy.
 //! - Garbage collection is *stalled* if this node has garbage and the cluster watermark has not risen for five cycles.
-//! - The cost is one report per [`cycle`] to each node, and about one fsync per second on each, which `appendfsync
+//! - The cost is one report per [cycle](Membership::cycle) to each node, and about one fsync per second on each, which `appendfsync
 //!   everysec` performs anyway.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
@@ -19,7 +19,7 @@ use crate::dynamo::message::control::{Control, Position};
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::stability::{Report, RoundProgress, Stage};
 use crate::dynamo::stability::lag::{Lag, Lags};
-use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker, cycle};
+use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker};
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::peer::link::Link;
@@ -309,7 +309,7 @@ pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, d
     while membership.view().epoch == 0 {
         sleep(STEP_EVERY).await;
     }
-    let replica = stability.replica.clone();
+    let (replica, cycle) = (stability.replica.clone(), membership.cycle());
     let mut driver = Driver {
         stability,
         membership,
@@ -323,7 +323,7 @@ pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, d
         raised: Instant::now(),
         written: Instant::now(),
         progressed: Instant::now(),
-        cycle: cycle(1),
+        cycle,
     };
     loop {
         let is_quiet = driver.raised.elapsed() >= QUIET_CYCLES * driver.cycle;
@@ -362,7 +362,7 @@ struct Driver {
 impl Driver {
     fn step(&mut self) {
         let view = self.membership.view();
-        self.cycle = cycle(view.nodes.len());
+        self.cycle = self.membership.cycle();
         let replica = self.stability.replica.clone();
         while let Some(ended) = self.syncs.try_join_next() {
             let Ok((generation, node, done)) = ended else { continue };

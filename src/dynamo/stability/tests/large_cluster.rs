@@ -47,7 +47,7 @@ impl Fleet {
 
     /// Does all that a node can do without waiting, and then sends its report if that is due.
     fn step(&mut self, at: usize) {
-        let (cycle, now, first_up) = (cycle(self.nodes.len()), self.now, tag(self.down));
+        let (cycle, now, first_up) = (cycle(self.nodes.len(), Duration::from_millis(400)), self.now, tag(self.down));
         let node = &mut self.nodes[at];
         let (watermark, mut due) = (node.machine.watermark, now - node.raised >= cycle);
         loop {
