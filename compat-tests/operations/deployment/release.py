@@ -36,9 +36,12 @@ def serving(command, ports):
 
 
 def quick_start(readme):
-    [example] = [block for block in re.findall(r"```sh\n(.*?)```", readme.read_text(), re.DOTALL) if "DYN.SET" in block]
+    section = readme.read_text().split("## Quick start")[1].split("\n## ")[0]
+    _build, *examples = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
     with serving(["dynamis-server", "--dev-cluster", "3"], [7001, 7002, 7003]):
-        replies = run("bash", "-ec", example).split()
+        [pid] = re.findall(r"process_id:(\d+)", ask(7003, "INFO", "server"))
+        replies = run("bash", "-ec", "".join(examples).replace("PID", pid)).split()
+        assert ask(7003, "PING") != "PONG", "the quick start has not killed a node"
     assert {"hello", "milk", "bread", "milk,bread"} <= set(replies), replies
 
 
