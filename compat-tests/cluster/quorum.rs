@@ -36,10 +36,10 @@ fn sloppy_quorums() {
 }
 
 /// A node that is not a home node coordinates a read itself. It forwards the read of a large value, so that the value
-/// is sent only once.
+/// is sent only once. Hedging is off, because it forwards a slow read to a second node.
 #[test]
 fn only_reads_of_large_values_are_forwarded() {
-    let cluster = Cluster::start(5, &[("storage-engine", "memory")]);
+    let cluster = Cluster::start(5, &[("storage-engine", "memory"), ("hedge-percentile", "0")]);
     let abroad = |key: &String| !cluster.homes(0, 0, key).contains(&0);
     let keys: Vec<String> = (0..).map(|at| format!("key:{at}")).filter(abroad).take(10).collect();
     let mut connection = cluster.connect(0);
