@@ -12,7 +12,7 @@ from pathlib import Path
 
 from steps import excerpt
 from steps.process import execute
-from steps.step import Step
+from steps.step import NO_SHARED_FOLDER, Step
 
 PASSED, FAILED, SKIPPED, PARTLY_SKIPPED = "passed", "FAILED", "skipped", "partly skipped"
 # A test that this machine cannot run prints such a line, and passes.
@@ -30,8 +30,9 @@ class Result:
 
     @property
     def verdict(self) -> str:
-        """The outcome as it is reported. CI must run everything, so a skip is a failure there."""
-        return FAILED if self.outcome != PASSED and os.environ.get("CI") in ("true", "1") else self.outcome
+        """The outcome as it is reported. CI must run everything that it can, so a skip is a failure there."""
+        is_excused = all(NO_SHARED_FOLDER in reason for reason in self.reasons)
+        return FAILED if not is_excused and os.environ.get("CI") in ("true", "1") else self.outcome
 
 
 def say(*lines: str) -> None:

@@ -5,9 +5,13 @@ import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
+from pathlib import Path
 
 # Returns the reason why a step cannot run here, or None if it can.
 Requirement = Callable[[], str | None]
+
+# That folder is not part of the repository, so even CI may skip the tests that read it.
+NO_SHARED_FOLDER = "../shared does not exist"
 
 # Cargo builds the server with any integration test, and this is the smallest one. Building the server alone would give
 # the dependencies other features, and compile them again.
@@ -50,8 +54,8 @@ def root() -> str | None:
     return None if os.geteuid() == 0 else "it needs root"
 
 
-def directory(path: str) -> Requirement:
-    return lambda: None if os.path.isdir(path) else f"{path} does not exist"
+def shared_folder() -> str | None:
+    return None if (Path(__file__).resolve().parents[3] / "shared").is_dir() else NO_SHARED_FOLDER
 
 
 def commit(name: str) -> Requirement:

@@ -9,7 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 from steps import scheduler
-from steps.step import Step, Tier
+from steps.step import NO_SHARED_FOLDER, Step, Tier
 
 
 def step(name: str, command: str, needs: tuple[str, ...] = (), **options) -> Step:
@@ -49,6 +49,13 @@ class Scheduler(unittest.TestCase):
         output = self.expect(steps, 0, "1 passed, 0 failed, 2 skipped")
         self.assertIn("a: skipped: no disk\nb: skipped: no root", output)
         self.expect(steps, 1, "1 passed, 2 failed, 0 skipped", ci="true")
+
+    def test_ci_may_skip_only_what_reads_the_shared_folder(self):
+        notice = f"echo 'SKIPPED: scenario: {NO_SHARED_FOLDER}'"
+        steps = [step("a", "false", requires=lambda: NO_SHARED_FOLDER), step("b", notice)]
+        self.assertIn(f"a: skipped: {NO_SHARED_FOLDER}", self.expect(steps, 0, "0 passed, 0 failed, 2 skipped", ci="true"))
+        steps = [step("a", f"{notice}; false"), step("b", f"{notice}; echo 'SKIPPED: no disk'")]
+        self.expect(steps, 1, "0 passed, 2 failed, 0 skipped", ci="true")
 
     def test_a_step_that_hangs_or_runs_no_tests_fails(self):
         steps = [step("a", "sleep 600", minutes=0.002), step("b", "echo 'test result: ok. 0 passed'")]

@@ -9,6 +9,7 @@ from operations.backups.real_servers import REDIS_7, REDIS_8, VALKEY
 from operations.backups.subcommands import Subcommand, expect, export, import_files
 from operations.cluster import Cluster
 from operations.stage import Skipped, Stage
+from steps.step import shared_folder
 
 FOLDER = Path(__file__).resolve().parents[4] / "shared/rdb"
 # What the import must refuse in these files unless --skip names it.
@@ -42,8 +43,8 @@ class Batch:
 
 
 def require_folder() -> None:
-    if not FOLDER.is_dir():
-        raise Skipped(f"{FOLDER} does not exist")
+    if reason := shared_folder():
+        raise Skipped(reason)
 
 
 def expected_contents(stage: Stage, name: str) -> contents.Contents:

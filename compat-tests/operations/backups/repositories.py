@@ -19,6 +19,7 @@ from operations.backups.backup_faults import (
 from operations.backups.subcommands import backup, expect, manage, restore
 from operations.cluster import Cluster
 from operations.stage import Skipped, Stage
+from steps.step import shared_folder
 
 ROOT = Path(__file__).resolve().parents[3]
 RELEASED = ROOT.parent / "shared/released/0bff53c1/nodes.tar.gz"
@@ -153,8 +154,8 @@ def making_room(stage: Stage) -> None:
 
 def released_repository(stage: Stage) -> None:
     """A repository that release 0.3 wrote restores, and takes an increment."""
-    if not RELEASED.exists():
-        raise Skipped(f"{RELEASED} does not exist")
+    if reason := shared_folder():
+        raise Skipped(reason)
     with tarfile.open(RELEASED) as archive:
         archive.extractall(stage.folder, [member for member in archive if member.name.startswith("backups/")])
     (stage.folder / "backups").rename(stage.repository)
