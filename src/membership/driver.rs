@@ -7,7 +7,7 @@ use crate::domain::ring_config::desired_state::RequestedPosition;
 use crate::dynamo::gossip::detector::{Detector, Effect};
 use crate::dynamo::gossip::identity::Dismissal;
 use crate::dynamo::gossip::state::{ClusterState, NotMerged};
-use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
+use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::membership::change_state::Changes;
 use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::{Peer, PeerTable};
@@ -49,6 +49,8 @@ pub(super) struct Driver {
     pub(super) membership: Weak<Membership>,
     /// The cluster state, or `None` until this node is in a cluster.
     pub(super) state: Option<ClusterState>,
+    /// The summary of `state`. Every comparison needs it, and computing it encodes the whole state.
+    pub(super) summary: Option<Summary>,
     /// The previous state, encoded. Other nodes usually have it when they learn of a change.
     before: Vec<u8>,
     pub(super) rings: Option<Rings>,
@@ -124,6 +126,7 @@ async fn start(
         peers: PeerTable::new(me.id, settings.peers.clone()),
         membership: Arc::downgrade(&membership),
         state: None,
+        summary: None,
         before: Vec::new(),
         rings: None,
         changes: Changes::saved(settings.vote.as_deref()).map_err(|_| StartError::Vote)?,
@@ -263,7 +266,7 @@ impl Driver {
 
     /// Compares the cluster state and the clock with these peers.
     fn compare_with(&self, partners: Vec<Peer>) {
-        let Some(ours) = self.state.as_ref().map(ClusterState::summary) else { return };
+        let Some(ours) = self.summary else { return };
         for peer in partners {
             spawn(clocks::read(peer.link.clone(), self.hooks.clock.clone()));
             spawn(broadcast::compare(peer, ours, self.membership.clone()));
@@ -398,8 +401,11 @@ impl Driver {
         // Data that was written here while the other nodes were being asked also counts.
         let admitted = state.admit(request, holds_data || (self.hooks.holds_data)())?;
         tracing::info!(member = %request.id, address = request.host, port = request.cluster_port, ?admitted, "join");
-        self.adopt(state).await?;
-        spawn(broadcast::push(self.reachable(), self.news()));
+        // Nodes repeat their requests when a seed is slow, and more work for all nodes would keep it slow.
+        if self.state.as_ref() != Some(&state) {
+            self.adopt(state).await?;
+            spawn(broadcast::push(self.reachable(), self.news()));
+        }
         Ok(self.encoded())
     }
 
@@ -526,7 +532,7 @@ impl Driver {
         }
         self.changes.reports.retain(|id, _| state.members.contains_key(id));
         self.before = self.encoded();
-        self.state = Some(state);
+        (self.summary, self.state) = (Some(state.summary()), Some(state));
         let effects = self.detector.set_members(present);
         self.effect(effects);
         self.refresh_change_status();

@@ -328,11 +328,13 @@ pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, d
     loop {
         let is_quiet = driver.raised.elapsed() >= QUIET_CYCLES * driver.cycle;
         let period = if is_quiet { QUIET_STEP_EVERY } else { STEP_EVERY };
+        // A step looks at every node, so the pauses grow with the cycle.
+        let stretch = driver.cycle.as_secs() as u32;
         // Joins and ring changes wait for a round.
         if driver.stability.status().in_round {
-            sleep(STEP_EVERY).await
+            sleep(STEP_EVERY * stretch).await
         } else {
-            ticks::pause(period).await
+            ticks::pause(period * stretch).await
         }
         driver.step();
         driver.save_watermark().await;
