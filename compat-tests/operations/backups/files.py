@@ -4,12 +4,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from steps.step import shared_folder
+
 from operations.backups import contents, real_servers
 from operations.backups.real_servers import REDIS_7, REDIS_8, VALKEY
 from operations.backups.subcommands import Subcommand, expect, export, import_files
 from operations.cluster import Cluster
 from operations.stage import Skipped, Stage
-from steps.step import shared_folder
 
 FOLDER = Path(__file__).resolve().parents[4] / "shared/rdb"
 # What the import must refuse in these files unless --skip names it.

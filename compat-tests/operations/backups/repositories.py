@@ -8,6 +8,8 @@ import signal
 import tarfile
 from pathlib import Path
 
+from steps.step import shared_folder
+
 from operations.backups import contents, data
 from operations.backups.backup_faults import (
     KEYS,
@@ -19,7 +21,6 @@ from operations.backups.backup_faults import (
 from operations.backups.subcommands import backup, expect, manage, restore
 from operations.cluster import Cluster
 from operations.stage import Skipped, Stage
-from steps.step import shared_folder
 
 ROOT = Path(__file__).resolve().parents[3]
 RELEASED = ROOT.parent / "shared/released/0bff53c1/nodes.tar.gz"
