@@ -20,6 +20,7 @@ use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::interest::{Changes, Subscriber, Subscriptions, Unread};
 use crate::dynamo::message::interest::{Report, Subscribe, Topic, WakeUp, body};
 use crate::dynamo::message::transaction::decode;
+use crate::membership::view::View;
 use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::runtime::env::random_u64;
@@ -27,6 +28,7 @@ use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
+use std::cell::LazyCell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
@@ -121,6 +123,14 @@ impl Drop for Interest {
             state.waiters.remove(&self.key);
         }
     }
+}
+
+/// The median round trip to the reachable nodes of this region.
+fn median_round_trip(view: &View) -> Duration {
+    let near = view.nodes.iter().filter(|node| !node.is_distant && node.is_reachable());
+    let mut round_trips = Vec::from_iter(near.filter_map(|node| Some(node.link.as_ref()?.round_trip())));
+    round_trips.sort_unstable();
+    round_trips.get(round_trips.len() / 2).copied().unwrap_or_default()
 }
 
 impl Interests {
@@ -237,8 +247,15 @@ impl Interests {
             self.show_settled(&state.subscriber);
             requests
         };
+        let median = LazyCell::new(|| median_round_trip(&view));
         for (id, mut request) in requests {
-            let late_at = Instant::now() + LATE_AFTER + 2 * self.peers.round_trip();
+            let node = others().find(|node| node.id == id && node.is_reachable());
+            // A node that keeps pausing raises the estimate of its own link, and would never be late by that.
+            let round_trip = node.and_then(|node| match node.link.as_ref()? {
+                link if node.is_distant => Some(link.round_trip()),
+                link => link.least_round_trip(),
+            });
+            let late_at = Instant::now() + LATE_AFTER + 2 * round_trip.unwrap_or_default().max(*median);
             let (interests, session) = (self.clone(), request.session);
             let done = move |response: Option<Bytes>| {
                 let sent = response.and_then(|response| decode::<Option<u64>>(&response)).flatten();
@@ -254,7 +271,6 @@ impl Interests {
                 }
                 interests.request_topics();
             };
-            let node = others().find(|node| node.id == id && node.is_reachable());
             match node.and_then(|node| Some((node.link.as_ref()?, node.is_distant))) {
                 Some((link, is_distant)) => {
                     // A wake-up that crossed the regions would delay the workers of its own.
