@@ -15,6 +15,7 @@ mod large_commits;
 mod notes;
 mod entries;
 mod full_disk;
+mod lost_bases;
 mod copies;
 mod granting;
 pub(super) mod staging;

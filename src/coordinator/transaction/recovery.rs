@@ -18,7 +18,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Decision, Ending, GroupHeader, Request, Response};
+use crate::dynamo::message::transaction::{Decision, Ending, GroupHeader, Request, Response, Write};
 use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::votes::Tally;
 use crate::membership::view::View;
@@ -195,12 +195,11 @@ impl Participant {
             Tally::Agreed(decision) => {
                 if let Decision::Commit(writes) = &decision {
                     let writes = self.surviving_writes(&view, group, writes).await;
-                    let proposal = Proposal::new(&view, Scope::of(group), writes.clone(), Reply::Never);
-                    let mut distribution = Distribution::new(self, &view, group, &proposal);
-                    distribution.send_writes();
-                    // Any node counts as having missed a recovered group, so the learners' responses do not matter.
-                    drop(Learners::send(self, &view, group, &proposal));
-                    if let (_, false) = distribution.finish(0).await {
+                    let mut is_applied = self.distribute(&view, group, writes.clone()).await;
+                    if !is_applied && let Some(rebased) = Box::pin(self.rebased_writes(&view, group, &writes)).await {
+                        is_applied = self.distribute(&view, group, rebased).await;
+                    }
+                    if !is_applied {
                         return Err(Unresolved::of_keys(&view, group, writes.iter().map(|write| &write.key)));
                     }
                     writes.iter().for_each(|write| self.replica.report_late_copy(&write.key));
@@ -215,6 +214,16 @@ impl Participant {
         let release = Request::Release(group.clone(), Ending::Recovered { is_committed });
         self.send_one_way(&view, 0..view.nodes.len() as u16, &release);
         Ok(is_committed)
+    }
+
+    /// Sends a recovered group's writes to their home nodes, and returns whether enough of those have applied them.
+    async fn distribute(self: &Arc<Self>, view: &View, group: &GroupHeader, writes: Arc<[Write]>) -> bool {
+        let proposal = Proposal::new(view, Scope::of(group), writes, Reply::Never);
+        let mut distribution = Distribution::new(self, view, group, &proposal);
+        distribution.send_writes();
+        // Any node counts as having missed a recovered group, so the learners' responses do not matter.
+        drop(Learners::send(self, view, group, &proposal));
+        distribution.finish(0).await.1
     }
 
     async fn decide(self: &Arc<Self>, view: &View, group: &GroupHeader) -> Tally {

@@ -108,6 +108,15 @@ pub fn resolve(
     Some(deltas)
 }
 
+/// Limits the base in the output of [`encode_changes`] to the writes that `surviving` covers.
+pub fn rebase_changes(bytes: &Bytes, surviving: &Context) -> Result<Bytes, Damaged> {
+    let mut reader = Reader::over(bytes);
+    let before = Summary::read(&mut reader)?;
+    let seen = before.seen.entries().iter().filter_map(|(actor, hlc)| Some((*actor, surviving.get(actor)?.min(*hlc))));
+    let base = encode_changes(&Summary { seen: seen.collect(), ..before }, &[]);
+    Ok([&base[..], &bytes[bytes.len() - reader.remaining()..]].concat().into())
+}
+
 /// Cuts the output of [`encode_changes`] into its summary and runs of whole deltas, each of about `slice_bytes`. Each
 /// run comes with the context of its last delta.
 pub fn split_changes(bytes: &Bytes, slice_bytes: usize) -> Result<(Summary, Vec<(Bytes, Context)>), Damaged> {
@@ -122,4 +131,23 @@ pub fn split_changes(bytes: &Bytes, slice_bytes: usize) -> Result<(Summary, Vec<
         }
     }
     Ok((before, slices))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::causality::{Actor, NodeTag};
+
+    #[test]
+    fn rebasing_drops_only_the_lost_writes_from_the_base() {
+        let context = |entries: &[(u64, u64)]| -> Context {
+            entries.iter().map(|(node, hlc)| (Actor { node: NodeTag(*node), actor_epoch: Hlc(1) }, Hlc(*hlc))).collect()
+        };
+        let changes = |base: &[(u64, u64)]| {
+            let summary = encode_changes(&Summary { seen: context(base), ..Summary::default() }, &[]);
+            Bytes::from([&summary[..], b"deltas"].concat())
+        };
+        let rebased = rebase_changes(&changes(&[(1, 5), (2, 5), (3, 5)]), &context(&[(1, 9), (2, 4), (4, 9)]));
+        assert_eq!(rebased.unwrap(), changes(&[(1, 5), (2, 4)]));
+    }
 }
