@@ -135,6 +135,8 @@ pub struct Caller<'a> {
     pub takes_packed: bool,
     /// Whether the caller is a transaction that holds the locks of all the keys, so that it must not wait for them.
     pub holds_locks: bool,
+    /// The time at which that transaction began. No key may expire between its commands.
+    pub frozen_ms: Option<u64>,
     /// Identifies a forwarded batch whose writes have to be recorded.
     pub ticket: Option<&'a Arc<Ticket>>,
 }

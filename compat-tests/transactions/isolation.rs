@@ -308,3 +308,20 @@ fn a_request_waits_five_seconds_for_a_slow_transaction() {
     assert_eq!(reply.to_string(), r#"[+OK, +OK, ["0", ["locked"]]]"#);
     assert_eq!(["lock_timeouts", "transactions_in_place"].map(|name| info::number(&cluster, 0, name)), [1, 1]);
 }
+
+/// With five nodes, the executor has to forward some of the commands.
+#[test]
+fn nothing_expires_while_a_transaction_writes_in_place() {
+    for nodes in [1, 5] {
+        let cluster = Cluster::start(nodes, &[("enable-debug-command", "yes")]);
+        let for_all_keys = |lines: &[&str]| {
+            Vec::from_iter((0..8).flat_map(|at| lines.iter().map(move |line| line.replace('#', &at.to_string()))))
+        };
+        let before = for_all_keys(&["SET text# a PX 300", "SET count# 5 PX 300", "HSETEX hash# PX 300 FIELDS 1 f 7"]);
+        let after = for_all_keys(&["APPEND text# b", "INCR count#", "HLEN hash#", "HINCRBY hash# f 1"]);
+        let pause = ["INFO cluster", "DEBUG SLEEP 0.4"].map(str::to_owned);
+        let replies = exec(&mut cluster.connect(0), &[&before[..], &pause, &after].concat());
+        let numbers = Vec::from_iter(replies.items()[before.len() + pause.len()..].iter().map(Value::integer));
+        assert_eq!(numbers, [2, 6, 1, 8].repeat(8), "{nodes} nodes");
+    }
+}

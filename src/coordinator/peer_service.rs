@@ -105,7 +105,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
         return answer.send(Control::JoinResponse(Err(Refusal::Busy)).encode());
     }
     let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
-    let rest = body.slice(2..);
+    let mut rest = body.slice(2..);
     let refusals = |count| data::responses_body(&vec![data::Response::Refused(data::Refusal::Rebuilding); count]);
     match RequestKind::from_byte(*question) {
         Some(
@@ -123,7 +123,8 @@ fn not_yet(body: &Bytes, answer: Responder) {
             let count = read_requests(&rest).map_or(0, |requests| drafts::keys(&requests).count());
             answer.send(refusals(count));
         }
-        Some(RequestKind::Forward | RequestKind::ForwardLocked) => {
+        Some(RequestKind::ForwardLockedAt) if take_trailer::<u64>(&mut rest).is_err() => {}
+        Some(RequestKind::Forward | RequestKind::ForwardLocked | RequestKind::ForwardLockedAt) => {
             if let Ok(operations) = forward::read_request(&rest) {
                 let refused = vec![Outcome::Failed(Failure::NotHome); operations.len()];
                 answer.send(forward::answer_body(&refused));
@@ -163,7 +164,9 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) -> Result<(), Damaged> {
     use RequestKind as Kind;
     let (kind, mut body) = (Kind::from_byte(frame[1]).ok_or(Damaged::Malformed("kind of request"))?, frame.slice(2..));
+    let frozen_ms = if kind == Kind::ForwardLockedAt { Some(take_trailer(&mut body)?) } else { None };
     let (kind, ticket, trailer) = match kind {
+        Kind::ForwardLockedAt => (Kind::ForwardLocked, None, Trailer::default()),
         Kind::TaggedForward => (Kind::Forward, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
         Kind::TaggedExecute => (Kind::Execute, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
         Kind::RecordedDraft => (Kind::Draft, None, Trailer { records: take_trailer(&mut body)?, cutoffs: Vec::new() }),
@@ -181,7 +184,7 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         }
         Kind::Replicate | Kind::PutLocked => replicate(&node, read_requests(&body)?, kind == Kind::PutLocked, answer),
         Kind::Forward | Kind::ForwardLocked => {
-            run_forwarded(node, forward::read_request(&body)?, kind == Kind::ForwardLocked, ticket, answer)
+            run_forwarded(node, forward::read_request(&body)?, (kind == Kind::ForwardLocked, frozen_ms), ticket, answer)
         }
         Kind::SharedRead => read_without_waiting(&node, from.tag(), read_requests(&body)?, answer),
         Kind::SharedForward => {
@@ -291,7 +294,7 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
 fn run_forwarded(
     coordinator: Arc<Coordinator>,
     mut operations: Vec<Operation>,
-    holds_locks: bool,
+    (holds_locks, frozen_ms): (bool, Option<u64>),
     ticket: Option<Arc<Ticket>>,
     mut answer: Responder,
 ) {
@@ -300,10 +303,10 @@ fn run_forwarded(
     spawn(async move {
         let _epoch = epoch;
         coordinator.receive(&mut operations);
-        let outcomes =
-            answer.with_progress(std::pin::pin!(coordinator.run_here(operations, holds_locks, ticket.as_ref()))).await;
+        let running = std::pin::pin!(coordinator.run_here(operations, (holds_locks, frozen_ms), ticket.as_ref()));
+        let outcomes = answer.with_progress(running).await;
         let mut response = forward::answer_body(&outcomes);
-        ticket.inspect(|ticket| ticket.mark(&mut response));
+        ticket.as_ref().inspect(|ticket| ticket.mark(&mut response));
         answer.send(response);
     });
 }

@@ -30,9 +30,16 @@ pub struct Ctx<'a> {
     pub takes_packed: bool,
     /// Whether the batch is [shared](super::shared_batch). Its reads are deferred unless their values are small.
     pub is_shared: bool,
+    /// See [`Caller::frozen_ms`](crate::coordinator::Caller::frozen_ms).
+    pub frozen_ms: Option<u64>,
 }
 
 impl Ctx<'_> {
+    /// The time by which the batch's keys and fields expire, in Unix milliseconds.
+    pub fn now_ms(&self) -> u64 {
+        self.frozen_ms.unwrap_or_else(|| self.coordinator.now_ms())
+    }
+
     /// The tag of a node of the view.
     pub fn tag(&self, node: u16) -> NodeTag {
         self.view.nodes[usize::from(node)].tag
@@ -80,7 +87,7 @@ impl Ctx<'_> {
         others: Option<Object>,
         at_ms: Option<u64>,
     ) -> Option<Outcome> {
-        let now_ms = || at_ms.unwrap_or_else(|| self.coordinator.now_ms());
+        let now_ms = || at_ms.unwrap_or_else(|| self.now_ms());
         let replica = &self.coordinator.replica;
         let is_metadata = matches!(kind, OperationKind::GetMetadata | OperationKind::Probe);
         if !is_metadata && self.is_over() {

@@ -615,8 +615,8 @@ impl<'a> Dispatch<'a> {
         let own = sends.iter().position(|send| send.to == me).map(|place| sends.remove(place));
         let home = self.kept_for(own, is_home, policy);
         let may_read = matches!(others, OtherCopies::Unread);
-        let replica = &self.ctx.coordinator.replica;
-        let stored = replica.apply(&mut self.batch, &operation, others, (policy.conflict, home), self.now_ms);
+        let (replica, now_ms) = (&self.ctx.coordinator.replica, self.ctx.frozen_ms.unwrap_or(self.now_ms));
+        let stored = replica.apply(&mut self.batch, &operation, others, (policy.conflict, home), now_ms);
         let stored = match stored {
             Ok(stored) => stored,
             // Only other home nodes have the values that this write builds on, so they are read first.

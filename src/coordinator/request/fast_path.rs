@@ -38,13 +38,13 @@ use tokio::sync::oneshot;
 pub fn read(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
-    Caller { read_budget, takes_packed, .. }: Caller<'_>,
+    Caller { read_budget, takes_packed, frozen_ms, .. }: Caller<'_>,
 ) -> Option<Vec<Outcome>> {
     if !is_open() {
         return None;
     }
     let view = coordinator.glance();
-    let ctx = Ctx { coordinator, view: &view, read_budget, takes_packed, is_shared: false };
+    let ctx = Ctx { coordinator, view: &view, read_budget, takes_packed, is_shared: false, frozen_ms };
     let was_over = ctx.is_over();
     // The vector is allocated here because `collect` would not know the final length.
     let mut shown = Vec::with_capacity(operations.len());
@@ -72,6 +72,7 @@ pub async fn write(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
     acks: Option<&AckLog>,
+    frozen_ms: Option<u64>,
     pass: Pass<'_>,
 ) -> Option<Written> {
     if !is_open() {
@@ -93,7 +94,8 @@ pub async fn write(
             return None;
         }
         let mut batch = Batch::new();
-        let store = |batch: &mut Batch| store(coordinator, &view, operations, batch);
+        let now_ms = frozen_ms.unwrap_or_else(|| coordinator.now_ms());
+        let store = |batch: &mut Batch| store(coordinator, &view, operations, batch, now_ms);
         let is_joint = operations.iter().any(|operation| operation.local.joint.is_some());
         (if is_joint { replica.store().atomically(&mut batch, store) } else { store(&mut batch) }, batch, epoch)
     };
@@ -133,8 +135,8 @@ fn is_lone(view: &View, operation: &Operation) -> bool {
     policy.n == 1 && policy.dw == 0 && is_taken()
 }
 
-fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch: &mut Batch) -> Written {
-    let (replica, now_ms) = (&coordinator.replica, coordinator.now_ms());
+fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch: &mut Batch, now_ms: u64) -> Written {
+    let replica = &coordinator.replica;
     let (mut outcomes, mut unleased) = (Vec::with_capacity(operations.len()), Vec::new());
     for (at, operation) in operations.iter().enumerate() {
         let conflict = view.policies[usize::from(operation.key.database())].conflict;

@@ -54,6 +54,8 @@ pub struct InFlightBatch {
     may_leave: bool,
     /// See [`Caller::holds_locks`].
     holds_locks: bool,
+    /// See [`Caller::frozen_ms`].
+    frozen_ms: Option<u64>,
     /// See [`Caller::ticket`].
     pub(super) ticket: Option<Arc<Ticket>>,
     /// Whether all the batch's operations are reads, which wait only for transactions that have voted.
@@ -148,6 +150,7 @@ impl InFlightBatch {
             read_budget: caller.read_budget,
             takes_packed: caller.takes_packed,
             is_shared: routes.is_shared,
+            frozen_ms: caller.frozen_ms,
         });
         dispatch.routes = routes;
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
@@ -207,6 +210,7 @@ impl InFlightBatch {
             unanswered: AtomicUsize::new(0),
             generation,
             holds_locks: caller.holds_locks,
+            frozen_ms: caller.frozen_ms,
             ticket: caller.ticket.cloned(),
             only_reads,
             is_shared: routes.is_shared,
@@ -348,6 +352,7 @@ impl InFlightBatch {
             read_budget: self.read_budget.as_ref(),
             takes_packed: false,
             is_shared: self.is_shared,
+            frozen_ms: self.frozen_ms,
         }
     }
 

@@ -296,7 +296,7 @@ impl<V: ReadValue> ReadOp<V> {
             return true;
         }
         self.decode_own(key, ctx);
-        let shown = self.machine.merged().shown(ctx.coordinator.now_ms());
+        let shown = self.machine.merged().shown(ctx.now_ms());
         let is_known = match self.purpose {
             // One home node may have missed the key. A value that is computed from nothing would then hide the real
             // one.
@@ -485,7 +485,7 @@ impl ReadOp {
         ctx: &Ctx<'_>,
         outbound: &mut Outbound,
     ) {
-        let known = ctx.coordinator.replica.summary_indexed(key, ctx.coordinator.now_ms());
+        let known = ctx.coordinator.replica.summary_indexed(key, ctx.now_ms());
         match (caught_up, known) {
             // The fault is this node's own. It can still merge the two copies in memory.
             (CaughtUp::Failed, _) if !ctx.coordinator.replica.is_writable() => outbound.read_whole(node, key, at),

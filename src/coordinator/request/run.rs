@@ -251,7 +251,7 @@ impl Coordinator {
     pub(in crate::coordinator) async fn run_here(
         self: &Arc<Self>,
         operations: Vec<Operation>,
-        holds_locks: bool,
+        (holds_locks, frozen_ms): (bool, Option<u64>),
         ticket: Option<&Arc<Ticket>>,
     ) -> Vec<Outcome> {
         let holder = self.memory.holder(Lane::Forwarded);
@@ -262,7 +262,7 @@ impl Coordinator {
         }
         let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
         let read_budget = ReadBudget::new(holder);
-        let caller = Caller { read_budget: Some(&read_budget), holds_locks, ticket, ..Caller::default() };
+        let caller = Caller { read_budget: Some(&read_budget), holds_locks, frozen_ms, ticket, ..Caller::default() };
         let (route, deadline) =
             (self.route(&operations, caller, Forwarding::Never), Instant::now() + self.peers.time_for(written));
         let (mut outcomes, _) = self.execute(route, operations, caller, (Forwarding::Never, deadline)).await;
@@ -301,7 +301,8 @@ impl Coordinator {
             if let Some(outcomes) = Box::pin(open.run(self, &operations, caller.read_budget)).await {
                 return (outcomes, Waits::default());
             }
-            (caller.holds_locks, route) = (true, direct(&operations, &self.glance()));
+            (caller.holds_locks, caller.frozen_ms) = (true, Some(open.now_ms));
+            route = direct(&operations, &self.glance());
         } else if route == Route::AsTransaction {
             // A transaction cannot run sequences, so their steps have to be sent again separately.
             sequences = Answered::take(&mut operations, |one| {

@@ -92,6 +92,8 @@ pub enum RequestKind {
     RenewingDraft = 38,
     /// A [`WakeUp`](super::interest::WakeUp). It needs level V7.
     WakeUp = 91,
+    /// Like [`RequestKind::ForwardLocked`], with the transaction's Unix millisecond as its trailer. It needs level V7.
+    ForwardLockedAt = 92,
 }
 
 const ALL: &[RequestKind] = &[
@@ -135,6 +137,7 @@ const ALL: &[RequestKind] = &[
     RequestKind::RecordedDraft,
     RequestKind::RenewingDraft,
     RequestKind::WakeUp,
+    RequestKind::ForwardLockedAt,
 ];
 
 impl RequestKind {

@@ -142,6 +142,7 @@ pub async fn run(
         read_budget: Some(&session.read_budget),
         takes_packed: true,
         holds_locks: false,
+        frozen_ms: None,
     };
     // A replica may accept a renewal after it has responded, so its copy must not be judged by a later time.
     let asks_replicas = path != FastPath::SetString && !server.coordinator.is_single_node();

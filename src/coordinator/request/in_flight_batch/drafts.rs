@@ -64,8 +64,14 @@ impl InFlightBatch {
         let epoch = Arc::new(epoch);
         let longest = writes.iter().map(|write| coordinator.replica.paged_bytes(&write.key)).max().unwrap_or(0);
         let bytes = MEMBERS_COST as usize * longest + writes.iter().map(|write| write.state.bytes()).sum::<usize>();
-        let mut dispatch =
-            Dispatch::new(Ctx { coordinator, view, read_budget: None, takes_packed: false, is_shared: false });
+        let mut dispatch = Dispatch::new(Ctx {
+            coordinator,
+            view,
+            read_budget: None,
+            takes_packed: false,
+            is_shared: false,
+            frozen_ms: None,
+        });
         let ops = (0..).zip(writes).map(|(at, write)| dispatch.replicate(at, write, gc_watermark)).collect();
         let batch = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
@@ -75,6 +81,7 @@ impl InFlightBatch {
             generation: None,
             may_leave: false,
             holds_locks: false,
+            frozen_ms: None,
             ticket: None,
             only_reads: false,
             is_shared: false,

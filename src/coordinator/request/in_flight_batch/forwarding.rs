@@ -8,9 +8,10 @@ use crate::coordinator::request::placement::{policy, reaches, unrelated_outages}
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::data_plane::RequestKind;
-use crate::dynamo::message::failover::Fate;
+use crate::dynamo::message::failover::{Fate, put_trailer};
 use crate::dynamo::message::forward::{self, EarlyOutcomes};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::peer::handshake::Level;
 use crate::runtime::env::spawn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -49,7 +50,12 @@ impl InFlightBatch {
             let keys = operations().map(|Operation { key, .. }| (key.token(), key.database()));
             (forward::shared_request_body(operations()), effects, unrelated_outages(&self.view, keys))
         };
-        if self.holds_locks {
+        let link = &self.view.nodes[usize::from(node)].link;
+        if let Some(frozen_ms) = self.frozen_ms
+            && link.as_ref().is_some_and(|link| link.supports(Level::V7))
+        {
+            put_trailer(&mut body, RequestKind::ForwardLockedAt, &frozen_ms);
+        } else if self.holds_locks {
             body.end()[1] = RequestKind::ForwardLocked as u8;
         }
         let (in_flight, epoch, count) = (self.clone(), self.epoch.upgrade(), ops.len());
@@ -73,7 +79,7 @@ impl InFlightBatch {
             }
         };
         let time = self.deadline().saturating_duration_since(Instant::now());
-        match &self.view.nodes[usize::from(node)].link {
+        match link {
             Some(link) => {
                 _ = self.coordinator.forwards.send_with(
                     link,
