@@ -33,3 +33,10 @@ fn library() -> PathBuf {
     let found = places.map(|place| place.path().join("faketime/libfaketimeMT.so.1")).find(|path| path.exists());
     found.expect("libfaketime is not installed; run compat-tests/install")
 }
+
+/// Removes the shared memory that a killed process has left. It would keep a later process with that id from starting.
+pub fn clean_up(pid: u32) {
+    for name in ["faketime_shm", "sem.faketime_sem"] {
+        let _ = std::fs::remove_file(format!("/dev/shm/{name}_{pid}"));
+    }
+}

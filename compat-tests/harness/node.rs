@@ -238,7 +238,10 @@ impl Node {
     }
 
     fn ended(&mut self) -> ExitStatus {
-        self.process.take().expect("the node runs").wait().expect("a child can be waited for")
+        let mut process = self.process.take().expect("the node runs");
+        let status = process.wait().expect("a child can be waited for");
+        faketime::clean_up(process.id());
+        status
     }
 
     /// The node's whole log.
@@ -281,6 +284,7 @@ impl Drop for Node {
             // If the process has already exited, `wait` only reaps it.
             let _ = process.kill();
             let _ = process.wait();
+            faketime::clean_up(process.id());
         }
         if std::thread::panicking() {
             eprintln!("---- the log of {} ends with:\n{}", self.address, self.log_tail());

@@ -100,6 +100,14 @@ impl Machine {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let node = match self.start().await {
+            // A service manager keeps starting a node that fails. This skips the attempts that would fail again.
+            Err(StartError::Dismissed(Exit::Fail(_))) if self.is_full() => {
+                while self.is_full() {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+                self.restarts.set(true);
+                return Ok(());
+            }
             Err(StartError::Dismissed(exit)) => {
                 self.note(&exit);
                 return Ok(());
@@ -153,6 +161,10 @@ impl Machine {
     /// How many forgotten nodes have set their files aside on this machine.
     pub fn former_nodes(&self) -> usize {
         self.files().filter(|file| file.file_name().to_string_lossy().starts_with("former-member-")).count()
+    }
+
+    fn is_full(&self) -> bool {
+        simulation::free_bytes() < self.config.free_space_min_bytes
     }
 
     fn note(&self, exit: &Exit) {

@@ -43,6 +43,7 @@ mod one_round_histories;
 mod one_round_model;
 mod panics;
 mod pop_histories;
+mod read_histories;
 mod regions;
 mod ring_change_model;
 mod ring_histories;
@@ -290,6 +291,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .chain(ring_histories::HISTORIES)
         .chain(collection_histories::HISTORIES)
         .chain(draft_histories::HISTORIES)
+        .chain(read_histories::HISTORIES)
         .chain(regions::local::HISTORIES)
         .chain(transaction_histories::HISTORIES)
 }

@@ -201,3 +201,25 @@ fn transactions_that_share_a_higher_key_move_to_one_executor() {
     };
     run_history(history, None).unwrap();
 }
+
+/// The value is too large to borrow, so the kill of its host aborts the transaction. `SELECT`, which cannot be repeated,
+/// shows that.
+#[test]
+fn an_aborted_exec_with_a_pinned_command_is_repeated_once() {
+    let fails = |command: &str, victim: usize| {
+        let mut run = cluster(4).unwrap();
+        let nodes = run.preference_list("k");
+        run.ask(nodes[0], &["SET", "k", &"v".repeat(300_000)]).unwrap();
+        run.pass(1_000).unwrap();
+        let exec = run.send_all(nodes[3], commands(&["MULTI", "APPEND k x", command, "EXEC"]));
+        run.pass(ROUND_TRIP_MS * 4 / 3).unwrap();
+        run.begin(&Fault::Down(nodes[victim], End::Crashed(0.0)));
+        let has_failed = matches!(run.reply(&exec).unwrap(), Value::Error(_));
+        assert_eq!(run.ask(nodes[3], &["STRLEN", "k"]), Ok(Value::Integer(300_000 + i64::from(!has_failed))));
+        drop(run);
+        dynamis::runtime::env::simulation::leave();
+        has_failed
+    };
+    let host = (0..3).find(|victim| fails("SELECT 0", *victim)).expect("a kill aborts the transaction");
+    assert_eq!(["PUBLISH news x", "INFO cluster"].map(|command| fails(command, host)), [false; 2]);
+}

@@ -22,23 +22,34 @@ use crate::{mutation, panics, variable, with_logging};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use judge::Judge;
 use outage::Record;
-use scenario::{Scenario, Step, Trouble};
+use scenario::{Crash, Scenario, Step, Trouble};
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::ops::Range;
-use std::sync::Mutex;
+use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const FIXED_SEEDS: Range<u64> = 0..24;
 
+/// A seed takes seconds, unless it blocks the simulation's only thread.
+const SEED_TIME_MAX: Duration = Duration::from_secs(600);
+
 /// Each seed gets a new thread, because the server keeps some state in thread-local variables.
 fn simulate(scenario: &Scenario, mutation: Option<Mutation>) -> Result<Record, String> {
-    let run = || {
+    let (sender, receiver) = mpsc::channel();
+    let run = move || {
         mutate(mutation);
-        with_logging(|| panics::forbid(|| outage::run(scenario)))
+        let _ = sender.send(with_logging(|| panics::forbid(|| outage::run(scenario))));
     };
-    let builder = thread::Builder::new().stack_size(16 << 20);
-    thread::scope(|scope| builder.spawn_scoped(scope, run).expect("a thread starts").join().expect("panics are caught"))
+    thread::scope(|scope| {
+        thread::Builder::new().stack_size(16 << 20).spawn_scoped(scope, run).expect("a thread starts");
+        receiver.recv_timeout(SEED_TIME_MAX).unwrap_or_else(|_| {
+            // The thread cannot be stopped, and an exit discards what the test runner has captured.
+            let _ = writeln!(std::io::stderr(), "\nFAILED to end: {scenario}\n{}", replay_command(scenario.seed));
+            std::process::exit(1)
+        })
+    })
 }
 
 /// The result of one seed.
@@ -146,6 +157,17 @@ fn one_full_disk_causes_no_error_in_an_exact_database_with_regions() {
         assert_eq!((scenario.setup.kind, scenario.setup.regions.len()), ("exact", 2));
         assert_eq!(run_seed(&mut judge, &scenario, None).findings, [""; 0]);
     }
+}
+
+#[test]
+fn a_forgotten_node_returns_once_its_disk_has_room() {
+    let mut judge = Judge::start();
+    let (down, full) = (Trouble::Down(1, Crash::Stop), Trouble::FullDisk(1));
+    let begin = [Step::Begin(down.clone()), Step::Wait(8_000), Step::Begin(full.clone())];
+    let steps = begin.into_iter().chain([Step::End(down), Step::Wait(1_500), Step::End(full)]).collect();
+    let scenario = Scenario { steps, ..Scenario::draw(885_360_125, &judge.kinds) };
+    let Verdict { findings, counts, .. } = run_seed(&mut judge, &scenario, None);
+    assert_eq!((findings, counts["returns after self-healing"]), (vec![], 1));
 }
 
 /// Each run has its own reference servers, as a replay does.

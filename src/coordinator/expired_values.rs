@@ -249,7 +249,7 @@ impl Coordinator {
         for home in reachable_homes(view, key) {
             if let Some(link) = &view.nodes[home].link {
                 let mut requests = Requests::default();
-                requests.compare(key, summary);
+                requests.compare(key, summary, false);
                 let body = link.ask(requests.into_body_as(RequestKind::ReadOnly), self.peers.request_timeout()).await;
                 if body.ok().and_then(|body| read_responses(&body, 1).ok()) != Some(vec![Response::Same]) {
                     return false;

@@ -233,13 +233,15 @@ pub enum Mutation {
     HealingIgnoresLostWrites,
     /// Fallback nodes alone can make a key look absent.
     FallbacksReportAbsent,
+    /// A read returns its result even if too few home nodes could store it.
+    FailedRepairIgnored,
     /// Every transaction that has no majority runs as plain commands.
     RunsWithoutMajority,
 }
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 112] = [
+    pub const ALL: [Mutation; 113] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -351,6 +353,7 @@ impl Mutation {
         Mutation::DraftsNotLogged,
         Mutation::HealingIgnoresLostWrites,
         Mutation::FallbacksReportAbsent,
+        Mutation::FailedRepairIgnored,
         Mutation::RunsWithoutMajority,
     ];
 }

@@ -21,6 +21,7 @@ pub mod draft;
 pub mod get;
 pub mod latency;
 pub mod put;
+pub mod repair;
 
 use smallvec::SmallVec;
 

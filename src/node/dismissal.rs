@@ -118,6 +118,16 @@ pub(super) fn prepare_directory(config: &Config) -> Result<bool, StartError> {
             tracing::warn!("this forgotten node does not return by itself, because {why}");
             return Err(record(Dismissal::Removed, config, &data_dir).into());
         }
+        let needed = data_dir.engine_bytes() + config.free_space_min_bytes;
+        let free = data_dir.free_bytes().unwrap_or(u64::MAX);
+        if free < needed {
+            // Space may return, so the node is not marked as removed, and its supervisor starts it again.
+            let why = format!(
+                "the cluster has forgotten this node, and a new store beside the old one needs {needed} free bytes, \
+                 but the disk has {free}; nothing changed; free some space, and start the node again"
+            );
+            return Err(Exit::Fail(why).into());
+        }
         let aside = data_dir.replace_node(&KEPT_FILES)?;
         tracing::warn!(?aside, "set the forgotten node's files aside; delete them once the cluster has all the data");
     }
@@ -131,8 +141,6 @@ fn obstacle_to_return(config: &Config, data_dir: &DataDir) -> Result<Option<&'st
         Some("it has no seeds")
     } else if data_dir.former_nodes()? >= RETURNS_MAX {
         Some("it has returned too often, as its former-member directories show")
-    } else if data_dir.free_bytes().unwrap_or(u64::MAX) < data_dir.engine_bytes() + config.free_space_min_bytes {
-        Some("its disk has no room for a new store beside the old one")
     } else {
         None
     })

@@ -19,6 +19,7 @@ use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Metadata, Value};
 use crate::dynamo::message::data::{Refusal, Response};
+use crate::dynamo::quorum::draft::may_accept;
 use std::collections::BTreeSet;
 
 /// A copy that has not changed for this long is rarely stale, because replication takes a small fraction of this time.
@@ -89,11 +90,14 @@ impl Replica {
     }
 
     /// Checks whether the requester's copy, summarized by `known`, includes this node's copy. If it does not, the
-    /// requester must also read this node's copy before it completes its read or write.
-    pub fn compare(&self, key: &StorageKey, known: &Summary) -> Response {
+    /// requester must also read this node's copy before it completes its read or write. If the check `is_mutual`, this
+    /// node also has to have every write of the requester that it cannot have collected.
+    pub fn compare(&self, key: &StorageKey, known: &Summary, is_mutual: bool) -> Response {
+        let is_behind = |own: &Summary| !may_accept(known, own, self.collectable_up_to());
         match self.summary_as_home(key) {
-            Ok(own) if known.includes(&own) => Response::Same,
-            Ok(_) => Response::Refused(Refusal::Ahead),
+            Ok(own) if !known.includes(&own) => Response::Refused(Refusal::Ahead),
+            Ok(own) if is_mutual && is_behind(&own) => Response::Refused(Refusal::Lacks),
+            Ok(_) => Response::Same,
             Err(refusal) => Response::Refused(refusal),
         }
     }

@@ -235,7 +235,7 @@ impl Replica {
             Request::Read { key, known } | Request::ReadSmall { key, known } => {
                 self.peek_as_home(key).map_or_else(Response::Refused, |copy| self.read_response(key, copy, *known))
             }
-            Request::Compare { key, known } => self.compare(key, known),
+            Request::Compare { key, known, is_mutual } => self.compare(key, known, *is_mutual),
             Request::WriteChanges { key, changes, home, gc_watermark, .. } => {
                 match self.merge_changes(batch, key, changes, *gc_watermark, *home) {
                     Ok(()) => Response::Applied { durable: false },

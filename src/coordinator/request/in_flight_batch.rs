@@ -8,6 +8,7 @@
 mod continuing;
 mod drafts;
 mod forwarding;
+mod repairing;
 mod sending;
 pub(super) mod shared;
 
@@ -268,6 +269,7 @@ impl InFlightBatch {
         let waiter = {
             let mut state = self.state.lock();
             state.ops.iter_mut().filter(|op| !op.is_decided()).for_each(Op::give_up);
+            state.ops.iter_mut().for_each(|op| op.end_repair(true));
             (state.undecided, state.repairs) = (0, 0);
             state.settle()
         };
@@ -362,14 +364,15 @@ impl InFlightBatch {
         let mut outbound = Outbound::default();
         let waiter = {
             let mut state = self.state.lock();
-            let (undecided, mut repaired) = (state.undecided, 0);
+            let undecided = state.undecided;
             for at in ops {
                 let op = &mut state.ops[*at as usize];
                 let before = op.is_decided();
                 step(op, &ctx, &mut outbound, *at);
                 op.decide(&ctx, &mut outbound);
-                let earlier = std::mem::replace(&mut repaired, outbound.repaired_copies());
-                op.has_repaired |= repaired > earlier;
+                if let Some(repair) = outbound.repairs.last_mut().filter(|repair| repair.at == UNPLACED) {
+                    (repair.at, op.is_repairing) = (*at, true);
+                }
                 state.undecided -= usize::from(!before && op.is_decided());
                 // The continuation replaces the original operation in the count of undecided operations.
                 let next = state.ops.len() as u32;
@@ -385,7 +388,7 @@ impl InFlightBatch {
             if state.undecided < undecided || !outbound.ready.is_empty() {
                 state.waited.ended_by(cause);
             }
-            state.repairs += outbound.repairs.len() + usize::from(!outbound.own_repairs.is_empty());
+            state.repairs += outbound.repairs.len();
             state.watchers.iter().for_each(|watcher| watcher.notify_waiters());
             state.settle()
         };

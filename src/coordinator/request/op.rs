@@ -48,8 +48,8 @@ pub struct Op {
     pub state: OpState,
     ended: Option<Ended>,
     decided: bool,
-    /// Whether the operation has sent a read repair, which its reply has to wait for.
-    pub has_repaired: bool,
+    /// Whether the operation has a read repair under way, which its reply has to wait for.
+    pub is_repairing: bool,
     /// How many more times its write may get a new timestamp.
     timestamps_left: u8,
     /// How many more catch-ups the operation may wait for.
@@ -132,7 +132,7 @@ impl Op {
             state,
             ended: None,
             decided: false,
-            has_repaired: false,
+            is_repairing: false,
             timestamps_left: TIMESTAMPS_MAX,
             catch_ups_left: CATCH_UPS_MAX,
             starts_over: false,
@@ -373,6 +373,13 @@ impl Op {
             None => Ended::Outcome(Outcome::Failed(Failure::ForwardLost)),
         });
         self.decided = true;
+    }
+
+    /// Stops waiting for the read repair. If that `is_lost`, the read fails, because a later one could miss its result.
+    pub fn end_repair(&mut self, is_lost: bool) {
+        if std::mem::take(&mut self.is_repairing) && is_lost {
+            self.conclude(Outcome::Failed(Failure::ReadShort { answered: 1, needed: 2 }));
+        }
     }
 
     /// Fails the operation, because no more responses will come.

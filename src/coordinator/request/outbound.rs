@@ -4,14 +4,15 @@
 use super::catch_up::Waiting;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::data::Requests;
 use crate::dynamo::message::operation::{Operation, Outcome};
-use crate::dynamo::quorum::put;
+use crate::dynamo::quorum::repair::Repair;
+use crate::dynamo::quorum::{get, put};
 use crate::replica::write::Stored;
 use crate::replica::write::increment::Reading;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 /// The placeholder position of an operation that has not been added to the batch yet.
@@ -60,6 +61,24 @@ pub struct Behind {
     pub timestamps_left: u8,
 }
 
+/// The result of a read that some of its replicas lack.
+pub struct ReadRepair {
+    /// The position of the read in the batch.
+    pub at: u32,
+    /// The key.
+    pub key: StorageKey,
+    /// The encoded result.
+    pub object: Bytes,
+    /// The result's digest.
+    pub digest: Digest,
+    /// The result's GC watermark.
+    pub gc_watermark: Hlc,
+    /// The nodes that lack the result.
+    pub stale: get::Asks,
+    /// The repair's quorum machine.
+    pub machine: Mutex<Repair>,
+}
+
 /// The requests to send to one peer.
 #[derive(Default)]
 pub struct Frame {
@@ -78,10 +97,8 @@ pub struct Frame {
 pub struct Outbound {
     /// A frame for each peer. A frame for this node only requests an fsync.
     pub frames: SmallVec<[(u16, Frame); 2]>,
-    /// Objects for replicas that were found stale.
-    pub repairs: Vec<(u16, Requests)>,
-    /// Objects for this node, if its own copies were stale.
-    pub own_repairs: Vec<(StorageKey, Object, Hlc)>,
+    /// The reads that have found stale replicas.
+    pub repairs: Vec<ReadRepair>,
     /// The positions of the operations to forward, for each coordinator.
     pub away: Vec<(u16, Vec<u32>)>,
     /// The operations to run on drafts, with their positions.
@@ -99,17 +116,11 @@ impl Outbound {
     pub fn is_empty(&self) -> bool {
         self.frames.is_empty()
             && self.repairs.is_empty()
-            && self.own_repairs.is_empty()
             && self.away.is_empty()
             && self.drafts.is_empty()
             && self.ready.is_empty()
             && self.behind.is_empty()
             && self.catch_ups.is_empty()
-    }
-
-    /// The number of copies that are to be repaired.
-    pub fn repaired_copies(&self) -> usize {
-        self.repairs.iter().map(|(_, requests)| requests.count()).sum::<usize>() + self.own_repairs.len()
     }
 
     /// Whether a peer gets a frame.
@@ -152,14 +163,5 @@ impl Outbound {
         let frame = self.frame(node);
         frame.requests.read(key, Digest::default());
         frame.ops.push(at);
-    }
-
-    /// Adds a read repair for a peer.
-    pub fn repair(&mut self, node: u16, key: &StorageKey, object: &Bytes, gc_watermark: Hlc) {
-        let at = self.repairs.iter().position(|(to, _)| *to == node).unwrap_or_else(|| {
-            self.repairs.push((node, Requests::default()));
-            self.repairs.len() - 1
-        });
-        self.repairs[at].1.write(key, object, false, None, gc_watermark);
     }
 }

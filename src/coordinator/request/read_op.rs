@@ -5,12 +5,12 @@
 //!   the batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed
 //!   during the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this
 //!   purpose.
-//! - A read does not depend on this node's ability to store a newer copy.
+//! - If a stale replica cannot store the result, another home node has to have it. Otherwise a Redis command fails.
 //! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
 
 use super::catch_up::CaughtUp;
 use super::ctx::Ctx;
-use super::outbound::{Next, Outbound};
+use super::outbound::{Next, Outbound, ReadRepair, UNPLACED};
 use super::placement::has_lost_majority;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -24,6 +24,7 @@ use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{Refusal, looking};
 use crate::dynamo::message::operation::{Basis, Failure, LocalOptions, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, get};
+use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::replica::separated_values::Copied;
 use crate::replica::write::increment::Reading;
@@ -50,7 +51,7 @@ pub struct ReadOp<V = Bytes> {
     /// Whether this node's copy is too large for the read budget.
     pub is_deferred: bool,
     /// The summary of this node's copy of a paged collection. If it is present, the replicas only report whether they
-    /// are ahead.
+    /// are ahead or behind.
     pub known: Option<Box<Summary>>,
     /// Where the read is forwarded if another home node is ahead of that summary. Otherwise this node catches up.
     pub if_behind: Option<u16>,
@@ -126,28 +127,25 @@ impl ReadValue for Bytes {
         if read_op.known.is_some() {
             return read_op.compared(key, ctx, outbound);
         }
+        // An increment repairs its replicas itself. Another edit may change nothing, or be checked against this node's copy.
+        let is_increment =
+            matches!(&read_op.purpose, Purpose::Write(write) if matches!(write.kind, OperationKind::Increment(_)));
+        if read_op.record.is_none() && !is_increment {
+            read_op.repair(key, ctx, outbound);
+        }
         match read_op.purpose.take() {
-            Purpose::Confirm(outcome) => {
-                read_op.repair(key, ctx, outbound);
-                Some(*outcome)
-            }
+            Purpose::Confirm(outcome) => Some(*outcome),
             Purpose::Read(OperationKind::Probe) => {
-                read_op.repair(key, ctx, outbound);
                 Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged().into_metadata())))
             }
             Purpose::Read(_) => {
                 if let Some(record) = read_op.record.take() {
                     return Some(Outcome::Packed(record));
                 }
-                read_op.repair(key, ctx, outbound);
                 Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
             }
             Purpose::Write(operation) => {
                 let agreed = read_op.machine.stale(key).is_empty().then_some(read_op.own);
-                if !matches!(operation.kind, OperationKind::Increment(_)) {
-                    // An edit may change nothing, and a conditional write is checked against this node's copy.
-                    read_op.repair(key, ctx, outbound);
-                }
                 let object = read_op.machine.take_merged();
                 let reading = Reading {
                     object,
@@ -279,6 +277,19 @@ impl<V: ReadValue> ReadOp<V> {
             && !ctx.coordinator.is_best_effort(key.database(), self.policy)
     }
 
+    /// Whether the read gives a Redis command a result that no later read may miss.
+    fn is_monotonic(&self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
+        let is_redis_reply = match self.purpose {
+            Purpose::Read(_) => !self.allows_fallbacks,
+            Purpose::Confirm(_) => true,
+            Purpose::Write(_) => false,
+        };
+        is_redis_reply
+            && self.policy.uses_majorities()
+            && !ctx.coordinator.is_best_effort(key.database(), self.policy)
+            && !is_broken(Mutation::FailedRepairIgnored)
+    }
+
     /// Whether a read that has reached its quorum has heard from enough home nodes to act on the result.
     fn knows_value(&mut self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
         let homes = self.machine.home_answers();
@@ -350,7 +361,12 @@ impl<V: ReadValue> ReadOp<V> {
             }
             let frame = outbound.frame(node);
             match &self.known {
-                Some(known) => frame.requests.compare(key, known),
+                Some(known) => {
+                    let is_mutual = self.machine.is_home(node)
+                        && self.is_monotonic(key, ctx)
+                        && ctx.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| link.supports(Level::V7));
+                    frame.requests.compare(key, known, is_mutual)
+                }
                 None => frame.requests.read(key, V::known(self.own)),
             }
             frame.ops.push(at);
@@ -459,7 +475,7 @@ impl ReadOp {
                 outbound.continue_with(*operation, Next::Write { reading, agreed });
                 return None;
             }
-            // No repair is needed, because the changes were sent on each link before this read.
+            // No repair is needed, because a replica that was behind has caught up before it counted.
             Purpose::Confirm(outcome) => return Some(*outcome),
             Purpose::Read(kind) => kind,
         };
@@ -509,15 +525,16 @@ impl ReadOp {
         let merged = self.machine.merged();
         let mut bytes = Vec::with_capacity(merged.encoded_bytes());
         merged.encode(&mut bytes);
-        let bytes = Bytes::from(bytes);
-        let gc_watermark = self.gc_watermark_of();
-        for node in stale {
-            if usize::from(node) == ctx.view.me {
-                outbound.own_repairs.push((key.clone(), merged.clone(), gc_watermark));
-            } else {
-                outbound.repair(node, key, &bytes, gc_watermark);
-            }
-        }
+        let is_monotonic = self.is_monotonic(key, ctx) && !self.lacks_majority();
+        outbound.repairs.push(ReadRepair {
+            at: UNPLACED,
+            key: key.clone(),
+            object: bytes.into(),
+            digest: merged.digest(key),
+            gc_watermark: self.gc_watermark_of(),
+            machine: self.machine.repair(&stale, is_monotonic).into(),
+            stale,
+        });
     }
 
     /// The watermark of the result. Home nodes were asked after the watermark was taken, so their copies are no older

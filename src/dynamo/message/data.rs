@@ -12,6 +12,7 @@
 //!             u8 3 changes  like write, with changes (`encode_changes`) instead of the object
 //!             u8 4 compare  key piece, `Summary` of the requester's copy; the response is same or refused
 //!             u8 5 small    like read, but a collection that moves in pieces is refused
+//!             u8 6 mutual   like compare, but a replica that is behind refuses too (level V7)
 //! responses one for each request, in order:
 //!             u8 0 same     the replica has what the requester has
 //!             u8 1 object   piece (an empty object if the replica holds nothing)
@@ -38,6 +39,7 @@ const WRITE_METADATA: u8 = 2;
 const WRITE_CHANGES: u8 = 3;
 const COMPARE: u8 = 4;
 const READ_SMALL: u8 = 5;
+const COMPARE_MUTUALLY: u8 = 6;
 
 const SAME: u8 = 0;
 const OBJECT: u8 = 1;
@@ -126,6 +128,8 @@ pub enum Request {
         key: StorageKey,
         /// The summary of the requester's copy.
         known: Box<Summary>,
+        /// Whether a replica that is behind responds with [`Refusal::Lacks`].
+        is_mutual: bool,
     },
     /// Merges an object into the replica's copy.
     Write {
@@ -216,9 +220,9 @@ impl Requests {
     }
 
     /// Appends a [`Request::Compare`].
-    pub fn compare(&mut self, key: &StorageKey, known: &Summary) {
+    pub fn compare(&mut self, key: &StorageKey, known: &Summary, is_mutual: bool) {
         let out = self.body.end();
-        put_u8(out, COMPARE);
+        put_u8(out, if is_mutual { COMPARE_MUTUALLY } else { COMPARE });
         put_bytes(out, key.as_bytes());
         known.encode(out);
         self.count += 1;
@@ -298,7 +302,11 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
                 let (sync, home, gc_watermark) = (reader.flag()?, reader.u64()?, Hlc(reader.u64()?));
                 Request::WriteChanges { key, changes, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
             }
-            COMPARE => Request::Compare { key, known: Box::new(Summary::read(&mut reader)?) },
+            kind @ (COMPARE | COMPARE_MUTUALLY) => Request::Compare {
+                key,
+                known: Box::new(Summary::read(&mut reader)?),
+                is_mutual: kind == COMPARE_MUTUALLY,
+            },
             _ => return Err(Damaged::Malformed("kind of request")),
         });
         if requests.len() == 1 {
@@ -472,7 +480,7 @@ mod tests {
         requests.write_head(&key, &head.into(), true, None, Hlc(7));
         let known = Summary::of(&self::object(), &key);
         requests.write_changes(&key, &bytes, false, Some(NodeTag(9)), Hlc(8));
-        requests.compare(&key, &known);
+        requests.compare(&key, &known, true);
         let body = Bytes::from(requests.into_body().into_parts().concat());
         assert_eq!(&body[..2], &[DATA, RequestKind::Replicate as u8]);
         let object = bytes.clone();
@@ -500,7 +508,7 @@ mod tests {
                 home: Some(NodeTag(9)),
                 gc_watermark: Hlc(8),
             },
-            Request::Compare { key, known: Box::new(known) },
+            Request::Compare { key, known: Box::new(known), is_mutual: true },
         ];
         assert_eq!(read_requests(&body.slice(2..)), Ok(expected));
     }

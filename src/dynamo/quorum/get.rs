@@ -2,6 +2,7 @@
 //! next candidate when a peer is slow or fails.
 
 use super::latency::rank;
+use super::repair::Repair;
 use super::{Candidate, Candidates, TooFew, Verdict, countable};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
@@ -334,6 +335,20 @@ impl<V: Value> Get<V> {
         pairs.filter(|(candidate, state)| candidate.home && stale(state)).map(|(candidate, _)| candidate.node).collect()
     }
 
+    /// Starts the repair of the [stale](Get::stale) nodes. If the read `is_monotonic`, the repair succeeds only once every
+    /// majority of the home nodes includes one that has the result.
+    pub fn repair(&self, stale: &[u16], is_monotonic: bool) -> Repair {
+        let homes = || self.candidates.iter().zip(&self.states).filter(|(candidate, _)| candidate.home);
+        let others = || homes().filter(|(home, _)| !stale.contains(&home.node));
+        let holders = others().filter(|(_, state)| matches!(state, State::Answered(_))).count();
+        let spares = others().filter(|(home, state)| home.reachable && !matches!(state, State::Answered(_)));
+        Repair {
+            missing: if is_monotonic { homes().count().div_ceil(2).saturating_sub(holders) } else { 0 },
+            awaited: stale.len(),
+            spares: spares.rev().map(|(home, _)| home.node).collect(),
+        }
+    }
+
     /// The number of replicas required.
     pub fn needed(&self) -> u8 {
         self.wanted.r
@@ -446,6 +461,20 @@ mod tests {
         get.answered(&key(), 2, a.digest(&key()), Some(Object::default()));
         assert_eq!(get.merged().siblings.len(), 2);
         assert_eq!(get.stale(&key()).as_slice(), [0, 1, 2]);
+    }
+
+    #[test]
+    fn a_repair_that_fails_goes_to_the_remaining_home_node() {
+        let (mut get, _) = Get::<Bytes>::start(0, candidates("HHHF"), wanted(2, true)).unwrap();
+        get.answered(&key(), 0, Digest(0), Some(object(7, 5)));
+        get.answered(&key(), 1, Digest(0), Some(Object::default()));
+        for (has_result, verdict) in [(true, Verdict::Won), (false, Verdict::Lost)] {
+            let mut repair = get.repair(&get.stale(&key()), true);
+            assert_eq!((repair.answered(false), repair.verdict()), (Some(2), Verdict::Pending));
+            assert_eq!((repair.answered(has_result), repair.verdict()), (None, verdict));
+        }
+        let mut optional = get.repair(&[1], false);
+        assert_eq!((optional.answered(false), optional.verdict()), (None, Verdict::Won));
     }
 
     #[test]

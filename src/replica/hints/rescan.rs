@@ -24,7 +24,6 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc;
 
 /// The number of hints or keys examined in one step.
 const PAGE: usize = 1024;
@@ -228,9 +227,7 @@ impl Replica {
     }
 
     pub(in crate::replica) fn commit_now(self: &Arc<Self>, batch: Batch, sync: bool) -> Result<(), StorageError> {
-        let (sender, receiver) = mpsc::sync_channel(1);
-        self.submit(batch, sync, move |result| drop(sender.send(result.map(drop))));
-        receiver.recv().unwrap_or(Err(StorageError::Stopped))
+        self.store.wait_for_commit(|done| self.submit(batch, sync, done))
     }
 }
 

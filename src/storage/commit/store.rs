@@ -394,9 +394,13 @@ impl Store {
 
     /// Submits a batch, and blocks until it is committed.
     pub(super) fn wait(&self, batch: Batch, sync: bool) -> Result<(), StorageError> {
+        self.wait_for_commit(|done| self.submit(batch, sync, done))
+    }
+
+    /// Blocks until the batch that `submit` submits with the given callback is committed.
+    pub fn wait_for_commit(&self, submit: impl FnOnce(Done)) -> Result<(), StorageError> {
         let (sender, receiver) = mpsc::sync_channel(1);
-        let done = move |result: Result<Committed, StorageError>| drop(sender.send(result.map(drop)));
-        self.submit(batch, sync, Box::new(done));
+        submit(Box::new(move |result| drop(sender.send(result.map(drop)))));
         if is_simulated() {
             self.committer.commit_waiting();
         }

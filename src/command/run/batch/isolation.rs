@@ -9,6 +9,7 @@
 //!   are held either, so a client that does not read cannot block others.
 
 use super::pending_reply::{PendingReply, reply_order};
+use super::segment::is_pinned;
 use crate::command::arguments::database;
 use crate::command::failure;
 use crate::command::recording::may_be_recorded;
@@ -86,7 +87,7 @@ pub fn options(
     let mut keys = if kind.is_none() { session.watches.keys() } else { Vec::new() };
     let is_lone_command = requests.len() == 1 && keys.is_empty();
     let (mut has_script, mut needs_majority, mut writes, mut merges) = (false, false, false, keys.is_empty());
-    let mut writes_stream = false;
+    let (mut writes_stream, mut has_pinned) = (false, false);
     for Request { arguments } in requests {
         let Found::Command(Entry { command, .. }) = table::find(arguments) else { continue };
         if command.name == "select" {
@@ -97,6 +98,7 @@ pub fn options(
         has_script |= command.runs_script();
         needs_majority |= command.needs_majority();
         writes_stream |= command.writes_stream();
+        has_pinned |= is_pinned(command);
         writes |= command.is(flag::WRITE);
         merges &= !command.is(flag::WRITE | flag::READONLY) || command.merges(arguments);
     }
@@ -117,8 +119,8 @@ pub fn options(
         quorums: (session.r, session.w),
         writes: writes || has_script,
         writes_stream,
-        // A script in an `EXEC` waits long for its undeclared keys.
-        may_repeat: may_repeat && !has_script,
+        // A script in an `EXEC` waits long for its undeclared keys, and writing in place needs the locks from the start.
+        may_repeat: may_repeat && !has_script && !has_pinned,
         sharing,
         first_attempt: None,
         holder: session.read_budget.holder.clone(),

@@ -3,8 +3,8 @@
 //! # Contract
 //! - A segment starts with a transaction. It includes the later transactions of the pipeline, the plain commands between
 //!   them, and the plain commands that directly follow them on the same keys.
-//! - All its requests are admitted, and depend only on their keys, so any node can run them. The exception is
-//!   `CLIENT CACHING`, because the segments of a tracking connection stay on its node.
+//! - All its requests are admitted, and depend only on their keys, so any node can run them. The exceptions stay on
+//!   the client's node: `CLIENT CACHING`, and an `EXEC` with a [pinned](is_pinned) command, which is a segment by itself.
 
 use super::admit::admit;
 use super::isolation::{SHARED_MAX, SHARED_SCRIPTS_MAX};
@@ -12,7 +12,7 @@ use super::message::Shape;
 use super::{RequestBatch, blocking};
 use crate::command::cluster::redirect;
 use crate::command::table::group::Group;
-use crate::command::table::{self, Entry, Found, flag};
+use crate::command::table::{self, Command, Entry, Found, flag};
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::domain::key::{StorageKey, Token};
 use crate::resp::request::Request;
@@ -46,9 +46,9 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// Whether the segment is small enough to run on another node.
+    /// Whether the segment can run on another node.
     pub fn is_portable(&self) -> bool {
-        self.totals.bytes <= BYTES_MAX
+        self.totals.bytes <= BYTES_MAX && !self.totals.is_pinned
     }
 
     fn fits(&self) -> bool {
@@ -63,6 +63,7 @@ pub struct Totals {
     pub has_exec: bool,
     /// Whether any of the requests may write or publish.
     pub has_effects: bool,
+    is_pinned: bool,
     bytes: usize,
     arguments: usize,
 }
@@ -104,7 +105,7 @@ impl<P> RequestBatch<'_, P> {
         let mut is_mixed = false;
         while !is_alone && segment.positions.len() < SHARED_MAX && segment.totals.scripts < SHARED_SCRIPTS_MAX {
             let is_adjacent = segment.positions.end == end;
-            let Some(unit) = self.add_unit(&mut segment) else { break };
+            let Some(unit) = self.add_unit(&mut segment).filter(|_| !segment.totals.is_pinned) else { break };
             is_mixed |= unit != leader || unit == Unit::Exec;
             if is_mixed && first < self.mixes_from {
                 break;
@@ -168,9 +169,9 @@ impl<P> RequestBatch<'_, P> {
         }
         for Request { arguments } in queue {
             let Found::Command(entry) = table::find(arguments) else { return None };
-            // A `PUBLISH` on another node could overtake the connection's earlier messages.
-            let is_portable = uses_only_keys(entry) || entry.name == "ping";
-            admit(Some(entry), arguments, session, true, &mut None).ok().filter(|_| is_portable)?;
+            let is_repeatable = uses_only_keys(entry) || entry.name == "ping" || is_pinned(entry.command);
+            admit(Some(entry), arguments, session, true, &mut None).ok().filter(|_| is_repeatable)?;
+            segment.totals.is_pinned |= is_pinned(entry.command);
             self.add_command(segment, entry, arguments)?;
         }
         let is_redirected = session.port_kind == PortKind::ClusterView
@@ -207,4 +208,10 @@ fn uses_only_keys(Entry { command, .. }: &Entry) -> bool {
         || (command.keys[0].is_some()
             && command.is(flag::WRITE | flag::READONLY)
             && !matches!(command.group, Group::Dynamis | Group::Server))
+}
+
+/// Whether a queued command has to run on the client's node, but leaves no trace if its `EXEC` aborts. A `PUBLISH` on
+/// another node could overtake the connection's earlier messages.
+pub(super) fn is_pinned(command: &Command) -> bool {
+    command.publishes() || matches!(command.name, "dbsize" | "echo" | "info" | "keys" | "randomkey" | "scan" | "time")
 }

@@ -3,9 +3,6 @@
 use super::InFlightBatch;
 use crate::coordinator::request::outbound::{Frame, Outbound};
 use crate::coordinator::request::waits::Cause;
-use crate::domain::causality::Hlc;
-use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
 use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::peer::link::CallError;
@@ -89,42 +86,8 @@ impl InFlightBatch {
                 None => done(Err(CallError::NotSent)),
             }
         }
-        for (node, requests) in outbound.repairs {
-            self.coordinator.stats.read_repairs.fetch_add(requests.count() as u64, Ordering::Relaxed);
-            let (in_flight, epoch, body) = (self.clone(), self.epoch.upgrade(), requests.into_body());
-            let (time, done) = (self.coordinator.peers.time_for(body.len()), move |_| {
-                drop(epoch);
-                in_flight.repaired();
-            });
-            match &self.view.nodes[usize::from(node)].link {
-                Some(link) => link.call(body, time, Box::new(done)),
-                None => done(Err(CallError::NotSent)),
-            }
-        }
-        if !outbound.own_repairs.is_empty() {
-            self.repair_own(outbound.own_repairs);
-            self.repaired();
-        }
-    }
-
-    fn repair_own(&self, repairs: Vec<(StorageKey, Object, Hlc)>) {
-        let mut batch = Batch::new();
-        for (key, object, gc_watermark) in repairs {
-            let conflict = self.view.policies[usize::from(key.database())].conflict;
-            // A copy that cannot be stored is repaired by a later read.
-            if self.coordinator.replica.merge(&mut batch, &key, object, gc_watermark, conflict, None).is_ok() {
-                self.coordinator.stats.read_repairs.fetch_add(1, Ordering::Relaxed);
-            }
-        }
-        self.coordinator.replica.submit(batch, false, |_| {});
-    }
-
-    /// Ends the wait for one repair. A repair that has failed does not fail its read.
-    fn repaired(&self) {
-        let mut state = self.state.lock();
-        state.repairs = state.repairs.saturating_sub(1);
-        if let Some(waiter) = state.settle() {
-            let _ = waiter.send(());
+        if !outbound.repairs.is_empty() {
+            self.start_repairs(outbound.repairs);
         }
     }
 

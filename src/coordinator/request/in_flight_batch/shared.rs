@@ -17,7 +17,7 @@ impl State {
     /// Whether a member is decided, and needs none of the outstanding read repairs.
     pub(super) fn may_leave(&self, at: u32) -> bool {
         let op = &self.ops[self.continuation(at as usize)];
-        op.is_decided() && (self.repairs == 0 || !op.has_repaired)
+        op.is_decided() && !op.is_repairing
     }
 }
 

@@ -31,7 +31,7 @@ impl Op {
         let Ok(written) = ctx.coordinator.replica.summary_as_home(&self.key) else { return };
         for send in sends.iter().filter(|send| send.home.is_none()) {
             let frame = outbound.frame(send.to);
-            frame.requests.compare(&self.key, &written);
+            frame.requests.compare(&self.key, &written, false);
             frame.ops.push(at);
             self.checked_homes.push(send.to);
         }
@@ -184,6 +184,9 @@ impl Op {
                 0 => outbound.read_whole(node, &self.key, at),
                 _ => self.catch_up(node, Lagging::Own, at, outbound),
             },
+            (OpState::Get(_), Response::Refused(Refusal::Lacks)) if !self.decided && self.catch_ups_left > 0 => {
+                self.catch_up(node, Lagging::Other(None), at, outbound);
+            }
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Large))
                 if !self.decided && is_home(&self.key, ctx) =>
             {
@@ -288,6 +291,13 @@ impl Op {
         ctx: &Ctx<'_>,
         outbound: &mut Outbound,
     ) {
+        if let (OpState::Get(read_op), Lagging::Other(_)) = (&mut self.state, waiting.lagging) {
+            return match caught_up {
+                CaughtUp::Fully => read_op.machine.answered(&self.key, waiting.node, read_op.own, None),
+                CaughtUp::Perhaps => read_op.ask(&self.key, [waiting.node].into_iter().collect(), at, ctx, outbound),
+                CaughtUp::Failed => read_op.failed(&self.key, (waiting.node, None), at, ctx, outbound),
+            };
+        }
         if caught_up == CaughtUp::Failed && self.hand_over(waiting.node, at, ctx, outbound) {
             return;
         }

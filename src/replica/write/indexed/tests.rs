@@ -161,15 +161,16 @@ fn another_home_node_applies_deltas_in_order_and_reaches_the_same_state() {
     reader.submit(batch, false, |result| assert!(result.is_ok()));
     // One command uses the index, one reads the whole list, and one removes an element.
     let changes = ["push second", "rush third", "pop"].map(|line| change(&writer, line).1.unwrap());
-    assert_eq!(reader.compare(&key(), &known(&writer)), Response::Same, "the reader is not ahead");
-    assert_eq!(writer.compare(&key(), &known(&reader)), Response::Refused(Refusal::Ahead));
+    assert_eq!(reader.compare(&key(), &known(&writer), false), Response::Same, "the reader is not ahead");
+    assert_eq!(reader.compare(&key(), &known(&writer), true), Response::Refused(Refusal::Lacks));
+    assert_eq!(writer.compare(&key(), &known(&reader), true), Response::Refused(Refusal::Ahead));
     assert_eq!(take(&changes[1]), Err(Refusal::Lacks), "the delta is out of order");
     for changes in changes.iter().chain(&changes) {
         assert_eq!(take(changes), Ok(()), "applying a delta is idempotent");
     }
     assert_eq!(reader.read(&key()).unwrap(), writer.read(&key()).unwrap());
     assert_eq!(sum(&reader), sum(&writer));
-    assert_eq!(writer.compare(&key(), &known(&reader)), Response::Same);
+    assert_eq!(writer.compare(&key(), &known(&reader), true), Response::Same);
 }
 
 #[test]
