@@ -159,6 +159,17 @@ fn one_full_disk_causes_no_error_in_an_exact_database_with_regions() {
     }
 }
 
+/// A region with two nodes needs its distant spare voter as soon as one of them is full.
+#[test]
+fn one_full_disk_causes_no_error_in_a_local_database() {
+    let (mut judge, full) = (Judge::start(), Trouble::FullDisk(0));
+    let mut scenario = Scenario::draw(885_628_110, &judge.kinds);
+    assert_eq!((scenario.setup.kind, scenario.setup.regions[0].len()), ("local", 2));
+    let begins = scenario.steps.iter().position(|step| matches!(step, Step::Begin(first) if *first == full));
+    scenario.steps.splice(begins.expect("a disk fills up") + 1.., [Step::Wait(1_500), Step::End(full)]);
+    assert_eq!(run_seed(&mut judge, &scenario, None).findings, [""; 0]);
+}
+
 #[test]
 fn a_forgotten_node_returns_once_its_disk_has_room() {
     let mut judge = Judge::start();

@@ -69,6 +69,8 @@ pub struct RunningGroup {
     asked: BTreeSet<u16>,
     /// The nodes that have reported a full disk.
     full: BTreeSet<u16>,
+    /// How many of `keys` were locked before any node reported a full disk. They may use its reserve.
+    keys_before_full: usize,
     workspace: Workspace,
     /// For each other host, the number of its next step, and whether it has been sent a write.
     hosts: BTreeMap<u16, (u32, bool)>,
@@ -140,6 +142,7 @@ impl RunningGroup {
             optimistic: IndexMap::default(),
             asked: BTreeSet::new(),
             full: BTreeSet::new(),
+            keys_before_full: 0,
             workspace: Workspace::for_group(&participant.replica, id.executor),
             hosts: BTreeMap::new(),
             hosted_bytes: 0,
@@ -212,7 +215,10 @@ impl RunningGroup {
     pub fn has_room(&self, key: &StorageKey) -> bool {
         let has_room =
             |locked: &LockedKey, node| !self.full.contains(&node) && locked.grants.iter().any(|grant| grant.0 == node);
-        self.full.is_empty() || self.keys.get(key).is_some_and(|key| key.homes.has_majority(|node| has_room(key, node)))
+        self.full.is_empty()
+            || self.keys.get_full(key).is_some_and(|(at, _, key)| {
+                at < self.keys_before_full || key.homes.has_majority(|node| has_room(key, node))
+            })
     }
 
     fn tag(&self, node: u16) -> NodeTag {

@@ -64,6 +64,9 @@ impl RunningGroup {
             true => self.keys = round.wanted,
             false => self.keys.extend(round.wanted),
         }
+        if self.full.is_empty() {
+            self.keys_before_full = self.keys.len();
+        }
         Ok(())
     }
 
@@ -98,7 +101,7 @@ impl RunningGroup {
         round
     }
 
-    /// Runs a round, and repeats it with the spare voters if it has failed without them.
+    /// Runs a round, and repeats it with the spare voters if it has failed without them, or has found a full disk.
     async fn collect_with_spares(
         &mut self,
         round: &mut LockRound,
@@ -106,7 +109,10 @@ impl RunningGroup {
         mut patience: Duration,
     ) -> Result<(), NotLocked> {
         loop {
-            match self.collect_grants(round, patience).await {
+            let result = self.collect_grants(round, patience).await;
+            let lacks_room = |homes: &Homes| homes.has_spare() && homes.all().any(|node| self.full.contains(&node));
+            match result {
+                Ok(()) if self.may_write && !self.full.is_empty() && round.homes().iter().any(lacks_room) => {}
                 Err(NotLocked::TooFew(..)) if round.homes().iter().any(Homes::has_spare) => {}
                 result => return result,
             }
