@@ -142,7 +142,7 @@ fn repair_grows_with_the_difference() {
         let least = changed as u64;
         // Two nodes may repair the same key on the third node at the same time.
         assert!((least..=2 * least).contains(&repaired), "{changed} changed, {repaired} repaired");
-        let spent = bytes - exchanges * IDLE_BYTES;
+        let spent = bytes.saturating_sub(exchanges * IDLE_BYTES);
         println!("{changed} of {KEYS} keys changed: {repaired} repaired for {spent} bytes");
         assert!(spent < 60_000 + least * 3_000, "{spent} bytes for {changed} keys");
     }

@@ -1,11 +1,12 @@
-//! Scripted histories in which a read cannot repair a stale replica.
+//! Scripted histories in which a read with a strict quorum cannot repair a stale replica.
 
 use crate::faults::Fault;
-use crate::histories::{History, run_history};
+use crate::histories::{History, run_history, three};
 use crate::resp::Value;
-use crate::round_trips::{cluster, commands};
+use crate::round_trips::commands;
 use crate::run::Run;
 use dynamis::domain::fault_injection::Mutation;
+use dynamis::util::simulated::HAS_REAL_FRAMES;
 
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
@@ -19,7 +20,8 @@ const PAGED: i64 = 1_000;
 
 /// Adds a member to a set at node 0 while these nodes have full disks.
 fn miss_a_write(members: i64, full: &[usize]) -> Result<Run, String> {
-    let mut run = cluster(3)?;
+    HAS_REAL_FRAMES.set(true);
+    let mut run = three(&[])?;
     let members = Vec::from_iter((0..members).map(|number| format!("member{number}")));
     run.ask(0, &Vec::from_iter(["SADD", "k"].into_iter().chain(members.iter().map(String::as_str))))?;
     run.pass(2_000)?;

@@ -5,7 +5,7 @@
 //!   the batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed
 //!   during the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this
 //!   purpose.
-//! - If a stale replica cannot store the result, another home node has to have it. Otherwise a Redis command fails.
+//! - If a stale replica cannot store the result, [another home node](crate::dynamo::quorum::repair) gets it.
 //! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
 
 use super::catch_up::CaughtUp;
@@ -490,6 +490,12 @@ impl ReadOp {
         }
         outbound.continue_with(self.again(key, kind), Next::Confirm(outcome));
         None
+    }
+
+    /// Continues after a home node has failed to catch up with this node.
+    pub fn stays_behind(&mut self, key: &StorageKey, node: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let asks = self.machine.stays_behind(key, node, self.own);
+        self.ask(key, asks, at, ctx, outbound);
     }
 
     /// Continues after this node has tried to catch up with a home node that was ahead.

@@ -220,6 +220,20 @@ impl<V: Value> Get<V> {
         self.ask_more()
     }
 
+    /// Handles a home node that is behind the coordinator's copy `own`, and could not catch up. It counts only as the last
+    /// resort of a sloppy read. Returns the nodes to ask instead.
+    pub fn stays_behind(&mut self, key: &StorageKey, node: u16, own: Digest) -> Asks {
+        let may_answer = |(at, other): (usize, &Candidate)| {
+            other.home && other.node != node && (self.is_spare(at) || self.states[at] == State::Asked)
+        };
+        let others = self.candidates.iter().enumerate().filter(|other| may_answer(*other)).count();
+        if !self.wanted.sloppy || self.home_answers() + others >= usize::from(self.wanted.r) {
+            return self.failed(node);
+        }
+        self.answered(key, node, own, None);
+        Asks::new()
+    }
+
     /// Handles a replica whose record is damaged, and marks it for read repair. Returns the nodes to ask instead.
     pub fn damaged(&mut self, node: u16) -> Asks {
         self.unreadable(node);
@@ -335,7 +349,7 @@ impl<V: Value> Get<V> {
         pairs.filter(|(candidate, state)| candidate.home && stale(state)).map(|(candidate, _)| candidate.node).collect()
     }
 
-    /// Starts the repair of the [stale](Get::stale) nodes. If the read `is_monotonic`, the repair succeeds only once every
+    /// Starts the repair of the [stale](Get::stale) nodes. If the read `is_monotonic`, the repair continues until every
     /// majority of the home nodes includes one that has the result.
     pub fn repair(&self, stale: &[u16], is_monotonic: bool) -> Repair {
         let homes = || self.candidates.iter().zip(&self.states).filter(|(candidate, _)| candidate.home);
@@ -345,6 +359,7 @@ impl<V: Value> Get<V> {
         Repair {
             missing: if is_monotonic { homes().count().div_ceil(2).saturating_sub(holders) } else { 0 },
             awaited: stale.len(),
+            sloppy: self.wanted.sloppy,
             spares: spares.rev().map(|(home, _)| home.node).collect(),
         }
     }
@@ -465,7 +480,7 @@ mod tests {
 
     #[test]
     fn a_repair_that_fails_goes_to_the_remaining_home_node() {
-        let (mut get, _) = Get::<Bytes>::start(0, candidates("HHHF"), wanted(2, true)).unwrap();
+        let (mut get, _) = Get::<Bytes>::start(0, candidates("HHHF"), wanted(2, false)).unwrap();
         get.answered(&key(), 0, Digest(0), Some(object(7, 5)));
         get.answered(&key(), 1, Digest(0), Some(Object::default()));
         for (has_result, verdict) in [(true, Verdict::Won), (false, Verdict::Lost)] {

@@ -2,6 +2,7 @@
 //!
 //! A read may find a write that has never reached its quorum. If it returned that write while too few home nodes had it,
 //! a later read could miss it. When a stale home node cannot be repaired, another one therefore gets the copy instead.
+//! If none can take it, a strict read fails, and a sloppy one answers as it does whenever it lacks a majority.
 
 use super::Verdict;
 use super::get::Asks;
@@ -15,6 +16,8 @@ pub struct Repair {
     pub(super) awaited: usize,
     /// The home nodes that have not been tried, with the best one last.
     pub(super) spares: Asks,
+    /// Whether the read answers even if no further home node can take its result.
+    pub(super) sloppy: bool,
 }
 
 impl Repair {
@@ -30,8 +33,8 @@ impl Repair {
     /// Whether the read may return its result. This is pending until the last response.
     pub fn verdict(&self) -> Verdict {
         match (self.awaited, self.missing) {
-            (0, 0) => Verdict::Won,
-            (0, _) => Verdict::Lost,
+            (0, 1..) if !self.sloppy => Verdict::Lost,
+            (0, _) => Verdict::Won,
             _ => Verdict::Pending,
         }
     }

@@ -187,6 +187,9 @@ impl Op {
             (OpState::Get(_), Response::Refused(Refusal::Lacks)) if !self.decided && self.catch_ups_left > 0 => {
                 self.catch_up(node, Lagging::Other(None), at, outbound);
             }
+            (OpState::Get(read_op), Response::Refused(Refusal::Lacks)) => {
+                read_op.stays_behind(&self.key, node, at, ctx, outbound)
+            }
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Large))
                 if !self.decided && is_home(&self.key, ctx) =>
             {
@@ -295,7 +298,7 @@ impl Op {
             return match caught_up {
                 CaughtUp::Fully => read_op.machine.answered(&self.key, waiting.node, read_op.own, None),
                 CaughtUp::Perhaps => read_op.ask(&self.key, [waiting.node].into_iter().collect(), at, ctx, outbound),
-                CaughtUp::Failed => read_op.failed(&self.key, (waiting.node, None), at, ctx, outbound),
+                CaughtUp::Failed => read_op.stays_behind(&self.key, waiting.node, at, ctx, outbound),
             };
         }
         if caught_up == CaughtUp::Failed && self.hand_over(waiting.node, at, ctx, outbound) {
