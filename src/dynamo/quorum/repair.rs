@@ -5,7 +5,7 @@
 //! If none can take it, a strict read fails, and a sloppy one answers as it does whenever it lacks a majority.
 
 use super::Verdict;
-use super::get::Asks;
+use smallvec::SmallVec;
 
 /// The quorum machine of one key's read repair.
 #[derive(Clone, Debug)]
@@ -15,7 +15,7 @@ pub struct Repair {
     /// The number of outstanding responses.
     pub(super) awaited: usize,
     /// The home nodes that have not been tried, with the best one last.
-    pub(super) spares: Asks,
+    pub(super) spares: SmallVec<[u16; 4]>,
     /// Whether the read answers even if no further home node can take its result.
     pub(super) sloppy: bool,
 }

@@ -9,11 +9,10 @@
 //!   are held either, so a client that does not read cannot block others.
 
 use super::pending_reply::{PendingReply, reply_order};
-use super::segment::is_pinned;
 use crate::command::arguments::database;
 use crate::command::failure;
 use crate::command::recording::may_be_recorded;
-use crate::command::table::{self, Entry, Found, flag};
+use crate::command::table::{self, Command, Entry, Found, flag};
 use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::open::Commit;
@@ -73,6 +72,12 @@ fn is_joint_read(coordinator: &Coordinator, session: &Session, entry: &Entry, Re
         let mut keys = entry.command.key_places(arguments).filter_map(|place| arguments.get(place));
         !keys.any(|key| coordinator.replica().has_index(&StorageKey::any(database, key)))
     }
+}
+
+/// Whether a queued command has to run on the client's node, but leaves no trace if its `EXEC` aborts. A `PUBLISH` on
+/// another node could overtake the connection's earlier messages.
+pub(super) fn is_pinned(command: &Command) -> bool {
+    command.publishes() || matches!(command.name, "dbsize" | "echo" | "info" | "keys" | "randomkey" | "scan" | "time")
 }
 
 /// The transaction for some commands; `None` if they need none. The `kind` of an `EXEC` follows from its commands.

@@ -7,12 +7,12 @@
 //!   the client's node: `CLIENT CACHING`, and an `EXEC` with a [pinned](is_pinned) command, which is a segment by itself.
 
 use super::admit::admit;
-use super::isolation::{SHARED_MAX, SHARED_SCRIPTS_MAX};
+use super::isolation::{SHARED_MAX, SHARED_SCRIPTS_MAX, is_pinned};
 use super::message::Shape;
 use super::{RequestBatch, blocking};
 use crate::command::cluster::redirect;
 use crate::command::table::group::Group;
-use crate::command::table::{self, Command, Entry, Found, flag};
+use crate::command::table::{self, Entry, Found, flag};
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::domain::key::{StorageKey, Token};
 use crate::resp::request::Request;
@@ -208,10 +208,4 @@ fn uses_only_keys(Entry { command, .. }: &Entry) -> bool {
         || (command.keys[0].is_some()
             && command.is(flag::WRITE | flag::READONLY)
             && !matches!(command.group, Group::Dynamis | Group::Server))
-}
-
-/// Whether a queued command has to run on the client's node, but leaves no trace if its `EXEC` aborts. A `PUBLISH` on
-/// another node could overtake the connection's earlier messages.
-pub(super) fn is_pinned(command: &Command) -> bool {
-    command.publishes() || matches!(command.name, "dbsize" | "echo" | "info" | "keys" | "randomkey" | "scan" | "time")
 }
