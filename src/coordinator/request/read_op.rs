@@ -5,7 +5,8 @@
 //!   the batch waits for the repair, like the write-back phase of the ABD register. If this node's copy has changed
 //!   during the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this
 //!   purpose.
-//! - If a stale replica cannot store the result, [another home node](crate::dynamo::quorum::repair) gets it.
+//! - If a stale replica cannot store the result, [another home node](crate::dynamo::quorum::repair) gets it. If none
+//!   can, a sloppy read still answers, and a later read may then return an older state.
 //! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
 
 use super::catch_up::CaughtUp;
