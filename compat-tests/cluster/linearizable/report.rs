@@ -66,11 +66,11 @@ impl Report {
     /// Lists every operation and error, in the order in which they were sent.
     pub fn history(&self) -> String {
         let answered = self.operations.iter().filter(|operation| operation.replies.is_some());
-        let mut lines: Vec<_> = answered.map(|operation| (operation.sent, operation.to_string())).collect();
+        let mut lines: Vec<_> = answered.map(|operation| (operation, operation.to_string())).collect();
         for Failure { operation, error, excuse } in &self.failures {
-            lines.push((operation.sent, format!("{operation}: {error} (excuse: {excuse:?})")));
+            lines.push((operation, format!("{operation}: {error} (excuse: {excuse:?})")));
         }
-        lines.sort();
+        lines.sort_by_key(|(operation, _)| (operation.sent, operation.sequence, operation.index));
         lines.into_iter().map(|(_, line)| line + "\n").collect()
     }
 

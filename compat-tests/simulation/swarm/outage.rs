@@ -229,6 +229,9 @@ impl Outage<'_> {
         self.run.pass(1)?;
         for node in 0..self.run.machines.len() {
             self.count_transactions(node);
+            if self.run.machines[node].latest_node().is_some_and(|node| node.replica().is_rebuilding()) {
+                self.clients.terms.borrow_mut().note_rebuild(node, self.run.now());
+            }
             if self.run.machines[node].restarts.take() && !self.is_down(node) {
                 self.note(&format!("n{node} restarts itself"));
                 let restart = Trouble::Down(node, Crash::Kill);

@@ -16,7 +16,7 @@
 use super::scenario::{Crash, Trouble};
 use crate::linearizable::history::{Action, Excuse};
 use crate::linearizable::workload::Sequence;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -51,6 +51,8 @@ pub struct Terms {
     faults: Vec<(Trouble, Option<Duration>)>,
     /// When all machines lost the writes that they had not fsynced.
     blackouts: Vec<Duration>,
+    /// When each wiped node last lacked some of its data.
+    rebuilds: BTreeMap<usize, Duration>,
 }
 
 impl Terms {
@@ -75,6 +77,12 @@ impl Terms {
 
     pub fn note_blackout(&mut self, now: Duration) {
         self.blackouts.push(now);
+    }
+
+    pub fn note_rebuild(&mut self, node: usize, now: Duration) {
+        if self.faults.iter().any(|(trouble, _)| *trouble == Trouble::Down(node, Crash::Wipe)) {
+            self.rebuilds.insert(node, now);
+        }
     }
 
     pub fn note_recovery(&mut self) {
@@ -120,11 +128,13 @@ impl Terms {
         self.is_sloppy && self.faulty_since(since).len() > 1
     }
 
-    /// Whether some running node may have missed a majority since this time.
+    /// Whether some running node may have missed a majority since this time. A wiped node counts toward none before it
+    /// has its data back, which another fault can delay.
     pub fn may_lack_majority(&self, since: Duration) -> bool {
+        let mut missing = self.faulty_since(since);
+        missing.extend(self.rebuilds.iter().filter(|(_, at)| since <= **at).map(|(node, _)| node));
         let mut recent = self.faults.iter().filter(|(_, end)| end.is_none_or(|end| since < end + DETECTION));
-        self.faulty_since(since).len() > 1
-            || recent.any(|(trouble, _)| matches!(trouble, Trouble::Network(_) | Trouble::Pause(_)))
+        missing.len() > 1 || recent.any(|(trouble, _)| matches!(trouble, Trouble::Network(_) | Trouble::Pause(_)))
     }
 
     /// Whether a write that was sent at this time, and is now in doubt, may return as a sibling.
