@@ -58,6 +58,10 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 /// A worker that woke up this recently cannot have deferred any task.
 const JUST_WOKEN: Duration = Duration::from_micros(20);
 
+/// How long a thread without work lives. One that has [handed over](crate::runtime::offload) its tasks still owns the
+/// memory of all that it has cached, and others can reuse that only once it has exited.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(100);
+
 thread_local! {
     static WOKEN_AT: Cell<Option<Instant>> = const { Cell::new(None) };
     static PROC_DIR: Option<Arc<PathBuf>> =
@@ -78,7 +82,7 @@ impl Threads {
     /// Starts the runtime. `io_threads` must be at least 1. A thread calls `before_standby` whenever it enters standby.
     pub fn start(io_threads: usize, before_standby: fn()) -> io::Result<Threads> {
         let mut builder = Builder::new_multi_thread();
-        builder.enable_all();
+        builder.enable_all().thread_keep_alive(IDLE_THREAD_LIFETIME);
         if io_threads > 1 {
             return Ok(Threads { _open: None, runtime: builder.worker_threads(io_threads).build()? });
         }
