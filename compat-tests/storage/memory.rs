@@ -246,3 +246,26 @@ fn a_node_stays_below_a_limit_of_256_mib() {
     assert!(cluster.nodes[0].peak_kib() < 256 << 10, "{} KiB", cluster.nodes[0].peak_kib());
     assert!(too_large.error().starts_with("OOM"));
 }
+
+/// A pause during a read looks like a slow disk, so the serving thread hands its tasks to another.
+#[test]
+fn threads_that_serve_in_turn_do_not_each_keep_a_cache() {
+    let cluster = Cluster::single(&[("maxmemory", "256mb")]);
+    let (node, value) = (&cluster.nodes[0], "v".repeat(1000));
+    let write = |client: usize| {
+        let mut connection = node.connect();
+        for batch in 0..800 {
+            let requests: String = (0..64).map(|key| format!("SET {client}:{batch}:{key} {value}\r\n")).collect();
+            connection.write(requests.as_bytes()).expect("the request is sent");
+            (0..64).for_each(|_| assert_eq!(connection.receive().expect("the node replies").to_string(), "+OK"));
+            if client == 0 && batch % 8 == 0 {
+                node.freeze();
+                std::thread::sleep(Duration::from_millis(25));
+                node.thaw();
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..12).for_each(|client| drop(scope.spawn(move || write(client)))));
+    println!("The peak is {} MiB.", node.peak_kib() >> 10);
+    assert!(node.peak_kib() < 256 << 10);
+}
