@@ -181,6 +181,15 @@ fn a_forgotten_node_returns_once_its_disk_has_room() {
     assert_eq!((findings, counts["returns after self-healing"]), (vec![], 1));
 }
 
+/// A script's acceptors lose their majority during its commit, but the key that it rewrites keeps all its home nodes.
+#[test]
+fn a_strict_write_does_not_overtake_an_undecided_transaction() {
+    let mut judge = Judge::start();
+    let scenario = Scenario::draw(887_226_204, &judge.kinds);
+    assert_eq!((scenario.setup.sloppy, scenario.setup.nodes), (false, 6));
+    assert_eq!(run_seed(&mut judge, &scenario, None).findings, [""; 0]);
+}
+
 /// Each run has its own reference servers, as a replay does.
 #[test]
 fn a_seed_repeats_its_history() {

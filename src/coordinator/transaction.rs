@@ -286,7 +286,7 @@ impl Coordinator {
         let view = self.glance();
         view.nodes.len() == 1
             || ((policy.n == 1 || policy.uses_majorities())
-                && !keys.any(|key| self.locks.is_locked(key) && self.participant.is_stuck(&view, key)))
+                && !keys.any(|key| self.locks.is_locked(key) && self.participant.may_overtake(&view, policy, key)))
     }
 
     /// Whether this node is the whole cluster.

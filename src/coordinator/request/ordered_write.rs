@@ -26,7 +26,12 @@ pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operat
     MajorityFacts {
         is_required: coordinator.needs_majority(operation, policy),
         is_lost: !homes_of(view, key).has_majority(|node| !view.nodes[usize::from(node)].standing().is_lost())
-            || (coordinator.locks.is_locked(key.token()) && coordinator.participant.is_stuck(view, key.token())),
+            || (coordinator.locks.is_locked(key.token())
+                && coordinator.participant.may_overtake(
+                    view,
+                    coordinator.session_policy(key.database(), (None, None)),
+                    key.token(),
+                )),
         is_regional,
         lacks_local_lease: is_regional && homes(view, key, policy.n).any(lacks_lease),
     }

@@ -4,7 +4,7 @@
 //! - A plain command never overtakes a transaction that is running, or that a majority can still decide. It fails with
 //!   `BUSY` after [`Coordinator::lock_wait_max`].
 //! - If no majority is left to decide the transaction, the command goes ahead, so that a network partition does not
-//!   block writes.
+//!   block writes. With strict majority quorums, it waits as long as its own key has a majority.
 //! - In a cluster, a batch that only reads waits only for [fenced](crate::dynamo::transaction) locks.
 //! - On a single node, a batch with a command on several keys has those keys to itself.
 
@@ -174,9 +174,10 @@ impl Coordinator {
         let view = self.view();
         let has_majority =
             |key| Scope::at(from).homes(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());
+        let policy = |key: &StorageKey| self.session_policy(key.database(), (None, None));
         let tokens = keys.iter().map(|key| (key, lock_token(&view, from, key)));
         let mut locked = tokens.filter(|(_, token)| self.locks.is_locked(*token)).peekable();
         locked.peek().is_some()
-            && locked.all(|(key, token)| !has_majority(key) || self.participant.is_stuck(&view, token))
+            && locked.all(|(key, token)| !has_majority(key) || self.participant.may_overtake(&view, policy(key), token))
     }
 }

@@ -38,6 +38,7 @@ use crate::coordinator::request::catch_up::CatchUps;
 use crate::coordinator::write_gate::WriteGate;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
+use crate::domain::policy::Policy;
 use crate::dynamo::lock_table::Keys;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Write};
 use crate::dynamo::transaction::voter::{Group, Voter};
@@ -122,9 +123,11 @@ impl Participant {
         self.state.lock().has_open_votes()
     }
 
-    /// Whether the group that holds a key here cannot be recovered, because a majority that it needs is unreachable.
-    pub(in crate::coordinator) fn is_stuck(&self, view: &View, key: Token) -> bool {
-        self.state.lock().groups.values().any(|entry| entry.held.is_stuck(view) && entry.held.holds(key))
+    /// Whether plain commands may ignore the group that holds a key here, because a majority that its recovery needs is
+    /// unreachable. Strict majority quorums never do, because the group may still commit and undo their writes.
+    pub(in crate::coordinator) fn may_overtake(&self, view: &View, policy: Policy, key: Token) -> bool {
+        (policy.sloppy || !policy.uses_majorities())
+            && self.state.lock().groups.values().any(|entry| entry.held.is_stuck(view) && entry.held.holds(key))
     }
 
     /// The group that holds a key here, unless its executor is the `ignored` one.
