@@ -3,7 +3,8 @@
 //!
 //! # Contract
 //! If a replica's summary [includes](Summary::includes) the summary of another copy, merging that copy would add
-//! nothing.
+//! no write. The copies may still differ in their records of [removed counters](super::tracked), so repair merges copies
+//! that include each other but have different digests.
 //!
 //! ```text
 //! 16 bytes  the digest

@@ -14,6 +14,8 @@
 //!
 //! # Invariants
 //! - The context covers every tracked increment. A copy that covers one without holding it has discarded it.
+//! - Copies with the same context count alike, but their `DISCARDED` entries may differ until they merge: one may lack
+//!   the sums of a superseded tombstone, or know only an upper bound for the time of a removal.
 //! - All of this is stored among the [increments](Sibling::increments), under actors that belong to no node:
 //!
 //! | node | epoch | timestamp | sum |

@@ -5,6 +5,7 @@ use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Change, Held, Kind, Member, Write, score, score_bytes};
 use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Increment;
+use crate::domain::object::delta::Delta;
 use crate::domain::object::edit::Editor;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::indexed::Indexed;
@@ -30,6 +31,8 @@ struct Region {
     /// One bit for each increment, whose amount is that bit.
     received: u32,
     removed: u32,
+    /// The delta that led to `object`, if any, and the summary of its base.
+    last_delta: Option<(Summary, Delta)>,
 }
 
 fn key() -> StorageKey {
@@ -75,6 +78,7 @@ impl Region {
     /// Also makes the edit through an index, and applies its delta to the `others` that can take it.
     fn edit(&mut self, write: &Write, others: &[Region]) {
         let after = self.edited(self.object.clone(), write, None);
+        self.last_delta = None;
         if let Some(mut index) = Indexed::of_object(&self.object, None)
             && (after != self.object && !index.is_over(self.now_ms))
             && let Some(part) = index.part(std::slice::from_ref(write))
@@ -82,15 +86,32 @@ impl Region {
             let before = index.summary(&key());
             let delta = index.take(Hlc(1), &part, self.edited(part.clone(), write, None)).unwrap();
             assert_eq!(index.record().unwrap().object, after);
+            self.last_delta = Some((before, delta));
             for other in others {
-                if let Some(mut index) = Indexed::of_object(&other.object, None)
-                    && index.apply(&key(), &before, vec![delta.clone()]).is_some()
-                {
-                    assert_same(&index, &other.object.merged(after.clone(), Conflict::Siblings));
+                let Some(index) = other.with_delta_of(self) else { continue };
+                let merged = other.object.merged(after.clone(), Conflict::Siblings);
+                assert_eq!(index.held(1), Some(merged.held(1)));
+                // A delta does not repair the records of earlier removals, in which the two copies may differ.
+                let base = other.object.merged(self.object.clone(), Conflict::Siblings);
+                if removal_records(&base) == removal_records(&other.object) {
+                    assert_same(&index, &merged);
                 }
             }
         }
         self.object = after;
+    }
+
+    fn with_delta_of(&self, other: &Region) -> Option<Indexed> {
+        let ((before, delta), mut index) = other.last_delta.clone().zip(Indexed::of_object(&self.object, None))?;
+        index.apply(&key(), &before, vec![delta]).map(|_| index)
+    }
+
+    /// Receives only the last delta, if that is possible.
+    fn receive_delta(&mut self, other: &Region) {
+        match self.with_delta_of(other) {
+            Some(index) => self.adopt(index.record().unwrap().object, other),
+            None => self.receive(other),
+        }
     }
 
     fn put(&mut self, name: &'static str, number: f64, others: &[Region]) {
@@ -162,7 +183,11 @@ impl Region {
         {
             assert_eq!(own.merged(theirs.clone(), Conflict::Siblings).held(self.now_ms), merged.held(self.now_ms));
         }
-        self.object = merged;
+        self.adopt(merged, other);
+    }
+
+    fn adopt(&mut self, merged: Object<Stored>, other: &Region) {
+        (self.object, self.last_delta) = (merged, None);
         (self.received, self.removed) = (self.received | other.received, self.removed | other.removed);
     }
 
@@ -182,6 +207,11 @@ impl Region {
     }
 }
 
+fn removal_records(object: &Object<Stored>) -> Vec<(Actor, Hlc)> {
+    let entries = object.siblings.iter().flat_map(|sibling| &sibling.increments);
+    entries.filter(|(actor, ..)| actor.node == super::DISCARDED).map(|(actor, hlc, _)| (*actor, *hlc)).collect()
+}
+
 /// An index writes the key's expiry register into fewer members, so only the increments are compared.
 fn assert_same(index: &Indexed, object: &Object<Stored>) {
     let own = index.record().unwrap().object;
@@ -198,6 +228,36 @@ fn exchange(regions: &mut [Region; 3]) {
     }
 }
 
+/// Each step names a region, the region from which it would receive, and an action.
+fn run_history(kind: Option<Kind>, steps: &[(usize, usize, u8)]) {
+    let mut regions = regions(kind);
+    for (bit, &(at, from, what)) in steps.iter().enumerate() {
+        let others = regions.clone();
+        let region = &mut regions[at];
+        match (what, region.kind) {
+            (0..3, _) => region.add(1 << bit, &others),
+            (3, _) => region.count_up(1 << bit, &others),
+            (4, _) => region.put(NAME, 0.0, &others),
+            (5, Some(kind)) => region.edit(&Write::Change(kind, vec![Change::Remove(NAME.into())]), &others),
+            (5 | 6, _) => region.delete(),
+            (7, Some(_)) => region.put("other", 7.0, &others),
+            (7..10, _) => region.receive(&others[from]),
+            _ => region.receive_delta(&others[from]),
+        }
+        region.received |= u32::from(what <= 3) << bit;
+        if (4..=6).contains(&what) {
+            region.removed = region.received;
+        }
+        assert_eq!(region.number().unwrap_or(0.0), f64::from(region.received & !region.removed));
+    }
+    exchange(&mut regions);
+    assert!(regions.iter().all(|region| region.object == regions[0].object));
+    let [region, ..] = &mut regions;
+    region.collect_garbage(region.object.highest());
+    assert_eq!(region.number().unwrap_or(0.0), f64::from(region.received & !region.removed));
+    assert_eq!(region.counter_tombstones(), 0);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
@@ -206,31 +266,25 @@ proptest! {
         kind in 0..KINDS.len(),
         steps in proptest::collection::vec((0..3usize, 0..3usize, 0..12u8), 0..30),
     ) {
-        let mut regions = regions(KINDS[kind]);
-        for (bit, (at, from, what)) in steps.into_iter().enumerate() {
-            let others = regions.clone();
-            let region = &mut regions[at];
-            match (what, region.kind) {
-                (0..3, _) => region.add(1 << bit, &others),
-                (3, _) => region.count_up(1 << bit, &others),
-                (4, _) => region.put(NAME, 0.0, &others),
-                (5, Some(kind)) => region.edit(&Write::Change(kind, vec![Change::Remove(NAME.into())]), &others),
-                (5 | 6, _) => region.delete(),
-                (7, Some(_)) => region.put("other", 7.0, &others),
-                _ => region.receive(&others[from]),
-            }
-            region.received |= u32::from(what <= 3) << bit;
-            if (4..=6).contains(&what) {
-                region.removed = region.received;
-            }
-            prop_assert_eq!(region.number().unwrap_or(0.0), f64::from(region.received & !region.removed));
+        run_history(KINDS[kind], &steps);
+    }
+}
+
+#[test]
+fn copies_with_different_records_of_a_removal_count_alike_and_converge() {
+    #[rustfmt::skip]
+    let histories: [&[_]; 2] = [
+        // Region 1 has missed a sum whose tombstone was superseded.
+        &[(2, 2, 0), (1, 2, 8), (2, 2, 0), (2, 2, 5), (2, 2, 0), (1, 1, 0), (0, 2, 8), (0, 0, 6), (1, 0, 8), (2, 2, 7), (1, 2, 10)],
+        // Regions 0 and 1 have estimated different times for the removal.
+        &[(2, 2, 4), (1, 2, 8), (0, 2, 8), (2, 2, 7), (2, 2, 0), (0, 0, 4), (1, 1, 4), (1, 2, 8), (0, 0, 4), (1, 0, 8), (0, 2, 8),
+          (0, 0, 0), (1, 0, 10)],
+    ];
+    let actions = || (0..3).flat_map(|at| [0, 4, 5, 6].map(|what| (at, at, what)));
+    for history in histories {
+        for (first, second) in actions().flat_map(|first| actions().map(move |second| (first, second))) {
+            run_history(Some(Kind::Hash), &[history, &[first, second]].concat());
         }
-        exchange(&mut regions);
-        prop_assert!(regions.iter().all(|region| region.object == regions[0].object));
-        let [region, ..] = &mut regions;
-        region.collect_garbage(region.object.highest());
-        prop_assert_eq!(region.number().unwrap_or(0.0), f64::from(region.received & !region.removed));
-        prop_assert_eq!(region.counter_tombstones(), 0);
     }
 }
 
