@@ -313,10 +313,15 @@ impl Driver {
         state.configuration = Some(proposal.configuration);
         // Pruning changes the membership fingerprint, so it costs an extra stability round at any other time.
         state.prune();
-        // Include the nodes that this step removes, because no node contacts them afterwards.
-        let all: Vec<Peer> = self.reachable();
+        // A removed node learns of its removal from a refused handshake, because only that says whether it was forced.
+        if !state.present().any(|member| member.id == self.me.id) {
+            // This node has finished a vote that began in its absence, and repeats it until another node has the result.
+            let news = LongRequest::new(&Control::SetState(state.encode()), &self.encoded());
+            spawn(broadcast::push(self.reachable(), news));
+            return self.yield_vote();
+        }
         match self.adopt(state).await {
-            Ok(()) => drop(spawn(broadcast::push(all, self.news()))),
+            Ok(()) => drop(spawn(broadcast::push(self.reachable(), self.news()))),
             // The decision stands. This node will learn of it from the others, or through another vote.
             Err(refusal) => self.mention(&refusal),
         }

@@ -489,7 +489,7 @@ impl Driver {
         }
     }
 
-    /// Saves a state, applies it, and publishes the new view.
+    /// Saves a state in which this node is present, applies it, and publishes the new view.
     pub(super) async fn adopt(&mut self, mut state: ClusterState) -> Result<(), Refusal> {
         state.compact_swaps(self.me.id.tag());
         (self.hooks.save)(state.encode()).await.map_err(Refusal::NotSaved)?;
@@ -524,9 +524,6 @@ impl Driver {
             membership.versions.send_if_modified(|known| std::mem::replace(known, version) != version);
         }
         let present: Vec<NodeId> = state.present().map(|member| member.id).collect();
-        if !present.contains(&self.me.id) {
-            self.settings.peers.witness.dismiss(Dismissal::Removed);
-        }
         if let Some(now) = &state.configuration {
             self.announce_configuration(before.map(ClusterState::configuration).as_ref(), now);
         }

@@ -36,6 +36,7 @@ struct Disk {
 
 struct TestNode {
     membership: Arc<Membership>,
+    peers: Arc<PeerSettings>,
     serving: JoinHandle<()>,
     disk: Arc<Disk>,
     id: NodeId,
@@ -166,10 +167,10 @@ async fn open_with(
     let service = Arc::new(TestService(Mutex::new(None)));
     let serving = tokio::spawn(serve(listener, settings.peers.clone(), service.clone()));
     let saved = disk.saved.lock().clone();
-    let id = settings.me.id;
+    let (id, peers) = (settings.me.id, settings.peers.clone());
     let membership = Membership::start(settings, hooks(&disk), saved).await?;
     *service.0.lock() = Some(membership.clone());
-    Ok(TestNode { membership, serving, disk, id, port })
+    Ok(TestNode { membership, peers, serving, disk, id, port })
 }
 
 async fn open(n: u8, socket: (TcpListener, u16), seeds: &[u16]) -> TestNode {

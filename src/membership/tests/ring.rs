@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::domain::ring_config::{Phase, Quorums};
-use crate::dynamo::message::change::Progress;
+use crate::dynamo::gossip::state::ClusterState;
+use crate::dynamo::message::change::{Progress, Proposal};
 use crate::dynamo::message::control::PlaceRequest;
 use crate::membership::ring_request::RingRequest;
 
@@ -153,6 +154,26 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
     // The dead node restarts. No node contacts it, but it discovers that it was removed.
     let dead = try_open((3, 2), super::listen().await, &[], dead.disk.clone()).await.unwrap();
     timeout(SOON, dead.membership.gone()).await.expect("the dead node learns of its removal");
+}
+
+#[tokio::test]
+async fn a_node_that_is_back_when_its_removal_is_decided_may_return_unless_that_was_forced() {
+    let mut dismissals = Vec::new();
+    for (proposer, is_forced) in [(0, false), (1, false), (0, true), (1, true)] {
+        let test_nodes = three_with_data().await;
+        let back = &test_nodes[0];
+        until("all links are up", || test_nodes.iter().all(|test_node| test_node.reachable() == 3)).await;
+        if is_forced {
+            test_nodes[1..].iter().for_each(|test_node| test_node.peers.set_forced_out([back.id].into()));
+        }
+        let state = ClusterState::decode(back.disk.saved.lock().as_ref().unwrap()).unwrap();
+        let mut configuration = state.configuration().successor();
+        configuration.removed.insert(back.id);
+        let decided = Command::VoteEnded(Ok(Proposal { configuration, desired_state: state.desired_state }));
+        assert!(test_nodes[proposer].membership.commands.send(decided).await.is_ok());
+        dismissals.push(timeout(SOON, back.membership.gone()).await.expect("the node learns of its removal"));
+    }
+    assert_eq!(dismissals, [Dismissal::Forgotten, Dismissal::Forgotten, Dismissal::Removed, Dismissal::Removed]);
 }
 
 #[tokio::test]
