@@ -5,7 +5,7 @@
 //! neither ring coordinates no writes and takes part in none.
 //!
 //! A node that was declared dead keeps its place until the change ends. Meanwhile, the next ring's home nodes still act
-//! as its fallback nodes, and R and W are capped at the nodes that remain.
+//! as its fallback nodes if it had any, and R and W are capped at the nodes that remain.
 //!
 //! In a regional or local database, each region runs the ordinary protocol among its *voters*: the R + W − 1 nearest home nodes.
 //! With two copies per region, these are both local nodes and one distant node, which is needed only if a local one
@@ -107,14 +107,21 @@ pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> p
     let (partition, mut has_dead_home) = (view.ring.partitions().of(key.token()), false);
     let mut needs_in = |ring: &Ring, policy: Policy| {
         let remaining = remaining(view, ring, ring.homes(partition, policy.n.into()).iter().copied(), policy.sloppy);
-        has_dead_home |= remaining.is_some() && !is_broken(Mutation::DeadHaveNoFallbacks);
+        has_dead_home |= remaining.is_some();
         let w = policy.w.min(policy.n).min(remaining.unwrap_or(u8::MAX));
         needs(Policy { w, dw: policy.dw.min(w), ..policy })
     };
     let capped = other.policies[usize::from(key.database())];
     let other = Some(needs_in(&other.ring, Policy { w: w.unwrap_or(capped.w), ..capped }));
-    let needs = needs_in(&view.ring, Policy { n: view.policies[usize::from(key.database())].n, ..policy });
-    put::Wanted { needs, other, has_dead_home, ..wanted }
+    let n = view.policies[usize::from(key.database())].n;
+    let needs = needs_in(&view.ring, Policy { n, ..policy });
+    put::Wanted { needs, other, has_dead_home: has_dead_home && may_stand_in(view, n.into()), ..wanted }
+}
+
+/// Whether the other ring's home nodes may count in place of a dead one. A ring of only `n` nodes has strict quorums,
+/// and keeps them while a new node is copying.
+fn may_stand_in(view: &View, n: usize) -> bool {
+    (view.ring.width() > n || !view.phase.is_copying()) && !is_broken(Mutation::DeadHaveNoFallbacks)
 }
 
 /// The number of responses that a read needs from these candidates.
@@ -313,7 +320,7 @@ pub fn has_full_link(view: &View, node: u16) -> bool {
 }
 
 /// Removes the nodes that must not be read: learners, and the home nodes of the next ring while they are still copying.
-/// The latter stay if a home node is dead, because they were its fallback nodes.
+/// The latter stay if they [may stand in](may_stand_in) for a dead home node.
 pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
     if view.has_regions() {
         candidates.retain(|candidate| !candidate.learner);
@@ -321,10 +328,9 @@ pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
     if is_broken(Mutation::ReadWhileCopying) {
         return candidates;
     }
-    let is_dead_home = |candidate: &Candidate| {
-        candidate.home && view.nodes[usize::from(candidate.node)].is_dead && !is_broken(Mutation::DeadHaveNoFallbacks)
-    };
-    if view.phase.is_copying() && !candidates.iter().any(is_dead_home) {
+    let homes = || candidates.iter().filter(|candidate| candidate.home);
+    let is_dead = |candidate: &Candidate| view.nodes[usize::from(candidate.node)].is_dead;
+    if view.phase.is_copying() && !(homes().any(is_dead) && may_stand_in(view, homes().count())) {
         candidates.retain(|candidate| candidate.home || !candidate.other_home);
     }
     candidates
@@ -409,6 +415,21 @@ mod tests {
                 let wanted = wanted(&view, &key, Policy { w: 3, ..view.policies[0] }, Some(3));
                 assert_eq!((wanted.needs.w, wanted.other.map(|needs| needs.w)), (3, Some(3)));
             }
+        }
+    }
+
+    #[test]
+    fn a_copying_node_stands_in_for_a_dead_one_only_in_a_ring_with_fallback_nodes() {
+        for (old, has_fallbacks) in [(&[1, 2, 3][..], false), (&[0, 1, 2, 3], true)] {
+            let ring = changing(Phase::Stable, old).other.unwrap().ring;
+            let mut view = View { ring, ..changing(Phase::PreCopy, &[0, 1, 2]) };
+            view.nodes[3].is_dead = true;
+            let key = keys().find(|key| homes(&view, key, 3).all(|home| home != 0)).unwrap();
+            let mut candidates = candidates(&view, &key, 3, &[]);
+            candidates.iter_mut().for_each(|of| of.reachable = of.node < 2);
+            let is_read = readable(&view, candidates.clone()).iter().any(|of| of.node == 0);
+            let write = put::Put::start(1, candidates, wanted(&view, &key, view.policies[0], None));
+            assert_eq!((is_read, write.is_ok()), (has_fallbacks, has_fallbacks));
         }
     }
 
