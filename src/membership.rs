@@ -82,6 +82,7 @@ use arc_swap::{ArcSwap, Guard};
 use change_state::ChangeStatus;
 use parking_lot::Mutex;
 use ring_request::RingRequest;
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -253,6 +254,7 @@ enum Command {
     VoteEnded(Result<Proposal, Ballot>),
     Meet { other: String, done: Done },
     RequestChange { request: RingRequest, done: oneshot::Sender<Result<(), String>> },
+    ProposeRemoval { ids: BTreeSet<NodeId>, version: u64, done: oneshot::Sender<Result<(), Refusal>> },
     IsLatest { version: u64, done: oneshot::Sender<bool> },
     Found(oneshot::Sender<Result<(), String>>),
     Join(Vec<u8>, oneshot::Sender<Result<(), String>>),

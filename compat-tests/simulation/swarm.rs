@@ -17,6 +17,7 @@ mod outage;
 mod scenario;
 mod terms;
 
+use crate::faults::Fault;
 use crate::linearizable::report::Report;
 use crate::{mutation, panics, variable, with_logging};
 use dynamis::domain::fault_injection::{Mutation, mutate};
@@ -179,6 +180,36 @@ fn a_forgotten_node_returns_once_its_disk_has_room() {
     let scenario = Scenario { steps, ..Scenario::draw(885_360_125, &judge.kinds) };
     let Verdict { findings, counts, .. } = run_seed(&mut judge, &scenario, None);
     assert_eq!((findings, counts["returns after self-healing"]), (vec![], 1));
+}
+
+/// n1 fails during its vote to forget n0. When it is back, n0 has returned, and is down again with the only copy of
+/// writes that n2 has lost in a power cut.
+#[test]
+fn self_healing_does_not_resume_a_removal_that_has_become_unsafe() {
+    use Step::{Begin, End, Wait};
+    let mut judge = Judge::start();
+    let (killed, cut) = (|node| Trouble::Down(node, Crash::Kill), || Trouble::Network(Fault::CutOneWay(1, 2)));
+    let unpowered = || Trouble::Down(2, Crash::PowerCut);
+    // The link breaks before n2's promise, or after it.
+    for wait_ms in [2_205, 2_216] {
+        let steps = [
+            &[Begin(killed(0)), Wait(wait_ms), Begin(cut()), Wait(110), Begin(killed(2)), Begin(killed(1)), Wait(60)][..],
+            &[End(cut()), End(killed(0)), End(killed(2)), Wait(3_500)],
+            &[
+                Begin(killed(0)),
+                Begin(unpowered()),
+                Wait(500),
+                End(killed(1)),
+                End(unpowered()),
+                Wait(2_500),
+                End(killed(0)),
+            ],
+        ];
+        let scenario = Scenario { steps: steps.concat(), ..Scenario::draw(888_548_104, &judge.kinds) };
+        assert!(scenario.setup.self_healing);
+        let Verdict { findings, counts, .. } = run_seed(&mut judge, &scenario, None);
+        assert_eq!((findings, counts["returns after self-healing"]), (vec![], 0), "after {wait_ms} ms");
+    }
 }
 
 /// A script's acceptors lose their majority during its commit, but the key that it rewrites keeps all its home nodes.

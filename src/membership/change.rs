@@ -15,6 +15,7 @@ use super::view::{Rings, View};
 use super::{Command, Membership, broadcast, call};
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::ring_config::desired_state::DesiredState;
 use crate::domain::ring_config::{Configuration, Phase};
 use crate::dynamo::gossip::change::{self, Facts, Waiting};
 use crate::dynamo::gossip::vote::{Counted, Proposer};
@@ -132,7 +133,9 @@ impl Driver {
         let is_fresh =
             last_sent.is_some_and(|(last_sent, at)| *last_sent == report && at.elapsed() < membership.cycle());
         // Reports continue after a change, because a restarted node must learn that every node knows the ring.
+        // Self-healing needs them before the first change, too.
         let is_quiet = configuration.version == 0
+            && membership.outage.lock().report.missing.is_none()
             && is_known
             && self.is_at_rest()
             && last_sent.is_some_and(|(last_sent, _)| *last_sent == report);
@@ -157,13 +160,13 @@ impl Driver {
     }
 
     /// Returns the next configuration, or the condition that it is waiting for.
-    fn due(&self) -> Option<Result<Configuration, Waiting>> {
+    pub(super) fn due(&self, desired_state: &DesiredState) -> Option<Result<Configuration, Waiting>> {
         let state = self.state.as_ref()?;
         let members: BTreeSet<NodeId> = state.present().map(|member| member.id).collect();
         let configuration = &state.configuration();
         let due = change::next(Facts {
             configuration,
-            desired_state: &state.desired_state,
+            desired_state,
             members: &members,
             reports: &self.changes.reports,
             ring: self.rings.as_ref()?.read(),
@@ -171,7 +174,7 @@ impl Driver {
         });
         if is_broken(Mutation::CancelLate)
             && let Some(before) = state.configuration().before_switch()
-            && before.ring.with(&state.desired_state, &before.removed, None) == before.ring
+            && before.ring.with(desired_state, &before.removed, None) == before.ring
         {
             let next = state.configuration().successor();
             return Some(Ok(Configuration { phase: Phase::Stable, ring: before.ring, other: None, ..next }));
@@ -181,9 +184,8 @@ impl Driver {
 
     /// Recomputes and publishes the status of the ring change.
     pub(super) fn refresh_change_status(&mut self) {
-        let (Some(membership), Some(state), Some(due)) = (self.membership.upgrade(), &self.state, self.due()) else {
-            return;
-        };
+        let (Some(membership), Some(state)) = (self.membership.upgrade(), &self.state) else { return };
+        let Some(due) = self.due(&state.desired_state) else { return };
         let configuration = state.configuration();
         let digest = configuration.digest();
         let reports = self.changes.reports.iter().filter(|(_, report)| report.digest == digest);
@@ -228,7 +230,10 @@ impl Driver {
     /// Starts a vote on the next configuration, if one is due and it is this node's turn to propose.
     fn propose_if_due(&mut self, configuration: &Configuration) {
         let Some(state) = &self.state else { return };
-        let is_undecided = self.changes.acceptor.is_undecided(configuration);
+        // A proposal that only a failed node has accepted must not take effect on its return, when it may be unsafe.
+        let is_abandoned = self.changes.acceptor.has_promised(configuration)
+            && self.changes.yields_until.is_none_or(|until| until + VOTE_TIMEOUT < Instant::now());
+        let is_undecided = is_abandoned || self.changes.acceptor.is_undecided(configuration);
         if self.changes.is_proposing || self.changes.due_since.is_none() && !is_undecided {
             return;
         }
@@ -237,7 +242,7 @@ impl Driver {
             return;
         }
         // An accepted proposal may have been decided without any node knowing it, so that vote must be finished.
-        let proposed = match self.due() {
+        let proposed = match self.due(&state.desired_state) {
             Some(Ok(next)) => Proposal { configuration: next, desired_state: state.desired_state.clone() },
             _ if is_undecided => {
                 self.changes.due_since.get_or_insert_with(Instant::now);
@@ -250,6 +255,12 @@ impl Driver {
         if self.changes.due_since.max(self.changes.yields_until).is_none_or(|since| Instant::now() < since + turn) {
             return;
         }
+        self.start_vote(configuration, proposed);
+    }
+
+    /// Proposes the successor of `configuration`, in which this node must be a voter.
+    pub(super) fn start_vote(&mut self, configuration: &Configuration, proposed: Proposal) {
+        let voters = configuration.voters();
         if is_broken(Mutation::ChangeWithoutVote) {
             let ended = self.membership.upgrade().map(|membership| membership.commands.clone());
             if let Some(commands) = ended {

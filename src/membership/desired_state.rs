@@ -17,6 +17,7 @@ use crate::domain::ring_config::regions::{DatabaseKind, Regions};
 use crate::domain::ring_config::{Configuration, Phase, Quorums};
 use crate::dynamo::gossip::loss::Loss;
 use crate::dynamo::gossip::state::ClusterState;
+use crate::dynamo::message::change::Proposal;
 use crate::dynamo::message::control::{Control, PlaceRequest, Refusal};
 use crate::runtime::env::spawn;
 use std::collections::BTreeSet;
@@ -139,6 +140,31 @@ impl Driver {
         self.refresh_change_status();
         self.is_weighed |= is_weighed;
         spawn(broadcast::push(self.reachable(), self.news()));
+        Ok(())
+    }
+
+    /// Starts one vote on forgetting nodes that self-healing has checked under `version`. The request is saved only if
+    /// that vote passes.
+    pub(super) async fn propose_removal(&mut self, ids: BTreeSet<NodeId>, version: u64) -> Result<(), Refusal> {
+        let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
+        let (configuration, mut desired_state) = (state.configuration(), state.desired_state.clone());
+        if configuration.version != version || self.changes.is_proposing {
+            return impossible("the ring is changing");
+        }
+        let request = RingRequest::Forget { ids: ids.clone(), force: false };
+        self.validate(&state, &request)?;
+        check_promises(&state, self.me.id, &request)?;
+        apply(&mut desired_state, &configuration, self.me.id, request);
+        let Some(next) = self.due(&desired_state).and_then(Result::ok).filter(|next| ids.is_subset(&next.removed))
+        else {
+            return impossible("the other nodes have not all confirmed the current ring yet");
+        };
+        if state.configuration.is_none() {
+            state.fix_configuration();
+            self.adopt(state).await?;
+            spawn(broadcast::push(self.reachable(), self.news()));
+        }
+        self.start_vote(&configuration, Proposal { configuration: next, desired_state });
         Ok(())
     }
 

@@ -344,6 +344,7 @@ impl Driver {
             Command::RequestChange { request, done } => {
                 drop(done.send(self.requested_change(request).await.map_err(|refusal| refusal.to_string())));
             }
+            Command::ProposeRemoval { ids, version, done } => drop(done.send(self.propose_removal(ids, version).await)),
             Command::VoteEnded(outcome) => self.voted(outcome).await,
             Command::IsLatest { version, done } => self.ask_latest(version, done),
             Command::LinkUp(id) => {

@@ -1,13 +1,12 @@
 //! Drives [self-healing](crate::dynamo::gossip::healing): watches for a node that stays down, asks the other nodes
-//! about it, and requests its removal.
+//! about it, and proposes its removal.
 //!
 //! # Waits
 //! An attempt waits [`TIMEOUT`] for the other nodes, and is repeated for as long as the node is down.
 
-use super::Membership;
 use super::call::ask;
-use super::ring_request::RingRequest;
 use super::view::{Node, View};
+use super::{Command, Membership};
 use crate::domain::causality::{Hlc, NodeId};
 use crate::dynamo::gossip::healing::{Outages, check, pairs_need_homes};
 use crate::dynamo::message::change::{Observation, OutageReport};
@@ -19,6 +18,7 @@ use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// How often the other nodes' health is sampled. Time is counted in ticks, so a pause of this process does not count.
 const TICK: Duration = Duration::from_secs(1);
@@ -62,8 +62,8 @@ impl Membership {
             let is_overdue = !delay.is_zero() && lasted > delay;
             let report = OutageReport { missing: Some(down[0]), is_overdue, used_bytes, spare_bytes };
             *self.outage.lock() = Observation { report, also_missing: down.get(1).copied(), is_incomplete };
-            // The nodes take turns, because each attempt involves all of them.
-            if !is_overdue || tick % view.nodes.len() != view.me {
+            // The voters take turns, because each attempt involves all nodes.
+            if !is_overdue || tick % view.nodes.len() != view.me || !view.is_read_from(view.me) {
                 continue;
             }
             let dead = down.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
@@ -96,10 +96,10 @@ impl Membership {
             check(&dead, &view.configuration, (&view.ring, view.founded), (&reports, &incomplete), below_n)
         });
         checked.await.map_err(|error| error.to_string())?.map_err(|obstacle| obstacle.to_string())?;
-        if self.view().version != version {
-            return Err("the ring has just changed".to_owned());
-        }
-        self.requested_change(RingRequest::Forget { ids: down.iter().copied().collect(), force: false }).await
+        let (done, outcome) = oneshot::channel();
+        // A command that cannot be sent drops `done`.
+        drop(self.commands.send(Command::ProposeRemoval { ids: down.iter().copied().collect(), version, done }).await);
+        outcome.await.map_err(|_| "this node is stopping")?.map_err(|refusal| refusal.to_string())
     }
 
     /// The response to [`Control::AskOutage`].

@@ -16,6 +16,7 @@
 //! - Every node has room for the partitions that it gains.
 //!
 //! The removal itself is an ordinary [ring change](super::change), which is refused if it breaks a kind's promise.
+//! It is proposed at once and never saved as a request, because these conditions may no longer hold later.
 
 use super::loss::Loss;
 use crate::domain::causality::{Hlc, NodeId};

@@ -50,14 +50,19 @@ impl Acceptor {
         }
     }
 
+    /// Whether this voter has taken part in a vote on the version after `known`. Another one may have accepted a proposal.
+    pub fn has_promised(&self, known: &Configuration) -> bool {
+        self.version == known.version + 1
+    }
+
     /// Whether this voter has accepted a proposal for the version after `known`. That proposal may already be decided.
     pub fn is_undecided(&self, known: &Configuration) -> bool {
-        self.version == known.version + 1 && self.votes.accepted.is_some()
+        self.has_promised(known) && self.votes.accepted.is_some()
     }
 
     /// A ballot above `outbid` and above any that this voter has promised for the version after `known`.
     pub fn next_ballot(&self, known: &Configuration, outbid: Ballot, by: NodeTag) -> Ballot {
-        let promised = if self.version == known.version + 1 { self.votes.promised } else { Ballot::default() };
+        let promised = if self.has_promised(known) { self.votes.promised } else { Ballot::default() };
         Ballot { round: promised.max(outbid).round + 1, by }
     }
 

@@ -3,7 +3,7 @@
 use super::*;
 use crate::domain::ring_config::{Phase, Quorums};
 use crate::dynamo::gossip::state::ClusterState;
-use crate::dynamo::message::change::{Progress, Proposal};
+use crate::dynamo::message::change::{Progress, Proposal, VoteRequest};
 use crate::dynamo::message::control::PlaceRequest;
 use crate::membership::ring_request::RingRequest;
 
@@ -174,6 +174,18 @@ async fn a_node_that_is_back_when_its_removal_is_decided_may_return_unless_that_
         dismissals.push(timeout(SOON, back.membership.gone()).await.expect("the node learns of its removal"));
     }
     assert_eq!(dismissals, [Dismissal::Forgotten, Dismissal::Forgotten, Dismissal::Removed, Dismissal::Removed]);
+}
+
+#[tokio::test]
+async fn a_vote_that_its_proposer_has_abandoned_is_decided_without_it() {
+    let test_nodes = three_with_data().await;
+    test_nodes[0].close().await;
+    let (voter, (done, promise)) = (&test_nodes[1].membership, oneshot::channel());
+    let (before, ballot) = (voter.view().configuration.digest(), Ballot { round: 1, by: test_nodes[0].id.tag() });
+    let request = VoteRequest { version: 1, before, ballot, proposal: None };
+    assert!(voter.commands.send(Command::Vote { request, done }).await.is_ok() && promise.await.is_ok());
+    until("the version is decided", || test_nodes[2].membership.view().version == 1).await;
+    settled(&[&test_nodes[1], &test_nodes[2]], 3).await;
 }
 
 #[tokio::test]
