@@ -246,7 +246,7 @@ impl Clients {
             operation.replies.is_none() && (operation.action.needs_reply() || terms.may_surface(operation.sent))
         };
         pair.is_excused |= operations.iter().any(|operation| is_unordered(operation) || is_opaque(operation))
-            || pair.operations.iter().any(|pop| terms.may_repeat_pop(pop.node, pop.returned) && pop.action.blocks())
+            || pair.operations.iter().any(|pop| terms.may_repeat_pop(pop) && pop.action.blocks())
             || pair.awaits_element.get()
             || [&previous, &pair.used].iter().any(|round| terms.may_be_dropped(round.start, round.end));
         if !pair.is_excused {

@@ -6,6 +6,7 @@ use crate::checker;
 use crate::faults::{End, Fault};
 use crate::harness::regions::NAMES;
 use crate::linearizable::history::Failure;
+use crate::machine::name;
 use crate::moves::{self, Move};
 use crate::run::Run;
 use dynamis::peer::link::Link;
@@ -229,6 +230,7 @@ impl Outage<'_> {
         self.run.pass(1)?;
         for node in 0..self.run.machines.len() {
             self.count_transactions(node);
+            self.note_removals(node);
             if self.run.machines[node].latest_node().is_some_and(|node| node.replica().is_rebuilding()) {
                 self.clients.terms.borrow_mut().note_rebuild(node, self.run.now());
             }
@@ -240,6 +242,14 @@ impl Outage<'_> {
             }
         }
         Ok(())
+    }
+
+    fn note_removals(&self, observer: usize) {
+        let Some(observer) = self.run.machines[observer].latest_node() else { return };
+        for dead in observer.view().nodes.iter().filter(|node| node.is_dead) {
+            let node = (0..self.run.machines.len()).find(|node| name(*node) == dead.host).expect("it has a machine");
+            self.clients.terms.borrow_mut().note_removal(node, self.run.now());
+        }
     }
 
     fn count_transactions(&mut self, node: usize) {

@@ -10,11 +10,12 @@
 //! | Without DW, it was used in the second before all machines lost power | durability.md |
 //! | With DW 2 or `appendfsync always`, a power cut leaves a write to it in doubt | durability.md |
 //! | A blocking pop is interrupted during two faults, or its node crashes just after it | queues.md |
+//! | Another node crashes during a blocking pop, and the client's node is forgotten later | queues.md |
 //! | A write in doubt races with its deadline | consistency.md |
 //! | An action that [needs its reply](Action::needs_reply) gets none | queues.md, transactions.md |
 
 use super::scenario::{Crash, Trouble};
-use crate::linearizable::history::{Action, Excuse};
+use crate::linearizable::history::{Action, Excuse, Operation};
 use crate::linearizable::workload::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -53,6 +54,8 @@ pub struct Terms {
     blackouts: Vec<Duration>,
     /// When each wiped node last lacked some of its data.
     rebuilds: BTreeMap<usize, Duration>,
+    /// When each forgotten node was last in the ring.
+    removals: BTreeMap<usize, Duration>,
 }
 
 impl Terms {
@@ -83,6 +86,10 @@ impl Terms {
         if self.faults.iter().any(|(trouble, _)| *trouble == Trouble::Down(node, Crash::Wipe)) {
             self.rebuilds.insert(node, now);
         }
+    }
+
+    pub fn note_removal(&mut self, node: usize, now: Duration) {
+        self.removals.insert(node, now);
     }
 
     pub fn note_recovery(&mut self) {
@@ -147,9 +154,13 @@ impl Terms {
         self.excuse_of(node).is_some() && (self.last_fault >= from || to - from >= RETRIED_POP_MIN)
     }
 
-    /// Whether a node may put back an element that it delivered at this time.
-    pub fn may_repeat_pop(&self, node: usize, returned: Duration) -> bool {
-        self.crashes.iter().any(|(crashed, period)| *crashed == node && period.contains(&returned))
+    /// Whether the element of a pop may be put back, because no node can confirm that it was delivered.
+    pub fn may_repeat_pop(&self, &Operation { node, sent, returned, .. }: &Operation) -> bool {
+        let is_forgotten = self.removals.get(&node).is_some_and(|at| returned < *at);
+        self.crashes.iter().any(|(crashed, period)| match *crashed == node {
+            true => period.contains(&returned),
+            false => is_forgotten && sent < period.end && period.start <= returned,
+        })
     }
 
     /// Whether every disk may have dropped a write of this period.
