@@ -10,7 +10,8 @@
 //!
 //! # Invariants
 //! Every majority has a correct clock if only a minority is wrong. A settled time is then within the drift limit of a
-//! correct clock, whichever nodes are down.
+//! correct clock, whichever nodes are down. A reading that was outvoted helps to settle no other time, because that
+//! clock may have been corrected since. Only its next reading does.
 //!
 //! # Non-goals
 //! This module never sets a clock. It keeps a node's last reading for as long as that node is a member, because the
@@ -24,6 +25,8 @@ use std::collections::BTreeMap;
 pub struct Clocks {
     /// Each node's last reading, or `None` if it has not responded yet.
     others: BTreeMap<NodeId, Option<Reading>>,
+    /// The nodes whose last reading was wrong, each with the time that was settled then.
+    outvoted: BTreeMap<NodeId, MedianRange>,
 }
 
 /// One response of another node. All values are in milliseconds.
@@ -79,12 +82,14 @@ impl Clocks {
     pub fn follow(&mut self, others: impl IntoIterator<Item = NodeId>) {
         let mut old = std::mem::take(&mut self.others);
         self.others = others.into_iter().map(|member| (member, old.remove(&member).flatten())).collect();
+        self.outvoted.retain(|member, _| self.others.contains_key(member));
     }
 
     /// Records a member's reading. Nodes that are not members are ignored.
     pub fn record(&mut self, member: NodeId, reading: Reading) {
         if let Some(known) = self.others.get_mut(&member) {
             *known = Some(reading);
+            self.outvoted.remove(&member);
         }
     }
 
@@ -98,15 +103,36 @@ impl Clocks {
         self.others.iter().filter_map(|(member, reading)| reading.map(|reading| (*member, reading.offset)))
     }
 
+    /// Like [`Clocks::agreement`], but also remembers which readings were outvoted.
+    pub fn vote(&mut self, own: i64, drift_ms_max: i64) -> Agreement {
+        let agreement = self.agreement(own, drift_ms_max);
+        if let Agreement::Settled(time) = agreement {
+            let wrong = self.known().filter(|(_, offset)| time.distance(*offset).saturating_abs() > drift_ms_max);
+            self.outvoted.extend(Vec::from_iter(wrong.map(|(member, _)| (member, time))));
+        }
+        agreement
+    }
+
     /// Compares all clocks, given this node's own offset.
     pub fn agreement(&self, own: i64, drift_ms_max: i64) -> Agreement {
+        match self.agreement_among(own, drift_ms_max, &|_| true) {
+            Agreement::Settled(time) if !self.outvoted.is_empty() => {
+                let is_same = |then: &MedianRange| then.distance(time.low).saturating_abs() <= drift_ms_max;
+                self.agreement_among(own, drift_ms_max, &|member| self.outvoted.get(member).is_none_or(is_same))
+            }
+            agreement => agreement,
+        }
+    }
+
+    fn agreement_among(&self, own: i64, drift_ms_max: i64, counts: &dyn Fn(&NodeId) -> bool) -> Agreement {
         let readings = || self.others.values().flatten();
         let Some(error_ms) = readings().map(|reading| reading.took_ms).max() else {
             return if self.others.is_empty() { Agreement::Single } else { Agreement::Unchecked };
         };
         let is_narrow =
             |range: MedianRange| range.high.saturating_sub(range.low) <= drift_ms_max.saturating_add(error_ms);
-        let mut offsets: Vec<i64> = readings().map(|reading| reading.offset).chain([own]).collect();
+        let counted = self.known().filter(|(member, _)| counts(member));
+        let mut offsets: Vec<i64> = counted.map(|(_, offset)| offset).chain([own]).collect();
         offsets.sort_unstable();
         let members = self.others.len() + 1;
         let spare = offsets.len().checked_sub(members / 2 + 1);
@@ -169,6 +195,18 @@ mod tests {
         let mut clocks = clocks(&[None, None]);
         clocks.record(NodeId([0; 20]), Reading { settled: Some(0), ..reading(0) });
         assert_eq!(clocks.agreement(HOUR, 500), Undisputed(MedianRange::at(0)));
+    }
+
+    #[test]
+    fn an_outvoted_clock_joins_a_new_majority_only_with_its_next_reading() {
+        for first in [HOUR, 5 * HOUR] {
+            let mut clocks = clocks(&[Some(first), Some(0)]);
+            assert_eq!(clocks.vote(0, 500), Settled(MedianRange::at(0)));
+            clocks.record(NodeId([1; 20]), reading(HOUR));
+            assert_eq!(clocks.vote(0, 500), Disputed(MedianRange { low: 0, high: HOUR }));
+            clocks.record(NodeId([0; 20]), reading(first));
+            assert_eq!(clocks.vote(0, 500), Settled(MedianRange::at(HOUR)));
+        }
     }
 
     #[test]

@@ -191,7 +191,7 @@ impl ClusterTime {
     /// Recomputes the median, and logs what has changed.
     fn update_median(&self, state: &mut State, wall_ms: u64, steady_ms: i64) {
         let own = offset(wall_ms, steady_ms);
-        let agreement = state.clocks.agreement(own, self.drift_ms_max());
+        let agreement = state.clocks.vote(own, self.drift_ms_max());
         let (MedianRange { low, high }, dispute) = match agreement {
             Agreement::Single | Agreement::Unchecked => (MedianRange { low: i64::MIN, high: i64::MAX }, None),
             Agreement::Settled(range) | Agreement::Undisputed(range) => (range, None),
