@@ -132,16 +132,21 @@ impl Terms {
 
     /// Whether fallback nodes may have stood in for a majority since this time.
     pub fn may_be_split(&self, since: Duration) -> bool {
-        self.is_sloppy && self.faulty_since(since).len() > 1
+        self.is_sloppy && self.missing_since(since) > 1
     }
 
-    /// Whether some running node may have missed a majority since this time. A wiped node counts toward none before it
-    /// has its data back, which another fault can delay.
-    pub fn may_lack_majority(&self, since: Duration) -> bool {
+    /// A wiped node counts toward no quorum before it has its data back, which another fault can delay.
+    fn missing_since(&self, since: Duration) -> usize {
         let mut missing = self.faulty_since(since);
         missing.extend(self.rebuilds.iter().filter(|(_, at)| since <= **at).map(|(node, _)| node));
+        missing.len()
+    }
+
+    /// Whether some running node may have missed a majority since this time.
+    pub fn may_lack_majority(&self, since: Duration) -> bool {
         let mut recent = self.faults.iter().filter(|(_, end)| end.is_none_or(|end| since < end + DETECTION));
-        missing.len() > 1 || recent.any(|(trouble, _)| matches!(trouble, Trouble::Network(_) | Trouble::Pause(_)))
+        self.missing_since(since) > 1
+            || recent.any(|(trouble, _)| matches!(trouble, Trouble::Network(_) | Trouble::Pause(_)))
     }
 
     /// Whether a write that was sent at this time, and is now in doubt, may return as a sibling.
