@@ -25,6 +25,9 @@ use std::sync::Arc;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::SpreadCommitNotSynced, all_nodes_lose_power_after_renames),
     (Mutation::VotesAfterReboot, the_only_copy_of_a_lock_is_far_away),
+    (Mutation::OnePeerVouches, a_stale_node_boots_beside_one_that_has_lost_power),
+    (Mutation::DraftsAfterReboot, a_rebooted_node_edits_beside_a_lagging_one),
+    (Mutation::OwnClockTrusted, a_node_boots_with_a_fast_clock_while_another_is_down),
     (Mutation::CountsUnderOldName, a_node_loses_an_increment_and_takes_another),
     (Mutation::HealingIgnoresLostWrites, self_healing_misses_the_only_durable_copy),
     (Mutation::RecoversForgottenWrites, a_vote_outlives_the_transaction_that_it_builds_on),
@@ -119,6 +122,74 @@ fn the_only_copy_of_a_lock_is_far_away() -> Result<(), String> {
         }
     }
     Err("transactions did not resume".to_owned())
+}
+
+fn a_stale_node_boots_beside_one_that_has_lost_power() -> Result<(), String> {
+    let mut run = without_fsyncs(3 + 2 * (TIMING.get() as usize % 2))?;
+    let homes = run.preference_list("{k}");
+    let [rebooted, complete, stale] = [homes[0], homes[1], homes[2]];
+    // A transaction leaves its writes only at home nodes.
+    run.begin(&Fault::Down(stale, End::Stopped));
+    run.pass(4_000)?;
+    run.ask(complete, &["MSETNX", "{k}", "paid", "{k}2", "paid"])?;
+    run.pass(50)?;
+    cut_power(&mut run, rebooted, usize::MAX);
+    run.begin(&Fault::Down(complete, End::Crashed(0.0)));
+    boot(&mut run, &[rebooted, stale])?;
+    run.pass(2_000)?;
+    for command in ["GET {k}", "APPEND {k} +", "SETNX {k} new", "MSET {k} 1 {k}2 2"] {
+        for at in [rebooted, stale] {
+            let awaited = run.send_all(at, commands(&[command]));
+            let reply = run.reply(&awaited)?;
+            ensure(
+                reply.is_error() && reply.error().starts_with("NOREPLICAS"),
+                &format!("{command} at {at}: {reply:?}"),
+            )?;
+        }
+    }
+    ensure(node(&run, rebooted).participant.depends_on_peers(), "the rebooted node is ready")?;
+    settle(&mut run, &["{k}"])?;
+    ensure(run.ask(stale, &["APPEND", "{k}", "+"])? == Value::Integer(5), "the write is lost")
+}
+
+/// The first home node has lost the write, and the nearest one has never received it.
+fn a_rebooted_node_edits_beside_a_lagging_one() -> Result<(), String> {
+    let mut run = without_fsyncs(3)?;
+    let homes = run.preference_list("k");
+    let [rebooted, complete, lagging] = [homes[0], homes[1], homes[2]];
+    run.machines.iter().for_each(|machine| machine.lags.set(true));
+    run.begin(&Fault::Down(lagging, End::Stopped));
+    run.pass(4_000)?;
+    run.ask(rebooted, &["APPEND", "k", "paid"])?;
+    run.pass(50)?;
+    cut_power(&mut run, rebooted, usize::MAX);
+    run.begin(&Fault::Slow(rebooted, complete, 150));
+    boot(&mut run, &[lagging])?;
+    run.pass(2_000)?;
+    boot(&mut run, &[rebooted])?;
+    for _ in 0..200 {
+        if let Ok(length) = run.ask(rebooted, &["APPEND", "k", "+"]) {
+            return ensure(length.integer() >= 5, "the write is hidden");
+        }
+    }
+    Err("writes did not resume".to_owned())
+}
+
+fn a_node_boots_with_a_fast_clock_while_another_is_down() -> Result<(), String> {
+    let mut run = with_defaults(3)?;
+    let homes = run.preference_list("session");
+    let [fast, correct, absent] = [homes[0], homes[1], homes[2]];
+    run.ask(correct, &["SET", "session", "ann", "EX", "600"])?;
+    run.pass(2_000)?;
+    (0..3).for_each(|at| run.begin(&Fault::Down(at, End::Stopped)));
+    run.pass(1_000)?;
+    run.begin(&Fault::Jump(fast, 7_200_000));
+    boot(&mut run, &[fast, correct])?;
+    run.pass(15_000)?;
+    run.begin(&Fault::Jump(fast, 0));
+    boot(&mut run, &[absent])?;
+    run.pass(5_000)?;
+    ensure(run.ask(absent, &["EXISTS", "session"])? == Value::Integer(1), "a live session was deleted")
 }
 
 /// With weak quorums, an unsure node counts without comparing its copy. Its new entry must not replace the lost one.
@@ -276,33 +347,7 @@ fn rebooted_nodes_wait_longer_for_an_absent_one_if_it_may_have_the_only_durable_
 
 #[test]
 fn a_node_that_was_stopped_cannot_vouch_for_one_that_has_lost_power() {
-    with_seeds(2, || {
-        let mut run = without_fsyncs(3 + 2 * (TIMING.get() as usize % 2))?;
-        let homes = run.preference_list("{k}");
-        let [rebooted, complete, stale] = [homes[0], homes[1], homes[2]];
-        // A transaction leaves its writes only at home nodes.
-        run.begin(&Fault::Down(stale, End::Stopped));
-        run.pass(4_000)?;
-        run.ask(complete, &["MSETNX", "{k}", "paid", "{k}2", "paid"])?;
-        run.pass(50)?;
-        cut_power(&mut run, rebooted, usize::MAX);
-        run.begin(&Fault::Down(complete, End::Crashed(0.0)));
-        boot(&mut run, &[rebooted, stale])?;
-        run.pass(2_000)?;
-        for command in ["GET {k}", "APPEND {k} +", "SETNX {k} new", "MSET {k} 1 {k}2 2"] {
-            for at in [rebooted, stale] {
-                let awaited = run.send_all(at, commands(&[command]));
-                let reply = run.reply(&awaited)?;
-                ensure(
-                    reply.is_error() && reply.error().starts_with("NOREPLICAS"),
-                    &format!("{command} at {at}: {reply:?}"),
-                )?;
-            }
-        }
-        ensure(node(&run, rebooted).participant.depends_on_peers(), "the rebooted node is ready")?;
-        settle(&mut run, &["{k}"])?;
-        ensure(run.ask(stale, &["APPEND", "{k}", "+"])? == Value::Integer(5), "the write is lost")
-    });
+    with_seeds(2, a_stale_node_boots_beside_one_that_has_lost_power);
 }
 
 /// The write-only transactions run unisolated on the side without a majority, and may overtake the others' locks.

@@ -194,6 +194,12 @@ pub enum Mutation {
     SpreadCommitNotSynced,
     /// A node grants locks after a power failure as if it had lost nothing.
     VotesAfterReboot,
+    /// A node offers drafts after a power failure, before it has compared its copy.
+    DraftsAfterReboot,
+    /// After a power failure, one peer that has kept its power ends the wait for the absent ones.
+    OnePeerVouches,
+    /// A node uses its own clock unless a majority outvotes it.
+    OwnClockTrusted,
     /// A recovery applies writes whose home nodes have lost the state that they build on.
     RecoversForgottenWrites,
     /// A transaction that writes in place checks its locks only at its end.
@@ -241,7 +247,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 113] = [
+    pub const ALL: [Mutation; 116] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -334,6 +340,9 @@ impl Mutation {
         Mutation::BarsNotLogged,
         Mutation::SpreadCommitNotSynced,
         Mutation::VotesAfterReboot,
+        Mutation::DraftsAfterReboot,
+        Mutation::OnePeerVouches,
+        Mutation::OwnClockTrusted,
         Mutation::RecoversForgottenWrites,
         Mutation::WritesWithoutLocks,
         Mutation::RepeatsLostForward,

@@ -63,7 +63,7 @@ impl Coordinator {
     /// Whether these operations may run on drafts at their first homes.
     pub fn can_draft(&self, operations: &[Operation]) -> bool {
         let view = self.glance();
-        !self.participant.is_unsure()
+        (!self.participant.is_unsure() || is_broken(Mutation::DraftsAfterReboot))
             && operations.iter().all(|operation| operation.key.is_storable() && fits_draft(&view, operation))
     }
 

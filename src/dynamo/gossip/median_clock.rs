@@ -18,6 +18,7 @@
 //! monotonic clocks of two machines drift apart by only seconds in a month.
 
 use crate::domain::causality::NodeId;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use std::collections::BTreeMap;
 
 /// The other members' clocks.
@@ -140,6 +141,9 @@ impl Clocks {
         let seen = MedianRange { low: offsets[outvoted], high: offsets[offsets.len() - 1 - outvoted] };
         if spare.is_some() && is_narrow(seen) {
             return Agreement::Settled(seen);
+        }
+        if is_broken(Mutation::OwnClockTrusted) {
+            return Agreement::Undisputed(seen);
         }
         let reported = || readings().filter_map(|reading| reading.settled);
         let range = reported().min().zip(reported().max()).map_or(seen, |(low, high)| MedianRange { low, high });

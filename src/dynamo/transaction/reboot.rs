@@ -4,6 +4,7 @@
 //! copies](crate::dynamo::completeness). If that takes a node that is absent, it waits for [`BOOT_WAIT`] or, if writes
 //! were promised to be durable, until the other node returns or is removed.
 
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::policy::Policy;
 use crate::dynamo::completeness::{Source, Verdict, verdict};
 use std::time::Duration;
@@ -46,6 +47,7 @@ impl Comparison<'_> {
         let absent = self.others.iter().filter(|source| **source == Source::Down).count();
         match usize::from(self.policy.dw) {
             _ if verdict(among_voters, self.others) != Verdict::Undecided => Trust::Proven,
+            _ if is_broken(Mutation::OnePeerVouches) && self.others.contains(&Source::Complete) => Trust::Proven,
             dw if self.fsyncs_always || absent < dw => Trust::Durable,
             0 if self.uptime >= BOOT_WAIT => Trust::Assumed,
             _ => Trust::Withheld,
