@@ -27,8 +27,8 @@ fn main() {
     println!("cargo::rustc-env=DYNAMIS_COMMIT={commit}");
     // Cargo does not reveal the name of a custom profile.
     let is_quick = !is_release && env::var("OPT_LEVEL").is_ok_and(|level| level != "0");
-    if is_quick {
-        println!("cargo::rustc-env=DYNAMIS_QUICK_BUILD=yes");
+    if !is_release {
+        println!("cargo::rustc-env=DYNAMIS_SLOW_BUILD=yes");
     }
     println!("cargo::rustc-env=DYNAMIS_BUILD={}", describe_build(is_release, is_quick));
 }

@@ -81,7 +81,6 @@ use crate::dynamo::message::operation::Failure;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
-use crate::peer::handshake::Level;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::{Merging, Replica};
 use crate::runtime::env::boxed;
@@ -238,10 +237,7 @@ impl Coordinator {
             let Some(cluster) = cluster.upgrade() else { return Merging::Ordered };
             let view = cluster.glance();
             match view.is_regional(view.policies[usize::from(database)]) {
-                // Release 0.6 would misread tracked increments.
-                true if request::placement::is_local(&view, database) && cluster.all_support(Level::V7) => {
-                    Merging::Tracked
-                }
+                true if request::placement::is_local(&view, database) => Merging::Tracked,
                 true => Merging::Concurrent,
                 false => Merging::Ordered,
             }

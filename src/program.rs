@@ -74,9 +74,9 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     }
     heap::set_policy(heap::Policy { release: leave_memory, after_every_job: has_little_memory });
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
-    if option_env!("DYNAMIS_QUICK_BUILD").is_some() && !dev_cluster::has_parent() {
+    if option_env!("DYNAMIS_SLOW_BUILD").is_some() && !dev_cluster::has_parent() {
         tracing::warn!(
-            "this quick build is not meant for benchmarks or production; use 'cargo run --release' for those"
+            "this build is slow, because it is not fully optimized; use 'cargo run --release' for benchmarks and production"
         );
     }
     if let Err(error) = default_dir::apply(&mut loaded).and_then(|()| replace_redis(&mut loaded)) {

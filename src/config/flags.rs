@@ -261,7 +261,7 @@ fn version() -> &'static str {
         env!("CARGO_PKG_VERSION"),
         " (commit ",
         env!("DYNAMIS_COMMIT"),
-        ", format version 7)\n",
+        ", format version 8)\n",
         env!("DYNAMIS_BUILD")
     )
 }
@@ -349,7 +349,7 @@ mod tests {
         assert!(!long.contains("--appendonly"));
         assert_eq!(read("--version"), Ok(Flags::Print(format!("dynamis-server {}\n", version()))));
         let (release, build) = version().split_once('\n').expect("two lines");
-        assert!(release.ends_with(", format version 7)") && release.contains(env!("DYNAMIS_COMMIT")));
+        assert!(release.ends_with(", format version 8)") && release.contains(env!("DYNAMIS_COMMIT")));
         assert!(build.contains(std::env::consts::ARCH) && build.contains(" by rustc 1."), "{build}");
         assert_eq!(build.contains("s3"), cfg!(feature = "s3"), "{build}");
     }

@@ -14,7 +14,6 @@
 //!   nothing, and another client may have taken its elements since, so they are not put back.
 //! - They go back to their old positions, by a plain write that is repeated until it succeeds. That write replaces an
 //!   element that is still there, so it never leaves two copies in the key.
-//! - A node of release 0.6 takes no part. Pops are not forwarded between the two releases.
 
 mod journal;
 mod legacy;
@@ -29,7 +28,6 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::pops::{Message, Pop, PopId};
 use crate::dynamo::message::transaction::{GroupHeader, decode, encode};
-use crate::peer::handshake::Level;
 use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -179,9 +177,7 @@ impl Deliveries {
     fn copy_to_acceptors(&self, pop: &Pop, elements: &Bytes) -> bool {
         let links: Vec<_> =
             pop.other_acceptors().filter_map(|node| self.link(node)).filter(|link| link.is_up()).collect();
-        let can_copy = elements.len() < FSYNCED_BYTES_MIN
-            && !links.is_empty()
-            && links.iter().all(|link| link.supports(Level::V7));
+        let can_copy = elements.len() < FSYNCED_BYTES_MIN && !links.is_empty();
         if can_copy && !is_broken(Mutation::PopsAreNotCopied) {
             let body = Message::Hold(pop.clone(), elements.clone()).body();
             links.iter().for_each(|link| link.tell(frame_body(body.clone())));
@@ -221,9 +217,9 @@ impl Deliveries {
         view.index_of_tag(node).map(|at| &view.nodes[at]).filter(|node| !node.is_dead)?.link.clone()
     }
 
-    /// Whether a node is worth waiting for: it has neither been removed nor gone back to release 0.6.
+    /// Whether a node is worth waiting for: it has not been removed.
     fn exists(&self, node: NodeTag) -> bool {
-        node == self.me() || self.link(node).is_some_and(|link| link.level().is_none_or(|level| level >= Level::V7))
+        node == self.me() || self.link(node).is_some()
     }
 
     fn owner(&self, pop: &Pop) -> NodeTag {
@@ -233,7 +229,7 @@ impl Deliveries {
     fn send(self: &Arc<Self>, node: NodeTag, message: Message) {
         if node == self.me() {
             self.receive(message);
-        } else if let Some(link) = self.link(node).filter(|link| link.supports(Level::V7)) {
+        } else if let Some(link) = self.link(node) {
             link.tell(frame_body(message.body()));
         }
     }

@@ -21,7 +21,6 @@ use crate::dynamo::interest::{Changes, Subscriber, Subscriptions, Unread};
 use crate::dynamo::message::interest::{Report, Subscribe, Topic, WakeUp, body};
 use crate::dynamo::message::transaction::decode;
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::runtime::env::random_u64;
 use bytes::Bytes;
@@ -274,10 +273,9 @@ impl Interests {
             match node.and_then(|node| Some((node.link.as_ref()?, node.is_distant))) {
                 Some((link, is_distant)) => {
                     // A wake-up that crossed the regions would delay the workers of its own.
-                    let is_too_narrow = |topic: &&mut Topic| {
-                        !link.supports(Level::V7) || (is_distant && matches!(topic, Topic::Line(..)))
-                    };
-                    request.topics.iter_mut().filter(is_too_narrow).for_each(|topic| *topic = topic.widened());
+                    for topic in request.topics.iter_mut().filter(|_| is_distant) {
+                        *topic = topic.without_line();
+                    }
                     link.call(body(&request), self.peers.request_timeout(), Box::new(move |got| done(got.ok())))
                 }
                 None => done(None),

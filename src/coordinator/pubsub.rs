@@ -28,7 +28,6 @@ use crate::dynamo::message::publish::{MessageId, Published, Sender, Subscribed, 
 use crate::dynamo::message::transaction::{decode, encode};
 use crate::dynamo::message_order::{Delivered, Marks, Unconfirmed};
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
 use crate::peer::link::{CallError, Link};
 use crate::peer::listener::Responder;
 use crate::util::codec::body::Body;
@@ -251,7 +250,7 @@ impl PubSub {
                 self.announcer.lock().lists_for(from);
                 let channels =
                     self.subscribers.get().map_or_else(Channels::default, |subscribers| subscribers.channels());
-                encode(&readable_by(link_to(&self.peers.glance(), &from), channels))
+                encode(&channels)
             }
             Request::Count(count) => encode(
                 &self.subscribers.get().map_or(Counted::Receivers(0), |subscribers| subscribers.serve_count(&count)),
@@ -310,11 +309,7 @@ impl PubSub {
                 }
             };
             if let Some(link) = link_to(&view, &node) {
-                link.call(
-                    Request::Add(readable_by(Some(link), channels)).body(),
-                    self.peers.request_timeout(),
-                    Box::new(done),
-                );
+                link.call(Request::Add(channels).body(), self.peers.request_timeout(), Box::new(done));
             }
         }
     }
@@ -348,14 +343,6 @@ impl PubSub {
             }
             counts
         })
-    }
-}
-
-fn readable_by(link: Option<&Link>, channels: Channels) -> Channels {
-    if link.is_some_and(|link| link.is_up() && link.supports(Level::V7)) {
-        channels
-    } else {
-        channels.without_prefixes()
     }
 }
 

@@ -4,7 +4,6 @@ use super::Membership;
 use super::call::ask;
 use crate::domain::causality::NodeId;
 use crate::dynamo::message::control::Control;
-use crate::peer::handshake::Level;
 use crate::peer::link::Link;
 use crate::replica::clock::NodeClock;
 use crate::runtime::env::{poll_once, spawn};
@@ -18,12 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reads another node's clock. A missing response is ignored.
 pub(super) async fn read(link: Arc<Link>, clock: Arc<NodeClock>) {
-    let (asked, request) = (Instant::now(), if link.supports(Level::V7) { Control::Time } else { Control::Clock });
-    let theirs = match ask(&link, request, TIMEOUT).await {
-        Ok(Control::TimeIs(wall_ms, settled_ms)) => (wall_ms, settled_ms),
-        Ok(Control::ClockShows(wall_ms)) => (wall_ms, None),
-        _ => return,
-    };
+    let asked = Instant::now();
+    let Ok(Control::TimeIs(wall_ms, settled_ms)) = ask(&link, Control::Time, TIMEOUT).await else { return };
+    let theirs = (wall_ms, settled_ms);
     clock.record_peer_clock(link.peer(), theirs, u32::try_from(asked.elapsed().as_millis()).unwrap_or(u32::MAX));
     link.record_round_trip(asked.elapsed());
 }

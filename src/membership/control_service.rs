@@ -24,7 +24,7 @@ impl Membership {
         match message {
             Control::Ping => return answer(Control::Pong.encode()),
             Control::Disk(state) => return answer(self.heard_disk(from, state).encode()),
-            Control::AskOutage => return answer(self.outage_response(from).encode()),
+            Control::AskOutage => return answer(self.outage_response().encode()),
             Control::Heartbeat => {
                 let unheard = self
                     .glance()
@@ -105,7 +105,6 @@ impl Driver {
             },
             Control::IsLatest(version, digest) => Control::Latest(self.is_latest(version, digest)),
             Control::Ping => Control::Pong,
-            Control::Clock => Control::ClockShows(wall_ms()),
             Control::Reach(databases) => Control::Reached((self.hooks.reached)(databases)),
             other => Control::Refused(Refusal::Malformed(format!(
                 "received a response where a request was expected: {}",

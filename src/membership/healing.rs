@@ -11,7 +11,6 @@ use crate::domain::causality::{Hlc, NodeId};
 use crate::dynamo::gossip::healing::{Outages, check, pairs_need_homes};
 use crate::dynamo::message::change::{Observation, OutageReport};
 use crate::dynamo::message::control::Control;
-use crate::peer::handshake::Level;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::ticks;
 use futures_util::future::join_all;
@@ -103,14 +102,8 @@ impl Membership {
     }
 
     /// The response to [`Control::AskOutage`].
-    pub(super) fn outage_response(&self, to: NodeId) -> Control {
-        let (seen, view) = (*self.outage.lock(), self.view());
-        match view.index_of(&to).and_then(|at| view.nodes[at].link.as_ref()) {
-            Some(link) if link.supports(Level::V7) => Control::Observed(seen),
-            _ if !seen.is_incomplete && seen.also_missing.is_none() => Control::Outage(seen.report),
-            // Release 0.6 would count copies that are missing, so it gets no confirmation.
-            _ => Control::Outage(OutageReport::default()),
-        }
+    pub(super) fn outage_response(&self) -> Control {
+        Control::Observed(*self.outage.lock())
     }
 
     async fn outage_report_of(&self, node: &Node) -> Option<(NodeId, Observation)> {
@@ -119,7 +112,6 @@ impl Membership {
             return None;
         }
         match ask(link, Control::AskOutage, TIMEOUT).await {
-            Ok(Control::Outage(report)) => Some((node.id, Observation { report, ..Observation::default() })),
             Ok(Control::Observed(seen)) => Some((node.id, seen)),
             _ => None,
         }

@@ -2,7 +2,7 @@
 //! addresses whose node id is unknown.
 
 use super::frame::{FrameError, FrameReader, Kind, encode_into};
-use super::handshake::{Acceptor, Dialer, HandshakeError, Hello, Level, Refusal, refuse};
+use super::handshake::{Acceptor, Dialer, HandshakeError, Hello, Refusal, refuse};
 use super::seal::SealKeys;
 use super::settings::{PeerSettings, PeerStats};
 use super::stream::{Reader, Writer, split};
@@ -191,12 +191,7 @@ async fn accept_untimed(settings: &PeerSettings, stream: TcpStream) -> Result<Co
         Err(error) => return Err(handshaker.refuse(error).await),
     };
     if let Some(refusal) = exclusion(settings, &hello) {
-        let refusal = match settings.is_forced_out(&hello.node_id) {
-            false => refusal,
-            true if hello.level >= Level::V7 => Refusal::ForcedOut,
-            // Release 0.6 would set its data aside if it learned of its removal.
-            true => return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into()),
-        };
+        let refusal = if settings.is_forced_out(&hello.node_id) { Refusal::ForcedOut } else { refusal };
         return Err(handshaker.refuse(HandshakeError::Ours(refusal)).await);
     }
     // The source address is included, because a cloned machine may announce the same address as its original.

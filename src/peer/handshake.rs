@@ -44,17 +44,15 @@ pub const PROTOCOL_VERSION: u16 = 1;
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of release 0.6, which is the oldest that this release accepts.
-    pub const V6: Level = Level((1 << 18) - 1);
-    /// The level of release 0.7.
-    pub const V7: Level = Level((1 << 19) - 1);
+    /// The level of release 0.7, which is the oldest that this release accepts.
+    const V7: Level = Level((1 << 19) - 1);
+    /// The level of release 0.8.
+    pub const V8: Level = Level((1 << 20) - 1);
 }
-
-const PROTOCOL_LEVEL_MIN: Level = Level::V6;
 
 /// The level of this release. A check for a feature must name the level that introduced it instead, so that the check
 /// stays correct when this one rises.
-pub const PROTOCOL_LEVEL: Level = Level::V7;
+pub const PROTOCOL_LEVEL: Level = Level::V8;
 
 type Seal = [u8; 32];
 
@@ -122,14 +120,14 @@ pub enum Refusal {
     /// The node with this address has too old a protocol level. That node could not decode this variant, so [`refuse`]
     /// sends [`Refusal::Version`] instead.
     #[error(
-        "the node at {0:?} runs a release older than 0.6, which cannot share a cluster with this release; nothing was \
-         changed; upgrade every node to release 0.6 first, then to this release"
+        "the node at {0:?} runs a release older than 0.7, which cannot share a cluster with this release; nothing was \
+         changed; upgrade every node to release 0.7 first, then to this release"
     )]
     OldRelease(String),
     /// The refused node is not the current one with its id.
     #[error("{0}")]
     Identity(Objection),
-    /// Like [`Refusal::Removed`], but the node must not return by itself. It needs level V7.
+    /// Like [`Refusal::Removed`], but the node must not return by itself.
     #[error(
         "the refused node was forgotten with FORCE, so it may hold the only copy of some writes; keep its directory; to \
          join it as a new node, start with an empty one"
@@ -283,7 +281,7 @@ fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
     }
     let (level, rest) = postcard::take_from_bytes::<u32>(rest).unwrap_or_default();
     let level = Level(level);
-    if level < PROTOCOL_LEVEL_MIN {
+    if level < Level::V7 {
         return Err(Refusal::OldRelease(format!("{}:{}", hello.host, hello.cluster_port)));
     }
     let lineage = Arc::new(postcard::from_bytes::<Lineage>(rest).unwrap_or_default());
@@ -375,18 +373,18 @@ mod tests {
     }
 
     #[test]
-    fn the_hello_extends_that_of_release_0_6_and_later_levels_are_accepted() {
-        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x7ffffu32)));
+    fn the_hello_extends_that_of_release_0_7_and_later_levels_are_accepted() {
+        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0xfffffu32)));
         let level = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().level;
-        assert_eq!([0x3ffff, 0x7ffff, 0xfffff].map(level), [Level::V6, Level::V7, Level(0xfffff)]);
-        assert!(read_hello(&identity(1), &released_hello(&encode(&0x1ffffu32))).is_err());
+        assert_eq!([0x7ffff, 0xfffff, 0x1fffff].map(level), [Level::V7, Level::V8, Level(0x1fffff)]);
+        assert!(read_hello(&identity(1), &released_hello(&encode(&0x3ffffu32))).is_err());
     }
 
     #[test]
     fn release_0_1_is_refused_in_both_directions() {
         let (new, old) = (identity(1), released_hello(&[]));
         let refusal = Refusal::OldRelease("127.0.0.1:17000".into());
-        assert!(refusal.to_string().contains("upgrade every node to release 0.6 first"));
+        assert!(refusal.to_string().contains("upgrade every node to release 0.7 first"));
 
         let accepted = Acceptor::start(&new, [1; 16], &encode(&Handshake::Hello(&old)));
         assert_eq!(accepted.err(), Some(HandshakeError::Ours(refusal.clone())));

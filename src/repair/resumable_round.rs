@@ -11,8 +11,7 @@ use crate::dynamo::message::control::Control;
 use crate::dynamo::stability::begins;
 use crate::dynamo::stability::resumable::{ResumableRound, STAGES, StageId, Task};
 use crate::membership::Membership;
-use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
+use crate::membership::view::View;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EarlierEpochs;
 use crate::runtime::env::{boxed, random_u64, spawn_blocking};
@@ -90,10 +89,6 @@ fn fresh(view: &View) -> ResumableRound {
     ResumableRound::new(view.ring_fingerprint, view.own().tag, others.collect())
 }
 
-fn can_take_part(node: &Node) -> bool {
-    node.is_reachable() && node.link.as_ref().is_some_and(|link| link.supports(Level::V7))
-}
-
 struct Driver {
     parts: Parts,
     round: ResumableRound,
@@ -149,7 +144,7 @@ impl Driver {
         let own = self.round.progress();
         let behind = heard.iter().filter(|(_, theirs)| theirs.ring == own.ring && *theirs != own).map(|(tag, _)| *tag);
         let mut peers: Vec<NodeTag> =
-            view.nodes.iter().filter(|node| can_take_part(node)).map(|node| node.tag).collect();
+            view.nodes.iter().filter(|node| node.is_reachable() && node.link.is_some()).map(|node| node.tag).collect();
         let count = peers.len().min(if *own == before { self.is_open().into() } else { FANOUT });
         (0..count).map(|_| peers.swap_remove(random_u64() as usize % peers.len())).chain(behind.take(FANOUT)).collect()
     }
@@ -176,7 +171,7 @@ impl Driver {
 }
 
 async fn flush(view: &View, tag: NodeTag) -> Option<NodeTag> {
-    let link = Some(&view.nodes[view.index_of_tag(tag)?]).filter(|node| can_take_part(node))?.link.as_ref()?;
+    let link = Some(&view.nodes[view.index_of_tag(tag)?]).filter(|node| node.is_reachable())?.link.as_ref()?;
     let response = link.ask(Control::Flush(view.own().incarnation).encode(), FLUSH_TIMEOUT).await.ok()?;
     (Control::decode(&response) == Ok(Control::Same)).then_some(tag)
 }

@@ -4,7 +4,6 @@ use super::argument::{Argument, block, integer, key, one_of, string, token, unix
 use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
-use crate::peer::handshake::Level;
 
 const KEY: Argument = key("key");
 const FIELD: Argument = string("field").after("FIELD").optional();
@@ -106,7 +105,6 @@ pub(super) const COMMANDS: &[Command] = &[
             token("partial", "PARTIAL").optional(),
         ]),
     command("dyn.changes", -1, READONLY | NO_MULTI, Group::Dynamis)
-        .needs_level(Level::V7, |_| true)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of returned keys")
         .categories(&["keyspace"])

@@ -6,7 +6,6 @@ use crate::dynamo::interest::Unread;
 use crate::dynamo::message::interest::{Subscribe, Topic, body};
 use crate::dynamo::message::transaction::decode;
 use crate::membership::view::Node;
-use crate::peer::handshake::Level;
 use foldhash::HashSet;
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -61,7 +60,7 @@ impl Feed {
     }
 
     async fn catch_up_with(&self, node: &Node) -> Option<()> {
-        let link = node.link.as_ref().filter(|link| node.is_reachable() && link.supports(Level::V7))?;
+        let link = node.link.as_ref().filter(|_| node.is_reachable())?;
         for attempt in 0..ATTEMPTS_MAX {
             // The count is read before the request, so that a later report cannot make up for a lost one.
             let (session, received) = self.interests.state.lock().subscriber.progress(&node.id)?;

@@ -14,7 +14,6 @@ use crate::dynamo::message::audience::Request;
 use crate::dynamo::message::publish::{MessageId, Published, Sender};
 use crate::dynamo::message_order::Marks;
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::peer::listener::Responder;
 use bytes::Bytes;
@@ -25,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 impl PubSub {
     /// The relay for the messages to a node, which may be this one. Returns `None` if they need none.
     pub(super) fn relay_for<'a>(&self, view: &'a View, to: &Node) -> Option<&'a Node> {
-        if !to.is_distant || !has_local_database(view) || !self.peers.membership.all_support(Level::V7) {
+        if !to.is_distant || !has_local_database(view) {
             return None;
         }
         let near = view.nodes.iter().filter(|node| !node.is_distant && !node.is_dead && node.is_reachable());

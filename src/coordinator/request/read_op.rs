@@ -25,7 +25,6 @@ use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{Refusal, looking};
 use crate::dynamo::message::operation::{Basis, Failure, LocalOptions, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, get};
-use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use crate::replica::separated_values::Copied;
 use crate::replica::write::increment::Reading;
@@ -363,9 +362,7 @@ impl<V: ReadValue> ReadOp<V> {
             let frame = outbound.frame(node);
             match &self.known {
                 Some(known) => {
-                    let is_mutual = self.machine.is_home(node)
-                        && self.is_monotonic(key, ctx)
-                        && ctx.view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| link.supports(Level::V7));
+                    let is_mutual = self.machine.is_home(node) && self.is_monotonic(key, ctx);
                     frame.requests.compare(key, known, is_mutual)
                 }
                 None => frame.requests.read(key, V::known(self.own)),

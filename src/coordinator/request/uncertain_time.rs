@@ -17,7 +17,6 @@ use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Metadata;
 use crate::dynamo::message::operation::{Failure, LocalOptions, Operation, OperationKind, Outcome, Work};
-use crate::peer::handshake::Level;
 use crate::replica::Replica;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -75,7 +74,7 @@ async fn while_unchecked(
     }
     if replica.clock.time.correction_ms().unsigned_abs() > replica.clock.drift_ms_max() {
         // The commands have already used the wrong time.
-        return vec![Some(disagreement(coordinator)); operations.len()];
+        return vec![Some(Failure::ClocksDisagree); operations.len()];
     }
     while_disputed(coordinator, operations, caller).await
 }
@@ -90,7 +89,7 @@ async fn while_disputed(
     let (mut positions, mut probes) = (Vec::new(), Vec::new());
     for (at, operation) in operations.iter().enumerate() {
         if sets_deadline(replica, &operation.kind) {
-            failures[at] = Some(disagreement(coordinator));
+            failures[at] = Some(Failure::ClocksDisagree);
         } else if !matches!(operation.kind, OperationKind::Put(_)) && !operation.is_backup_read() {
             let (key, local) = (operation.key.clone(), LocalOptions { joint: None, ..operation.local });
             positions.push(at);
@@ -102,15 +101,10 @@ async fn while_disputed(
         failures[at] = match outcome {
             Outcome::GotMetadata(head) if !expires_in(replica, &operations[at].key, &head, &disputed) => None,
             Outcome::Failed(failure) if failure != Failure::ForwardLost => Some(failure),
-            _ => Some(disagreement(coordinator)),
+            _ => Some(Failure::ClocksDisagree),
         };
     }
     failures
-}
-
-/// The failure may go to the node that has forwarded the request, and release 0.6 knows only the vaguer one.
-fn disagreement(coordinator: &Coordinator) -> Failure {
-    if coordinator.membership().all_support(Level::V7) { Failure::ClocksDisagree } else { Failure::ValueUnknown }
 }
 
 /// Whether the key or one of its fields has a deadline in this range.

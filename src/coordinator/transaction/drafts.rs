@@ -10,7 +10,6 @@ use crate::domain::collection::AccessPattern;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::{GroupId, Response, Step};
-use crate::peer::handshake::Level;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
@@ -58,8 +57,7 @@ impl Coordinator {
                     Outcome::Failed(Failure::TransactionTooLarge)
                 } else {
                     self.stats.puts.add(1);
-                    let is_upgraded = self.membership().all_support(Level::V7);
-                    workspace.write(&self.replica, operation, (policy(&view, operation), region), is_upgraded, now_ms)
+                    workspace.write(&self.replica, operation, (policy(&view, operation), region), now_ms)
                 };
                 if matches!(outcome, Outcome::Failed(Failure::ClockSpent)) && lease < LEASES_MAX {
                     break;

@@ -24,7 +24,6 @@ const REPLACING_ROLE: u32 = 1;
 
 /// The second actor of the transactions with this epoch. They use it for every write but the conditional creation of a
 /// value in a regional or local database, so that readers can tell which numbers [share a counter](super::counter).
-/// Release 0.6 knows only the first actor.
 pub fn replacing_epoch(transaction_epoch: Hlc) -> Hlc {
     Hlc((transaction_epoch.0 & !u64::from(u32::MAX)) | u64::from(REPLACING_ROLE))
 }

@@ -16,7 +16,7 @@ const EVENT_PREFIX: &[u8] = b"__key";
 /// Not a real slot: it marks a set that may include a channel of keyspace events.
 pub const EVENTS: u16 = u16::MAX;
 
-/// The marks of patterns, which lie between the slots and [`EVENTS`]. Only `Level::V7` knows them.
+/// The marks of patterns, which lie between the slots and [`EVENTS`].
 const PREFIXES: Range<u16> = SLOTS..EVENTS;
 
 /// The marks of a name's nonempty prefixes.
@@ -52,11 +52,6 @@ impl Channels {
         let mark = |pattern: &[u8]| prefix_marks(pattern.split(|byte| b"*?[\\".contains(byte)).next()?).last();
         let marks: Option<_> = patterns.into_iter().map(|pattern| mark(pattern.as_ref())).collect();
         marks.map_or(Channels::ALL, |slots| Channels { is_all: false, slots })
-    }
-
-    /// The set for a node of release 0.6, to which a pattern means every channel.
-    pub fn without_prefixes(self) -> Channels {
-        if self.has_prefixes() { Channels::ALL.with_events(self.has_slot(EVENTS)) } else { self }
     }
 
     fn has_prefixes(&self) -> bool {
@@ -108,9 +103,9 @@ pub enum Request {
     Add(Channels),
     /// The response is a [`Counted`].
     Count(Count),
-    /// Asks the receiver to pass a message on to a node in another region, and to return its response. Needs `Level::V7`.
+    /// Asks the receiver to pass a message on to a node in another region, and to return its response.
     Relay(NodeId, Published, Option<(MessageId, Sender)>),
-    /// The empty response shows that the receiver has passed on all earlier messages. Needs `Level::V7`.
+    /// The empty response shows that the receiver has passed on all earlier messages.
     Barrier,
 }
 
@@ -159,6 +154,5 @@ mod tests {
         }
         assert!(!["news", "task-meta-1", ""].iter().any(|name| channels.has_prefix_of(name.as_bytes())));
         assert_eq!(Channels::matching(["news.*", "*.art"]), Channels::ALL);
-        assert_eq!(channels.without_prefixes(), Channels::ALL);
     }
 }

@@ -57,7 +57,7 @@ pub enum Control {
     Holding(bool),
     /// The request was not carried out, and nothing changed.
     Refused(Refusal),
-    /// Requests the receiver's wall clock. Answered by [`Control::ClockShows`].
+    /// Requests the receiver's wall clock. Release 0.7 sends it on a new link. Answered by [`Control::ClockShows`].
     Clock,
     /// The uncorrected wall clock, in Unix milliseconds.
     ClockShows(u64),
@@ -107,22 +107,21 @@ pub enum Control {
     /// The sender cannot store or compare copies at present, so it holds back garbage collection. It is repeated with
     /// each [`Control::Report`] and has no response.
     Unable,
-    /// Asks whether a node should be forgotten automatically. Answered by [`Control::Outage`].
+    /// Asks whether a node should be forgotten automatically. Answered by [`Control::Observed`].
     AskOutage,
-    /// The response to [`Control::AskOutage`].
+    /// An incomplete form of [`Control::Observed`], which release 0.7 may send on a new link. It is ignored.
     Outage(OutageReport),
     /// How far the sender's disk has come. It has no response.
     Position(Position),
-    /// Like [`Control::Clock`], but answered by [`Control::TimeIs`]. It needs level V7.
+    /// Like [`Control::Clock`], but answered by [`Control::TimeIs`].
     Time,
     /// The uncorrected wall clock, and the time if a majority has settled it, in Unix milliseconds.
     TimeIs(u64, Option<u64>),
-    /// Replaces [`Control::Outage`] from level V7 on.
+    /// The response to [`Control::AskOutage`].
     Observed(Observation),
-    /// What the sender knows about a resumable round. It needs level V7, and has no response.
+    /// What the sender knows about a resumable round. It has no response.
     RoundProgress(RoundProgress),
     /// Answered by [`Control::Same`] if no earlier message of the sender, which has this start number, can still arrive.
-    /// It needs level V7.
     Flush(u64),
 }
 

@@ -12,7 +12,7 @@
 //!             u8 3 changes  like write, with changes (`encode_changes`) instead of the object
 //!             u8 4 compare  key piece, `Summary` of the requester's copy; the response is same or refused
 //!             u8 5 small    like read, but a collection that moves in pieces is refused
-//!             u8 6 mutual   like compare, but a replica that is behind refuses too (level V7)
+//!             u8 6 mutual   like compare, but a replica that is behind refuses too
 //! responses one for each request, in order:
 //!             u8 0 same     the replica has what the requester has
 //!             u8 1 object   piece (an empty object if the replica holds nothing)

@@ -90,9 +90,9 @@ pub enum RequestKind {
     /// Like [`RequestKind::RecordedDraft`]. The trailer also has the Unix millisecond, if any, from which each draft must
     /// be refused.
     RenewingDraft = 38,
-    /// A [`WakeUp`](super::interest::WakeUp). It needs level V7.
+    /// A [`WakeUp`](super::interest::WakeUp).
     WakeUp = 91,
-    /// Like [`RequestKind::ForwardLocked`], with the transaction's Unix millisecond as its trailer. It needs level V7.
+    /// Like [`RequestKind::ForwardLocked`], with the transaction's Unix millisecond as its trailer.
     ForwardLockedAt = 92,
 }
 

@@ -26,12 +26,12 @@ pub enum Topic {
     AllKeys,
     /// The expiry of a key counts as a change.
     Expiry,
-    /// Asks a node to report at once the keys that it would report a second time later. Only `Level::V7` knows it.
+    /// Asks a node to report at once the keys that it would report a second time later.
     Unsettled,
-    /// Changes to the keys that have a prefix with this [hash](prefix_hashes). Only `Level::V7` knows it.
+    /// Changes to the keys that have a prefix with this [hash](prefix_hashes).
     Prefix(u32),
     /// A bucket, and the number of a line of clients that compete for a key's elements. One subscriber gets a [`WakeUp`]
-    /// for each change. Only `Level::V7` knows it.
+    /// for each change.
     Line(u16, u32),
 }
 
@@ -51,13 +51,9 @@ impl Topic {
         prefix_hashes(prefix).last().map_or(Topic::AllKeys, Topic::Prefix)
     }
 
-    /// A topic that includes this one, and that release 0.6 knows.
-    pub fn widened(self) -> Topic {
-        match self {
-            Topic::Prefix(_) => Topic::AllKeys,
-            Topic::Line(bucket, _) => Topic::Bucket(bucket),
-            known => known,
-        }
+    /// The whole bucket instead of one of its lines.
+    pub fn without_line(self) -> Topic {
+        if let Topic::Line(bucket, _) = self { Topic::Bucket(bucket) } else { self }
     }
 }
 

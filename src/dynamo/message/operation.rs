@@ -633,6 +633,6 @@ pub enum Failure {
     Interrupted(Box<Failure>),
     /// Too few home nodes responded to know the key's value; nothing was applied.
     ValueUnknown,
-    /// The outcome depends on the time, about which the nodes' clocks disagree; nothing was applied. It needs level V7.
+    /// The outcome depends on the time, about which the nodes' clocks disagree; nothing was applied.
     ClocksDisagree,
 }

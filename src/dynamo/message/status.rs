@@ -26,7 +26,7 @@ pub enum StatusRequest {
     },
     /// The response is an optional list of [`ListedClient`]s, which is absent if it would be too large.
     Clients,
-    /// The response is an [`UpgradeStage`]. It needs level V7.
+    /// The response is an [`UpgradeStage`].
     Upgrade,
 }
 

@@ -241,13 +241,11 @@ impl Workspace {
     }
 
     /// Runs a write on the key's draft, which is loaded first if necessary. `region`: as in [`transaction_epoch`].
-    /// Until the cluster `is_upgraded`, transactions use only the actor that release 0.6 knows.
     pub fn write(
         &mut self,
         replica: &Replica,
         operation: &Operation,
         (policy, region): (Policy, Option<&str>),
-        is_upgraded: bool,
         now_ms: u64,
     ) -> Outcome {
         let Operation { key, kind, .. } = operation;
@@ -272,7 +270,7 @@ impl Workspace {
             && draft.object().is_some_and(|object| object.shown(now_ms).is_none());
         let outcome = if self.undo.is_none() || is_broken(Mutation::TransactionUnderOwnActor) {
             draft.write(replica, key, kind, now_ms)
-        } else if is_upgraded && !creates {
+        } else if !creates {
             draft.write_under(transaction_epoch(key, region), replica, (key, kind), now_ms)
         } else {
             draft.set_actor_epoch(transaction_epoch(key, region));

@@ -18,6 +18,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
+use std::ops::RangeInclusive;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -30,7 +31,9 @@ const MAGIC: &[u8; 8] = b"dynfile\n";
 /// The format that every release reads.
 pub(super) const FORMAT: u16 = 1;
 /// This release's format version. The layout is the same, but earlier releases refuse the file.
-pub(super) const RAISED_FORMAT: u16 = 7;
+pub(super) const RAISED_FORMAT: u16 = 8;
+/// The formats with the same layout, from that of release 0.7 on.
+const RAISED_FORMATS: RangeInclusive<u16> = 7..=RAISED_FORMAT;
 const HEADER_BYTES: usize = 14;
 
 /// The maximum size of a body in bytes. The limit exists because the whole file is read into memory.
@@ -275,7 +278,7 @@ fn unseal(path: &Path, name: &str, mut bytes: Vec<u8>) -> Result<(u16, Vec<u8>),
     }
     // Check the format first, because a later format may store the checksum elsewhere.
     let found = u16::from_be_bytes([bytes[8], bytes[9]]);
-    if found > FORMAT && found != RAISED_FORMAT {
+    if found > FORMAT && !RAISED_FORMATS.contains(&found) {
         return Err(FileError::Newer { path: path.to_path_buf(), found });
     }
     let length = u32::from_be_bytes([bytes[10], bytes[11], bytes[12], bytes[13]]) as usize;

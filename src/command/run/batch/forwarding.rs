@@ -20,7 +20,6 @@ use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::Fate;
 use crate::dynamo::message::operation::Failure;
 use crate::peer::frame::PROGRESS_MAX;
-use crate::peer::handshake::Level;
 use crate::peer::link::Link;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -127,9 +126,6 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             Shape::Attempt { has_blocked }
                 if self.pending[segment.positions.start].found.is_some_and(blocking::is_pop) =>
             {
-                if !executor.supports(Level::V7) {
-                    return Verdict::Declined;
-                }
                 let delivery = coordinator.deliveries.begin(Some(executor.peer().tag()));
                 (Shape::Pop { has_blocked, id: delivery.id }, Some(delivery))
             }

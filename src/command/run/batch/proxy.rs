@@ -89,11 +89,7 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
     let policy = coordinator.session_policy(stored, (r, w));
     let agrees = databases == coordinator.databases()
         && header.fingerprint.is_none_or(|hash| hash == message::fingerprint(server, user.as_deref(), requests.iter()));
-    // A node of release 0.6 would expect this one to put the elements back.
-    let is_unowned_pop = matches!(shape, Shape::Attempt { .. })
-        && matches!(table::find(&requests[0].arguments), Found::Command(entry) if blocking::is_pop(entry));
     if !agrees
-        || is_unowned_pop
         || server.is_stopping()
         || server.is_loading()
         || !coordinator.routing.can_execute(&keys, stored, policy.w)

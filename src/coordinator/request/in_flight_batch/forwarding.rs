@@ -11,7 +11,6 @@ use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::{Fate, put_trailer};
 use crate::dynamo::message::forward::{self, EarlyOutcomes};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::peer::handshake::Level;
 use crate::runtime::env::spawn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -51,9 +50,7 @@ impl InFlightBatch {
             (forward::shared_request_body(operations()), effects, unrelated_outages(&self.view, keys))
         };
         let link = &self.view.nodes[usize::from(node)].link;
-        if let Some(frozen_ms) = self.frozen_ms
-            && link.as_ref().is_some_and(|link| link.supports(Level::V7))
-        {
+        if let Some(frozen_ms) = self.frozen_ms {
             put_trailer(&mut body, RequestKind::ForwardLockedAt, &frozen_ms);
         } else if self.holds_locks {
             body.end()[1] = RequestKind::ForwardLocked as u8;

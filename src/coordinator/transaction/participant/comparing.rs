@@ -22,7 +22,6 @@ use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::reboot::{BOOT_WAIT, Comparison, Trust};
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
-use crate::peer::handshake::Level;
 use crate::runtime::ticks;
 use crate::storage::commit::store::Fsync;
 use smallvec::SmallVec;
@@ -168,10 +167,7 @@ impl Participant {
         if lost.is_empty() {
             return Ok(());
         }
-        let request = |node: u16, keys: Vec<StorageKey>| {
-            if !view.nodes[usize::from(node)].link.as_ref().is_some_and(|link| link.supports(Level::V7)) {
-                return Request::Inspect(keys);
-            }
+        let request = |_: u16, keys: Vec<StorageKey>| {
             let withdrawal = |vote: &LostVote| Withdrawal {
                 key: vote.key.token(),
                 drafter: view.own().tag,

@@ -15,7 +15,6 @@ use crate::domain::object::changes::rebase_changes;
 use crate::dynamo::message::transaction::{GroupHeader, NewState, Request, Response, Write};
 use crate::dynamo::transaction::homes::Nodes;
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use std::sync::Arc;
 
 /// A hint that is handed off during one sweep can be missed at both of its nodes, but the next sweep finds it.
@@ -31,7 +30,7 @@ impl Participant {
     ) -> Option<Arc<[Write]>> {
         let has_base = |write: &Write| matches!(write.state, NewState::Changes(_));
         let keys = Vec::from_iter(writes.iter().filter(|write| has_base(write)).map(|write| write.key.clone()));
-        if keys.is_empty() || self.peers.membership.node_below(Level::V7).is_some() {
+        if keys.is_empty() {
             return None;
         }
         let mut contexts = self.seen_anywhere(view, group, keys).await?.into_iter();

@@ -14,7 +14,6 @@ use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::placement::Placement;
 use crate::dynamo::transaction::reboot::BOOT_WAIT;
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use crate::runtime::env::boot::boot_id;
 use crate::storage::commit::store::Fsync;
 use crate::storage::engine::Keyspace;
@@ -68,7 +67,7 @@ impl Participant {
     /// Lets a recovery know if this node's promise does not prove that it never voted on the group.
     pub(super) fn qualify_promise(&self, group: &GroupHeader, respond: Respond) -> Respond {
         let is_durable = group.needs_fsync || self.replica.store().fsync() == Fsync::Always;
-        if !self.is_unsure() || is_durable || self.peers.membership.node_below(Level::V7).is_some() {
+        if !self.is_unsure() || is_durable {
             return respond;
         }
         let unsure = Response::UnsurePromise(self.uptime() < BOOT_WAIT);
