@@ -2,7 +2,7 @@
 //! sockets.
 //!
 //! All tests form one program, so that it is linked only once. `cargo test --test compat quorum::` runs the tests of
-//! one file. `compat-tests/run` installs the clients that the tests need, and divides the tests among its steps.
+//! one file. `compat-tests/install` provides the clients that they need, and `compat-tests/run` divides them among its steps.
 
 mod harness;
 

@@ -1,5 +1,6 @@
 //! Checks what a release is installed from.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
@@ -29,4 +30,16 @@ fn cargo_install_finds_one_package_with_binaries() {
     };
     let with_binaries: Vec<&str> = manifests.lines().filter(is_searched).filter(has_binaries).collect();
     assert_eq!(with_binaries, ["Cargo.toml"], "make the other programs examples, or hide their package's directory");
+}
+
+/// A development dependency that adds a feature to another package makes `cargo test` compile the server again.
+#[test]
+fn the_tests_reuse_the_dependencies_of_the_server() {
+    let tree = |edges| {
+        output(env!("CARGO"), &["tree", "--offline", "--no-dedupe", "--prefix=none", "--format={p} {f}", edges])
+    };
+    let (server, tests) = (tree("--edges=normal,build"), tree("--edges=normal,build,dev"));
+    let tests: BTreeSet<&str> = tests.lines().collect();
+    let rebuilt: BTreeSet<&str> = server.lines().filter(|package| !tests.contains(package)).collect();
+    assert!(rebuilt.is_empty(), "give these the features that they have in the tests: {rebuilt:?}");
 }

@@ -5,11 +5,12 @@
 //! therefore be between the number of acknowledged increments and the number sent.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::wait;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -32,13 +33,14 @@ struct Client<'a> {
     connection: Option<Connection>,
     /// What all clients have sent.
     sent: &'a AtomicUsize,
+    is_over: &'a AtomicBool,
 }
 
 impl Client<'_> {
     /// Sends `times` increments, and returns how many were acknowledged.
     fn count(mut self, times: usize) -> usize {
         let (mut sent, mut acknowledged) = (0, 0);
-        while sent < times {
+        while sent < times && !self.is_over.load(Ordering::Relaxed) {
             let burst = (1 + self.random.below(BURST)).min(times - sent);
             let (counted, unsure) = self.burst(burst);
             acknowledged += counted;
@@ -105,12 +107,13 @@ fn settled(cluster: &Cluster) -> usize {
 fn thirty_thousand_increments_survive_partitions_and_kills() {
     let Some(mut cluster) = Cluster::start_in_namespaces(3, &[("request-timeout-ms", "500")]) else { return };
     let nodes: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();
-    let sent = AtomicUsize::new(0);
+    let (sent, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
     let acknowledged: usize = thread::scope(|scope| {
-        let (nodes, sent) = (&nodes[..], &sent);
+        let (nodes, sent, is_over) = (&nodes[..], &sent, &is_over);
+        let _running = StopOnDrop(is_over);
         let begin = |at: usize| {
             let random = Random::new(at as u64 + 1);
-            let client = Client { nodes, at: at % nodes.len(), random, connection: None, sent };
+            let client = Client { nodes, at: at % nodes.len(), random, connection: None, sent, is_over };
             scope.spawn(move || client.count(SENT / CLIENTS))
         };
         let clients: Vec<_> = (0..CLIENTS).map(begin).collect();
@@ -119,6 +122,7 @@ fn thirty_thousand_increments_survive_partitions_and_kills() {
             wait::until(&what, 60, || sent.load(Ordering::Relaxed) >= count);
         };
         fail_in_turn(&mut cluster, reached);
+        reached(SENT);
         clients.into_iter().map(|client| client.join().expect("a client does not panic")).sum()
     });
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));

@@ -1,6 +1,7 @@
 //! Tests that failure detection (§4.8.3) is fast enough, and stays stable when a link fails in one direction or flaps.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::permits::alone;
 use crate::harness::wait;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,12 +46,13 @@ fn client(cluster: &Cluster, at: usize, stop: &AtomicBool) -> Seen {
 fn during(cluster: &Cluster, inject_faults: impl FnOnce()) -> [Seen; 2] {
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
+        let running = StopOnDrop(&stop);
         let clients = [0, 1].map(|at| {
             let stop = &stop;
             scope.spawn(move || client(cluster, at, stop))
         });
         inject_faults();
-        stop.store(true, Ordering::Relaxed);
+        drop(running);
         clients.map(|client| client.join().expect("a client does not panic"))
     })
 }

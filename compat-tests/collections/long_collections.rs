@@ -2,6 +2,7 @@
 //! them with a model, across crashes, on one node and on several.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
 use std::collections::VecDeque;
@@ -655,6 +656,7 @@ fn deleting_a_busy_large_list_removes_it_from_every_home_node() {
     fill(&mut cluster.connect(0), "RPUSH l", |number| vec![format!("old{number}")]);
     let is_deleted = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let running = StopOnDrop(&is_deleted);
         for at in 0..3 {
             let (mut connection, is_deleted) = (cluster.connect(at), &is_deleted);
             connection.done("RPUSH l new");
@@ -666,7 +668,7 @@ fn deleting_a_busy_large_list_removes_it_from_every_home_node() {
             });
         }
         let deleted = cluster.connect(1).run("DEL l");
-        is_deleted.store(true, std::sync::atomic::Ordering::Relaxed);
+        drop(running);
         assert_eq!(deleted, Value::Integer(1));
     });
     let left = cluster.connect(0).run("LRANGE l 0 -1");

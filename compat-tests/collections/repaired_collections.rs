@@ -2,6 +2,7 @@
 //! nodes that were down.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::resp::Connection;
 use crate::harness::{info, wait};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,13 +35,6 @@ fn change(connection: &mut Connection, step: usize) {
 
 /// Keeps changing the hash until `meanwhile` returns, and returns the number of steps.
 fn while_changing(mut connection: Connection, meanwhile: impl FnOnce()) -> usize {
-    /// Stops the writer when dropped, even if a wait times out and panics.
-    struct StopOnDrop<'a>(&'a AtomicBool);
-    impl Drop for StopOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, Ordering::Relaxed);
-        }
-    }
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let changing = scope.spawn(|| {

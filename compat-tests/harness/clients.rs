@@ -53,10 +53,12 @@ pub fn redis_benchmark(address: SocketAddr, arguments: &[&str]) -> ClientOutput 
     run("redis-benchmark", &[&["-h", &host, "-p", &port, "-q"], arguments].concat())
 }
 
-/// Runs a Python script in the tests' virtual environment. Panics if it fails.
+/// Runs a Python script in the tests' virtual environment. Panics if it fails, and reports a skip without that environment.
 pub fn python(script: &str, arguments: &[&str]) {
     let interpreter = folder().join(".venv/bin/python");
-    assert!(interpreter.exists(), "{} is missing; run compat-tests/install", interpreter.display());
+    if !interpreter.exists() {
+        return super::skipped("the clients for Python", "run compat-tests/install --default").unwrap_or(());
+    }
     script_of(&interpreter.to_string_lossy(), script, arguments);
 }
 

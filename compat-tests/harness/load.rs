@@ -4,7 +4,7 @@ use super::resp::Connection;
 use super::wait;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -70,6 +70,16 @@ impl<C: Client> Load<C> {
 impl<C> Drop for Load<C> {
     fn drop(&mut self) {
         self.progress.is_over.store(true, Relaxed);
+    }
+}
+
+/// Sets a flag when it is dropped. A scope waits for its threads even after a panic, so without this, a failed test whose
+/// clients run until the flag is set would never end.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
     }
 }
 

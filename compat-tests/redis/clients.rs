@@ -134,7 +134,7 @@ fn redis_cli_pipes() {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .expect("redis-cli is there; compat-tests/run installs it");
+        .expect("redis-cli is there; compat-tests/install provides it");
     let mut input = pipe.stdin.take().expect("it was piped");
     for at in 0..2000 {
         input.write_all(&crate::harness::resp::request(&["SET", &format!("mass:{at}"), "v"])).unwrap();

@@ -1,6 +1,7 @@
 //! Tests that `RENAME`, `COPY` and `MOVE` preserve every sibling, its expiry time, and concurrent writes (§4.4).
 
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::resp::{Connection, Value};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -53,6 +54,7 @@ fn write_while_renaming(cluster: &Cluster) {
     const WRITES: usize = 60;
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _running = StopOnDrop(&done);
         scope.spawn(|| {
             let mut renamer = cluster.connect(1);
             while !done.load(Ordering::Relaxed) {
@@ -64,7 +66,6 @@ fn write_while_renaming(cluster: &Cluster) {
         for number in 1..=WRITES {
             writer.done(&format!("SET old {number:03}"));
         }
-        done.store(true, Ordering::Relaxed);
     });
     let mut connection = cluster.connect(2);
     let mut found = values(&mut connection, "old");

@@ -3,6 +3,7 @@
 
 use crate::harness::clients::redis_cli;
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
 use std::collections::BTreeSet;
@@ -235,7 +236,7 @@ fn a_scan_returns_every_stable_key_despite_failures() {
     let over = AtomicBool::new(false);
     let address = cluster.nodes[0].address;
     std::thread::scope(|scope| {
-        let _ends = Ends(&over);
+        let _ends = StopOnDrop(&over);
         scope.spawn(|| churn_keys(address, &over));
         let by_cli = scope.spawn(move || redis_cli(address, &["--scan"]).expect_well("redis-cli --scan"));
 
@@ -271,15 +272,6 @@ fn a_scan_returns_every_stable_key_despite_failures() {
         assert!(by_cli.is_superset(&stable), "{} are missing", stable.difference(&by_cli).count());
         assert!(by_cli.iter().all(written));
     });
-}
-
-/// Stops the other threads when it is dropped, even after a panic.
-struct Ends<'a>(&'a AtomicBool);
-
-impl Drop for Ends<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// Writes keys and deletes them again. A write may fail while a node dies.

@@ -1,6 +1,5 @@
 """Runs stages of steps, and reports their results."""
 
-import os
 import re
 import signal
 import threading
@@ -10,7 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from steps import excerpt
+from steps import excerpt, rehearsals
 from steps.process import execute
 from steps.step import NO_SHARED_FOLDER, Step
 
@@ -26,13 +25,13 @@ class Result:
     outcome: str
     reasons: list[str] = field(default_factory=list)
     seconds: float = 0
+    cpu_seconds: float = 0
     output: str = ""
 
-    @property
-    def verdict(self) -> str:
-        """The outcome as it is reported. CI must run everything that it can, so a skip is a failure there."""
+    def verdict(self, is_strict: bool) -> str:
+        """The outcome as it is reported. A strict run must test everything that it can, so a skip is a failure there."""
         is_excused = all(NO_SHARED_FOLDER in reason for reason in self.reasons)
-        return FAILED if not is_excused and os.environ.get("CI") in ("true", "1") else self.outcome
+        return FAILED if not is_excused and is_strict else self.outcome
 
 
 def say(*lines: str) -> None:
@@ -54,7 +53,7 @@ def attempt(step: Step, needed: list[Result], log: Path, interrupted: threading.
         return Result(step, SKIPPED, [f"skipped: {reason}"])
     say(f"== {step.name}: started")
     start = time.monotonic()
-    failure = execute(step, log, interrupted)
+    failure, cpu_seconds = execute(step, log, interrupted)
     output = log.read_text(errors="replace")
     if not failure and RUST_TOTAL.findall(output) == ["0"]:
         failure = "it ran no tests"
@@ -62,11 +61,11 @@ def attempt(step: Step, needed: list[Result], log: Path, interrupted: threading.
     for reason, count in Counter(SKIP_NOTICE.findall(output)).items():
         reasons.append(f"skipped: {reason}" + (f" ({count} times)" if count > 1 else ""))
     outcome = FAILED if failure else PARTLY_SKIPPED if reasons else PASSED
-    return Result(step, outcome, reasons, time.monotonic() - start, output)
+    return Result(step, outcome, reasons, time.monotonic() - start, cpu_seconds, output)
 
 
-def announce(result: Result) -> None:
-    heading = f"== {result.step.name}: {result.verdict} in {clock(result.seconds)}"
+def announce(result: Result, is_strict: bool) -> None:
+    heading = f"== {result.step.name}: {result.verdict(is_strict)} in {clock(result.seconds)}, CPU {clock(result.cpu_seconds)}"
     if result.outcome == FAILED:
         say(heading, *excerpt.failures(result.output), f"== {result.step.name}: {result.reasons[0]}")
     else:
@@ -74,21 +73,27 @@ def announce(result: Result) -> None:
         say(heading + (f" ({tests} tests)" if tests else ""))
 
 
-def summarize(results: list[Result], seconds: float, suggests_repeat: bool) -> None:
-    row = "{:15} {:14} {:>6}  {}".format
-    say("", row("step", "result", "time", "command"))
-    say(*(row(result.step.name, result.verdict, clock(result.seconds), result.step.command) for result in results))
-    say(row("total", "", clock(seconds), "").rstrip(), "")
+def summarize(results: list[Result], seconds: float, is_strict: bool, repeat: str) -> int:
+    """Prints the table, and returns the number of failed steps."""
+    row, verdicts = "{:15} {:14} {:>6} {:>6}  {}".format, [result.verdict(is_strict) for result in results]
+    say("", row("step", "result", "time", "CPU", "command"))
+    for result, verdict in zip(results, verdicts, strict=True):
+        say(row(result.step.name, verdict, clock(result.seconds), clock(result.cpu_seconds), result.step.command))
+    say(row("total", "", clock(seconds), clock(sum(result.cpu_seconds for result in results)), "").rstrip(), "")
     say(*(f"{result.step.name}: {reason}" for result in results for reason in result.reasons))
-    failed = [result.step.name for result in results if result.verdict == FAILED]
-    if failed and suggests_repeat:
-        say(f"To repeat the failed steps, run: compat-tests/run {' '.join(failed)}")
-    passed = sum(result.verdict == PASSED for result in results)
+    failed = [result.step.name for result, verdict in zip(results, verdicts, strict=True) if verdict == FAILED]
+    if failed and repeat:
+        say(f"To repeat the failed steps, run: {repeat} {' '.join(failed)}")
+    passed = verdicts.count(PASSED)
     say(f"{passed} passed, {len(failed)} failed, {len(results) - passed - len(failed)} skipped")
+    return len(failed)
 
 
-def run(stages: list[list[Step]], logs: Path, suggests_repeat: bool = True) -> int:
-    """Returns the exit status. A failed step is never retried, because it may have found a real race."""
+def run(stages: list[list[Step]], logs: Path, is_strict: bool, repeat: str = "") -> int:
+    """Returns the exit status. `repeat` is the command that runs named steps in the same way.
+
+    A failed step is never retried, because it may have found a real race.
+    """
     logs.mkdir(parents=True, exist_ok=True)
     start, interrupted = time.monotonic(), threading.Event()
     futures: dict[str, Future[Result]] = {}
@@ -97,17 +102,22 @@ def run(stages: list[list[Step]], logs: Path, suggests_repeat: bool = True) -> i
         if (number, signal.getsignal(number)) != (signal.SIGHUP, signal.SIG_IGN):
             signal.signal(number, lambda *_: interrupted.set())
 
-    def perform(step: Step) -> Result:
+    def perform(step: Step, previous: Future[Result] | None) -> Result:
+        if previous:
+            wait([previous])
         needed = [futures[name].result() for name in step.needs]
         result = attempt(step, needed, logs / f"{step.name}.log", interrupted)
-        announce(result)
+        if result.outcome == PASSED:
+            rehearsals.record(step)
+        announce(result, is_strict)
         return result
 
     with ThreadPoolExecutor(sum(map(len, stages))) as pool:
         for stage in stages:
+            lanes: dict[str, Future[Result]] = {}
             for step in stage:
-                futures[step.name] = pool.submit(perform, step)
+                lane = step.lane or step.name
+                futures[step.name] = lanes[lane] = pool.submit(perform, step, lanes.get(lane))
             wait([futures[step.name] for step in stage if not step.in_idle_time])
-    results = [future.result() for future in futures.values()]
-    summarize(results, time.monotonic() - start, suggests_repeat)
-    return 130 if interrupted.is_set() else int(any(result.verdict == FAILED for result in results))
+    failures = summarize([future.result() for future in futures.values()], time.monotonic() - start, is_strict, repeat)
+    return 130 if interrupted.is_set() else min(failures, 1)

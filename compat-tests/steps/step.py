@@ -1,6 +1,7 @@
 """The description of a step, and the conditions under which it can run."""
 
 import os
+import shutil
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ class Tier(IntEnum):
     QUICK = 1
     DEFAULT = 2
     FULL = 3
+    RELEASE = 4
 
     def __str__(self) -> str:
         return self.name.lower()
@@ -36,7 +38,7 @@ class Step:
     # Bash runs it at the top of the repository.
     command: str
     # Earlier steps that must succeed first. Selecting this step selects them too.
-    needs: tuple[str, ...] = ("install", "build")
+    needs: tuple[str, ...] = ("build",)
     # Cargo's options for the programs that the step runs, if it needs the step `build`.
     targets: tuple[str, ...] = SERVER_TARGETS
     requires: Requirement | None = None
@@ -46,6 +48,12 @@ class Step:
     in_memory: bool = False
     # The step does not depend on real time, so it continues beside later stages whenever a core is idle.
     in_idle_time: bool = False
+    # The steps of a stage that share a lane run one after another.
+    lane: str = ""
+    # As root, the step gets its own loopback network, so that its ports cannot collide with those of another lane.
+    is_isolated: bool = False
+    # Git's patterns for the files of a rehearsal (see rehearsals.py).
+    files: tuple[str, ...] = ()
     # The step stays in the terminal's process group, so that sudo can ask for a password.
     may_prompt: bool = False
 
@@ -58,9 +66,16 @@ def shared_folder() -> str | None:
     return None if (Path(__file__).resolve().parents[3] / "shared").is_dir() else NO_SHARED_FOLDER
 
 
-def commit(name: str) -> Requirement:
+def tool(command: str, problem: str, prints: str = "") -> Requirement:
+    """Requires that a command succeeds and prints some text. `problem` says what is missing and how to get it."""
+
     def check() -> str | None:
-        found = subprocess.run(["git", "cat-file", "-e", f"{name}^{{commit}}"], capture_output=True, check=False)
-        return None if found.returncode == 0 else f"commit {name} is missing; run: git fetch --unshallow"
+        words = command.split()
+        found = shutil.which(words[0]) and subprocess.run(words, capture_output=True, text=True, check=False)
+        return None if found and found.returncode == 0 and prints in found.stdout else problem
 
     return check
+
+
+def commit(name: str) -> Requirement:
+    return tool(f"git cat-file -e {name}^{{commit}}", f"commit {name} is missing; run: git fetch --unshallow")

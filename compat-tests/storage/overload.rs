@@ -3,6 +3,7 @@
 
 use crate::harness::cluster::Cluster;
 use crate::harness::info::number as info;
+use crate::harness::load::StopOnDrop;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
 use std::io::{BufReader, ErrorKind, Read, Write};
@@ -112,6 +113,7 @@ fn background_work_yields_to_clients_and_then_resumes() {
     let stop = AtomicBool::new(false);
     let addresses: Vec<_> = cluster.nodes.iter().map(|node| node.address).collect();
     let left = std::thread::scope(|scope| {
+        let running = StopOnDrop(&stop);
         for client in 0..8 {
             let (address, stop) = (addresses[client % 3], &stop);
             scope.spawn(move || {
@@ -131,7 +133,7 @@ fn background_work_yields_to_clients_and_then_resumes() {
             sum(&cluster, "background_waiting") > 0 && sum(&cluster, "hints_delivered") > 0
         });
         let left = sum(&cluster, "hints_pending");
-        stop.store(true, Ordering::Relaxed);
+        drop(running);
         left
     });
     assert!(left > 0, "hinted handoff was not throttled");

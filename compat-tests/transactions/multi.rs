@@ -4,6 +4,7 @@
 
 use crate::harness::clients::python;
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::table::words;
 use crate::harness::wait;
@@ -228,6 +229,7 @@ fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
     let (stop, run) = (AtomicBool::new(false), AtomicUsize::new(0));
     let address = cluster.nodes[0].address;
     let acknowledged = std::thread::scope(|scope| {
+        let running = StopOnDrop(&stop);
         let writer = |of: usize| {
             let (stop, run) = (&stop, &run);
             move || {
@@ -273,7 +275,7 @@ fn a_node_failure_loses_no_acknowledged_command_of_a_transaction() {
         reached(100);
         cluster.nodes[2].kill9();
         reached(run.load(Relaxed) + 200);
-        stop.store(true, Relaxed);
+        drop(running);
         writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect::<Vec<(String, usize)>>()
     });
     assert!(acknowledged.len() > 100, "{}", acknowledged.len());

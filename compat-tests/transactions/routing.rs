@@ -1,6 +1,7 @@
 //! A transaction executes at the first home of its lowest key, and its client cannot tell the difference.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::wait;
 use std::sync::atomic::Ordering::Relaxed;
@@ -113,6 +114,7 @@ fn a_planned_restart_of_the_executor_causes_no_error_and_repeats_nothing() {
     wait::until("the slow script runs", 20, || (0..5).any(|node| is_held_by(&cluster, node)));
     let (mut worker, is_done, count) = (cluster.connect(0), AtomicBool::new(false), AtomicI64::new(0));
     scope(|scope| {
+        let _running = StopOnDrop(&is_done);
         scope.spawn(|| {
             // The upper bound on `number` ends this loop if the restart panics.
             for number in (1..20_000).take_while(|_| !is_done.load(Relaxed)) {
@@ -127,7 +129,6 @@ fn a_planned_restart_of_the_executor_causes_no_error_and_repeats_nothing() {
         assert!(slow.receive().unwrap().error().contains("killed by user"));
         cluster.start_all();
         wait::until("node 1 executes transactions again", 30, || cluster.info(1, "transactions") > 5);
-        is_done.store(true, Relaxed);
     });
     assert_eq!(worker.done(&format!("GET {tag}n")).text(), count.into_inner().to_string());
     assert_eq!(worker.done(&format!("LLEN {tag}jobs")).integer(), 0);

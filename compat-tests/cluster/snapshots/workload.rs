@@ -2,6 +2,7 @@
 
 use super::fill;
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
 use std::sync::atomic::Ordering::SeqCst;
@@ -66,15 +67,6 @@ fn numbers(connection: &mut Connection, request: &str) -> Vec<usize> {
     connection.done(request).items().iter().map(|item| item.text().parse().unwrap()).collect()
 }
 
-/// Stops the writers, even after a panic.
-struct Stop<'a>(&'a AtomicBool);
-
-impl Drop for Stop<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, SeqCst);
-    }
-}
-
 #[derive(Default)]
 pub struct Workload {
     /// The number of acknowledged steps of each writer.
@@ -98,7 +90,7 @@ impl Workload {
     pub fn during<T>(&mut self, cluster: &Cluster, action: impl FnOnce() -> T) -> T {
         let is_stopped = &AtomicBool::new(false);
         thread::scope(|scope| {
-            let (_stop, nodes) = (Stop(is_stopped), cluster.nodes.iter().filter(|node| node.runs()).cycle());
+            let (_stop, nodes) = (StopOnDrop(is_stopped), cluster.nodes.iter().filter(|node| node.runs()).cycle());
             for ((write, steps), node) in WRITERS.iter().zip(&self.steps).zip(nodes) {
                 let mut connection = node.connect();
                 scope.spawn(move || {

@@ -2,6 +2,7 @@
 
 use super::{is_listed, key_with};
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::permits::alone;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
@@ -82,6 +83,7 @@ fn a_node_that_stops_sends_its_clients_elsewhere_first() {
     let mut plain = cluster.connect(1);
     let start = cluster.nodes[1].view;
     let (ran, wrong) = std::thread::scope(|scope| {
+        let running = StopOnDrop(&stop);
         let client = scope.spawn(|| follow(start, &key, &stop));
         wait::until("the client has written", 10, || {
             cluster.connect(0).run(&format!("GET {key}")).to_string() != "nil"
@@ -96,7 +98,7 @@ fn a_node_that_stops_sends_its_clients_elsewhere_first() {
         assert!(!plain.run(&format!("GET {key}")).is_error(), "the main port still serves requests");
         drop(idle);
         wait::until("the node has ended", 20, || Connection::open(start).is_err());
-        stop.store(true, Ordering::Relaxed);
+        drop(running);
         client.join().expect("the client finishes successfully")
     });
     println!("graceful stop: {ran} commands ran, {} failed", wrong.len());

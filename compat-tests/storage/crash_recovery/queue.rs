@@ -2,6 +2,7 @@
 //! reply could have taken it.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::load::StopOnDrop;
 use crate::harness::resp::{Connection, Value};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -52,6 +53,7 @@ fn check(nodes: usize, kills: usize) {
     let (stop, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     let addresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();
     let results: Vec<ClientResults> = std::thread::scope(|scope| {
+        let running = StopOnDrop(&stop);
         let work = |client: usize| work(addresses[client % addresses.len()], client, &stop, &count);
         let clients: Vec<_> = (0..4).map(|client| scope.spawn(move || work(client))).collect();
         for kill in 0..kills {
@@ -61,7 +63,7 @@ fn check(nodes: usize, kills: usize) {
             cluster.nodes[kill % nodes].restart();
             (0..nodes).for_each(|at| cluster.wait_until_reachable(at, &(0..nodes).collect::<Vec<_>>()));
         }
-        stop.store(true, Ordering::Relaxed);
+        drop(running);
         clients.into_iter().map(|client| client.join().expect("a client does not panic")).collect()
     });
     let left: BTreeSet<String> = cluster.connect(0).run("LRANGE queue 0 -1").items().iter().map(Value::text).collect();
