@@ -241,3 +241,81 @@ fn transaction_does_not_wait_for_a_node_that_fails_while_it_catches_up() {
     };
     run_history(history, None).unwrap();
 }
+
+/// The first home node offers an increment only to the second, because the third is restarting. The second then stops
+/// hearing the others, and the third connects only after the request timeout.
+#[test]
+fn draft_whose_only_voter_is_cut_off_waits_for_a_node_that_is_restarting() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let [first, second, third] = homes(&run);
+        let kill = Fault::Down(third, End::Crashed(0.0));
+        run.begin(&kill);
+        run.pass(1_000)?;
+        run.ask(first, &["INCR", "k"])?;
+        let increment = run.send(first, &["INCR", "k"]);
+        run.pass(ROUND_TRIP_MS / 3)?;
+        [first, third].into_iter().for_each(|node| run.begin(&Fault::CutOneWay(node, second)));
+        run.pass(1_500)?;
+        run.end(&kill);
+        run.pass(3_000)?;
+        assert_eq!(run.ask(third, &["INCR", "k"])?, Value::Integer(3));
+        assert_eq!(run.reply(&increment)?, Value::Integer(2));
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
+
+/// Kills the first home node while both voters may have its draft, although neither has received it.
+fn lose_a_vote(run: &mut Run) -> Result<Fault, String> {
+    let [first, ..] = homes(run);
+    run.ask(first, &["SET", "k", "a"])?;
+    run.pass(ROUND_TRIP_MS)?;
+    let (cut, kill) = (Fault::Split(vec![first]), Fault::Down(first, End::Crashed(0.0)));
+    run.send(first, &["APPEND", "k", "+"]);
+    run.pass(ROUND_TRIP_MS / 3)?;
+    run.begin(&cut);
+    run.begin(&kill);
+    run.end(&cut);
+    Ok(kill)
+}
+
+fn lost_votes(run: &mut Run, node: usize) -> Result<bool, String> {
+    Ok(!run.ask(node, &["INFO", "everything"])?.text().contains("unsure_drafts:0"))
+}
+
+#[test]
+fn lost_vote_is_settled_as_soon_as_its_voters_are_reachable() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let [first, second, third] = homes(&run);
+        let kill = lose_a_vote(&mut run)?;
+        run.end(&kill);
+        assert!(run.wait(5_000, |run| run.machines[first].is_up())?);
+        run.pass(10 * ROUND_TRIP_MS)?;
+        run.begin(&Fault::Split(vec![second]));
+        run.pass(3_000)?;
+        assert_eq!(run.ask(third, &["APPEND", "k", "b"])?, Value::Integer(2));
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
+
+#[test]
+fn lost_vote_is_settled_by_voters_that_are_reachable_in_turn() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let [first, second, third] = homes(&run);
+        let (kill, absence) = (lose_a_vote(&mut run)?, Fault::Split(vec![third]));
+        run.begin(&absence);
+        run.end(&kill);
+        run.pass(3_000)?;
+        assert!(lost_votes(&mut run, first)?);
+        run.begin(&Fault::Down(second, End::Crashed(0.0)));
+        run.end(&absence);
+        run.pass(5_000)?;
+        assert_eq!(run.ask(third, &["APPEND", "k", "b"])?, Value::Integer(2));
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}

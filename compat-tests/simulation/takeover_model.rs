@@ -336,6 +336,7 @@ impl Takeover {
                     has_fallback: false,
                     is_split: false,
                     cannot_call: false,
+                    other_homes: 2,
                 };
                 self.drive(&mut state, at, Event::Polled(poll))?;
             }

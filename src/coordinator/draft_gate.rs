@@ -11,7 +11,7 @@
 //!   keeps its place in the log, which limits their number.
 
 use super::draft_log::{DraftLog, Logged};
-use crate::domain::causality::Hlc;
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::transaction::Withdrawal;
 use crate::dynamo::plain_write::lost_vote::LostVote;
@@ -42,6 +42,8 @@ pub struct DraftGate {
     state: Mutex<State>,
     /// The length of [`State::lost`], for checks without the lock.
     lost_keys: AtomicUsize,
+    /// Wakes the task that settles the lost votes.
+    pub has_lost: Notify,
     /// The votes for the drafts that are open or lost.
     pub log: DraftLog,
 }
@@ -143,6 +145,7 @@ impl DraftGate {
     pub fn lose(&self, vote: LostVote, logged: Logged) {
         let lost = &mut self.state.lock().lost;
         lost.entry(vote.key.token()).or_default().push((vote, logged));
+        self.has_lost.notify_one();
         self.lost_keys.store(lost.len(), SeqCst);
     }
 
@@ -150,19 +153,30 @@ impl DraftGate {
     pub fn settle(&self, vote: &LostVote) {
         let lost = &mut self.state.lock().lost;
         let mut others = lost.remove(&vote.key.token()).unwrap_or_default();
-        others.retain(|(other, _)| other != vote);
+        others.retain(|(other, _)| !other.has_same_draft(vote));
         lost.extend((!others.is_empty()).then_some((vote.key.token(), others)));
         self.lost_keys.store(lost.len(), SeqCst);
     }
 
-    /// Forgets the drafts about which all home nodes agree, and returns the keys that still have a lost vote.
-    pub fn collect_garbage(&self, gc_watermark: Hlc) -> Vec<StorageKey> {
+    /// Records that the voters of a lost draft have promised to refuse it, and that their copies are merged, except for
+    /// the `absent` ones.
+    pub fn narrow(&self, vote: &LostVote, absent: &[NodeTag]) {
+        let lost = &mut self.state.lock().lost;
+        for (other, _) in
+            lost.get_mut(&vote.key.token()).into_iter().flatten().filter(|(other, _)| other.has_same_draft(vote))
+        {
+            other.voters.retain(|voter| absent.contains(voter));
+        }
+    }
+
+    /// Forgets the drafts about which all home nodes agree, and returns the votes that are still lost.
+    pub fn collect_garbage(&self, gc_watermark: Hlc) -> Vec<LostVote> {
         let State { lost, withdrawn, .. } = &mut *self.state.lock();
         withdrawn.retain(|_, all| all.iter().any(|one| one.timestamp > gc_watermark));
         lost.values_mut().for_each(|votes| votes.retain(|(vote, _)| vote.timestamp > gc_watermark));
         lost.retain(|_, votes| !votes.is_empty());
         self.lost_keys.store(lost.len(), SeqCst);
-        lost.values().flatten().map(|(vote, _)| vote.key.clone()).collect()
+        lost.values().flatten().map(|(vote, _)| vote.clone()).collect()
     }
 
     /// The number of keys with a lost vote.

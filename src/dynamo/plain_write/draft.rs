@@ -40,6 +40,8 @@ pub struct Poll<'a> {
     pub is_split: bool,
     /// Whether other nodes can call this one, but not the other way round.
     pub cannot_call: bool,
+    /// The number of home nodes besides this one.
+    pub other_homes: usize,
 }
 
 /// What has happened to a draft.
@@ -181,12 +183,17 @@ impl Draft {
         if is_broken(Mutation::DraftInDoubtRetried) {
             return self.decide(Decision::Retry, effects);
         }
-        if poll.elapsed < poll.limits.lock_wait * 3 / 4 {
+        let offers_end = poll.limits.lock_wait * 3 / 4;
+        if poll.elapsed < offers_end {
             effects.reoffers = self.votes.reoffer(poll.responds);
         }
         let may_commit = poll.has_fallback && self.votes.allows_unchecked(self.effect);
         // A broken link may return, and an origin that is recovering the draft relies on this node's vote.
-        let patience = if may_commit || poll.cannot_call { poll.limits.partition_wait } else { poll.limits.round };
+        let mut patience = if may_commit || poll.cannot_call { poll.limits.partition_wait } else { poll.limits.round };
+        // A node that got no offer may be just returning. It can decide an open draft, but not a lost vote.
+        if self.votes.nodes().count() < poll.other_homes && !poll.cannot_call {
+            patience = patience.max(offers_end);
+        }
         match self.votes.count(Vote::Pending) {
             0 if may_commit && poll.is_split => (self.stage, effects.claims) = (Stage::Claiming, true),
             0 if poll.elapsed >= patience => self.decide(Decision::Abandon, effects),
@@ -227,6 +234,7 @@ mod tests {
             has_fallback: true,
             is_split: true,
             cannot_call: false,
+            other_homes: 2,
         })
     }
 

@@ -3,7 +3,7 @@
 //! A voter may have accepted that draft, which is then chosen. If its node helped the third one to choose another write
 //! on the same base, repair would later hide one of the two. The node therefore logs each draft's key, base and voters
 //! before it sends an offer. If it loses the draft, it takes part in no write of that key until it has withdrawn the
-//! offers and merged the voters' copies. No timeout ends this wait.
+//! offers and merged the voters' copies, which it may do one voter at a time. No timeout ends this wait.
 //!
 //! # Layout
 //! ```text
@@ -35,7 +35,7 @@ pub struct LostVote {
     pub timestamp: Hlc,
     /// Whether the draft may extend a deadline. Reads then wait too, because they might find the key expired.
     pub is_renewal: bool,
-    /// The nodes that may have accepted it.
+    /// The nodes that may have accepted it, apart from those whose copies this node has merged since.
     pub voters: SmallVec<[NodeTag; 2]>,
 }
 
@@ -48,6 +48,11 @@ impl LostVote {
         // Any other write was chosen by both voters, so it has either seen the draft or ruled it out.
         let has_moved_on = compared > 0 && own.digest != self.base && is_recent;
         has_moved_on || !self.voters.iter().any(|voter| absent.contains(voter))
+    }
+
+    /// Whether both votes are for one draft. Their voters may differ.
+    pub fn has_same_draft(&self, other: &LostVote) -> bool {
+        (&self.key, self.base, self.timestamp) == (&other.key, other.base, other.timestamp)
     }
 
     /// Appends the encoded vote.

@@ -24,8 +24,10 @@ use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::ticks;
 use crate::storage::commit::store::Fsync;
+use futures_util::future::select;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -36,6 +38,9 @@ const COMPARED_MAX: usize = 100_000;
 
 /// How often a key is compared again while one of its home nodes is absent.
 const RECHECK: Duration = Duration::from_secs(1);
+
+/// How often a node with a lost vote looks for voters that have become reachable.
+const VOTER_POLL: Duration = Duration::from_millis(100);
 
 /// The state of each node that was asked about a key.
 type Peers = SmallVec<[(u16, Peer); 4]>;
@@ -116,8 +121,7 @@ impl Participant {
             return Ok(());
         }
         let asked = homes.iter().map(|homes| homes.all().collect()).collect();
-        let found =
-            self.merge_copies(view, keys, asked, &|_, keys| Request::InspectUnlocked(keys, known.clone())).await?;
+        let found = self.merge_copies(view, keys, asked, &|keys| Request::InspectUnlocked(keys, known.clone())).await?;
         let (now, fsyncs_always) = (Instant::now(), self.replica.store().fsync() == Fsync::Always);
         let uptime = self.uptime();
         let (mut compared, mut result) = (self.boot.compared.lock(), Ok(()));
@@ -167,7 +171,7 @@ impl Participant {
         if lost.is_empty() {
             return Ok(());
         }
-        let request = |_: u16, keys: Vec<StorageKey>| {
+        let request = |keys: Vec<StorageKey>| {
             let withdrawal = |vote: &LostVote| Withdrawal {
                 key: vote.key.token(),
                 drafter: view.own().tag,
@@ -191,7 +195,10 @@ impl Participant {
             // One draft may be the base of the next, so none is settled before all are.
             match votes.iter().all(|vote| vote.is_settled(&own, (compared, &absent), self.replica.gc_watermark())) {
                 true => settled.push(votes),
-                false => self.report(Trust::Withheld),
+                false => {
+                    votes.iter().for_each(|vote| gate.narrow(vote, &absent));
+                    self.report(Trust::Withheld);
+                }
             }
         }
         settled.iter().flat_map(|votes| votes.iter()).for_each(|vote| gate.settle(vote));
@@ -213,7 +220,7 @@ impl Participant {
         view: &View,
         keys: &[StorageKey],
         asked: Vec<Nodes>,
-        request: &(dyn Fn(u16, Vec<StorageKey>) -> Request + Sync),
+        request: &(dyn Fn(Vec<StorageKey>) -> Request + Sync),
     ) -> Result<Vec<Peers>, Response> {
         let (mut found, mut shares) = (vec![Peers::new(); keys.len()], BTreeMap::<u16, Vec<usize>>::new());
         for (at, nodes) in asked.into_iter().enumerate() {
@@ -228,7 +235,7 @@ impl Participant {
         // The requester has to get its response even if another node is silent.
         let mut calls = Calls::new(self, view, self.peers.request_timeout() / 2).extended(PROGRESS_MAX);
         for (node, share) in &shares {
-            calls.send(*node, request(*node, share.iter().map(|at| keys[*at].clone()).collect()));
+            calls.send(*node, request(share.iter().map(|at| keys[*at].clone()).collect()));
         }
         let mut sources = Vec::new();
         while let Some((from, response)) = calls.next().await {
@@ -249,15 +256,26 @@ impl Participant {
         if is_merged { Ok(found) } else { Err(Response::Uncompared) }
     }
 
-    /// Settles lost votes while their voters are up, so that a later failure blocks no key. It never returns.
+    /// Settles each lost vote as soon as its voters are up, so that a later failure blocks no key. It never returns.
     pub(in crate::coordinator) async fn keep_comparing(self: &Arc<Self>) {
+        let (gate, mut recheck_at) = (&self.locks.drafts, Instant::now() + RECHECK);
         loop {
-            ticks::pause(RECHECK).await;
-            for keys in self.locks.drafts.collect_garbage(self.replica.gc_watermark()).chunks(256) {
+            // A write of the other home nodes can settle a vote too, but only asking them reveals it.
+            let (view, is_recheck) = (self.peers.view(), Instant::now() + VOTER_POLL >= recheck_at);
+            let is_heard =
+                |tag: &NodeTag| view.index_of_tag(*tag).is_some_and(|at| view.nodes[at].standing().is_heard());
+            let mut votes = gate.collect_garbage(self.replica.gc_watermark());
+            votes.retain(|vote| is_recheck || vote.voters.iter().any(is_heard));
+            for keys in Vec::from_iter(votes.into_iter().map(|vote| vote.key)).chunks(256) {
                 // The votes that remain are tried again.
                 let _ = self.recover_votes(keys).await;
             }
-            self.count_unsure_peers().await;
+            if is_recheck {
+                self.count_unsure_peers().await;
+                recheck_at = Instant::now() + RECHECK;
+            }
+            let pause = ticks::pause(if gate.lost_votes() > 0 { VOTER_POLL } else { RECHECK });
+            select(pin!(pause), pin!(gate.has_lost.notified())).await;
         }
     }
 }

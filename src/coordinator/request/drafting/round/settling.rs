@@ -76,6 +76,7 @@ impl Round {
                     is_split: has_lost_majority(view, &key, policy.n)
                         || coordinator.is_best_effort(key.database(), policy),
                     cannot_call: coordinator.first_homes.cannot_call(),
+                    other_homes: homes(view, &key, policy.n).count() - 1,
                 };
                 self.step(at, Event::Polled(poll))
             };
