@@ -10,7 +10,8 @@ name: dynamis
 
 x-node: &node
   image: dynamis
-  build: { context: .., dockerfile: config/Dockerfile }
+  # The first service builds the image for all three.
+  pull_policy: never
   restart: unless-stopped
   # A node fsyncs all its data before it exits.
   stop_grace_period: 60s
@@ -35,6 +36,7 @@ x-node: &node
 services:
   node-1:
     <<: *node
+    build: { context: .., dockerfile: config/Dockerfile }
     ports: ["127.0.0.1:7001:6379", "127.0.0.1:9121:9121"]
     volumes: [data-1:/data]
   node-2:

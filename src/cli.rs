@@ -44,11 +44,12 @@ pub mod watch;
 pub use import::aof;
 pub use local_node::random_secret;
 
-use clap::ArgMatches;
+use clap::{ArgMatches, Command};
 use progress::Summary;
 use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// The node's flags that the container image's entry point puts before all other arguments. A subcommand ignores them.
 const ENTRY_POINT_FLAGS: [&str; 4] = ["--dir", "--bind", "--admin-port", "--admin-bind"];
@@ -63,8 +64,12 @@ pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
         arguments = rest;
     }
     // An existing file is treated as a configuration file, even if it has the name of a subcommand.
-    let is_subcommand =
-        arguments.first().is_some_and(|name| command.find_subcommand(name).is_some() && !Path::new(name).is_file());
+    let name = arguments.first().filter(|name| !Path::new(name).is_file()).and_then(|name| name.to_str()).unwrap_or("");
+    let is_subcommand = name == "help" || command.find_subcommand(name).is_some();
+    if let Some(meant) = mistyped(&command, name).filter(|_| !is_subcommand) {
+        progress::notice(&format!("{name:?} is neither a subcommand nor a configuration file; did you mean {meant}?"));
+        return Some(ExitCode::FAILURE);
+    }
     let command = if is_subcommand { command } else { watch::has_url(arguments).then(arguments::watch)? };
     let matches = match command.try_get_matches_from(std::iter::once(program).chain(arguments)) {
         Ok(matches) => matches,
@@ -74,11 +79,34 @@ pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
             return Some(ExitCode::from(u8::from(error.use_stderr())));
         }
     };
+    if let Err(error) = exit_on_signals_as_init() {
+        progress::notice(&format!("could not install the signal handlers, so nothing was done: {error}"));
+        return Some(ExitCode::FAILURE);
+    }
     let outcome = match is_subcommand {
         true => dispatch(&matches).map(|summary| summary.print(matches.get_flag("json"))),
         false => watch::run_with_url(&matches).map(|()| ExitCode::SUCCESS),
     };
     Some(outcome.inspect_err(|error| progress::notice(error)).unwrap_or(ExitCode::FAILURE))
+}
+
+/// The subcommand that a word resembles, unless it looks like a flag or a path.
+fn mistyped<'a>(command: &'a Command, word: &str) -> Option<&'a str> {
+    let is_plain = !word.starts_with('-') && !word.contains(['.', '/']) && !Path::new(word).exists();
+    command.get_subcommands().map(Command::get_name).find(|name| is_plain && strsim::jaro_winkler(name, word) > 0.85)
+}
+
+/// In a container, the program is process 1, to which the kernel delivers only the signals that have a handler.
+fn exit_on_signals_as_init() -> std::io::Result<()> {
+    for kind in [SignalKind::interrupt(), SignalKind::terminate()].into_iter().filter(|_| std::process::id() == 1) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+        let mut signals = runtime.block_on(async { signal(kind) })?;
+        std::thread::spawn(move || {
+            runtime.block_on(signals.recv());
+            std::process::exit(128 + kind.as_raw_value())
+        });
+    }
+    Ok(())
 }
 
 fn dispatch(matches: &ArgMatches) -> Result<Summary, String> {

@@ -74,12 +74,19 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     }
     heap::set_policy(heap::Policy { release: leave_memory, after_every_job: has_little_memory });
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
+    let prepared = default_dir::apply(&mut loaded).and_then(|()| {
+        if loaded.dev_cluster.is_none() {
+            let dir = std::path::absolute(&loaded.config.dir).unwrap_or_default();
+            tracing::info!(?dir, memory_bytes = sizes.allowed_bytes, "starting Dynamis {}", env!("CARGO_PKG_VERSION"));
+        }
     if option_env!("DYNAMIS_SLOW_BUILD").is_some() && !dev_cluster::has_parent() {
         tracing::warn!(
             "this build is slow, because it is not fully optimized; use 'cargo run --release' for benchmarks and production"
         );
     }
-    if let Err(error) = default_dir::apply(&mut loaded).and_then(|()| replace_redis(&mut loaded)) {
+        replace_redis(&mut loaded)
+    });
+    if let Err(error) = prepared {
         error.lines().for_each(|line| log.refuse(&line));
         return ExitCode::FAILURE;
     }

@@ -203,3 +203,26 @@ fn call_warns_of_its_own_options_after_the_command() {
     let pushed = cluster.connect(0).done("LRANGE key 0 -1");
     assert_eq!(pushed.to_string(), r#"["--other", "--to", "--to=x", "--json"]"#);
 }
+
+#[test]
+fn help_starts_with_the_subcommands_and_a_mistyped_one_gets_a_suggestion() {
+    let output = |word: &str| {
+        let output = command(None).arg(word).output().unwrap();
+        (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    };
+    let ((_, summary), (is_success, subcommands)) = (output("-h"), output("help"));
+    let listed = subcommands.split("Commands:\n").nth(1).expect("a list").lines().take_while(|line| !line.is_empty());
+    for name in listed.filter_map(|line| line.split_whitespace().next()).filter(|name| *name != "help") {
+        assert!(is_success && summary.lines().next().unwrap().contains(name), "{name} is missing in {summary}");
+    }
+    assert!(matches!(output("migrat"), (false, message) if message.contains("did you mean migrate?")));
+    assert!(matches!(output("migrat.toml"), (false, message) if !message.contains("did you mean")));
+}
+
+#[test]
+fn the_first_log_line_names_the_version_and_the_directory() {
+    let cluster = Cluster::single(&[]);
+    let (log, dir) = (cluster.nodes[0].log(), cluster.nodes[0].dir.to_str().unwrap());
+    let first = log.lines().next().unwrap();
+    assert!(first.contains(env!("CARGO_PKG_VERSION")) && first.contains(dir), "{first}");
+}

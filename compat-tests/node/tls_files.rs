@@ -292,3 +292,16 @@ fn a_ca_is_replaced_while_the_nodes_serve() {
         cluster.start_all();
     }
 }
+
+#[test]
+fn a_renewed_ca_with_the_same_name_does_not_hide_the_expiry_of_the_old_one() {
+    let files = Files::new();
+    files.issue_ca("twin", "-days 5");
+    files.renew("signed", "twin", "serverAuth,clientAuth");
+    files.shell("mv twin.crt old.crt");
+    files.issue_ca("twin", "-days 20");
+    files.shell("cat old.crt twin.crt > both.crt");
+    let mut cluster = files.cluster(1, ["signed.crt", "good.key", "both.crt"], &[]);
+    cluster.start_all();
+    assert_eq!(days_left(&cluster), 5);
+}

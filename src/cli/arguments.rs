@@ -145,7 +145,16 @@ pub fn command() -> Command {
         Command::new(name)
             .about(about)
             .args([urls("from"), password])
+            .args([
+                option("source-cacert", "FILE", "Replaces --cacert for --from"),
+                option("source-cert", "FILE", "Replaces --cert for --from").requires("source-key"),
+                option("source-key", "FILE", "Replaces --key for --from").requires("source-cert"),
+                option("source-sni", "HOST", "Replaces --sni for --from"),
+            ])
             .args(connecting("to", timeout_s))
+            .mut_arg("password-file", |password| {
+                password.help("A file with the password for --to, even if that is Redis [default: $DYNAMIS_PASSWORD or $REDISCLI_AUTH]")
+            })
             .args(selecting())
     };
     let migrate =
@@ -167,6 +176,7 @@ pub fn command() -> Command {
         .args(logging_in())
         .arg(Arg::new("command").value_name("COMMAND").num_args(1..).trailing_var_arg(true).required(true));
     Command::new("dynamis-server")
+        .after_help("Without a subcommand, the program runs a node; -h lists its settings.")
         .arg(flag("json", "Print the summary as JSON").global(true))
         .subcommands([backup, restore, import, migrate, compare, convert, call])
 }
@@ -212,7 +222,7 @@ pub fn source_endpoints(options: &ArgMatches) -> Result<Vec<Endpoint>, String> {
 
 fn with_password(options: &ArgMatches, side: &str, password: Option<String>) -> Result<Vec<Endpoint>, String> {
     let urls = options.get_many::<String>(side).into_iter().flatten();
-    urls.map(|url| endpoint(options, url, password.clone()).map_err(|why| format!("--{side}: {why}"))).collect()
+    urls.map(|url| endpoint(options, side, url, password.clone()).map_err(|why| format!("--{side}: {why}"))).collect()
 }
 
 /// Connects to the nodes that the option `side` names.
@@ -233,7 +243,7 @@ fn password(file: Option<&str>, variables: &[&str]) -> Result<Option<String>, St
 }
 
 /// Parses a server URL. Errors never quote it, because it may contain a password.
-fn endpoint(options: &ArgMatches, url: &str, password: Option<String>) -> Result<Endpoint, String> {
+fn endpoint(options: &ArgMatches, side: &str, url: &str, password: Option<String>) -> Result<Endpoint, String> {
     let Some((scheme @ ("redis" | "rediss"), rest)) = url.split_once("://") else {
         return Err("a URL must start with redis:// or rediss://".to_owned());
     };
@@ -248,16 +258,20 @@ fn endpoint(options: &ArgMatches, url: &str, password: Option<String>) -> Result
         return Err("a URL must end with its host and port; select databases with --db".to_owned());
     }
     let (host, port) = place.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((place, "6379"));
+    let setting = |name: &str| {
+        let own = options.try_get_one::<String>(&format!("source-{name}")).ok().flatten().filter(|_| side == "from");
+        own.map(String::as_str).or_else(|| text(options, name))
+    };
     let tls = (scheme == "rediss").then(|| {
-        let identity = text(options, "cert").zip(text(options, "key"));
-        let verified = match text(options, "sni") {
+        let verified = match setting("sni") {
             _ if options.get_flag("insecure") => Verified::Nothing,
             Some(_) => Verified::Name,
             None => Verified::Signature,
         };
-        let config = tls::client::config(text(options, "cacert"), identity, verified);
-        let name = text(options, "sni").unwrap_or(host.trim_matches(['[', ']']));
+        let config = tls::client::config(setting("cacert"), setting("cert").zip(setting("key")), verified);
+        let name = setting("sni").unwrap_or(host.trim_matches(['[', ']']));
         config.map(|config| (config, name.to_owned())).map_err(|error| error.to_string())
     });
-    Ok(Endpoint { address: format!("{host}:{port}"), user: user.map(str::to_owned), password, tls: tls.transpose()? })
+    let (address, user, tls) = (format!("{host}:{port}"), user.map(str::to_owned), tls.transpose()?);
+    Ok(Endpoint { address, user, password, tls, accepts_own_name: setting("sni").is_none() })
 }

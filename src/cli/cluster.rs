@@ -17,6 +17,9 @@ const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// A series of retries reports its reason whenever it has lasted this much longer.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The longest single `DYN.STABLE`, which keeps it well within the timeout of a connection.
 const STABLE_WAIT_MAX: Duration = Duration::from_secs(5);
 
@@ -32,22 +35,28 @@ pub fn is_transient(line: &str) -> bool {
 pub struct RetryBudget {
     limit: Duration,
     failing_since: Option<Instant>,
+    reports: u32,
 }
 
 impl RetryBudget {
     pub fn new(limit: Duration) -> RetryBudget {
-        RetryBudget { limit, failing_since: None }
+        RetryBudget { limit, failing_since: None, reports: 0 }
     }
 
     /// Resets the time limit after a success.
     pub fn renew(&mut self) {
-        self.failing_since = None;
+        (self.failing_since, self.reports) = (None, 0);
     }
 
     /// Waits before the next attempt, or returns the error once attempts have failed for too long.
     pub fn wait(&mut self, error: &str) -> Result<(), String> {
-        if self.failing_since.get_or_insert_with(Instant::now).elapsed() >= self.limit {
-            return Err(format!("{error} (gave up after {} s)", self.limit.as_secs()));
+        let (waited, limit_s) = (self.failing_since.get_or_insert_with(Instant::now).elapsed(), self.limit.as_secs());
+        if waited >= self.limit {
+            return Err(format!("{error} (gave up after {limit_s} s)"));
+        }
+        if waited >= REPORT_INTERVAL * (self.reports + 1) {
+            self.reports += 1;
+            notice(&format!("waiting ({} of at most {limit_s} s): {error}", waited.as_secs()));
         }
         std::thread::sleep(RETRY_DELAY);
         Ok(())
@@ -303,6 +312,12 @@ impl Cluster {
             self.rotate();
             std::thread::sleep(RETRY_DELAY);
         }
+    }
+
+    /// Names a node that is down, which would keep [`Cluster::require_stable`] waiting.
+    pub fn missing_node(&mut self) -> Result<Option<String>, String> {
+        self.poll()?;
+        Ok(if self.members_down() == 0 { None } else { self.wait_until_stable(RETRY_DELAY)?.err() })
     }
 
     /// Calls [`Cluster::wait_until_stable`] with the operator's timeout, and prints the reason if the wait is long.

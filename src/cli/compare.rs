@@ -63,7 +63,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
                 let found =
                     difference::between(ours, theirs).filter(|_| !difference::is_expiring(ours, theirs, wall_ms()));
                 match found {
-                    None => continue,
+                    None | Some(Difference::Rounding) => continue,
                     Some(Difference::Missing) => missing += 1,
                     Some(Difference::Extra) => extra += 1,
                     Some(Difference::Value | Difference::Expiry | Difference::Deliveries) => different += 1,

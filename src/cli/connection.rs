@@ -27,6 +27,8 @@ pub struct Endpoint {
     pub password: Option<String>,
     /// The TLS settings, and the name to expect.
     pub tls: Option<(Arc<ClientConfig>, String)>,
+    /// Whether the certificate may instead be for the host in `address`, which a cluster has announced for one of its shards.
+    pub accepts_own_name: bool,
 }
 
 impl fmt::Display for Endpoint {
@@ -68,6 +70,21 @@ pub fn is_permanent(error: &io::Error) -> bool {
 impl Connection {
     /// Connects and logs in.
     pub fn open(endpoint: &Endpoint) -> io::Result<Connection> {
+        let host = endpoint.address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
+        match (Connection::open_as_named(endpoint), &endpoint.tls) {
+            (Err(error), Some((config, name)))
+                if error.kind() == ErrorKind::InvalidData && endpoint.accepts_own_name && name != host =>
+            {
+                Connection::open_as_named(&Endpoint {
+                    tls: Some((config.clone(), host.to_owned())),
+                    ..endpoint.clone()
+                })
+            }
+            (result, _) => result,
+        }
+    }
+
+    fn open_as_named(endpoint: &Endpoint) -> io::Result<Connection> {
         let mut connected = Err(ErrorKind::NotFound.into());
         for address in endpoint.address.to_socket_addrs()? {
             connected = connected.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));

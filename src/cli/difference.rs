@@ -6,9 +6,13 @@ use crate::command::types::stream::layout::{self, is_consumer, is_pending};
 use crate::domain::collection::{Collection, Held, Kind, Member, score};
 use bytes::Bytes;
 use foldhash::HashMap;
+use serde_json::Value as Json;
 
 /// The tolerance for expiry times, which covers clock skew and the delay between two reads.
 const TOLERANCE_MS: u64 = 2000;
+
+/// The tolerance for the floats of a JSON document, in units in the last place.
+const TOLERANCE_ULPS: u64 = 4;
 
 /// How the second value differs from the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +24,8 @@ pub enum Difference {
     /// Two streams differ only in what Redis changes without replicating it: the delivery times and counts of pending
     /// entries, and the consumers that have no such entries.
     Deliveries,
+    /// Two JSON documents differ only in the last digits of floats, which RedisJSON does not parse exactly.
+    Rounding,
 }
 
 impl Difference {
@@ -30,6 +36,7 @@ impl Difference {
             Difference::Value => "value",
             Difference::Expiry => "expiry",
             Difference::Deliveries => "deliveries",
+            Difference::Rounding => "rounding",
         }
     }
 }
@@ -49,6 +56,7 @@ pub fn between(first: &Value, second: &Value) -> Option<Difference> {
         (true, false) => Some(Difference::Missing),
         (false, true) => Some(Difference::Extra),
         _ if !has_same_value && has_same_expiry && are_replicas(first, second) => Some(Difference::Deliveries),
+        _ if !has_same_value && has_same_expiry && are_rounded(first, second) => Some(Difference::Rounding),
         _ if !has_same_value || first.unsupported.is_some() != second.unsupported.is_some() => Some(Difference::Value),
         _ => (!has_same_expiry).then_some(Difference::Expiry),
     }
@@ -65,6 +73,28 @@ pub fn is_expiring(first: &Value, second: &Value, now_ms: u64) -> bool {
     let has_deadlines = first.record.field_deadlines() + second.record.field_deadlines() > 0;
     [first, second].iter().all(|value| !value.exists() || value.record.expiry.is_some_and(|at| at <= soon))
         || (has_deadlines && between(&lasting(first), &lasting(second)).is_none())
+}
+
+fn are_rounded(first: &Value, second: &Value) -> bool {
+    let read = |value: &Value| {
+        let Held::Collection(Collection { kind: Kind::Json, members, .. }) = &value.record.held else { return None };
+        let text = &members.first()?.value;
+        // Parsing forgets the order of an object's members, which this keeps.
+        let outline = Vec::from_iter(text.iter().copied().filter(|byte| !b"0123456789.e+-".contains(byte)));
+        Some((outline, serde_json::from_slice::<Json>(text).ok()?))
+    };
+    read(first).zip(read(second)).is_some_and(|(first, second)| first.0 == second.0 && are_close(&first.1, &second.1))
+}
+
+fn are_close(first: &Json, second: &Json) -> bool {
+    let bits = |value: &Json| value.as_f64().filter(|_| value.is_f64()).map(f64::to_bits);
+    match (first, second) {
+        (Json::Array(a), Json::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| are_close(a, b)),
+        (Json::Object(a), Json::Object(b)) => {
+            a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| are_close(a, b)))
+        }
+        _ => first == second || bits(first).zip(bits(second)).is_some_and(|(a, b)| a.abs_diff(b) <= TOLERANCE_ULPS),
+    }
 }
 
 /// Whether both values are streams that agree in everything that Redis replicates.

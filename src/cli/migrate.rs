@@ -8,10 +8,11 @@
 //! - Every key that differs is dirty, is waiting, is set aside, or lies ahead of a pass. The exception is a stream
 //!   whose pending entries were delivered again, which Redis does not replicate. The cut-over checks such streams.
 //! - The cut-over needs a verifying pass that has found no other difference, and no second primary among the
-//!   named servers.
+//!   named servers. It compares a sample of keys again, in case the target has been emptied since.
 
 mod changes;
 mod copier;
+mod direction;
 mod ends;
 mod from_dynamis;
 mod from_redis;
@@ -23,12 +24,10 @@ mod to_redis;
 
 use super::arguments;
 use super::cluster::RetryBudget;
-use super::connection::Endpoint;
 use super::pass::{Page, Pass};
 use super::progress::{StatusLine, Summary, notice, seconds, shown};
-use super::side::Cursor;
 use super::skipped::Skipped;
-use super::source::{self, Source};
+use super::source::Source;
 use bytes::Bytes;
 use changes::{Keys, contains, count};
 use clap::ArgMatches;
@@ -91,44 +90,11 @@ struct Migration<'a> {
     /// The number of keys that the current pass has listed.
     listed: usize,
     failed_passes: u32,
+    /// Bounds the verifying passes that have to repair keys before the prompt is answered.
+    patience: RetryBudget,
+    /// What the operator was last told after a successful verification: why a cut-over is impossible, or else the prompt.
+    announced: Option<Option<String>>,
     repaired: u64,
-}
-
-/// Whether the selected part of the target has neither keys nor function libraries.
-fn is_empty(copier: &mut Copier<'_>) -> Result<bool, String> {
-    for database in
-        copier.target.side().databases()?.into_iter().filter(|database| copier.selection.has_target(*database))
-    {
-        let mut cursor = Cursor::default();
-        while let Some(mut keys) = copier.target.side().page(database, &mut cursor)? {
-            keys.retain(|key| copier.selection.matches(key));
-            // A scan also lists keys that have just been flushed.
-            if copier.target.has_any(database, &keys)? {
-                return Ok(false);
-            }
-        }
-    }
-    Ok(!copier.copies_functions() || !copier.target.has_functions()?)
-}
-
-/// Whether the data moves from Dynamis to another kind of server.
-fn is_way_back(sources: &[Endpoint], targets: &[Endpoint]) -> Result<bool, String> {
-    let info = |server: &Endpoint| source::open(server, None).map(|(_, info)| info);
-    if !sources.iter().find_map(|server| info(server).ok()).is_some_and(|info| info.contains_key("dynamis_version")) {
-        return Ok(false);
-    }
-    // If no target responds, connecting to it reports the reason.
-    if targets.iter().find_map(|server| info(server).ok()).is_none_or(|info| info.contains_key("dynamis_version")) {
-        return Ok(false);
-    }
-    let is_view =
-        |server: &&Endpoint| info(server).is_ok_and(|info| info.get("cluster_enabled").is_some_and(|flag| flag == "1"));
-    match sources.iter().find(is_view) {
-        Some(view) => Err(format!(
-            "{view} is a cluster view, which lists only some keys. Nothing was changed; name the node's port"
-        )),
-        None => Ok(true),
-    }
 }
 
 /// Runs the subcommand.
@@ -138,7 +104,8 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let shared =
         Shared { changes: Arc::default(), history: Arc::default(), selection, timeout: arguments::timeout(options) };
     let (sources, targets) = (arguments::source_endpoints(options)?, arguments::endpoints(options, "to")?);
-    let is_way_back = is_way_back(&sources, &targets)?;
+    let is_way_back = direction::is_way_back(&sources, &targets)?;
+    let (from, to) = (sources[0].to_string(), targets[0].to_string());
     let source: Box<dyn SourceEnd> = match is_way_back {
         true => Box::new(FromDynamis::connect(sources, shared.clone())?),
         false => Box::new(FromRedis::connect(sources, shared.clone())?),
@@ -151,7 +118,8 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         source,
         target,
         selection: shared.selection.clone(),
-        skipped_kinds: Skipped::of(options),
+        skipped_kinds: Skipped::of(options).keeping_streams(is_way_back),
+        witnesses: Default::default(),
         aside: Keys::new(),
         consumed_streams: Keys::new(),
         written: 0,
@@ -162,16 +130,11 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     };
     // An earlier run may have left writes in doubt.
     copier.target.require_stable()?;
-    let is_fresh = is_empty(&mut copier)?;
-    if !is_fresh && !options.get_flag("mirror") {
-        return Err(
-            "the target is not empty, so nothing was changed. With --mirror, the migration overwrites its keys and \
-                    deletes those that the source lacks; never do that after the cut-over"
-                .to_owned(),
-        );
-    }
+    let is_fresh = direction::check_target(&mut copier, (&from, &to), options.get_flag("mirror"))?;
     let mut migration = Migration {
         copier,
+        patience: RetryBudget::new(shared.timeout),
+        announced: None,
         shared,
         phase: Phase::Connecting,
         is_fresh,
@@ -267,6 +230,7 @@ impl Migration<'_> {
             if matches!(self.phase, Phase::Verifying(..) | Phase::Ready) {
                 self.copier.require_none_refused()?;
             }
+            self.offer_cut_over()?;
             if is_ending && self.is_quiet() && self.is_complete() && self.cut_over()? {
                 return self.copier.require_none_refused();
             }
@@ -275,6 +239,22 @@ impl Migration<'_> {
                 std::thread::sleep(ROUND.saturating_sub(started.elapsed()));
             }
         }
+    }
+
+    /// Shows the prompt once all keys are verified and a cut-over can succeed, and withdraws it if that changes.
+    fn offer_cut_over(&mut self) -> Result<(), String> {
+        if !matches!(self.phase, Phase::Ready) || self.prompt.is_answered() {
+            return Ok(());
+        }
+        let obstacle = self.copier.source.obstacle()?.or(self.copier.target.obstacle()?);
+        if self.announced.as_ref().is_none_or(|told| told.is_some() != obstacle.is_some()) {
+            match &obstacle {
+                Some(why) => notice(&format!("a cut-over is not possible now, so let the writers run: {why}")),
+                None => self.prompt.show(),
+            }
+            self.announced = Some(obstacle);
+        }
+        Ok(())
     }
 
     /// Acts on what the two ends have reported.
@@ -441,8 +421,8 @@ impl Migration<'_> {
 
     fn end_verification(&mut self, repaired: u64, example: Option<Bytes>) -> Result<Phase, String> {
         let Some(example) = example else {
-            self.failed_passes = 0;
-            self.prompt.show();
+            (self.failed_passes, self.announced) = (0, None);
+            self.patience.renew();
             return Ok(Phase::Ready);
         };
         let message = format!(
@@ -455,6 +435,7 @@ impl Migration<'_> {
             return Err(message);
         }
         notice(&format!("{message}. They were copied again, and all keys are verified once more"));
+        self.patience.wait("keys keep differing after they have been copied")?;
         Ok(Phase::Verifying(self.new_pass()?, 0, None))
     }
 
@@ -467,6 +448,9 @@ impl Migration<'_> {
         }
         self.copy_dirty()?;
         self.copier.copy_all(self.copier.consumed_streams.clone(), true)?;
+        if !self.compare_witnesses()? {
+            return Ok(false);
+        }
         self.copier.copy_functions(true)?;
         let is_settled = self.settle()?;
         self.copier.source.require_no_split()?;
@@ -478,6 +462,28 @@ impl Migration<'_> {
         }
         self.watch_target()?;
         Ok(self.is_complete() && self.shared.changes.lock().written_at == written_at)
+    }
+
+    /// Returns whether the target still has the [witnesses](Copier::witnesses). If it has lost one, a new pass starts.
+    fn compare_witnesses(&mut self) -> Result<bool, String> {
+        let mut are_equal = true;
+        for (database, keys) in self.copier.witnesses.clone() {
+            let mut sized = self.copier.source.sized(database, keys.into_values().collect())?;
+            // One batch of the smallest keeps the pause short.
+            sized.sort_by_key(|(_, bytes)| *bytes);
+            let Some((keys, _)) = Source::batches(&sized).next() else { continue };
+            let differing = self.copier.copy(database, &keys, true)?;
+            if differing.is_empty() {
+                continue;
+            }
+            are_equal = false;
+            self.shared.changes.lock().written_at = Some(Instant::now());
+            if let Some(key) = self.unexplained(database, differing)?.first() {
+                notice(&format!("the key {} has changed on the target; check that nothing writes to it", shown(key)));
+                self.shared.changes.lock().needs_pass = true;
+            }
+        }
+        Ok(are_equal)
     }
 
     fn show(&mut self) {

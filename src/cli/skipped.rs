@@ -13,15 +13,24 @@ use clap::ArgMatches;
 
 /// The kinds that `--skip` names.
 #[derive(Debug, Default)]
-pub struct Skipped<'a>(Vec<&'a str>);
+pub struct Skipped<'a> {
+    kinds: Vec<&'a str>,
+    keeps_streams: bool,
+}
 
 impl<'a> Skipped<'a> {
     pub fn of(options: &'a ArgMatches) -> Skipped<'a> {
-        Skipped(options.get_many::<String>("skip").into_iter().flatten().map(String::as_str).collect())
+        let kinds = options.get_many::<String>("skip").into_iter().flatten().map(String::as_str).collect();
+        Skipped { kinds, keeps_streams: false }
+    }
+
+    /// Lets `--skip streams` cover only the streams that a target refuses. Redis loads all but those with newer features.
+    pub fn keeping_streams(self, keeps_streams: bool) -> Skipped<'a> {
+        Skipped { keeps_streams, ..self }
     }
 
     pub fn contains(&self, kind: &str) -> bool {
-        self.0.contains(&kind)
+        self.kinds.contains(&kind)
     }
 
     /// Returns the `--skip` kind that prevents a key from being stored unchanged, if any.
@@ -29,7 +38,9 @@ impl<'a> Skipped<'a> {
         let is_oversized = match &record.held {
             Held::Nothing => false,
             Held::String(value) => value.len() > SENT_BYTES_MAX,
-            Held::Collection(all) if all.kind == Kind::Stream && self.contains("streams") => return Some("streams"),
+            Held::Collection(all) if all.kind == Kind::Stream && self.contains("streams") && !self.keeps_streams => {
+                return Some("streams");
+            }
             Held::Collection(all) => {
                 let count = all.members.len() + record.rest.members;
                 let bytes: usize = all.members.iter().map(|member| member.name.len() + member.value.len()).sum();

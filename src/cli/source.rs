@@ -113,8 +113,8 @@ pub struct Source {
     /// The server that last reported the topology, and when. A time of `None` marks the topology as outdated.
     reported: (String, Option<Instant>),
     run_ids: BTreeMap<String, String>,
-    /// The client ID of the connection that has last written to each server.
-    writers: BTreeMap<String, i64>,
+    /// The client ID of the connection that has last written to each server, if that server reveals it.
+    writers: BTreeMap<String, Option<i64>>,
     /// Grows whenever the primaries change or one restarts, which invalidates scan cursors.
     epoch: u64,
     /// How often the topology has changed.

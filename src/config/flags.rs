@@ -230,11 +230,13 @@ fn command() -> Command {
     Command::new("dynamis-server")
         .version(version())
         .about(env!("CARGO_PKG_DESCRIPTION"))
+        .before_help(
+            "Subcommands: backup, restore, import, migrate, compare, convert-config, call. Each has its own --help.\n\
+             Without one, the program runs a node.",
+        )
         .after_help(
             "Flags override the file, and the file overrides the defaults. -h prints a summary; --help explains each \
-             setting.\n\n\
-             Each of these subcommands has its own --help: backup, restore, import, migrate, compare, convert-config, \
-             call.",
+             setting.",
         )
         .next_line_help(true)
         .args([file, dev_cluster, watch])

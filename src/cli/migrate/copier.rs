@@ -18,7 +18,7 @@ use crate::command::types::stream::layout::is_group;
 use crate::domain::collection::{Held, Kind};
 use crate::runtime::env::wall_ms;
 use bytes::Bytes;
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// How many skipped keys are named in notices.
@@ -27,6 +27,9 @@ const NOTICES_MAX: usize = 100;
 /// The maximum number of streams whose deliveries are checked at the cut-over. The deliveries of further streams are
 /// only as accurate as on a Redis replica.
 const CONSUMED_STREAMS_MAX: usize = 100_000;
+
+/// The maximum number of [witnesses](Copier::witnesses) in each database.
+const WITNESSES_MAX: u64 = 256;
 
 /// Copies keys.
 pub struct Copier<'a> {
@@ -37,6 +40,8 @@ pub struct Copier<'a> {
     pub aside: Keys,
     /// The streams with consumer groups, whose [deliveries](Difference::Deliveries) can change without notice.
     pub consumed_streams: Keys,
+    /// A sample of each database's keys: for each bucket of hashes, the first copied key that still exists.
+    pub witnesses: BTreeMap<u64, BTreeMap<u64, Bytes>>,
     pub written: u64,
     pub deleted: u64,
     /// The hashes of the skipped keys.
@@ -49,7 +54,7 @@ pub struct Copier<'a> {
 
 impl Copier<'_> {
     /// Copies a [batch](Source::batches) of distinct keys. If `compares` is set, it writes only the keys that differ,
-    /// and returns them unless they are about to expire or differ only in their deliveries.
+    /// and returns them unless they are about to expire or differ only in their deliveries or rounding.
     pub fn copy(&mut self, database: u64, keys: &[Bytes], compares: bool) -> Result<Vec<Bytes>, String> {
         let keys: Vec<Bytes> = keys.iter().filter(|key| !contains(&self.aside, database, key)).cloned().collect();
         let (target, read) =
@@ -63,10 +68,13 @@ impl Copier<'_> {
         for wanted in &wanted {
             self.track_consumers(database, &wanted.record);
             self.track_siblings(database, &wanted.record);
+            self.track_witnesses(database, wanted);
             let present = present.next();
             if let Some(present) = &present {
                 let Some(found) = difference::between(wanted, present) else { continue };
-                if found != Difference::Deliveries && !difference::is_expiring(wanted, present, wall_ms()) {
+                if !matches!(found, Difference::Deliveries | Difference::Rounding)
+                    && !difference::is_expiring(wanted, present, wall_ms())
+                {
                     differing.push(wanted.record.key.clone());
                 }
             }
@@ -99,6 +107,17 @@ impl Copier<'_> {
             streams.remove(key);
         } else if !is_full {
             streams.insert(key.clone());
+        }
+    }
+
+    fn track_witnesses(&mut self, database: u64, value: &Value) {
+        let (buckets, key) = (self.witnesses.entry(database).or_default(), &value.record.key);
+        let bucket = xxh3_64_with_seed(key, database) % WITNESSES_MAX;
+        if value.exists() {
+            // A key may be a slice of a large reply.
+            buckets.entry(bucket).or_insert_with(|| Bytes::copy_from_slice(key));
+        } else if buckets.get(&bucket) == Some(key) {
+            buckets.remove(&bucket);
         }
     }
 

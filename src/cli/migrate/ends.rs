@@ -43,6 +43,11 @@ pub trait SourceEnd {
     /// Notes that the target has all changes that were reported before the latest [`SourceEnd::watch`].
     fn acknowledge(&mut self) {}
 
+    /// Why a cut-over would have to wait now, if it would.
+    fn obstacle(&mut self) -> Result<Option<String>, String> {
+        Ok(None)
+    }
+
     /// Waits until reads see every earlier write.
     fn require_stable(&mut self) -> Result<(), String> {
         Ok(())
@@ -61,8 +66,8 @@ pub type Write<'a> = (&'a Record, Option<Record>);
 pub trait TargetEnd {
     fn side(&mut self) -> &mut dyn Side;
 
-    /// Whether at least one of the keys exists.
-    fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String>;
+    /// The number of these keys that exist.
+    fn count(&mut self, database: u64, keys: &[Bytes]) -> Result<usize, String>;
 
     /// Replaces or deletes keys, and returns an outcome for each. After [`Outcome::Refused`], the key does not exist.
     fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String>;
@@ -85,6 +90,11 @@ pub trait TargetEnd {
     /// Whether no write is in doubt after at most [`SHORT_WAIT`].
     fn is_stable(&mut self) -> Result<bool, String> {
         Ok(true)
+    }
+
+    /// Why a cut-over would have to wait now, if it would.
+    fn obstacle(&mut self) -> Result<Option<String>, String> {
+        Ok(None)
     }
 
     /// Waits until no write is in doubt. Fails if the target has not kept its keys.

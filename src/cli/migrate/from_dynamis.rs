@@ -147,6 +147,10 @@ impl SourceEnd for FromDynamis {
         }
     }
 
+    fn obstacle(&mut self) -> Result<Option<String>, String> {
+        self.cluster.missing_node()
+    }
+
     fn require_stable(&mut self) -> Result<(), String> {
         self.cluster.require_stable()
     }

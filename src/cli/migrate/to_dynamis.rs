@@ -39,13 +39,12 @@ impl TargetEnd for ToDynamis {
         &mut self.0
     }
 
-    fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String> {
+    fn count(&mut self, database: u64, keys: &[Bytes]) -> Result<usize, String> {
+        let mut total = 0;
         for keys in pipelines(keys) {
-            if self.0.call(index(database)?, &[&[Bytes::from("EXISTS")], keys].concat())?.integer() > 0 {
-                return Ok(true);
-            }
+            total += self.0.call(index(database)?, &[&[Bytes::from("EXISTS")], keys].concat())?.integer() as usize;
         }
-        Ok(false)
+        Ok(total)
     }
 
     fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String> {
@@ -80,6 +79,10 @@ impl TargetEnd for ToDynamis {
     fn is_stable(&mut self) -> Result<bool, String> {
         self.0.poll()?;
         Ok(self.0.members_down() == 0 && self.0.wait_until_stable(SHORT_WAIT)?.is_ok())
+    }
+
+    fn obstacle(&mut self) -> Result<Option<String>, String> {
+        self.0.missing_node()
     }
 
     fn require_stable(&mut self) -> Result<(), String> {

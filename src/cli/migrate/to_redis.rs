@@ -92,8 +92,8 @@ impl TargetEnd for ToRedis {
         &mut self.servers
     }
 
-    fn has_any(&mut self, database: u64, keys: &[Bytes]) -> Result<bool, String> {
-        Ok(self.servers.absent(database, keys)?.len() < keys.len())
+    fn count(&mut self, database: u64, keys: &[Bytes]) -> Result<usize, String> {
+        Ok(keys.len() - self.servers.absent(database, keys)?.len())
     }
 
     fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String> {

@@ -1,7 +1,8 @@
 //! Writes to the servers of a [`Source`], for a migration that has Redis or Valkey as its target.
 //!
 //! A write is repeated after a broken connection, so it must be idempotent. The server first has to close the old
-//! connection, whose requests could otherwise arrive late and undo newer ones.
+//! connection, whose requests could otherwise arrive late and undo newer ones. If it cannot, that counts as a
+//! [disruption](Source::disruptions), so all keys are compared again.
 
 use super::{Server, Source, accepted, redirection, refusal};
 use crate::cli::connection::{Shapes, encode};
@@ -41,14 +42,22 @@ impl Source {
             return Ok(());
         }
         let previous = self.writers.get(address).copied();
-        let id = self.with(address, |server| {
-            if let Some(previous) = previous {
-                accepted(server.connection.call(&["CLIENT", "KILL", "ID", &previous.to_string()])?)?;
-            }
+        let (is_closed, id) = self.with(address, |server| {
+            // Hosted services may lack `CLIENT`, or forbid it.
+            let mut call = |request: &[&str]| match server.connection.call(request)? {
+                Reply::Error(line) if line.starts_with("ERR") || line.starts_with("NOPERM") => Ok(None),
+                reply => accepted(reply).map(|reply| Some(reply.integer())),
+            };
+            let is_closed = match previous {
+                Some(Some(id)) => call(&["CLIENT", "KILL", "ID", &id.to_string()])?.is_some(),
+                unknown => unknown.is_none(),
+            };
+            let id = call(&["CLIENT", "ID"])?;
             server.is_writer = true;
-            accepted(server.connection.call(&["CLIENT", "ID"])?)
+            Ok((is_closed, id))
         })?;
-        self.writers.insert(address.to_owned(), id.integer());
+        self.epoch += u64::from(!is_closed);
+        self.writers.insert(address.to_owned(), id);
         Ok(())
     }
 }

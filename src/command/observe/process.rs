@@ -5,22 +5,22 @@
 use crate::runtime::memory_budget::allowed;
 use std::fs::read_to_string;
 
-/// The page size, which is the unit of /proc/self/statm. It is assumed to be 4 KiB.
-const PAGE_BYTES: u64 = 4096;
-
 /// The clock ticks per second in /proc/self/stat, which Linux keeps constant for user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The resident memory, in bytes.
 pub fn resident_bytes() -> u64 {
-    let pages = read_to_string("/proc/self/statm").ok().and_then(|text| field(&text, 1));
-    pages.unwrap_or(0) * PAGE_BYTES
+    status_bytes("VmRSS:")
 }
 
 /// The peak resident memory, in bytes.
 pub fn resident_peak_bytes() -> u64 {
+    status_bytes("VmHWM:")
+}
+
+fn status_bytes(name: &str) -> u64 {
     let status = read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.and_then(|line| field(line, 0)).unwrap_or(0) * 1024
 }
 

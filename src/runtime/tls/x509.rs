@@ -1,11 +1,11 @@
 //! Reads the few fields of an X.509 certificate (RFC 5280, section 4.1) that rustls does not expose.
 //!
-//! Nothing here verifies a certificate, and all other fields are skipped. A complete parser would reject certificates
+//! Nothing here decides whether a certificate is trusted, and all other fields are skipped. A complete parser would reject certificates
 //! that Redis accepts: rustls's rejects version 1, and `x509-cert` rejects a validity that starts before 1970.
 
-use pkcs8::der::asn1::{AnyRef, GeneralizedTime, UtcTime};
+use pkcs8::der::asn1::{AnyRef, BitStringRef, GeneralizedTime, UtcTime};
 use pkcs8::der::{Decode, Reader, SliceReader};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 
 /// The fields of a certificate that this node inspects.
 pub(super) struct Fields<'a> {
@@ -54,11 +54,25 @@ pub(super) fn chain_expires_s(chain: &[CertificateDer<'_>], trusted: &[Certifica
     Some(earliest)
 }
 
-/// Returns the longest-lived candidate that has the name of a certificate's issuer, with its expiry.
+/// Returns the longest-lived candidate that has issued a certificate, with its expiry. A CA that was renewed with a new
+/// key keeps its name, so a candidate whose key has made the signature comes first.
 fn issuer_among<'a>(candidates: &'a [CertificateDer<'_>], certificate: &[u8]) -> Option<(i64, &'a [u8])> {
     let issuer = fields(certificate)?.issuer;
-    let named = candidates.iter().filter(|candidate| fields(candidate).is_some_and(|found| found.subject == issuer));
-    named.filter_map(|candidate| Some((expires_s(candidate)?, &candidate[..]))).max()
+    let rank = |candidate: &'a CertificateDer<'_>| {
+        let key = fields(candidate).filter(|found| found.subject == issuer)?.public_key;
+        Some((is_signed_with(key, certificate) == Some(true), (expires_s(candidate)?, &candidate[..])))
+    };
+    candidates.iter().filter_map(rank).max().map(|(_, found)| found)
+}
+
+fn is_signed_with(public_key: &[u8], certificate: &[u8]) -> Option<bool> {
+    let mut parts = children(certificate)?;
+    let (signed, signature) = (parts.next()?, BitStringRef::from_der(parts.nth(1)?).ok()?.as_bytes()?);
+    let public_key = SubjectPublicKeyInfoDer::from(public_key);
+    let key = webpki::RawPublicKeyEntity::try_from(&public_key).ok()?;
+    #[expect(deprecated, reason = "only its key exchange is outdated")]
+    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    Some(algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, signed, signature).is_ok()))
 }
 
 /// Returns the first DER element, including its tag and length.
