@@ -266,6 +266,7 @@ impl Participant {
                 |tag: &NodeTag| view.index_of_tag(*tag).is_some_and(|at| view.nodes[at].standing().is_heard());
             let mut votes = gate.collect_garbage(self.replica.gc_watermark());
             votes.retain(|vote| is_recheck || vote.voters.iter().any(is_heard));
+            drop(view);
             for keys in Vec::from_iter(votes.into_iter().map(|vote| vote.key)).chunks(256) {
                 // The votes that remain are tried again.
                 let _ = self.recover_votes(keys).await;
