@@ -108,6 +108,8 @@ pub struct Plan {
     pub newcomers: usize,
     /// The ring changes during the run.
     pub moves: Vec<moves::Planned>,
+    /// The machine that can be [suspended](crate::suspension), which takes longer to simulate.
+    pub suspendable: Option<usize>,
 }
 
 impl Plan {
@@ -136,6 +138,7 @@ impl Plan {
             settings: Vec::new(),
             newcomers: 0,
             moves: Vec::new(),
+            suspendable: None,
         };
         match random.random_range(0..10) {
             // Default settings and a long network partition.

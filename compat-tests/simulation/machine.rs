@@ -3,6 +3,7 @@
 use crate::clients::PORT;
 use crate::disk::Disk;
 use crate::faults::Plan;
+use crate::suspension::Processor;
 use dynamis::config::Config;
 use dynamis::coordinator::Coordinator;
 use dynamis::node::{Exit, Node, StartError};
@@ -36,6 +37,10 @@ pub struct Machine {
     pub lags: Cell<bool>,
     /// How many times a process has been killed on the machine.
     pub kills: Cell<u64>,
+    /// How many starts have failed because the disk was full.
+    pub failed_starts: Cell<u64>,
+    /// Suspends the machine, if its plan allows that.
+    pub processor: Processor,
     config: Config,
     dir: tempfile::TempDir,
 }
@@ -87,6 +92,8 @@ impl Machine {
             restarts: Cell::new(false),
             lags: Cell::new(false),
             kills: Cell::new(0),
+            failed_starts: Cell::new(0),
+            processor: Processor::default(),
             config,
             dir,
         })
@@ -102,6 +109,7 @@ impl Machine {
         let node = match self.start().await {
             // A service manager keeps starting a node that fails. This skips the attempts that would fail again.
             Err(StartError::Dismissed(Exit::Fail(_))) if self.is_full() => {
+                self.failed_starts.set(self.failed_starts.get() + 1);
                 while self.is_full() {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
@@ -161,6 +169,11 @@ impl Machine {
     /// How many forgotten nodes have set their files aside on this machine.
     pub fn former_nodes(&self) -> usize {
         self.files().filter(|file| file.file_name().to_string_lossy().starts_with("former-member-")).count()
+    }
+
+    /// Whether the data directory has a file with this name.
+    pub fn has_file(&self, name: &str) -> bool {
+        self.dir.path().join(name).exists()
     }
 
     fn is_full(&self) -> bool {

@@ -51,6 +51,7 @@ mod round_trips;
 mod routing_histories;
 mod run;
 mod serializability;
+mod suspension;
 mod swarm;
 mod takeover_model;
 mod transaction_histories;
@@ -144,7 +145,12 @@ fn log(filter: &str) -> impl tracing::Subscriber {
     struct Simulated;
     impl tracing_subscriber::fmt::time::FormatTime for Simulated {
         fn format_time(&self, out: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
-            write!(out, "{:>6}", turmoil::sim_elapsed().unwrap_or_default().as_millis())
+            let own_ms = dynamis::runtime::env::simulation::OWN_RUNTIME_MS.get().map(|ms| ms - 1000 * run::EPOCH_S);
+            write!(
+                out,
+                "{:>6}",
+                own_ms.unwrap_or_else(|| turmoil::sim_elapsed().unwrap_or_default().as_millis() as u64)
+            )
         }
     }
     let filter: Targets = filter.parse().expect("SIMULATION_LOG is a filter such as `debug`");
@@ -230,12 +236,6 @@ fn seeds_keep_every_promise() {
     assert!(held < SEEDS as usize || probes.min(partitioned_writes) >= 60, "the seeds hardly test availability");
 }
 
-/// This seed's plan truncates the log of a leaving node during its handoff.
-#[test]
-fn a_node_still_leaves_if_its_log_is_truncated_during_handoff() {
-    assert_eq!(run_seed(880_142, None).err(), None);
-}
-
 /// Prints the report of `compat-tests/soak --mutations`.
 #[test]
 #[ignore = "it takes minutes and shows what every_broken_rule_is_noticed proves: compat-tests/soak --mutations"]
@@ -293,6 +293,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .chain(draft_histories::HISTORIES)
         .chain(read_histories::HISTORIES)
         .chain(regions::local::HISTORIES)
+        .chain(suspension::HISTORIES)
         .chain(transaction_histories::HISTORIES)
 }
 

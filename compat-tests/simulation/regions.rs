@@ -7,6 +7,7 @@ mod merging;
 
 use crate::counter_load::{Load, Rules, verify};
 use crate::faults::{End, Fault, Plan};
+use crate::machine::name;
 use crate::one_fault::{Failure, check_seeds, inflict};
 use crate::resp::Value;
 use crate::run::Run;
@@ -243,6 +244,16 @@ fn a_region_is_destroyed_under_transactions_forgotten_and_added_again() {
 
 /// One of the local home nodes of most keys fails, or a link of it.
 fn survives(seed: u64, failure: Failure, kind: &str, is_shared: bool) -> Result<Duration, String> {
+    survives_with(seed, kind, is_shared, |run, nodes, random| inflict(run, failure, nodes, random))
+}
+
+/// `fail` gets the failing node, the other local home node, and then the remaining nodes.
+fn survives_with(
+    seed: u64,
+    kind: &str,
+    is_shared: bool,
+    fail: impl FnOnce(&mut Run, &[usize], &mut StdRng) -> Result<(), String>,
+) -> Result<Duration, String> {
     let (mut random, mut world) = (StdRng::seed_from_u64(seed), World::new(LAYOUTS[1], kind, None, seed)?);
     let (mut nodes, region) = (world.run.preference_list(TAG), world.regions[0].clone());
     // The first region's voters come first.
@@ -267,7 +278,7 @@ fn survives(seed: u64, failure: Failure, kind: &str, is_shared: bool) -> Result<
         loads.push(world.load(&world.regions[1].clone(), Rules { excused: Vec::new(), ..rules }));
     }
     world.run.pass(random.random_range(1_000..1_200))?;
-    inflict(&mut world.run, failure, &nodes, &mut random)?;
+    fail(&mut world.run, &nodes, &mut random)?;
     world.run.pass(2_000)?;
     world.finish(&loads).map_err(|why| format!("with the nodes {nodes:?}:\n  {why}"))?;
     Ok(loads.iter().map(|load| load.longest_pause.get()).max().unwrap_or_default())
@@ -287,7 +298,24 @@ fn one_fault_is_invisible_for_the_keys_that_one_region_writes() {
 /// The returning node reaches the distant voter before its neighbour, which still takes it for lost.
 #[test]
 fn a_node_that_reconnects_link_by_link_repeats_no_reply() {
-    check(&[39, 46], |seed| survives(seed, Failure::NoSending, TWO_COPIES, false).map(drop));
+    let reconnect = |run: &mut Run, nodes: &[usize], random: &mut StdRng| {
+        let (victim, neighbour, voter) = (nodes[0], nodes[1], nodes[2]);
+        let is_lost_at = |run: &Run, observer: usize| {
+            let view = run.machines[observer].latest_node().expect("the node is running").view();
+            view.nodes.iter().any(|node| node.host == name(victim) && node.standing().is_lost())
+        };
+        let cuts = Vec::from_iter(nodes[1..].iter().map(|other| Fault::CutOneWay(victim, *other)));
+        cuts.iter().for_each(|cut| run.begin(cut));
+        run.pass(3_000)?;
+        assert!(is_lost_at(run, voter), "the cut went unnoticed");
+        cuts[1..].iter().for_each(|cut| run.end(cut));
+        let has_returned = run.wait(3_000, |run| !is_lost_at(run, voter))?;
+        assert!(has_returned && is_lost_at(run, neighbour), "the node has not reached the distant voter first");
+        run.pass(random.random_range(100..400))?;
+        run.end(&cuts[0]);
+        Ok(())
+    };
+    check(&[0, 1], |seed| survives_with(seed, TWO_COPIES, false, reconnect).map(drop));
 }
 
 #[test]

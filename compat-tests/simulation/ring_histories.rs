@@ -5,7 +5,7 @@
 //! next step waits for.
 
 use crate::faults::{End, Fault, Plan};
-use crate::histories::History;
+use crate::histories::{History, run_history};
 use crate::machine::name;
 use crate::resp::Value;
 use crate::run::Run;
@@ -774,4 +774,23 @@ fn the_clock_of_a_newcomer_is_behind() -> Result<(), String> {
         true => Err("the first write of a newcomer is not above the watermark".to_owned()),
         false => Ok(()),
     }
+}
+
+/// A node that has left the ring never serves again, but hands nothing over before its rebuild has ended.
+#[test]
+fn a_node_still_leaves_if_its_log_is_truncated_during_handoff() {
+    let history = || {
+        let (mut run, leaver) = (filled(4, &[])?, 3);
+        (0..40).try_for_each(|key| run.ask(0, &["SET", &format!("k{key}"), "new"]).map(drop))?;
+        run.ask(0, &["DYN.LEAVE", &id(&run, leaver).to_string()])?;
+        let machine = run.machines[leaver].clone();
+        let has_left = |_: &Run| machine.latest_node().is_some_and(|node| !node.view().is_in_ring(node.view().me));
+        assert!(run.wait(CHANGE_MS, has_left)? && !machine.gone.get(), "the node is not handing its keys over");
+        let down = Fault::Down(leaver, End::Truncated(20));
+        run.begin(&down);
+        run.end(&down);
+        assert!(run.wait(REPLY_MS, |_| machine.has_file("lost"))?, "the node has not noticed a loss");
+        run.wait(2 * CHANGE_MS, |_| machine.gone.get())?.then_some(()).ok_or("the node never left".to_owned())
+    };
+    assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
 }

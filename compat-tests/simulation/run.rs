@@ -7,6 +7,7 @@ use crate::faults::{CLIENTS, End, Fault, Plan};
 use crate::machine::{Machine, name};
 use crate::moves::{self, Asked, Move};
 use crate::resp::Value;
+use crate::suspension::Processor;
 use crate::{availability, counting, field_expiry, gathering, panics};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
@@ -25,7 +26,7 @@ use turmoil::Sim;
 pub const EPOCH_S: u64 = 1_800_000_000;
 
 /// Simulated time advances in steps of this length.
-const TICK: Duration = Duration::from_millis(1);
+pub const TICK: Duration = Duration::from_millis(1);
 
 /// The time within which all replicas must converge after the faults have healed.
 const HEALED_MS_MAX: u64 = 60_000;
@@ -111,7 +112,10 @@ impl Run {
             (0..plan.nodes + plan.newcomers).map(|node| Machine::new(node, &plan)).collect();
         for (node, machine) in machines.iter().enumerate() {
             let machine = machine.clone();
-            sim.host(name(node), move || machine.clone().live());
+            match plan.suspendable == Some(node) {
+                true => Processor::register(&mut sim, node, machine),
+                false => sim.host(name(node), move || machine.clone().live()),
+            }
         }
         let random = StdRng::seed_from_u64(plan.seed ^ 0x5eed_0002);
         let history = Rc::new(History::default());
@@ -368,7 +372,9 @@ impl Run {
         while let Some(node) = self.machines.iter().position(|machine| machine.restarts.take()) {
             self.start(node);
         }
-        self.sim.step().map(drop).map_err(|error| format!("a node did not start, or a client failed: {error}"))
+        self.sim.step().map_err(|error| format!("a node did not start, or a client failed: {error}"))?;
+        let Some(node) = self.plan.suspendable else { return Ok(()) };
+        self.machines[node].processor.step(&mut self.sim, node, self.now_ms)
     }
 
     /// Polls a condition every 50 ms, and fails if it is not met within `ms_max`.

@@ -39,6 +39,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::LocksAtOneHome, the_other_homes_are_locked_for_a_stalled_group),
     (Mutation::LocksSkipSlowHomes, plain_writes_at_a_distant_home),
     (Mutation::PlainWriteIgnoresLock, plain_writes_between_the_lock_and_the_vote),
+    (Mutation::StrictWriteOvertakes, waiting::the_acceptors_fail_but_another_key_keeps_its_home_nodes),
     (Mutation::PlainReadIgnoresLock, reads_while_the_writes_are_on_their_way),
     (Mutation::LocksNotLogged, the_executor_dies_with_the_only_vote_and_the_acceptor_restarts),
     (Mutation::VotesNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),

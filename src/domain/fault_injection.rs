@@ -128,6 +128,8 @@ pub enum Mutation {
     LocksSkipSlowHomes,
     /// A plain write does not wait for a transaction.
     PlainWriteIgnoresLock,
+    /// With strict quorums, a plain write goes ahead of a transaction that no majority can decide.
+    StrictWriteOvertakes,
     /// A plain read does not wait for a transaction.
     PlainReadIgnoresLock,
     /// A restarted node has forgotten its locks.
@@ -200,6 +202,8 @@ pub enum Mutation {
     OnePeerVouches,
     /// A node uses its own clock unless a majority outvotes it.
     OwnClockTrusted,
+    /// A node keeps using its old readings of the other clocks after its own has jumped ahead.
+    JumpUnnoticed,
     /// A recovery applies writes whose home nodes have lost the state that they build on.
     RecoversForgottenWrites,
     /// A transaction that writes in place checks its locks only at its end.
@@ -247,7 +251,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 116] = [
+    pub const ALL: [Mutation; 118] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -307,6 +311,7 @@ impl Mutation {
         Mutation::LocksAtOneHome,
         Mutation::LocksSkipSlowHomes,
         Mutation::PlainWriteIgnoresLock,
+        Mutation::StrictWriteOvertakes,
         Mutation::PlainReadIgnoresLock,
         Mutation::LocksNotLogged,
         Mutation::VotesNotLogged,
@@ -343,6 +348,7 @@ impl Mutation {
         Mutation::DraftsAfterReboot,
         Mutation::OnePeerVouches,
         Mutation::OwnClockTrusted,
+        Mutation::JumpUnnoticed,
         Mutation::RecoversForgottenWrites,
         Mutation::WritesWithoutLocks,
         Mutation::RepeatsLostForward,

@@ -6,7 +6,8 @@ use crate::domain::causality::NodeId;
 use crate::dynamo::message::control::Control;
 use crate::peer::link::Link;
 use crate::replica::clock::NodeClock;
-use crate::runtime::env::{poll_once, spawn};
+use crate::replica::clock::cluster_time::JUMP_MS_MIN;
+use crate::runtime::env::{poll_once, spawn, wall_ms};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -17,10 +18,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Reads another node's clock. A missing response is ignored.
 pub(super) async fn read(link: Arc<Link>, clock: Arc<NodeClock>) {
-    let asked = Instant::now();
-    let Ok(Control::TimeIs(wall_ms, settled_ms)) = ask(&link, Control::Time, TIMEOUT).await else { return };
-    let theirs = (wall_ms, settled_ms);
-    clock.record_peer_clock(link.peer(), theirs, u32::try_from(asked.elapsed().as_millis()).unwrap_or(u32::MAX));
+    let (asked, asked_ms) = (Instant::now(), wall_ms());
+    let Ok(Control::TimeIs(their_ms, settled_ms)) = ask(&link, Control::Time, TIMEOUT).await else { return };
+    let took_ms = u32::try_from(asked.elapsed().as_millis()).unwrap_or(u32::MAX);
+    // If this machine was suspended meanwhile, the response is older than its round trip suggests.
+    if wall_ms() <= asked_ms + u64::from(took_ms) + JUMP_MS_MIN {
+        clock.record_peer_clock(link.peer(), (their_ms, settled_ms), took_ms);
+    }
     link.record_round_trip(asked.elapsed());
 }
 
@@ -41,7 +45,8 @@ impl Membership {
         let (deadline, view) = (Instant::now() + limit, self.view());
         let may_respond = || {
             let mut links = view.nodes.iter().filter(|node| !node.is_dead).filter_map(|node| node.link.as_ref());
-            links.any(|link| link.is_up() || poll_once(link.dialed()).is_none())
+            // After a suspension, the other nodes have closed their connections although they are up.
+            self.clock.time.has_jumped() || links.any(|link| link.is_up() || poll_once(link.dialed()).is_none())
         };
         while self.clock.time.is_unchecked() && may_respond() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;

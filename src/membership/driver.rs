@@ -190,6 +190,7 @@ impl Driver {
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => Event::Timer,
                 _ = second.tick() => Event::Second,
                 _ = ping.tick() => Event::Ping,
+                () = self.hooks.clock.time.jumped() => Event::Ping,
                 command = queue.recv() => match command {
                     Some(Command::Stop(done)) => {
                         self.leave().await;
@@ -220,6 +221,11 @@ impl Driver {
             Event::Ping => {
                 self.summarize_links();
                 self.peers.ping_suspects();
+                if self.hooks.clock.time.has_jumped() {
+                    for peer in self.peers.iter().filter(|peer| peer.link.is_up()) {
+                        spawn(clocks::read(peer.link.clone(), self.hooks.clock.clone()));
+                    }
+                }
                 self.drive_change();
             }
             Event::Command(command) => self.carry_out(*command).await,

@@ -3,10 +3,11 @@
 use super::{LIST, NOTICED_MS, ONE, Script};
 use crate::clients::PORT;
 use crate::connection::Connection;
-use crate::faults::Fault;
+use crate::faults::{End, Fault};
 use crate::histories::{History, run_history};
 use crate::machine::name;
 use crate::resp::Value;
+use crate::run::{Run, TIMING};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -149,4 +150,35 @@ async fn overload(mut connection: Connection, is_overloaded: Rc<Cell<bool>>) {
             is_overloaded.set(true);
         }
     }
+}
+
+/// With strict quorums, a write must not overtake an undecided transaction, whose commit could later undo it.
+pub fn the_acceptors_fail_but_another_key_keeps_its_home_nodes() -> Result<(), String> {
+    let mut run = Script::new(6, &[("sloppy", "no")])?.run;
+    let homes = |key: &String| run.preference_list(key)[..3].to_vec();
+    let keys = Vec::from_iter((0..30).map(|number| format!("k{number}")));
+    let mut pairs = keys.iter().flat_map(|first| keys.iter().map(move |second| (first, second)));
+    let apart = |(first, second): (&String, &String)| {
+        Vec::from_iter(homes(first).into_iter().filter(|home| !homes(second).contains(home)))
+    };
+    let (first, second) = pairs.find(|pair| apart(*pair).len() == 2).ok_or("no two keys share only one home node")?;
+    // Either key may be the one whose home nodes become the acceptors.
+    let (first, second) = if TIMING.get().is_multiple_of(2) { (first, second) } else { (second, first) };
+    let (acceptors, witness) = (apart((first, second)), apart((second, first))[0]);
+    run.ask(witness, &["SET", second, "old"])?;
+    run.machines[acceptors[0]].latest_node().expect("the node is running").routing.set_enabled(false);
+    let script = "redis.call('APPEND', KEYS[1], 'x') redis.call('APPEND', KEYS[2], 'x')";
+    run.send(acceptors[0], &["EVAL", script, "2", first, second]);
+    let is_undecided =
+        |run: &Run| run.machines[witness].latest_node().is_some_and(|node| node.participant.has_open_votes());
+    run.wait(NOTICED_MS, is_undecided)?.then_some(()).ok_or("the transaction got no vote")?;
+    let crashes = Vec::from_iter(acceptors.iter().map(|node| Fault::Down(*node, End::Crashed(0.0))));
+    crashes.iter().for_each(|crash| run.begin(crash));
+    run.pass(NOTICED_MS)?;
+    if run.ask(witness, &["DEL", second]).is_ok() && is_undecided(&run) {
+        return Err("DEL has overtaken a transaction that may still commit".to_owned());
+    }
+    crashes.iter().for_each(|crash| run.end(crash));
+    run.pass(NOTICED_MS)?;
+    run.ask(witness, &["DEL", second]).map(drop)
 }

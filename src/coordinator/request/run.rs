@@ -41,6 +41,8 @@ impl Coordinator {
         if operations.len() == 1
             && state.writer() == 0
             && caller.transaction().is_none()
+            // A write that waited for a group would skip the check of the time that it has used.
+            && self.replica.clock.time.is_certain()
             && let Some(operation) = operations.pop_if(|operation| combine::is_combinable(self, operation))
         {
             match self.busy_keys.join(self, operation) {

@@ -6,7 +6,7 @@
 //!   those keys costs one read. A plain `SET` does the same by every clock, and needs none.
 //! - Whatever still runs uses the earliest clock, so it never treats a live value as expired. That includes backups, and
 //!   the fields of a large hash whose index this node does not have.
-//! - A node that has not read any other clock sets a deadline only in a write that it may acknowledge alone.
+//! - A node whose time is unchecked sets a deadline only in a write that it may acknowledge alone.
 //! - A refusal fails the whole transaction.
 //!
 //! # Waits
@@ -59,6 +59,7 @@ async fn while_unchecked(
         policy if operation.kind.is_read() => policy.r,
         policy => policy.w,
     };
+    let used_ms = replica.clock.time.correction_ms();
     if operations.iter().any(|operation| quorum(operation) > 1) {
         coordinator.membership().clock_checked(coordinator.request_timeout()).await;
     }
@@ -72,8 +73,9 @@ async fn while_unchecked(
         };
         return operations.iter().map(refusal).collect();
     }
-    if replica.clock.time.correction_ms().unsigned_abs() > replica.clock.drift_ms_max() {
-        // The commands have already used the wrong time.
+    // The commands have already used the wrong time if the wall clock was off at the start, or was right to jump.
+    let correction_ms = replica.clock.time.correction_ms();
+    if correction_ms.abs_diff(used_ms) > replica.clock.drift_ms_max() || (used_ms != 0 && correction_ms == 0) {
         return vec![Some(Failure::ClocksDisagree); operations.len()];
     }
     while_disputed(coordinator, operations, caller).await

@@ -37,6 +37,7 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::request::catch_up::CatchUps;
 use crate::coordinator::write_gate::WriteGate;
 use crate::domain::causality::NodeTag;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::dynamo::lock_table::Keys;
@@ -126,7 +127,7 @@ impl Participant {
     /// Whether plain commands may ignore the group that holds a key here, because a majority that its recovery needs is
     /// unreachable. Strict majority quorums never do, because the group may still commit and undo their writes.
     pub(in crate::coordinator) fn may_overtake(&self, view: &View, policy: Policy, key: Token) -> bool {
-        (policy.sloppy || !policy.uses_majorities())
+        (policy.sloppy || !policy.uses_majorities() || is_broken(Mutation::StrictWriteOvertakes))
             && self.state.lock().groups.values().any(|entry| entry.held.is_stuck(view) && entry.held.holds(key))
     }
 

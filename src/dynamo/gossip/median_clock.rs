@@ -86,6 +86,12 @@ impl Clocks {
         self.outvoted.retain(|member, _| self.others.contains_key(member));
     }
 
+    /// Discards all readings, because the monotonic clock to which they refer may have stopped.
+    pub fn forget(&mut self) {
+        self.others.values_mut().for_each(|reading| *reading = None);
+        self.outvoted.clear();
+    }
+
     /// Records a member's reading. Nodes that are not members are ignored.
     pub fn record(&mut self, member: NodeId, reading: Reading) {
         if let Some(known) = self.others.get_mut(&member) {

@@ -9,6 +9,8 @@
 //! - Between readings of the other nodes' clocks, the median advances with the monotonic clock. If the wall clock is
 //!   set while the node runs, the cluster time follows immediately, but stays within half of `max-clock-drift-ms` of
 //!   the median.
+//! - A wall clock that jumps ahead beyond that bound may be right, because the monotonic clock stops while a machine is
+//!   suspended. The time is then [unchecked](ClusterTime::is_unchecked) until another node responds.
 //! - The log names a node when its clock is off by more than `max-clock-drift-ms`, and again when the clock is correct.
 //!
 //! # Non-goals
@@ -16,15 +18,20 @@
 //! never replaces a precise one.
 
 use crate::domain::causality::NodeId;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::gossip::median_clock::{Agreement, Clocks, MedianRange, Reading};
 use crate::runtime::env::{Instant, wall_ms};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use tokio::sync::Notify;
 
 /// A clock reading is imprecise if its round trip took more than this many milliseconds.
 const READING_MS_MAX: i64 = 250;
+
+/// The wall clock has jumped if it has gained more than this many milliseconds on the monotonic clock.
+pub const JUMP_MS_MIN: u64 = 100;
 
 /// A clock that exceeds the drift limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +49,11 @@ pub struct ClusterTime {
     /// The bounds of the median, which are read without a lock. The range is unbounded while the median is unknown.
     low: AtomicI64,
     high: AtomicI64,
+    /// The offset of this node's wall clock when the median was computed.
+    own: AtomicI64,
+    /// Whether the wall clock has jumped ahead since the last reading of another clock.
+    has_jumped: AtomicBool,
+    jumps: Notify,
     is_certain: AtomicBool,
     drift_ms_max: AtomicU64,
     drift_ms_seen: AtomicU64,
@@ -66,6 +78,9 @@ impl ClusterTime {
             origin: Instant::now(),
             low: AtomicI64::new(i64::MIN),
             high: AtomicI64::new(i64::MAX),
+            own: AtomicI64::new(i64::MAX),
+            has_jumped: AtomicBool::new(false),
+            jumps: Notify::new(),
             is_certain: AtomicBool::new(true),
             drift_ms_max: AtomicU64::new(drift_ms_max),
             drift_ms_seen: AtomicU64::new(0),
@@ -92,9 +107,36 @@ impl ClusterTime {
         let each_way = self.drift_ms_max() / 2;
         let least = low.saturating_add(steady_ms).saturating_sub(each_way);
         let most = high.saturating_add(steady_ms).saturating_add(each_way);
+        if offset(wall_ms, 0) > most {
+            self.check_jump(offset(wall_ms, steady_ms));
+        }
         // `clamp` could panic here, because the two bounds may come from different updates.
         let wall_ms = i64::try_from(wall_ms).unwrap_or(i64::MAX);
         u64::try_from(wall_ms.min(most).max(least)).unwrap_or(0)
+    }
+
+    /// Counts the time as unchecked if the wall clock was not this far ahead when the median was computed.
+    #[cold]
+    fn check_jump(&self, own: i64) {
+        let is_new = own.saturating_sub(self.own.load(Ordering::Relaxed)) > JUMP_MS_MIN as i64;
+        if is_new && !is_broken(Mutation::JumpUnnoticed) {
+            self.is_certain.store(false, Ordering::Relaxed);
+            if !self.has_jumped.swap(true, Ordering::Relaxed) {
+                self.jumps.notify_one();
+            }
+        }
+    }
+
+    /// Waits until a jump is noticed, after which the other clocks should be read at once.
+    pub async fn jumped(&self) {
+        self.jumps.notified().await;
+    }
+
+    /// Whether the wall clock has jumped ahead, and no other clock has been read since.
+    pub fn has_jumped(&self) -> bool {
+        // Reading the time notices a jump.
+        self.now_ms();
+        self.has_jumped.load(Ordering::Relaxed)
     }
 
     fn own_offset(&self) -> i64 {
@@ -107,9 +149,9 @@ impl ClusterTime {
         self.is_certain.load(Ordering::Relaxed)
     }
 
-    /// Whether there are other nodes, but none of their clocks has been read yet.
+    /// Whether there are other nodes, but none of their clocks has been read since the start or the last jump.
     pub fn is_unchecked(&self) -> bool {
-        !self.is_certain() && !self.is_compared()
+        !self.is_certain() && (!self.is_compared() || self.has_jumped.load(Ordering::Relaxed))
     }
 
     /// While the time is disputed, the Unix milliseconds that have passed by some clocks but not by others.
@@ -122,7 +164,8 @@ impl ClusterTime {
     pub fn settled_ms(&self) -> Option<u64> {
         let agreement = self.state.lock().clocks.agreement(self.own_offset(), self.drift_ms_max());
         let Agreement::Settled(range) = agreement else { return None };
-        u64::try_from(range.low.midpoint(range.high).saturating_add(self.steady_ms())).ok()
+        let settled_ms = range.low.midpoint(range.high).saturating_add(self.steady_ms());
+        u64::try_from(settled_ms).ok().filter(|_| !self.has_jumped())
     }
 
     /// Counts the time as unchecked until [`ClusterTime::follow`] names the members.
@@ -173,12 +216,16 @@ impl ClusterTime {
 
     fn note(&self, member: NodeId, theirs: (u64, Option<u64>), took_ms: i64, wall_ms: u64, steady_ms: i64) {
         let (mut state, is_precise) = (self.state.lock(), took_ms <= READING_MS_MAX);
+        let ours = offset(self.clamped(wall_ms, steady_ms), steady_ms);
+        if self.has_jumped.swap(false, Ordering::Relaxed) {
+            state.clocks.forget();
+            self.own.store(offset(wall_ms, steady_ms), Ordering::Relaxed);
+        }
         // An imprecise reading must still be able to end a dispute.
         let has_better = state.clocks.reading(member).is_some_and(|last| last.took_ms <= READING_MS_MAX);
         if !is_precise && has_better && state.dispute.is_none() {
             return;
         }
-        let ours = offset(self.clamped(wall_ms, steady_ms), steady_ms);
         let estimate = |unix_ms: u64| match offset(unix_ms, steady_ms) {
             least if is_precise => least.saturating_add(took_ms / 2),
             // Only the difference that the delay cannot explain counts.
@@ -191,6 +238,8 @@ impl ClusterTime {
     /// Recomputes the median, and logs what has changed.
     fn update_median(&self, state: &mut State, wall_ms: u64, steady_ms: i64) {
         let own = offset(wall_ms, steady_ms);
+        // This notices a jump, before the new offset hides it.
+        self.clamped(wall_ms, steady_ms);
         let agreement = state.clocks.vote(own, self.drift_ms_max());
         let (MedianRange { low, high }, dispute) = match agreement {
             Agreement::Single | Agreement::Unchecked => (MedianRange { low: i64::MIN, high: i64::MAX }, None),
@@ -199,7 +248,10 @@ impl ClusterTime {
         };
         self.low.store(low, Ordering::Relaxed);
         self.high.store(high, Ordering::Relaxed);
-        self.is_certain.store(dispute.is_none() && agreement != Agreement::Unchecked, Ordering::Relaxed);
+        self.own.store(own, Ordering::Relaxed);
+        self.has_jumped.fetch_and(low != i64::MIN, Ordering::Relaxed);
+        let is_checked = agreement != Agreement::Unchecked && !self.has_jumped.load(Ordering::Relaxed);
+        self.is_certain.store(dispute.is_none() && is_checked, Ordering::Relaxed);
         match (std::mem::replace(&mut state.dispute, dispute), dispute) {
             (None, Some(range)) => tracing::warn!(
                 difference_ms = range.high.saturating_sub(range.low),
@@ -321,6 +373,18 @@ mod tests {
         assert_eq!(time.clamped(NOW + HOUR, 200), NOW + 450);
         assert_eq!(time.clamped(NOW - HOUR, 300), NOW + 50);
         assert_eq!(time.clamped(NOW + 400, 400), NOW + 400, "a corrected clock is followed again");
+    }
+
+    #[test]
+    fn one_reading_after_a_jump_says_whether_the_wall_clock_is_right() {
+        for (true_ms, expected_ms) in [(NOW + HOUR, NOW + HOUR), (NOW, NOW + 250)] {
+            let time = ClusterTime::new(500);
+            time.follow((1..5).map(member));
+            (1..5).for_each(|peer| time.note(member(peer), (NOW, Some(NOW)), 0, NOW, 0));
+            assert!(time.clamped(NOW + HOUR, 0) == NOW + 250 && time.is_unchecked());
+            time.note(member(1), (true_ms, Some(true_ms)), 0, NOW + HOUR, 0);
+            assert!(time.clamped(NOW + HOUR, 0) == expected_ms && time.is_certain());
+        }
     }
 
     #[test]

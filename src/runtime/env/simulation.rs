@@ -71,6 +71,8 @@ thread_local! {
     static HOSTS: RefCell<Vec<(Id, Arc<Host>)>> = const { RefCell::new(Vec::new()) };
     /// The wall clock of a thread in [lockstep](super::lockstep), which cannot ask Turmoil.
     static ADOPTED_WALL_MS: Cell<Option<u64>> = const { Cell::new(None) };
+    /// The simulation's wall clock while a host runs on a runtime of its own, whose time Turmoil does not know.
+    pub static OWN_RUNTIME_MS: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
 /// The state of the simulation's thread that a thread in [lockstep](super::lockstep) needs.
@@ -171,7 +173,7 @@ pub fn wall_ms() -> u64 {
     #[cfg(not(feature = "turmoil"))]
     let now = 0_u64;
     let skew_ms = current().map_or(0, |host| host.skew_ms.load(Ordering::Relaxed));
-    now.saturating_add_signed(skew_ms)
+    OWN_RUNTIME_MS.get().unwrap_or(now).saturating_add_signed(skew_ms)
 }
 
 /// The free space on the host's disk.
