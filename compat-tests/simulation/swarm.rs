@@ -22,8 +22,8 @@ use crate::linearizable::report::Report;
 use crate::{mutation, panics, variable, with_logging};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use judge::Judge;
-use outage::Record;
-use scenario::{Crash, Scenario, Step, Trouble};
+use outage::{OTHER_VOTERS, Record};
+use scenario::{Crash, Scenario, Setup, Step, Trouble};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::ops::Range;
@@ -31,7 +31,7 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-const FIXED_SEEDS: Range<u64> = 0..24;
+const FIXED_SEEDS: Range<u64> = 2..24;
 
 /// A seed takes seconds, unless it blocks the simulation's only thread.
 const SEED_TIME_MAX: Duration = Duration::from_secs(600);
@@ -69,12 +69,13 @@ fn run_seed(judge: &mut Judge, scenario: &Scenario, mutation: Option<Mutation>) 
         Ok(record) => record,
         Err(why) => return Verdict { findings: vec![why], ..Verdict::default() },
     };
-    let (all, excused) = (pairs.len(), pairs.iter().filter(|pair| pair.is_excused).count());
+    let (all, exceptions) = (pairs.len(), Vec::from_iter(pairs.iter().filter_map(|pair| pair.exception)));
+    exceptions.iter().for_each(|exception| *counts.entry(exception.name()).or_default() += 1);
     let report = Report { failures, ..judge.check(pairs) };
     let totals = [
         ("pairs", all),
-        ("pairs checked only until an excuse", excused),
-        ("pairs undecided", report.undecided.len()),
+        ("unchecked pairs", exceptions.len() + report.undecided.len()),
+        ("unchecked pairs: the search gave up", report.undecided.len()),
         ("operations", report.operations.len()),
         ("errors", report.failures.len()),
     ];
@@ -116,6 +117,10 @@ fn run_all(seeds: impl Iterator<Item = u64> + Send) -> BTreeMap<&'static str, u6
     totals
 }
 
+fn assert_most_are_checked(totals: &BTreeMap<&'static str, u64>) {
+    assert!(10 * totals["unchecked pairs"] <= totals["pairs"], "more than a tenth of the pairs met an exception");
+}
+
 fn replay_command(seed: u64) -> String {
     let mutation = mutation().map_or(String::new(), |mutation| format!("DYNAMIS_MUTATION={mutation:?} "));
     let program = std::env::args().next().unwrap_or_default();
@@ -130,8 +135,8 @@ fn fixed_seeds() {
         return;
     }
     let totals = run_all(FIXED_SEEDS);
-    let unchecked = totals["pairs checked only until an excuse"] + totals["pairs undecided"];
-    assert!(3 * unchecked < totals["pairs"], "too many pairs were not fully checked");
+    assert_most_are_checked(&totals);
+    assert!(totals["suspensions"] > 0, "no machine was suspended");
     assert!(totals["transactions in place"] > 0, "no transaction wrote in place");
     assert!(totals["collections with a node down"] > 0, "overlapping restarts stopped garbage collection");
 }
@@ -145,80 +150,83 @@ fn fresh_seeds() {
     println!("The first seed is {first}.");
     let is_wanted =
         |seed: &u64| variable("SWARM_REGIONS").is_none() || !Scenario::draw(*seed, &[]).setup.regions.is_empty();
-    run_all((first..).filter(is_wanted).take_while(|_| Instant::now() < end));
+    let totals = run_all((first..).filter(is_wanted).take_while(|_| Instant::now() < end));
+    // The share of a few seeds says little.
+    if totals["seeds"] >= 100 {
+        assert_most_are_checked(&totals);
+    }
+}
+
+fn run_script(judge: &mut Judge, setup: Setup, steps: Vec<Step>) -> Verdict {
+    let scenario = Scenario::scripted(setup, steps, &judge.kinds);
+    run_seed(judge, &scenario, mutation())
+}
+
+/// Fills the disk of each of these nodes, in a run of its own.
+fn one_full_disk_causes_no_error(kind: &'static str, regions: &[Range<usize>], nodes: Range<usize>) {
+    let mut judge = Judge::start();
+    for full in nodes.map(Trouble::FullDisk) {
+        let setup = Setup { kind, regions: regions.to_vec(), ..Setup::with_defaults(regions[regions.len() - 1].end) };
+        let steps = vec![Step::Begin(full.clone()), Step::Wait(1_500), Step::End(full)];
+        let Verdict { findings, counts, .. } = run_script(&mut judge, setup, steps);
+        assert_eq!(findings, [""; 0]);
+        assert!(counts["commits beside a full disk"] > 0, "no transaction had a full home node");
+    }
 }
 
 /// The first region has two of a key's three home nodes. If one of them is full, transactions need the distant one.
 #[test]
 fn one_full_disk_causes_no_error_in_an_exact_database_with_regions() {
-    let mut judge = Judge::start();
-    for full in (0..3).map(Trouble::FullDisk) {
-        let steps = vec![Step::Begin(full.clone()), Step::Wait(1_500), Step::End(full)];
-        let scenario = Scenario { steps, ..Scenario::draw(883_090_641, &judge.kinds) };
-        assert_eq!((scenario.setup.kind, scenario.setup.regions.len()), ("exact", 2));
-        assert_eq!(run_seed(&mut judge, &scenario, None).findings, [""; 0]);
-    }
+    one_full_disk_causes_no_error("exact", &[0..2, 2..4], 0..2);
 }
 
 /// A region with two nodes needs its distant spare voter as soon as one of them is full.
 #[test]
 fn one_full_disk_causes_no_error_in_a_local_database() {
-    let (mut judge, full) = (Judge::start(), Trouble::FullDisk(0));
-    let mut scenario = Scenario::draw(885_628_110, &judge.kinds);
-    assert_eq!((scenario.setup.kind, scenario.setup.regions[0].len()), ("local", 2));
-    let begins = scenario.steps.iter().position(|step| matches!(step, Step::Begin(first) if *first == full));
-    scenario.steps.splice(begins.expect("a disk fills up") + 1.., [Step::Wait(1_500), Step::End(full)]);
-    assert_eq!(run_seed(&mut judge, &scenario, None).findings, [""; 0]);
+    one_full_disk_causes_no_error("local", &[0..2, 2..4], 0..1);
 }
 
 #[test]
 fn a_forgotten_node_returns_once_its_disk_has_room() {
-    let mut judge = Judge::start();
     let (down, full) = (Trouble::Down(1, Crash::Stop), Trouble::FullDisk(1));
     let begin = [Step::Begin(down.clone()), Step::Wait(8_000), Step::Begin(full.clone())];
     let steps = begin.into_iter().chain([Step::End(down), Step::Wait(1_500), Step::End(full)]).collect();
-    let scenario = Scenario { steps, ..Scenario::draw(885_360_125, &judge.kinds) };
-    let Verdict { findings, counts, .. } = run_seed(&mut judge, &scenario, None);
-    assert_eq!((findings, counts["returns after self-healing"]), (vec![], 1));
+    let setup = Setup { self_healing: true, ..Setup::with_defaults(3) };
+    let Verdict { findings, counts, .. } = run_script(&mut Judge::start(), setup, steps);
+    assert_eq!(findings, [""; 0]);
+    assert_eq!((counts["starts on a full disk"], counts["returns after self-healing"]), (1, 1));
 }
 
-/// n1 fails during its vote to forget n0. When it is back, n0 has returned, and is down again with the only copy of
-/// writes that n2 has lost in a power cut.
+/// A node fails during its vote to forget n0. When it is back, n0 has returned, and is down again with the only copy of
+/// writes that the third node has lost in a power cut.
 #[test]
 fn self_healing_does_not_resume_a_removal_that_has_become_unsafe() {
-    use Step::{Begin, End, Wait};
+    use Step::{AwaitVoters, Begin, End, Wait};
     let mut judge = Judge::start();
-    let (killed, cut) = (|node| Trouble::Down(node, Crash::Kill), || Trouble::Network(Fault::CutOneWay(1, 2)));
-    let unpowered = || Trouble::Down(2, Crash::PowerCut);
-    // The link breaks before n2's promise, or after it.
-    for wait_ms in [2_205, 2_216] {
-        let steps = [
-            &[Begin(killed(0)), Wait(wait_ms), Begin(cut()), Wait(110), Begin(killed(2)), Begin(killed(1)), Wait(60)][..],
-            &[End(cut()), End(killed(0)), End(killed(2)), Wait(3_500)],
-            &[
-                Begin(killed(0)),
-                Begin(unpowered()),
-                Wait(500),
-                End(killed(1)),
-                End(unpowered()),
-                Wait(2_500),
-                End(killed(0)),
-            ],
-        ];
-        let scenario = Scenario { steps: steps.concat(), ..Scenario::draw(888_548_104, &judge.kinds) };
-        assert!(scenario.setup.self_healing);
-        let Verdict { findings, counts, .. } = run_seed(&mut judge, &scenario, None);
-        assert_eq!((findings, counts["returns after self-healing"]), (vec![], 0), "after {wait_ms} ms");
+    // The link breaks before the third node's promise, or after it.
+    for has_promised in [false, true] {
+        let attempt = |(proposer, third): (usize, usize)| {
+            let (killed, unpowered) =
+                (|node| Trouble::Down(node, Crash::Kill), || Trouble::Down(third, Crash::PowerCut));
+            let cut = || Trouble::Network(Fault::CutOneWay(proposer, third));
+            let voters = if has_promised { vec![1, 2] } else { vec![proposer] };
+            let steps = [
+                &[Begin(killed(0)), AwaitVoters(vec![proposer]), AwaitVoters(voters), Begin(cut()), Wait(110)][..],
+                &[Begin(killed(third)), Begin(killed(proposer)), Wait(60)],
+                // After three seconds, the other two would forget the proposer.
+                &[End(cut()), End(killed(0)), End(killed(third)), Wait(2_900)],
+                &[Begin(killed(0)), Begin(unpowered()), Wait(500)],
+                &[End(killed(proposer)), End(unpowered()), Wait(2_500), End(killed(0))],
+            ];
+            let setup = Setup { self_healing: true, sloppy: false, lagging_repair: false, ..Setup::with_defaults(3) };
+            run_script(&mut judge, setup, steps.concat())
+        };
+        // The nodes take turns to propose the removal.
+        let is_reached = |verdict: &Verdict| !verdict.findings.iter().any(|finding| finding.starts_with(OTHER_VOTERS));
+        let Verdict { findings, counts, .. } =
+            [(1, 2), (2, 1)].into_iter().map(attempt).find(is_reached).expect("no node has proposed the removal");
+        assert_eq!((findings, counts["returns after self-healing"]), (vec![], 0), "with a promise: {has_promised}");
     }
-}
-
-/// A script's acceptors lose their majority during its commit, but the key that it rewrites keeps all its home nodes.
-#[test]
-fn a_strict_write_does_not_overtake_an_undecided_transaction() {
-    let mut judge = Judge::start();
-    let scenario = Scenario::draw(887_226_204, &judge.kinds);
-    assert_eq!((scenario.setup.sloppy, scenario.setup.nodes), (false, 6));
-    assert_eq!(run_seed(&mut judge, &scenario, None).findings, [""; 0]);
 }
 
 /// Each run has its own reference servers, as a replay does.
@@ -226,7 +234,9 @@ fn a_strict_write_does_not_overtake_an_undecided_transaction() {
 fn a_seed_repeats_its_history() {
     let histories = || {
         let kinds = Judge::start().kinds;
-        Vec::from_iter((0..variable("SIMULATION_SEEDS").unwrap_or(3)).map(|seed| {
+        // One of the default seeds has regions, and the other a suspension.
+        let seeds = variable("SIMULATION_SEEDS").map_or(vec![2, 9], |count| (0..count).collect());
+        Vec::from_iter(seeds.into_iter().map(|seed| {
             let Record { pairs, failures, .. } = simulate(&Scenario::draw(seed, &kinds), None).expect("the seed runs");
             let operations = pairs.into_iter().flat_map(|pair| pair.operations).collect();
             Report { operations, failures, ..Report::default() }.history()

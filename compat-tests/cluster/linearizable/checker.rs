@@ -23,7 +23,7 @@ const DOUBT_COST: usize = 12;
 type Id = usize;
 
 /// A point in the search.
-#[derive(Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 struct Position {
     /// The operations that have not been applied, in the order in which they were sent.
     pending: Vec<Id>,
@@ -36,6 +36,8 @@ struct Position {
 pub struct Checker {
     keys: [String; 2],
     positions_max: usize,
+    /// The state before the first operation. By default, both keys are absent.
+    pub start: State,
     operations: Vec<Operation>,
     /// The model's results, so that checking the history again costs little.
     steps: HashMap<(Id, State), Result<State, String>>,
@@ -44,7 +46,7 @@ pub struct Checker {
 impl Checker {
     pub fn new(keys: [String; 2], value_bytes: usize) -> Checker {
         let positions_max = POSITIONS_MAX.min(COPIED_BYTES_MAX / value_bytes.max(1));
-        Checker { keys, positions_max, operations: Vec::new(), steps: HashMap::new() }
+        Checker { keys, positions_max, start: State::default(), operations: Vec::new(), steps: HashMap::new() }
     }
 
     pub fn record(&mut self, operations: Vec<Operation>) {
@@ -62,7 +64,8 @@ impl Checker {
 
     /// Checks the history. The error shows the end of the longest valid order, and why nothing can follow it.
     pub fn check(&mut self, model: &mut Model) -> Result<(), String> {
-        let (mut position, mut order) = (Position { pending: self.checkable(), ..Position::default() }, Vec::new());
+        let first = Position { pending: self.checkable(), watches: Vec::new(), state: self.start.clone() };
+        let (mut position, mut order) = (first, Vec::new());
         let (mut visited, mut seen) = (Vec::<(Position, Vec<Id>)>::new(), HashSet::new());
         let mut untried = BinaryHeap::new();
         'search: while visited.len() < self.positions_max {

@@ -1,20 +1,23 @@
 //! The simulated clients. In a *round*, a few of them use one pair of keys at once, each through a random node.
 //!
 //! There are many pairs, and most rounds end without a read. Some writes therefore rest untouched while their copies are
-//! lost, and no read repairs them before the next write.
+//! lost, and no read repairs them before the next write. While a write would end a pair's check, that pair rests too,
+//! unless it is one of the few that test such writes. After recovery, those begin a new history from what they hold.
 
 use super::judge::Sample;
-use super::scenario::Scenario;
-use super::terms::Terms;
+use super::scenario::{Scenario, Trouble};
+use super::terms::{Exception, Homes, Terms, needs_majority};
 use crate::clients::PORT;
 use crate::connection::Connection;
 use crate::harness::random::Random;
 use crate::linearizable::exchange::{self, Wire};
-use crate::linearizable::history::{DEADLINE_TOLERANCE, Excuse, Failure, Form, Operation};
+use crate::linearizable::history::{Action, DEADLINE_TOLERANCE, Excuse, Failure, Form, Operation, Request};
 use crate::linearizable::workload::{Mix, Race, Sequence, Workload};
 use crate::machine::{Machine, name};
-use crate::resp::Value;
+use crate::resp::{Value, request};
 use crate::run::EPOCH_S;
+use dynamis::domain::key::StorageKey;
+use dynamis::dynamo::transaction::homes::voters;
 use futures_util::future::{join, join_all};
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind};
@@ -31,6 +34,9 @@ const TEAMS: usize = 6;
 /// A pair with this many writes in doubt is replaced, because the search grows exponentially with them.
 const IN_DOUBT_MAX: usize = 4;
 
+/// How many pairs of a seed continue although their next write may end their check.
+const VOLUNTEERS: usize = 1;
+
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often a waiting client looks whether its node has died, or whether it should hurry.
@@ -43,12 +49,19 @@ pub struct Pair {
     pub workload: Workload,
     pub operations: Vec<Operation>,
     /// Whether the history ends early, because the [terms](super::terms) promise nothing about the rest.
-    pub is_excused: bool,
-    /// Whether the element of an interrupted blocking pop may be put back at any time.
-    awaits_element: Cell<bool>,
+    pub exception: Option<Exception>,
+    /// The commands that recreate what such a pair held after recovery, and the index at which its new history begins.
+    pub sequel: Option<(Operation, usize)>,
+    is_volunteer: bool,
+    /// When the first blocking pop began whose element may be put back at any time.
+    doubtful_pop: Cell<Option<Duration>>,
+    /// The length of the history when such a pop was noticed.
+    before_put_back: Option<usize>,
     nodes: Range<usize>,
-    /// When the latest round began and ended.
-    used: Range<Duration>,
+    /// The home nodes of both keys, since the current round began.
+    homes: Homes,
+    /// When the latest round with a write began and ended.
+    written: Range<Duration>,
 }
 
 impl Pair {
@@ -72,8 +85,13 @@ pub struct Clients {
     pub phase: Cell<Phase>,
     /// Whether a fault begins or ends about now. At other times, the clients save CPU time.
     pub is_busy: Cell<bool>,
-    /// When a node last ran a transaction unisolated.
-    pub unisolated_at: Cell<Duration>,
+    /// The keys of all pairs.
+    pub keys: RefCell<Vec<String>>,
+    /// How many transactions other nodes have committed while a home node of their pair had a full disk.
+    pub commits_beside_full_disks: Cell<u64>,
+    volunteers: Cell<usize>,
+    /// Whether a key needs only the voters of its clients' region.
+    has_local_quorums: bool,
     pub terms: RefCell<Terms>,
     pub failures: RefCell<Vec<Failure>>,
     /// The pairs that wait for their next round.
@@ -96,7 +114,10 @@ impl Clients {
         Rc::new(Clients {
             phase: Cell::new(Phase::Creating),
             is_busy: Cell::new(true),
-            unisolated_at: Cell::default(),
+            keys: RefCell::default(),
+            commits_beside_full_disks: Cell::default(),
+            volunteers: Cell::default(),
+            has_local_quorums: setup.kind != "exact",
             terms: RefCell::default(),
             failures: RefCell::default(),
             idle: RefCell::default(),
@@ -112,7 +133,7 @@ impl Clients {
     }
 
     pub async fn run(self: Rc<Clients>) -> turmoil::Result {
-        join_all((0..PAIRS).map(|_| self.create())).await;
+        join_all((0..PAIRS).map(|_| self.create(self.draw_pair()))).await;
         self.phase.set(Phase::Working);
         join_all((0..TEAMS).map(|_| self.work())).await;
         self.phase.set(Phase::Stopped);
@@ -143,7 +164,42 @@ impl Clients {
         self.random.borrow_mut().below(bound)
     }
 
-    async fn create(&self) {
+    /// The home nodes of some keys in every ring that a node uses. With `near`, these are the voters of its region.
+    pub fn homes(&self, keys: &[String], near: Option<usize>) -> Homes {
+        let mut lists = Homes::new();
+        let views = self.machines.iter().filter_map(|machine| Some(machine.latest_node()?.view()));
+        for view in views.filter(|view| view.nodes.len() > 1) {
+            let number = |at: &u16| view.nodes[usize::from(*at)].host[1..].parse::<usize>().expect("a machine's name");
+            let near = near.and_then(|near| (0..view.nodes.len() as u16).find(|at| number(at) == near));
+            let other = view.other.iter().map(|other| (&other.ring, other.policies[0].n));
+            for (ring, n) in other.chain([(&view.ring, view.policies[0].n)]) {
+                for key in keys {
+                    let homes = ring.homes(ring.partitions().of(storage_key(0, key).token()), n.into());
+                    lists.insert(match near {
+                        Some(_) => voters(homes, 3, near, |at| &view.nodes[usize::from(at)].region)
+                            .iter()
+                            .map(number)
+                            .collect(),
+                        None => homes.iter().map(number).collect(),
+                    });
+                }
+            }
+        }
+        lists
+    }
+
+    fn homes_of(&self, pair: &Pair) -> Homes {
+        self.homes(&pair.workload.keys, self.has_local_quorums.then_some(pair.nodes.start))
+    }
+
+    /// Whether a write to the pair would probably meet an exception now. This also looks up its home nodes.
+    fn is_at_risk(&self, pair: &mut Pair) -> bool {
+        let (terms, now) = (self.terms.borrow(), self.now());
+        pair.homes = self.homes_of(pair);
+        terms.endangers(&pair.homes, pair.nodes.clone(), now)
+    }
+
+    fn draw_pair(&self) -> Pair {
         let ((kind, dump), number) = (self.kinds[self.below(self.kinds.len())].clone(), self.next_number());
         let other_tag = if self.below(3) == 0 { "" } else { "b" };
         let keys = [format!("{}:a{{{number}}}", kind.name), format!("{}:b{{{number}{other_tag}}}", kind.name)];
@@ -152,18 +208,26 @@ impl Clients {
         let random = Random::new(self.random.borrow_mut().next());
         let mut workload = Workload::new(keys, kind, self.mix.clone(), dump, random);
         workload.now_s = || EPOCH_S as i64;
-        let mut sequence = workload.create();
-        if !self.mix.expiries && self.phase.get() == Phase::Creating && self.below(2) == 0 {
-            sequence.actions.extend([0, 1].map(|key| workload.plain(Form::Write, BEGIN_SESSION, key)));
-        }
-        let mut pair = Pair {
+        Pair {
             workload,
             operations: Vec::new(),
-            is_excused: false,
-            awaits_element: Cell::new(false),
+            exception: None,
+            sequel: None,
+            is_volunteer: false,
+            doubtful_pop: Cell::new(None),
+            before_put_back: None,
             nodes,
-            used: self.now()..self.now(),
-        };
+            homes: Homes::new(),
+            written: Duration::ZERO..Duration::ZERO,
+        }
+    }
+
+    async fn create(&self, mut pair: Pair) {
+        self.keys.borrow_mut().extend(pair.workload.keys.clone());
+        let mut sequence = pair.workload.create();
+        if !self.mix.expiries && self.phase.get() == Phase::Creating && self.below(2) == 0 {
+            sequence.actions.extend([0, 1].map(|key| pair.workload.plain(Form::Write, BEGIN_SESSION, key)));
+        }
         self.round(&mut pair, vec![sequence]).await;
         self.idle.borrow_mut().push(pair);
     }
@@ -176,15 +240,22 @@ impl Clients {
             }
             let at = self.below(self.idle.borrow().len());
             let mut pair = self.idle.borrow_mut().swap_remove(at);
-            // While writes would end their pair's check, most pairs rest, and have to survive that time.
-            let is_split = self.terms.borrow().may_be_split(self.now());
-            if is_split && !pair.is_excused && self.below(40) > 0 {
-                self.idle.borrow_mut().push(pair);
-                continue;
+            let (is_at_risk, is_excused) = (self.is_at_risk(&mut pair), pair.exception.is_some());
+            let is_spent = pair.in_doubt() >= IN_DOUBT_MAX;
+            if !is_at_risk && (is_excused || is_spent) {
+                let mut successor = self.draw_pair();
+                if !self.is_at_risk(&mut successor) {
+                    self.retired.borrow_mut().push(pair);
+                    self.create(successor).await;
+                    continue;
+                }
             }
-            if !is_split && (pair.is_excused || pair.in_doubt() >= IN_DOUBT_MAX) {
-                self.retired.borrow_mut().push(pair);
-                self.create().await;
+            if is_at_risk && !is_excused && !pair.is_volunteer && self.volunteers.get() < VOLUNTEERS {
+                self.volunteers.set(self.volunteers.get() + 1);
+                pair.is_volunteer = true;
+            }
+            if !is_excused && (is_spent || is_at_risk && !pair.is_volunteer) {
+                self.idle.borrow_mut().push(pair);
                 continue;
             }
             if self.mix.deadlines && pair.in_doubt() == 0 && self.below(8) == 0 {
@@ -200,13 +271,69 @@ impl Clients {
 
     /// After recovery, a pair must have the right contents in every region, and must accept writes.
     async fn inspect(&self, mut pair: Pair) {
+        // A pair can meet an exception after its last round.
+        self.record(&mut pair, self.now(), Vec::new());
+        if let Some(length) = pair.before_put_back
+            && self.terms.borrow().put_back_at >= pair.doubtful_pop.get()
+        {
+            pair.operations.truncate(length);
+            pair.exception = Some(Exception::InterruptedPop);
+        }
+        if pair.exception.is_some() {
+            pair.sequel = Some((self.recreation(&pair).await, pair.operations.len()));
+        }
         let own = std::mem::replace(&mut pair.nodes, 0..self.machines.len());
         let reads = vec![pair.workload.inspect(), pair.workload.inspect()];
         self.round(&mut pair, reads).await;
         pair.nodes = own;
-        let writes = pair.workload.round(1);
-        self.round(&mut pair, writes).await;
+        // What an exception has left behind, such as a sibling, may show only after some writes.
+        for _ in 0..if pair.sequel.is_some() { 3 } else { 1 } {
+            let writes = pair.workload.round(1);
+            self.round(&mut pair, writes).await;
+        }
+        if pair.sequel.is_some() {
+            let reads = vec![pair.workload.inspect()];
+            self.round(&mut pair, reads).await;
+        }
         self.retired.borrow_mut().push(pair);
+    }
+
+    /// Reads a pair in both databases, and returns the commands that create the same state in the model.
+    async fn recreation(&self, pair: &Pair) -> Operation {
+        let node = pair.nodes.clone().find(|node| self.machines[*node].is_up()).expect("the cluster has recovered");
+        let mut connection = Connection::open((name(node), PORT)).await.expect("the node accepts connections");
+        let mut ask = async |command: Request| {
+            connection.write(&request(&command)).await.expect("the node reads requests");
+            let reply = timeout(REPLY_TIMEOUT, connection.receive()).await.expect("a reply in time").expect("a reply");
+            assert!(!reply.is_error(), "{:?} cannot be read after recovery: {reply}", pair.workload.keys);
+            reply
+        };
+        let (words, mut commands) = (|line: String| Vec::from_iter(line.split(' ').map(Vec::from)), Vec::new());
+        for database in [1, 0] {
+            ask(words(format!("SELECT {database}"))).await;
+            commands.push(words(format!("SELECT {database}")));
+            for key in &pair.workload.keys {
+                // A dump would have the fields' deadlines in the simulation's calendar, and in a format that Valkey lacks.
+                if ask(words(format!("TYPE {key}"))).await == Value::Simple("hash".to_owned()) {
+                    let fields = ask(words(format!("HGETALL {key}"))).await;
+                    let names = Vec::from_iter(fields.items().iter().step_by(2).map(Value::text));
+                    let all = Vec::from_iter(fields.items().iter().map(Value::text)).join(" ");
+                    commands.push(words(format!("HSET {key} {all}")));
+                    let times =
+                        ask(words(format!("HPEXPIRETIME {key} FIELDS {} {}", names.len(), names.join(" ")))).await;
+                    for (name, at_ms) in names.iter().zip(times.items()).filter(|(_, at_ms)| at_ms.integer() > 0) {
+                        commands.push(words(format!("HPEXPIREAT {key} {} FIELDS 1 {name}", at_ms.integer())));
+                    }
+                } else if let Value::Bulk(dump) = ask(words(format!("DUMP {key}"))).await {
+                    commands.push([words(format!("RESTORE {key} 0")), vec![dump]].concat());
+                }
+                if let left_ms @ 1.. = ask(words(format!("PTTL {key}"))).await.integer() {
+                    commands.push(words(format!("PEXPIRE {key} {left_ms}")));
+                }
+            }
+        }
+        let (action, now) = (Action { form: Form::Multi, commands }, self.now());
+        Operation { action, sequence: self.next_number(), index: 0, node, sent: now, returned: now, replies: None }
     }
 
     async fn round(&self, pair: &mut Pair, sequences: Vec<Sequence>) {
@@ -222,34 +349,64 @@ impl Clients {
         let Race { set_deadline, before, after } = pair.workload.race(Duration::from_secs(EPOCH_S) + began + left);
         let mut operations = self.send(pair, set_deadline, began).await;
         let period = began + left - DEADLINE_TOLERANCE..self.now().max(began + left) + DEADLINE_TOLERANCE;
-        let raced = join(self.send(pair, before, began + left - lead), self.send(pair, after, period.end + lag)).await;
+        let end = period.end;
+        let raced = join(self.send(pair, before, began + left - lead), self.send(pair, after, end + lag)).await;
         operations.push(Operation::expiry(&pair.workload.keys, self.next_number(), period, true));
         operations.extend([raced.0, raced.1].concat());
-        pair.is_excused |= operations.iter().any(|operation| operation.replies.is_none());
+        if operations.iter().any(|operation| operation.replies.is_none() && operation.sent < end) {
+            pair.exception.get_or_insert(Exception::DeadlineInDoubt);
+        }
         self.record(pair, began, operations);
     }
 
     /// Adds a round to the history, as far as the terms promise anything about it.
     fn record(&self, pair: &mut Pair, began: Duration, mut operations: Vec<Operation>) {
+        if pair.sequel.is_some() {
+            return pair.operations.extend(operations);
+        }
+        let homes = self.homes_of(pair);
+        pair.homes.extend(homes);
+        let previous = pair.written.clone();
+        if operations.iter().any(|operation| !operation.action.is_read()) {
+            pair.written = began..self.now();
+        }
         let (terms, keys) = (self.terms.borrow(), &pair.workload.keys);
-        let previous = std::mem::replace(&mut pair.used, began..self.now());
-        let is_unordered = |Operation { action, sent, .. }: &Operation| {
+        let disorder = |Operation { action, sent, .. }: &Operation| {
             let is_divisible = match action.form {
                 Form::Read | Form::Write => keys.iter().all(|key| action.uses(key)),
                 form => form == Form::Multi,
             };
-            terms.may_be_split(*sent)
-                || is_divisible && self.unisolated_at.get() >= *sent && terms.may_lack_majority(*sent)
+            if action.form == Form::Expiry || needs_majority(action) {
+                None
+            } else if terms.may_be_split(&pair.homes, pair.nodes.clone(), *sent) {
+                Some(Exception::LostMajority)
+            } else if terms.may_overtake(keys, *sent) {
+                Some(Exception::Overtaken)
+            } else {
+                (is_divisible && terms.may_be_unisolated(&pair.homes, *sent)).then_some(Exception::Unisolated)
+            }
         };
-        operations.retain(|operation| operation.action.form != Form::Read || !is_unordered(operation));
-        let is_opaque = |operation: &Operation| {
-            operation.replies.is_none() && (operation.action.needs_reply() || terms.may_surface(operation.sent))
+        operations.retain(|operation| operation.action.form != Form::Read || disorder(operation).is_none());
+        let opacity = |operation: &Operation| match operation.replies {
+            None if operation.action.needs_reply() => Some(Exception::MissingReply),
+            None if terms.may_surface(operation.sent) => Some(Exception::SurfacingWrite),
+            _ => None,
         };
-        pair.is_excused |= operations.iter().any(|operation| is_unordered(operation) || is_opaque(operation))
-            || pair.operations.iter().any(|pop| terms.may_repeat_pop(pop) && pop.action.blocks())
-            || pair.awaits_element.get()
-            || [&previous, &pair.used].iter().any(|round| terms.may_be_dropped(round.start, round.end));
-        if !pair.is_excused {
+        let has_popped = |pop: &Operation| {
+            pop.action.blocks() && pop.action.needs_reply() && pop.replies.as_deref() != Some(&[Value::Nil][..])
+        };
+        let repeatable = pair.operations.iter().find(|pop| terms.may_repeat_pop(pop) && has_popped(pop));
+        pair.doubtful_pop.set(pair.doubtful_pop.get().or(repeatable.map(|pop| pop.sent)));
+        if pair.doubtful_pop.get().is_some() && pair.exception.is_none() {
+            pair.before_put_back.get_or_insert(pair.operations.len());
+        }
+        let is_dropped = [&previous, &pair.written].iter().any(|round| terms.may_be_dropped(round.start, round.end));
+        let exception = (pair.exception)
+            .or(is_dropped.then_some(Exception::Blackout))
+            .or_else(|| operations.iter().find_map(disorder))
+            .or_else(|| operations.iter().find_map(opacity));
+        pair.exception = exception;
+        if exception.is_none() {
             pair.operations.extend(operations);
         }
     }
@@ -270,14 +427,26 @@ impl Clients {
         if sequence.actions.iter().any(|action| action.blocks() && action.needs_reply())
             && self.terms.borrow().may_interrupt_pop(node, at, self.now())
         {
-            pair.awaits_element.set(true);
+            pair.doubtful_pop.set(pair.doubtful_pop.get().or(Some(at)));
         }
+        let is_beside_full_disk = self.terms.borrow().active().any(|trouble| {
+            matches!(trouble, Trouble::FullDisk(full) if *full != node && pair.homes.iter().all(|list| list.contains(full)))
+        });
+        let is_commit = |operation: &Operation| {
+            matches!(operation.action.form, Form::Multi | Form::Script { .. }) && operation.replies.is_some()
+        };
+        let commits = u64::from(is_beside_full_disk && operations.iter().any(is_commit));
+        self.commits_beside_full_disks.set(self.commits_beside_full_disks.get() + commits);
         let mut excuses = self.terms.borrow().excuses(node, &sequence);
         // A node that has left the cluster closes its connections.
         excuses.extend(self.machines[node].gone.get().then_some(Excuse::FaultyNode));
         self.failures.borrow_mut().extend(failures.into_iter().map(|failure| failure.excused_by(excuses.clone())));
         operations
     }
+}
+
+pub fn storage_key(database: u8, key: &str) -> StorageKey {
+    StorageKey::new(database, key.as_bytes()).expect("a short name")
 }
 
 struct Simulated<'a> {
@@ -298,12 +467,13 @@ impl Wire for Simulated<'_> {
     }
 
     async fn read(&mut self) -> io::Result<Value> {
-        let (machine, limit) = (&self.clients.machines[self.node], self.now() + REPLY_TIMEOUT);
+        let (machine, mut limit) = (&self.clients.machines[self.node], self.now() + REPLY_TIMEOUT);
         while self.now() < limit {
             match timeout(POLL, self.connection.receive()).await {
                 Ok(reply) => return reply,
                 // A simulated machine resets no connections when its node dies.
                 Err(_) if machine.kills.get() != self.kills => return Err(ErrorKind::ConnectionReset.into()),
+                Err(_) if machine.processor.is_suspended.get() => limit += POLL,
                 Err(_) => {}
             }
         }

@@ -5,7 +5,7 @@ use crate::harness::reference::Reference::{self, OneNode, Redis7, Redis8, Valkey
 use crate::linearizable::checker::{Checker, GAVE_UP};
 use crate::linearizable::commands::{self, Kind};
 use crate::linearizable::history::Operation;
-use crate::linearizable::model::Model;
+use crate::linearizable::model::{Model, State};
 use crate::linearizable::report::{Report, Violation};
 use crate::linearizable::workload::now_s;
 use crate::linearizable::{redis_8, sizes};
@@ -50,16 +50,23 @@ impl Judge {
     pub fn check(&mut self, pairs: Vec<Pair>) -> Report {
         self.models.values_mut().for_each(Model::reset);
         let (mut report, shift_s) = (Report::default(), now_s() - EPOCH_S as i64);
-        for Pair { workload, operations, .. } in pairs {
-            let mut checker = Checker::new(workload.keys.clone(), workload.kind.bytes);
-            checker.record(operations.iter().map(|operation| shifted(operation.clone(), shift_s)).collect());
-            report.operations.extend(operations);
-            if let Err(window) = checker.check(self.models.get_mut(&workload.kind.model).expect("the model is running"))
-            {
-                let in_doubt = checker.in_doubt().count();
-                let is_undecided = in_doubt >= HARD_IN_DOUBT && window.starts_with(GAVE_UP);
-                let list = if is_undecided { &mut report.undecided } else { &mut report.violations };
-                list.push(Violation { keys: workload.keys, in_doubt, window });
+        for Pair { workload, mut operations, sequel, .. } in pairs {
+            let model = self.models.get_mut(&workload.kind.model).expect("the model is running");
+            let second = sequel.map(|(recreation, at)| {
+                let start = model.step(&State::default(), &workload.keys, &shifted(recreation, shift_s));
+                (start.expect("it has no replies to compare"), operations.split_off(at))
+            });
+            for (start, operations) in [(State::default(), operations)].into_iter().chain(second) {
+                let mut checker = Checker::new(workload.keys.clone(), workload.kind.bytes);
+                checker.start = start;
+                checker.record(operations.iter().map(|operation| shifted(operation.clone(), shift_s)).collect());
+                report.operations.extend(operations);
+                if let Err(window) = checker.check(model) {
+                    let in_doubt = checker.in_doubt().count();
+                    let is_undecided = in_doubt >= HARD_IN_DOUBT && window.starts_with(GAVE_UP);
+                    let list = if is_undecided { &mut report.undecided } else { &mut report.violations };
+                    list.push(Violation { keys: workload.keys.clone(), in_doubt, window });
+                }
             }
         }
         report.violations.sort_by_key(|violation| (violation.in_doubt, violation.window.len()));

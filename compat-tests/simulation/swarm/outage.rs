@@ -1,6 +1,6 @@
 //! Inflicts the faults of a scenario, and then waits for the cluster to recover without an operator.
 
-use super::clients::{Clients, Pair, Phase};
+use super::clients::{Clients, Pair, Phase, storage_key};
 use super::scenario::{Crash, Scenario, Setup, Step, Trouble};
 use crate::checker;
 use crate::faults::{End, Fault};
@@ -28,6 +28,9 @@ const IN_FLIGHT_MAX: Duration = Duration::from_secs(2);
 /// How long a write takes from its fsync to its client.
 const REPLY_TIME: Duration = Duration::from_millis(10);
 
+/// The start of the error of a scenario that has not reached the vote that it waits for.
+pub const OTHER_VOTERS: &str = "These nodes have voted instead: ";
+
 /// What happened in a simulation.
 pub struct Record {
     pub pairs: Vec<Pair>,
@@ -48,14 +51,16 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
     clients.terms.borrow_mut().is_sloppy = has_fallbacks || setup.kind != "exact";
     clients.terms.borrow_mut().is_regional = setup.kind == "regional";
     clients.terms.borrow_mut().trusts_reboots = setup.dw > 1 || setup.appendfsync == "always";
+    clients.terms.borrow_mut().is_durable = setup.is_durable();
     run.start_clients(clients.clone().run());
     let mut outage = Outage {
-        counted: vec![[0; 2]; run.machines.len()],
+        counted: vec![[0; 4]; run.machines.len()],
         run,
         scenario,
         clients,
         moves: Vec::new(),
         last_loss: None,
+        clock_correction: None,
         events: Vec::new(),
         counts: BTreeMap::from([("transactions in place", 0)]),
     };
@@ -63,6 +68,8 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
     let Outage { mut run, clients, events, mut counts, .. } = outage;
     counts.insert("simulated seconds", run.now().as_secs());
     counts.insert("returns after self-healing", run.machines.iter().map(|machine| machine.former_nodes() as u64).sum());
+    counts.insert("starts on a full disk", run.machines.iter().map(|machine| machine.failed_starts.get()).sum());
+    counts.insert("commits beside a full disk", clients.commits_beside_full_disks.get());
     // A node that is merely dropped stays in memory.
     (0..run.machines.len()).for_each(|node| run.begin(&Fault::Down(node, End::Crashed(0.0))));
     Ok(Record { pairs: clients.take_pairs(), failures: clients.failures.take(), events, counts, recovery })
@@ -91,8 +98,10 @@ struct Outage<'a> {
     moves: Vec<moves::Planned>,
     /// The last machine that lost writes in a power cut, and when.
     last_loss: Option<(usize, Duration)>,
-    /// Each node's numbers of unisolated transactions and of those in place, at the last tick.
-    counted: Vec<[u64; 2]>,
+    /// The machine that has resumed with a late wall clock, and when that clock will be corrected.
+    clock_correction: Option<(usize, Duration)>,
+    /// Each node's numbers of unisolated transactions, those in place, overtaken locks and pops put back, at the last tick.
+    counted: Vec<[u64; 4]>,
     events: Vec<String>,
     counts: BTreeMap<&'static str, u64>,
 }
@@ -101,8 +110,12 @@ impl Outage<'_> {
     fn unfold(&mut self) -> Result<(), String> {
         self.wait_for(Phase::Working)?;
         self.run.machines.iter().for_each(|machine| machine.lags.set(self.scenario.setup.lagging_repair));
+        self.run.machines.iter().for_each(|machine| machine.disk.sync().expect("a simulated fsync succeeds"));
+        self.clients.terms.borrow_mut().synced_at = self.run.now();
+        self.announce(&self.scenario.steps, BUSY_MS);
         self.pass(BUSY_MS)?;
-        for step in &self.scenario.steps {
+        for (at, step) in self.scenario.steps.iter().enumerate() {
+            self.announce(&self.scenario.steps[at..], 0);
             if !matches!(step, Step::Wait(_) | Step::AwaitWrite(_) | Step::AwaitLoneFsync(_)) {
                 self.note(&format!("{step:?}"));
             }
@@ -127,6 +140,7 @@ impl Outage<'_> {
                 }
                 Step::Wait(ms) => self.pass(*ms)?,
                 Step::AwaitLoneFsync(node) => self.await_lone_fsync(*node)?,
+                Step::AwaitVoters(nodes) => self.await_voters(nodes)?,
                 Step::AwaitWrite(node) => {
                     let commits = |run: &Run| -> u64 {
                         let others = run.machines.iter().enumerate().filter(|(other, _)| other != node);
@@ -139,7 +153,32 @@ impl Outage<'_> {
                 }
             }
         }
+        self.announce(&[], 0);
         self.pass(2 * BUSY_MS)
+    }
+
+    /// Tells the clients about the faults of these steps, which begin after `delay_ms`.
+    fn announce(&self, steps: &[Step], delay_ms: u64) {
+        let (mut at, mut upcoming) = (self.run.now() + Duration::from_millis(delay_ms), Vec::new());
+        for step in steps {
+            match step {
+                Step::Wait(ms) => at += Duration::from_millis(*ms),
+                Step::Begin(trouble) => upcoming.push((at, trouble.clone())),
+                _ => {}
+            }
+        }
+        self.clients.terms.borrow_mut().upcoming = upcoming;
+    }
+
+    fn await_voters(&mut self, nodes: &[usize]) -> Result<(), String> {
+        let voters =
+            |run: &Run| Vec::from_iter((0..run.machines.len()).filter(|at| run.machines[*at].has_file("vote")));
+        let limit = self.run.now() + Duration::from_secs(15);
+        while voters(&self.run).len() < nodes.len() && self.run.now() < limit {
+            self.tick()?;
+        }
+        let voters = voters(&self.run);
+        (voters == nodes).then_some(()).ok_or(format!("{OTHER_VOTERS}{voters:?}"))
     }
 
     fn await_lone_fsync(&mut self, node: usize) -> Result<(), String> {
@@ -175,10 +214,20 @@ impl Outage<'_> {
             return Err(format!("The replicas did not converge: {error}"));
         }
         self.until(Outage::obstacle)?;
+        // The reads of the inspection could repair a replica.
+        self.compare_replicas()?;
         self.note("the cluster has recovered");
         self.clients.terms.borrow_mut().note_recovery();
         self.clients.phase.set(Phase::Inspecting);
-        self.wait_for(Phase::Done)
+        self.wait_for(Phase::Done)?;
+        self.compare_replicas()
+    }
+
+    /// Waits until the home nodes agree on every key of every pair. They collect tombstones at different moments.
+    fn compare_replicas(&mut self) -> Result<(), String> {
+        let keys =
+            Vec::from_iter(self.clients.keys.borrow().iter().flat_map(|key| [0, 1].map(|at| storage_key(at, key))));
+        self.until(|outage| checker::unsettled(&outage.run.machines, &keys))
     }
 
     /// Describes what keeps the cluster from being healthy.
@@ -227,6 +276,9 @@ impl Outage<'_> {
 
     fn tick(&mut self) -> Result<(), String> {
         self.run.make(&mut self.moves, 0);
+        if let Some((node, _)) = self.clock_correction.take_if(|(_, at)| *at <= self.run.now()) {
+            self.run.machines[node].processor.missed_ms.set(0);
+        }
         self.run.pass(1)?;
         for node in 0..self.run.machines.len() {
             self.count_transactions(node);
@@ -253,15 +305,39 @@ impl Outage<'_> {
     }
 
     fn count_transactions(&mut self, node: usize) {
-        let counters = self.run.machines[node].latest_node().map_or([0; 2], |node| {
-            [&node.stats.transactions_unisolated, &node.stats.transactions_in_place].map(|count| count.load(Relaxed))
+        let counters = self.run.machines[node].latest_node().map_or([0; 4], |node| {
+            [
+                &node.stats.transactions_unisolated,
+                &node.stats.transactions_in_place,
+                &node.stats.locks_overtaken,
+                &node.deliveries.put_back,
+            ]
+            .map(|count| count.load(Relaxed))
         });
-        let [unisolated, in_place] = std::mem::replace(&mut self.counted[node], counters);
+        let [unisolated, in_place, overtaken, put_back] = std::mem::replace(&mut self.counted[node], counters);
         if counters[0] > unisolated {
-            self.clients.unisolated_at.set(self.run.now());
+            self.clients.terms.borrow_mut().unisolated.insert(node, self.run.now());
+        }
+        if counters[3] > put_back {
+            self.clients.terms.borrow_mut().put_back_at = Some(self.run.now());
+        }
+        if counters[2] > overtaken {
+            self.note_overtaken_keys(node);
         }
         if counters[1] > in_place {
             *self.counts.entry("transactions in place").or_default() += counters[1] - in_place;
+        }
+    }
+
+    /// Notes the keys that a node has locked, if the home nodes of any key, and so some acceptors, miss a majority there.
+    fn note_overtaken_keys(&self, node: usize) {
+        let (keys, now, mut terms) = (self.clients.keys.borrow(), self.run.now(), self.clients.terms.borrow_mut());
+        let near = (self.scenario.setup.kind == "local").then_some(node);
+        if let Some(coordinator) = self.run.machines[node].latest_node()
+            && terms.may_be_split(&self.clients.homes(&keys, near), node..node + 1, now)
+        {
+            let locked = keys.iter().filter(|key| coordinator.locks.is_locked(storage_key(0, key).token()));
+            terms.overtaken.extend(locked.map(|key| (key.clone(), now)));
         }
     }
 
@@ -271,7 +347,17 @@ impl Outage<'_> {
 
     fn begin(&mut self, trouble: &Trouble) {
         self.clients.terms.borrow_mut().begin(trouble, self.run.now());
+        if let Trouble::Down(node, _) = *trouble
+            && self.run.machines[node].processor.is_suspended.take()
+        {
+            self.clock_correction = Some((node, self.run.now()));
+        }
         match *trouble {
+            Trouble::Suspended(node, _) => {
+                *self.counts.entry("suspensions").or_default() += 1;
+                self.clock_correction = None;
+                self.run.machines[node].processor.is_suspended.set(true);
+            }
             Trouble::Down(node, Crash::Stop) => self.run.begin(&Fault::Down(node, End::Stopped)),
             Trouble::Down(node, Crash::Wipe) => self.run.begin(&Fault::Down(node, End::Wiped)),
             Trouble::Down(node, Crash::Kill) => {
@@ -317,6 +403,10 @@ impl Outage<'_> {
             Trouble::WrongClock(node, _) => self.run.begin(&Fault::Jump(node, 0)),
             Trouble::FullDisk(node) => self.run.machines[node].host.set_disk_full(false),
             Trouble::Pause(_) => {}
+            Trouble::Suspended(node, late_ms) => {
+                self.run.machines[node].processor.is_suspended.set(false);
+                self.clock_correction = Some((node, self.run.now() + Duration::from_millis(late_ms)));
+            }
             Trouble::Network(Fault::Cut(a, b) | Fault::CutOneWay(a, b)) => {
                 self.reset_connections(|from, to| [(a, b), (b, a)].contains(&(from, to)));
             }

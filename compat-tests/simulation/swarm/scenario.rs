@@ -43,6 +43,8 @@ pub enum Trouble {
     FullDisk(usize),
     /// The messages to and from a node arrive only when the fault ends.
     Pause(usize),
+    /// A machine stands still, and so do its clocks. Its wall clock is corrected this many milliseconds after it resumes.
+    Suspended(usize, u64),
     Network(Fault),
 }
 
@@ -54,6 +56,7 @@ impl Trouble {
             | Trouble::WrongClock(node, _)
             | Trouble::FullDisk(node)
             | Trouble::Pause(node)
+            | Trouble::Suspended(node, _)
             | Trouble::Network(Fault::Cut(node, _) | Fault::CutOneWay(node, _)) => std::slice::from_ref(node),
             Trouble::Network(Fault::Split(nodes)) => nodes,
             Trouble::Network(_) => &[],
@@ -72,6 +75,8 @@ pub enum Step {
     AwaitWrite(usize),
     /// Waits briefly until this node alone has fsynced its latest writes, and has had time to acknowledge them.
     AwaitLoneFsync(usize),
+    /// Waits until this many nodes have taken part in the first vote on a ring change, and fails if they are other ones.
+    AwaitVoters(Vec<usize>),
 }
 
 /// A way to begin faults.
@@ -87,6 +92,7 @@ enum Cause {
     FullDisk,
     AllDisksFull,
     Pause,
+    Suspension,
     Isolation,
     BrokenLink,
     RegionCut,
@@ -108,6 +114,20 @@ pub struct Setup {
 }
 
 impl Setup {
+    /// A cluster with the default settings.
+    pub fn with_defaults(nodes: usize) -> Setup {
+        Setup {
+            nodes,
+            sloppy: true,
+            dw: 0,
+            appendfsync: "everysec",
+            self_healing: false,
+            lagging_repair: true,
+            regions: Vec::new(),
+            kind: "exact",
+        }
+    }
+
     fn draw(seed: u64, random: &mut Random) -> Setup {
         let regions = match random.below(30) {
             0 => vec![0..3, 3..6],
@@ -156,7 +176,9 @@ impl Scenario {
     pub fn draw(seed: u64, kinds: &[Sample]) -> Scenario {
         let random = &mut Random::new(StdRng::seed_from_u64(seed).random());
         let (mut setup, mut mix) = (Setup::draw(seed, random), Mix::draw(random));
-        if seed % LARGE_EVERY == 23 {
+        if seed % 3 == 1 {
+            setup = Setup { lagging_repair: setup.lagging_repair, ..Setup::with_defaults(5) };
+        } else if seed % LARGE_EVERY == 23 {
             setup = Setup {
                 nodes: 9 + random.below(4),
                 self_healing: false,
@@ -169,7 +191,8 @@ impl Scenario {
         let steps =
             Walk { setup: &setup, random, steps: Vec::new(), active: Vec::new(), left_ms: OUTAGE_MS_MAX }.draw();
         mix.expiries = !steps.iter().any(|step| matches!(step, Step::Begin(Trouble::WrongClock(..))));
-        mix.deadlines &= mix.expiries;
+        mix.deadlines &=
+            mix.expiries && !steps.iter().any(|step| matches!(step, Step::Begin(Trouble::Suspended(_, 1..))));
         if setup.kind == "regional" {
             mix.restrict_to_regional();
         }
@@ -178,6 +201,12 @@ impl Scenario {
         let count = *random.pick(&[2, 6, 24]);
         let kinds = random.subset(kinds, count).into_iter().cloned().collect();
         Scenario { seed, setup, mix, kinds, steps }
+    }
+
+    /// A scenario with given faults, whose clients use every feature.
+    pub fn scripted(setup: Setup, steps: Vec<Step>, kinds: &[Sample]) -> Scenario {
+        let mix = Mix { transaction_percent: 50, ..Mix::default() };
+        Scenario { seed: 0, setup, mix, kinds: kinds.to_vec(), steps }
     }
 
     pub fn moves(&self) -> impl Iterator<Item = Move> {
@@ -192,8 +221,15 @@ impl Scenario {
             settings.extend([("auto-forget-after-ms", "2000"), ("auto-forget-below-n", "yes")]);
         }
         let newcomers = self.moves().filter(|what| matches!(what, Move::Join(_))).count();
-        Plan { seed: self.seed, nodes, newcomers, sloppy, appendfsync, settings, exchange_ms: 1_000, ..Plan::draw(0) }
+        let (seed, suspendable) = (self.seed, first_suspension(&self.steps).map(|trouble| trouble.nodes()[0]));
+        Plan { seed, nodes, newcomers, sloppy, appendfsync, settings, suspendable, exchange_ms: 1_000, ..Plan::draw(0) }
     }
+}
+
+fn first_suspension(steps: &[Step]) -> Option<&Trouble> {
+    steps
+        .iter()
+        .find_map(|step| if let Step::Begin(first @ Trouble::Suspended(..)) = step { Some(first) } else { None })
 }
 
 impl fmt::Display for Scenario {
@@ -264,7 +300,8 @@ impl Walk<'_> {
     fn causes(&mut self) -> Vec<Cause> {
         use Cause::*;
         let power = [Down(Crash::PowerCut), Down(Crash::Blackout), CrashLoop];
-        let others = [Down(Crash::Kill), BootWithWrongClock, FullDisk, AllDisksFull, Pause, Isolation, BrokenLink];
+        let others =
+            [Down(Crash::Kill), BootWithWrongClock, FullDisk, AllDisksFull, Pause, Suspension, Isolation, BrokenLink];
         let count = self.random.below(4);
         let mut causes = self.random.subset([&power[..], &others[..]].concat(), count);
         causes.push(Down(*self.random.pick(&[Crash::Stop, Crash::Stop, Crash::Kill])));
@@ -353,6 +390,14 @@ impl Walk<'_> {
             Cause::FullDisk => self.add(Trouble::FullDisk(node)),
             Cause::AllDisksFull => (0..nodes).for_each(|node| self.add(Trouble::FullDisk(node))),
             Cause::Pause => self.add(Trouble::Pause(node)),
+            // Only one machine can be suspended, because two wrong clocks could be the majority.
+            Cause::Suspension => {
+                let drawn = Trouble::Suspended(node, *self.random.pick(&[0, 2_000]));
+                let suspension = first_suspension(&self.steps).cloned().unwrap_or(drawn);
+                if up.contains(&suspension.nodes()[0]) {
+                    self.add(suspension);
+                }
+            }
             Cause::Isolation => self.add(Trouble::Network(Fault::Split(vec![node]))),
             Cause::BrokenLink => {
                 let fault = if self.random.one_in(2) { Fault::Cut(node, other) } else { Fault::CutOneWay(node, other) };

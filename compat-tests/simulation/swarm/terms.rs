@@ -1,21 +1,12 @@
 //! What the manual excuses, given the faults so far.
 //!
 //! Errors need a fault of the client's own node, or a second fault before the cluster has recovered from the first. In a
-//! regional database, any fault may cause them. The history of a pair is checked to its end, unless one of these happens to it:
-//!
-//! | Exception | Page of the manual |
-//! |---|---|
-//! | With fallback nodes, or in a local or regional database, it is written while two nodes are faulty | consistency.md |
-//! | A command on several keys runs unisolated while its node may lack a majority | transactions.md |
-//! | Without DW, it was used in the second before all machines lost power | durability.md |
-//! | With DW 2 or `appendfsync always`, a power cut leaves a write to it in doubt | durability.md |
-//! | A blocking pop is interrupted during two faults, or its node crashes just after it | queues.md |
-//! | Another node crashes during a blocking pop, and the client's node is forgotten later | queues.md |
-//! | A write in doubt races with its deadline | consistency.md |
-//! | An action that [needs its reply](Action::needs_reply) gets none | queues.md, transactions.md |
+//! regional database, any fault may cause them. The history of a pair is checked to its end, unless it meets an
+//! [`Exception`]. Only the faults of a key's own home nodes count toward one, and those of a commit's acceptors.
 
 use super::scenario::{Crash, Trouble};
-use crate::linearizable::history::{Action, Excuse, Operation};
+use crate::faults::Fault;
+use crate::linearizable::history::{Action, Excuse, Form, Operation};
 use crate::linearizable::workload::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -27,11 +18,54 @@ const DETECTION: Duration = Duration::from_secs(3);
 /// The age of the oldest write that `everysec` may not have fsynced.
 const UNSYNCED_MAX: Duration = Duration::from_millis(1_200);
 
+/// How long a round of the clients usually takes at most, including a takeover or a race with a deadline.
+const ROUND_TIME: Duration = Duration::from_millis(700);
+
 /// A blocking pop that fails keeps trying for at least this long.
 const RETRIED_POP_MIN: Duration = Duration::from_millis(500);
 
 /// How long a reply takes to reach its client, or its node to log that it was sent.
 const IN_PROGRESS: Duration = Duration::from_millis(20);
+
+/// Why the manual promises nothing about the rest of a pair's history, until the cluster has recovered.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Exception {
+    /// With fallback nodes, or in a local or regional database, a key is written without a majority (consistency.md).
+    LostMajority,
+    /// A write goes ahead of a commit whose acceptors have lost their majority (consistency.md).
+    Overtaken,
+    /// A command on several keys runs unisolated at a node that misses a majority of one (transactions.md).
+    Unisolated,
+    /// Without DW, a key was written in the second before all machines lost power (durability.md).
+    Blackout,
+    /// With DW 2 or `appendfsync always`, a power cut and another fault leave a write in doubt (durability.md).
+    SurfacingWrite,
+    /// An element is put back after two faults or a crash have interrupted a blocking pop (queues.md).
+    InterruptedPop,
+    /// A write in doubt races with a deadline (consistency.md).
+    DeadlineInDoubt,
+    /// An action that [needs its reply](Action::needs_reply) gets none (queues.md, transactions.md).
+    MissingReply,
+}
+
+impl Exception {
+    /// The name under which a run counts the pairs that meet this exception.
+    pub fn name(self) -> &'static str {
+        match self {
+            Exception::LostMajority => "unchecked pairs: a key was written without a majority",
+            Exception::Overtaken => "unchecked pairs: a write overtook an undecidable commit",
+            Exception::Unisolated => "unchecked pairs: a command ran unisolated",
+            Exception::Blackout => "unchecked pairs: all machines lost power before an fsync",
+            Exception::SurfacingWrite => "unchecked pairs: a power cut left a write in doubt",
+            Exception::InterruptedPop => "unchecked pairs: a popped element was put back",
+            Exception::DeadlineInDoubt => "unchecked pairs: a write in doubt raced with a deadline",
+            Exception::MissingReply => "unchecked pairs: only a lost reply shows what changed",
+        }
+    }
+}
+
+/// The lists of nodes from which some keys need a majority. A key has two while the ring changes.
+pub type Homes = BTreeSet<Vec<usize>>;
 
 #[derive(Default)]
 pub struct Terms {
@@ -41,6 +75,20 @@ pub struct Terms {
     pub is_regional: bool,
     /// Whether a rebooted node serves without waiting for absent ones, because W nodes fsync every write.
     pub trusts_reboots: bool,
+    /// The faults that the scenario will begin, each with its approximate time.
+    pub upcoming: Vec<(Duration, Trouble)>,
+    /// Whether an acknowledged write survives a blackout.
+    pub is_durable: bool,
+    /// When a node last put the element of a blocking pop back.
+    pub put_back_at: Option<Duration>,
+    /// When all machines had last fsynced everything.
+    pub synced_at: Duration,
+    /// When each node last ran a transaction unisolated.
+    pub unisolated: BTreeMap<usize, Duration>,
+    /// When a plain command last went ahead of a lock, for each key that the same node had locked then.
+    pub overtaken: BTreeMap<String, Duration>,
+    /// Each suspension of a machine. It fsyncs nothing meanwhile.
+    suspensions: Vec<(usize, Range<Duration>)>,
     /// When the latest fault began.
     last_fault: Duration,
     last_power_cut: Duration,
@@ -63,7 +111,16 @@ impl Terms {
         self.last_fault = now;
         if let Trouble::Down(node, crash) = trouble {
             let forgotten = if matches!(crash, Crash::Stop | Crash::Kill) { IN_PROGRESS } else { UNSYNCED_MAX };
-            self.crashes.push((*node, now.saturating_sub(forgotten)..now + IN_PROGRESS));
+            let mut from = now.saturating_sub(forgotten);
+            for (_, period) in self.suspensions.iter().rev().filter(|(suspended, _)| suspended == node) {
+                if from <= period.end {
+                    from = from.min(period.start.saturating_sub(forgotten));
+                }
+            }
+            self.crashes.push((*node, from..now + IN_PROGRESS));
+        }
+        if let Trouble::Suspended(node, _) = trouble {
+            self.suspensions.push((*node, now..Duration::MAX));
         }
         if matches!(trouble, Trouble::Down(_, Crash::PowerCut | Crash::Blackout)) {
             self.last_power_cut = now;
@@ -72,6 +129,9 @@ impl Terms {
     }
 
     pub fn end(&mut self, trouble: &Trouble, now: Duration) {
+        if let (Trouble::Suspended(..), Some((_, period))) = (trouble, self.suspensions.last_mut()) {
+            period.end = now;
+        }
         self.faults
             .iter_mut()
             .filter(|(other, end)| other == trouble && end.is_none())
@@ -101,9 +161,14 @@ impl Terms {
         self.faults.iter().filter(|(_, end)| end.is_none()).map(|(trouble, _)| trouble)
     }
 
+    /// The faults that some node may have felt since this time.
+    fn recent(&self, since: Duration) -> impl Iterator<Item = &Trouble> {
+        let recent = self.faults.iter().filter(move |(_, end)| end.is_none_or(|end| since < end + DETECTION));
+        recent.map(|(trouble, _)| trouble)
+    }
+
     fn faulty_since(&self, since: Duration) -> BTreeSet<usize> {
-        let recent = self.faults.iter().filter(|(_, end)| end.is_none_or(|end| since < end + DETECTION));
-        recent.flat_map(|(trouble, _)| trouble.nodes()).copied().collect()
+        self.recent(since).flat_map(Trouble::nodes).copied().collect()
     }
 
     /// Why any request to this node may fail now.
@@ -130,28 +195,52 @@ impl Terms {
         excuses.into_iter().flatten().collect()
     }
 
-    /// Whether fallback nodes may have stood in for a majority since this time.
-    pub fn may_be_split(&self, since: Duration) -> bool {
-        self.is_sloppy && self.missing_since(since) > 1
+    /// Whether one of the `coordinators` may have let fallback nodes stand in for a majority since this time.
+    pub fn may_be_split(&self, homes: &Homes, coordinators: Range<usize>, since: Duration) -> bool {
+        self.splits(&self.felt_since(since), homes, coordinators)
+    }
+
+    /// Whether the writes of a round that begins now may lack a majority, or be dropped in a blackout.
+    pub fn endangers(&self, homes: &Homes, coordinators: Range<usize>, now: Duration) -> bool {
+        let within = |time| self.upcoming.iter().filter(move |(at, _)| *at <= now + time).map(|(_, trouble)| trouble);
+        let is_blackout = |trouble: &Trouble| matches!(trouble, Trouble::Down(_, Crash::Blackout));
+        let faults = Vec::from_iter(self.felt_since(now).into_iter().chain(within(ROUND_TIME).cloned()));
+        self.splits(&faults, homes, coordinators)
+            || !self.is_durable && within(ROUND_TIME + UNSYNCED_MAX).any(is_blackout)
+    }
+
+    fn splits(&self, faults: &[Trouble], homes: &Homes, mut coordinators: Range<usize>) -> bool {
+        let faulty = BTreeSet::from_iter(faults.iter().flat_map(Trouble::nodes));
+        self.is_sloppy && faulty.len() > 1 && coordinators.any(|node| misses_majority(faults, node, homes))
     }
 
     /// A wiped node counts toward no quorum before it has its data back, which another fault can delay.
-    fn missing_since(&self, since: Duration) -> usize {
-        let mut missing = self.faulty_since(since);
-        missing.extend(self.rebuilds.iter().filter(|(_, at)| since <= **at).map(|(node, _)| node));
-        missing.len()
+    fn felt_since(&self, since: Duration) -> Vec<Trouble> {
+        let rebuilding = self.rebuilds.iter().filter(|(_, at)| since <= **at);
+        self.recent(since).cloned().chain(rebuilding.map(|(node, _)| Trouble::Down(*node, Crash::Wipe))).collect()
     }
 
-    /// Whether some running node may have missed a majority since this time.
-    pub fn may_lack_majority(&self, since: Duration) -> bool {
-        let mut recent = self.faults.iter().filter(|(_, end)| end.is_none_or(|end| since < end + DETECTION));
-        self.missing_since(since) > 1
-            || recent.any(|(trouble, _)| matches!(trouble, Trouble::Network(_) | Trouble::Pause(_)))
+    /// Whether a node that missed a majority of these home nodes has run a transaction unisolated since this time.
+    pub fn may_be_unisolated(&self, homes: &Homes, since: Duration) -> bool {
+        let is_cut_off = |node: usize| {
+            self.recent(since).any(|trouble| match trouble {
+                Trouble::Network(Fault::Split(side)) => side[..] == [node],
+                Trouble::Pause(paused) | Trouble::Suspended(paused, _) => *paused == node,
+                _ => false,
+            })
+        };
+        let mut nodes = self.unisolated.iter().filter(|(_, at)| since <= **at).map(|(node, _)| *node);
+        nodes.any(|node| is_cut_off(node) || misses_majority(&self.felt_since(since), node, homes))
+    }
+
+    /// Whether a plain command may have gone ahead of a lock on one of these keys since this time.
+    pub fn may_overtake(&self, keys: &[String], since: Duration) -> bool {
+        keys.iter().any(|key| self.overtaken.get(key).is_some_and(|at| since <= *at))
     }
 
     /// Whether a write that was sent at this time, and is now in doubt, may return as a sibling.
     pub fn may_surface(&self, sent: Duration) -> bool {
-        self.trusts_reboots && self.last_power_cut >= sent
+        self.trusts_reboots && self.last_power_cut >= sent && self.faulty_since(sent).len() > 1
     }
 
     /// Whether a node may have lost track of an attempt of a blocking pop in this period.
@@ -170,6 +259,24 @@ impl Terms {
 
     /// Whether every disk may have dropped a write of this period.
     pub fn may_be_dropped(&self, from: Duration, to: Duration) -> bool {
-        self.blackouts.iter().any(|at| from <= *at && *at <= to + UNSYNCED_MAX)
+        to > self.synced_at && self.blackouts.iter().any(|at| from <= *at && *at <= to + UNSYNCED_MAX)
     }
+}
+
+/// A node that is cut off alone counts as missing itself, because it has no fallback nodes either.
+fn misses_majority(faults: &[Trouble], observer: usize, homes: &Homes) -> bool {
+    let hides = |trouble: &Trouble, home: usize| match trouble {
+        Trouble::WrongClock(..) => false,
+        Trouble::Network(Fault::Cut(a, b) | Fault::CutOneWay(a, b)) => [(*a, *b), (*b, *a)].contains(&(observer, home)),
+        Trouble::Network(Fault::Split(side)) if side.len() > 1 => side.contains(&observer) != side.contains(&home),
+        _ => trouble.nodes().contains(&home),
+    };
+    let is_missing = |home: &&usize| faults.iter().any(|trouble| hides(trouble, **home));
+    homes.iter().any(|list| 2 * list.iter().filter(is_missing).count() >= list.len())
+}
+
+/// Whether an action is refused without a majority, even if there are fallback nodes (transactions.md).
+pub fn needs_majority(action: &Action) -> bool {
+    let writes_stream = action.form == Form::Write && action.commands[0][0].starts_with(b"X");
+    matches!(action.form, Form::Script { .. }) || writes_stream || action.blocks() && !action.is_read()
 }
