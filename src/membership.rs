@@ -260,6 +260,7 @@ enum Command {
     Join(Vec<u8>, oneshot::Sender<Result<(), String>>),
     Merge(Option<NodeId>, Vec<u8>),
     Foreign(Refusal),
+    HasRequestedQuorums { index: u8, done: oneshot::Sender<bool> },
     NeedsVote { w: usize, done: oneshot::Sender<bool> },
     SetPolicy { index: u8, policy: Policy, done: Done },
     Flush { databases: u16, done: Done },
@@ -366,6 +367,19 @@ impl Membership {
             }
         }
         self.save_policy(index, policy, is_voted).await
+    }
+
+    /// Like [`Membership::set_policy`], for an operator who has named N, R or W. They replace an earlier request that has
+    /// not taken effect yet, even if they equal the values in force.
+    pub async fn set_quorums_and_policy(&self, index: u8, policy: Policy) -> Result<(), NotDone> {
+        let stopped = || NotDone::NothingChanged("the node is stopping; nothing changed".to_owned());
+        let (done, is_requested) = oneshot::channel();
+        self.commands.send(Command::HasRequestedQuorums { index, done }).await.map_err(|_| stopped())?;
+        if policy.check().is_err() || !is_requested.await.map_err(|_| stopped())? {
+            return self.set_policy(index, policy).await;
+        }
+        self.change_quorums(RingRequest::Quorums, index, Quorums::of(&policy)).await?;
+        self.save_policy(index, policy, true).await
     }
 
     /// Like [`Membership::set_policy`], but with the [quorums of a kind](Membership::quorums_of).

@@ -243,6 +243,31 @@ fn policies_are_cluster_state() {
     }
 }
 
+/// A change of N waits for a node that is down. A request for the old values replaces it, and other options leave it alone.
+#[test]
+fn the_last_request_for_quorums_wins() {
+    let mut cluster = Cluster::start(3, &[]);
+    let mut operator = cluster.connect(0);
+    operator.done("DYN.SET k v W 3");
+    cluster.nodes[2].kill9();
+    cluster.wait_until_reachable(0, &[0, 1]);
+    let mut waiting = cluster.connect(0);
+    waiting.send(&["DYN.DATABASE", "0", "N", "1", "R", "1", "W", "1"]).unwrap();
+    waiting.socket().set_read_timeout(None).unwrap();
+    let late = waiting.receive().unwrap();
+    assert!(late.error().starts_with("NOQUORUM") && late.error().contains("DYN.CANCEL"), "{late}");
+    operator.done("DYN.DATABASE 0 CONFLICT newest");
+    operator.socket().set_read_timeout(None).unwrap();
+    let undone = operator.run("DYN.DATABASE 0 N 3 R 2 W 2");
+    assert!(!undone.is_error() || undone.error().starts_with("NOQUORUM"), "{undone}");
+    cluster.nodes[2].restart();
+    // This change needs the returned node, so the cluster has carried out all earlier requests when it returns.
+    wait::until("a later change is in effect", 90, || !operator.run("DYN.DATABASE 1 W 3").is_error());
+    cluster.wait_until_stable(&[0, 1, 2]);
+    let policy = operator.done("DYN.DATABASE 0");
+    assert_eq!(["n", "r", "w"].map(|name| policy.field(name).integer()), [3, 2, 2]);
+}
+
 /// A write with DW is acknowledged even with `appendfsync no` (§6.1).
 #[test]
 fn durable_writes_are_acknowledged() {

@@ -47,7 +47,8 @@ impl Membership {
         quorums: Quorums,
     ) -> Result<(), NotDone> {
         let late = "N, R and W are saved and will change, but are not in effect yet; DYN.RING shows what the change is \
-             waiting for; the other options were not set, so repeat the command once the ring is stable";
+             waiting for; the other options were not set, so repeat the command once the ring is stable, or withdraw the \
+             change with DYN.CANCEL";
         let holds = |list: &MemberList| list.quorums.get(usize::from(index)) == Some(&quorums.fitted_to(list));
         self.complete_change(request(index, quorums), holds, late).await
     }
@@ -90,6 +91,17 @@ fn impossible<T>(why: impl Into<String>) -> Result<T, Refusal> {
 }
 
 impl Driver {
+    /// Whether an operator has requested other quorums for a database than those in force.
+    pub(super) fn has_requested_quorums(&self, index: u8) -> bool {
+        let Some(state) = &self.state else { return false };
+        let (Some(configuration), Some(requested)) = (&state.configuration, state.desired_state.quorums.get(&index))
+        else {
+            return false;
+        };
+        let holds = |list: &MemberList| list.quorums.get(usize::from(index)) == Some(&requested.wanted.fitted_to(list));
+        !holds(&configuration.ring) || !configuration.other.iter().all(holds)
+    }
+
     /// Determines whether changing a database's N, R and W needs a vote, which it does if the cluster may hold data.
     /// `w` is the database's current write quorum.
     pub(super) fn needs_vote(&self, w: usize, done: oneshot::Sender<bool>) {

@@ -372,6 +372,7 @@ impl Driver {
                 self.mention(&refusal);
             }
             Command::Meet { other, done } => self.meet(other, done),
+            Command::HasRequestedQuorums { index, done } => drop(done.send(self.has_requested_quorums(index))),
             Command::NeedsVote { w, done } => self.needs_vote(w, done),
             Command::SetPolicy { index, policy, done } => {
                 let Some(mut state) = self.state.clone() else {

@@ -107,9 +107,11 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Ok(changed) => changed,
         Err(reply) => return Step::Reply(reply),
     };
+    let names_quorums = arguments[2..].iter().step_by(2).any(|name| ["N", "R", "W"].iter().any(|own| is(name, own)));
     Step::Wait(Box::pin(async move {
         let mut result = match kind_quorums {
             Some(quorums) => coordinator.membership().set_kind(stored, quorums, policy).await,
+            None if names_quorums => coordinator.membership().set_quorums_and_policy(stored, policy).await,
             None => coordinator.membership().set_policy(stored, policy).await,
         };
         if let Some(setting) = best_effort.filter(|_| !matches!(result, Err(NotDone::NothingChanged(_)))) {
