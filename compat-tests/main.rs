@@ -32,6 +32,8 @@ mod redis {
 mod cluster {
     mod absent_nodes;
     mod clocks;
+    mod carts;
+    mod contexts;
     mod copied_disks;
     mod counters;
     mod detection;

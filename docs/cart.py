@@ -16,7 +16,7 @@ class Cart:
     """The merged items of a cart, and the context of the read that returned them."""
 
     items: set[str]
-    context: str | None
+    context: str
     siblings: int
 
 
@@ -24,15 +24,25 @@ def load(node: redis.Redis, key: str) -> Cart:
     """Reads all siblings of a cart and merges them by taking their union."""
     context, values = node.execute_command("DYN.GET", key)  # type: ignore[no-untyped-call]
     items = {item for value in values for item in json.loads(value)}
-    return Cart(items, context, len(values))
+    return Cart(items, context or "", len(values))
 
 
-def add(node: redis.Redis, key: str, cart: Cart, item: str) -> None:
-    """Stores the cart with one more item, replacing only the siblings that `load` saw."""
-    value = json.dumps(sorted(cart.items | {item}))
-    context = ["CONTEXT", cart.context] if cart.context else []
+def add(node: redis.Redis, key: str, cart: Cart, *items: str) -> None:
+    """Stores the cart with more items, replacing only the siblings that `load` saw."""
+    value = json.dumps(sorted(cart.items.union(items)))
     # The ID makes the write idempotent, so redis-py can safely resend it after a broken connection.
-    node.execute_command("DYN.SET", key, value, *context, "ID", uuid.uuid4().hex)  # type: ignore[no-untyped-call]
+    node.execute_command("DYN.SET", key, value, "CONTEXT", cart.context, "ID", uuid.uuid4().hex)  # type: ignore[no-untyped-call]
+
+
+def merge_all(node: redis.Redis, pattern: str) -> None:
+    """Replaces the siblings of every matching cart with their union."""
+    cursor = "0"
+    while True:
+        cursor, found = node.execute_command("DYN.SIBLINGS", cursor, "MATCH", pattern, "COUNT", 1000)  # type: ignore[no-untyped-call]
+        for key, _field, _count in found:
+            add(node, key, load(node, key))
+        if cursor == "0":
+            return
 
 
 def check(cart: Cart, siblings: int, items: set[str]) -> None:
@@ -61,6 +71,13 @@ def main(ports: list[str]) -> None:
     # The context of that read covers both siblings, so the next write replaces both.
     add(checkout, key, cart, "tea")
     check(load(phone, key), 1, {"milk", "bread", "eggs", "tea"})
+
+    # A background job merges the carts that no client writes again.
+    on_phone, on_laptop = load(phone, key), load(laptop, key)
+    add(phone, key, on_phone, "jam")
+    add(laptop, key, on_laptop, "rice")
+    merge_all(checkout, key)
+    check(load(phone, key), 1, {"milk", "bread", "eggs", "tea", "jam", "rice"})
 
     checkout.delete(key)
 

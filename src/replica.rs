@@ -28,6 +28,7 @@ mod lend;
 mod patch;
 mod read_indexed;
 pub mod serve;
+mod siblings;
 mod snapshot;
 pub mod repair_lock;
 pub mod missed_keys;
@@ -84,8 +85,6 @@ pub struct ReplicaStats {
     pub scrub_percent_left: AtomicU64,
     /// Batches the store could not commit.
     pub commits_failed: AtomicU64,
-    /// The most siblings ever stored in one object.
-    pub siblings_max: AtomicU64,
     /// Times that a string from a conditional write has met a concurrent write of another region.
     pub region_collisions: AtomicU64,
     /// Copies stored on behalf of a home node.
@@ -145,6 +144,10 @@ pub struct Replica {
     /// The store's count of failed commits at the time when a failure last triggered a backfill.
     failures_recounted: parking_lot::Mutex<u64>,
     siblings_max: AtomicU32,
+    sibling_bytes_max: AtomicU64,
+    /// The keys that had the most live siblings when they were last written or counted.
+    crowded_keys: parking_lot::Mutex<std::collections::BTreeMap<StorageKey, usize>>,
+    is_v8_confirmed: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     rebuild: Rebuild,
     gc_watermark: AtomicU64,
     settled: parking_lot::Mutex<Settled>,
@@ -213,6 +216,9 @@ impl Replica {
             losses_seen: AtomicU64::new(0),
             failures_recounted: Default::default(),
             siblings_max: AtomicU32::new(siblings_max),
+            sibling_bytes_max: AtomicU64::new(u64::MAX),
+            crowded_keys: Default::default(),
+            is_v8_confirmed: OnceLock::new(),
             rebuild: Rebuild::default(),
             gc_watermark: AtomicU64::new(0),
             settled: Default::default(),
@@ -421,9 +427,13 @@ impl Replica {
         self.in_flight.miss(node);
     }
 
-    /// Sets `max-siblings`.
-    pub fn set_siblings_max(&self, limit: u32) {
-        self.siblings_max.store(limit, Ordering::Relaxed);
+    /// Sets the function that says whether the formats of level V8 may be stored. A second call changes nothing.
+    pub fn set_is_v8_confirmed(&self, is_confirmed: Box<dyn Fn() -> bool + Send + Sync>) {
+        let _ = self.is_v8_confirmed.set(is_confirmed);
+    }
+
+    fn is_v8_confirmed(&self) -> bool {
+        self.is_v8_confirmed.get().is_some_and(|is_confirmed| is_confirmed())
     }
 
     fn note_damage(&self, key: &StorageKey, damage: &Damaged) -> Refusal {

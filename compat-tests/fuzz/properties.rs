@@ -139,7 +139,7 @@ pub fn records(bytes: &[u8]) {
     }
     let _ = payload::open(&bytes, 1 << 20);
     if let Ok(context) = token::decode(&bytes) {
-        assert_eq!(token::decode(token::encode(&context).as_bytes()), Ok(context));
+        assert_eq!(token::decode(context.encode().as_bytes()), Ok(context));
     }
 }
 

@@ -49,7 +49,7 @@ pub struct MergingWrite {
 /// Whether a command must stay available during a network partition.
 pub fn merges(command: &[String]) -> bool {
     ["SET", "DYN.SET", "SADD", "HSET", "ZADD", "RPUSH", "HSETEX", "BF.ADD", "BF.INSERT"].contains(&command[0].as_str())
-        && !command.iter().any(|argument| ["XX", "CONTEXT", "KEEPTTL"].contains(&argument.as_str()))
+        && !command.iter().any(|argument| ["XX", "CONTEXT", "KEEPTTL", "W"].contains(&argument.as_str()))
 }
 
 /// Checks the reply to one of the [`PROBES`].

@@ -8,7 +8,8 @@
 use crate::clients::{History, Outcome, Written};
 use crate::machine::Machine;
 use dynamis::coordinator::Coordinator;
-use dynamis::domain::causality::{Dot, token};
+use dynamis::domain::causality::context::is_request;
+use dynamis::domain::causality::{Context, Dot, token};
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::Object;
 use dynamis::domain::ring_config::Phase;
@@ -80,7 +81,7 @@ pub fn copies(machines: &[Rc<Machine>], keys: &[StorageKey]) -> BTreeMap<Storage
 
 /// Describes every violated guarantee.
 pub fn faults(copies: &BTreeMap<StorageKey, Object>, history: &History) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut faults = history.short_retries.borrow().clone();
     let minted = all_minted();
     let (writes, shown_with) = (history.writes.borrow(), history.shown.borrow());
     for (key, copy) in copies {
@@ -93,15 +94,28 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, history: &History) -> Vec<S
             shown: &shown_with,
         };
         key.lost(&mut faults);
+        key.erased(&mut faults);
         key.resurrected(&mut faults);
         key.fabricated(&mut faults);
     }
+    ids_in_contexts(history, &mut faults);
     for (key, value) in history.seen.borrow().iter() {
         if !writes.iter().any(|write| write.key == *key && write.value.as_ref() == Some(value)) {
             faults.push(format!("{key}: a read showed {value}, which nobody wrote there"));
         }
     }
     faults
+}
+
+/// Reports a context that a client has received, and that a request ID has made longer.
+fn ids_in_contexts(history: &History, faults: &mut Vec<String>) {
+    let (writes, shown, ids) = (history.writes.borrow(), history.shown.borrow(), history.ids.borrow());
+    let has_id = |text: &&String| {
+        let token = token::decode(text.as_bytes()).expect("the context is valid");
+        token.seen.entries().iter().any(|(actor, _)| is_request(actor) || ids.contains(actor))
+    };
+    let mut contexts = shown.keys().filter(|text| !text.is_empty()).chain(writes.iter().filter_map(returned));
+    faults.extend(contexts.find(has_id).map(|text| format!("a client got a context with a request ID: {text}")));
 }
 
 /// Describes the nodes whose key counts or Merkle trees do not match their records. No crash may cause that.
@@ -140,6 +154,60 @@ impl Key<'_> {
         }
     }
 
+    /// Reports values that a write's context has removed, although its client had neither read nor written them, and no
+    /// other write had replaced them.
+    fn erased(&self, faults: &mut Vec<String>) {
+        for later in &self.minted {
+            let Some(write) = self.writes.iter().find(|write| write.known.is_some() && self.made(write, later)) else {
+                continue;
+            };
+            let is_erased = |event: &&&Minted| {
+                let is_replaced_by = |other: &&Minted| had_seen(other, event) && other.dot < later.dot;
+                later.replaced.contains(&event.dot)
+                    && event.value.is_some()
+                    && event.value != later.value
+                    && !event.expires
+                    && !has_known(write, event)
+                    && !self.minted.iter().any(is_replaced_by)
+                    && !self.minted.iter().any(|retry| retry.value == event.value && retry.dot > event.dot)
+            };
+            if let Some(event) = self.minted.iter().find(is_erased) {
+                faults.push(format!(
+                    "{}: ERASED {event:?}\nwhich {write:?} had never seen\n{}",
+                    self.name,
+                    self.story()
+                ));
+            }
+        }
+    }
+
+    /// Whether an event is known to come from a write.
+    fn made(&self, write: &Written, event: &Minted) -> bool {
+        match &write.value {
+            Some(value) => event.value.as_deref() == Some(value.as_bytes()),
+            None => named(write).is_some_and(|dot| {
+                // A read may return the same context as the one that a restamp records.
+                let is_read = || self.shown.contains_key(&token::encode(&context_of(event.dot)));
+                let is_restamped =
+                    |new: &&Minted| new.dot == dot && new.given == Some(context_of(event.dot)) && !is_read();
+                event.value.is_none() && (dot == event.dot || self.minted.iter().any(is_restamped))
+            }),
+        }
+    }
+
+    /// Whether a write with a context that no read has returned was entitled to replace an event. Either its client had
+    /// written the event, or it is a `DYN.DEL` without a context. A delete without a reply may have made any tombstone.
+    fn is_entitled(&self, later: &Minted, event: &Minted) -> bool {
+        let is_unread = || later.given.as_ref().is_some_and(|given| !self.shown.contains_key(&token::encode(given)));
+        self.writes.iter().any(|write| {
+            let is_blind_delete = write.known.is_none() && write.words.starts_with("DYN.DEL ");
+            let is_in_doubt = write.value.is_none() && matches!(write.outcome, Outcome::Unsure(_));
+            (is_blind_delete || has_known(write, event))
+                && (self.made(write, later)
+                    || (is_in_doubt && later.value.is_none() && (is_blind_delete || is_unread())))
+        })
+    }
+
     /// Returns the writes that do not count as lost. A write qualifies if it is still stored, is a delete or has an
     /// expiry. It also qualifies if a qualifying write replaced it.
     fn accounted(&self) -> BTreeSet<Dot> {
@@ -168,7 +236,7 @@ impl Key<'_> {
             shown.zip(value).is_some_and(|(shown, value)| shown.contains(&*value))
         };
         (later.dot != event.dot && (later.replaced.contains(&event.dot) || shown()))
-            || (had_seen(later, event) && self.is_plain_set(later))
+            || (had_seen(later, event) && (self.is_plain_set(later) || self.is_entitled(later, event)))
     }
 
     /// Whether an event comes from `SET`, which also replaces the versions that its first home finds at other replicas.
@@ -238,10 +306,22 @@ fn had_seen(later: &Minted, event: &Minted) -> bool {
     later.dot != event.dot && (later.replaced.contains(&event.dot) || given())
 }
 
-/// The dot of an acknowledged `DYN.*` write. It is the highest in the returned context, because a new dot is higher
-/// than everything in the object.
+/// Whether a write's client had read or written an event's value.
+fn has_known(write: &Written, event: &Minted) -> bool {
+    let value = event.value.as_deref().map(String::from_utf8_lossy);
+    write.known.as_ref().zip(value).is_some_and(|(known, value)| known.contains(&*value))
+}
+
+fn context_of(dot: Dot) -> Context {
+    Context::from_iter([(dot.actor, dot.hlc)])
+}
+
+/// The context that a write has returned.
+fn returned(write: &Written) -> Option<&String> {
+    if let Outcome::Acknowledged(context) = &write.outcome { context.as_ref() } else { None }
+}
+
+/// The dot of an acknowledged `DYN.*` write, which the returned context names.
 fn named(write: &Written) -> Option<Dot> {
-    let Outcome::Acknowledged(Some(context)) = &write.outcome else { return None };
-    let context = token::decode(context.as_bytes()).expect("the context is valid");
-    context.entries().iter().map(|(actor, hlc)| Dot { hlc: *hlc, actor: *actor }).max()
+    token::decode(returned(write)?.as_bytes()).expect("the context is valid").written
 }

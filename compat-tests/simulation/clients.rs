@@ -7,12 +7,20 @@ use crate::faults::{Fault, Plan};
 use crate::field_expiry::{self, Fields};
 use crate::filters::{self, Filters};
 use crate::gathering::{ADDITIONS, Gathered, SETS};
+use crate::machine::Machine;
 use crate::resp::Value;
+use dynamis::coordinator::Coordinator;
+use dynamis::domain::causality::{Actor, Context};
+use dynamis::domain::key::StorageKey;
+use dynamis::domain::object::request_ids::{self, request_actor};
+use dynamis::peer::handshake::Level;
+use dynamis::runtime::env::simulation::all_minted;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -42,10 +50,19 @@ pub struct Written {
     pub value: Option<String>,
     /// How the write ended.
     pub outcome: Outcome,
+    /// The values that the client had read or written on the way to the write's context, if it passed one.
+    pub known: Option<BTreeSet<String>>,
     /// The command and the node that received it.
     pub words: String,
     /// The start and end, in simulated milliseconds.
     pub time_ms: (u64, u64),
+}
+
+/// A context, and the values that its client has read or written on the way to it.
+#[derive(Clone)]
+struct Knowledge {
+    context: String,
+    values: BTreeSet<String>,
 }
 
 /// The combined records of all clients.
@@ -69,6 +86,12 @@ pub struct History {
     pub probes: RefCell<Vec<Result<(), String>>>,
     /// The writes that must stay available during a network partition.
     pub merging_writes: RefCell<Vec<MergingWrite>>,
+    /// The machines, at which a client counts the copies of an acknowledged retry.
+    pub machines: RefCell<Vec<Rc<Machine>>>,
+    /// The hashes of the request IDs that were first sent after the new cluster had confirmed its protocol level.
+    pub ids: RefCell<BTreeSet<Actor>>,
+    /// The retries that were acknowledged with fewer than W copies.
+    pub short_retries: RefCell<Vec<String>>,
     /// Reads that were answered.
     pub reads: Cell<u64>,
     next_value: Cell<u64>,
@@ -127,8 +150,8 @@ struct Client {
     role: Role,
     start_ms: u64,
     at: Option<(usize, Connection)>,
-    /// The keys and contexts that the client has read and saved for a later write.
-    contexts: Vec<(String, String)>,
+    /// The keys and contexts that the client has saved for a later write.
+    contexts: Vec<(String, Knowledge)>,
 }
 
 impl Client {
@@ -263,39 +286,92 @@ impl Client {
 
     /// Reads a key, and then writes it with the context of that read.
     async fn read_then_write(&mut self, key: &str, with_value: bool) {
-        let Some(context) = self.read(key).await else { return };
+        let Some(known) = self.read(key).await else { return };
         if self.random.random_bool(0.1) {
-            return self.contexts.push((key.to_owned(), context));
+            return self.contexts.push((key.to_owned(), known));
         }
-        self.write_with(key, with_value, &context).await;
+        self.write_with(key, with_value, known).await;
     }
 
     /// Writes a key with a context that was saved earlier.
     async fn write_with_old_context(&mut self, key: &str) {
         let Some(at) = self.contexts.iter().position(|(of, _)| of == key) else { return };
-        let (_, context) = self.contexts.swap_remove(at);
+        let (_, known) = self.contexts.swap_remove(at);
         let with_value = self.random.random_bool(0.7);
-        self.write_with(key, with_value, &context).await;
+        self.write_with(key, with_value, known).await;
     }
 
-    async fn write_with(&mut self, key: &str, with_value: bool, context: &str) {
-        if with_value {
-            self.write(key, true, |key, value| words(&["DYN.SET", key, value, "CONTEXT", context])).await;
-        } else {
-            self.write(key, false, |key, _| words(&["DYN.DEL", key, "CONTEXT", context])).await;
+    /// Writes with a context, and may continue with the context that each write returns.
+    async fn write_with(&mut self, key: &str, mut with_value: bool, mut known: Knowledge) {
+        loop {
+            let value = with_value.then(|| self.new_value());
+            let command = match &value {
+                Some(value) => words(&["DYN.SET", key, value, "CONTEXT", &known.context]),
+                None => words(&["DYN.DEL", key, "CONTEXT", &known.context]),
+            };
+            let outcome = self.sent(key, value.as_ref(), &command, Some(&known)).await;
+            let Outcome::Acknowledged(Some(context)) = outcome else { return };
+            known.context = context;
+            known.values.extend(value);
+            match self.random.random_range(0..10) {
+                0..3 => with_value = self.random.random_bool(0.8),
+                3 => return self.contexts.push((key.to_owned(), known)),
+                _ => return,
+            }
         }
     }
 
-    /// Writes with a request ID, and makes up to three attempts while the outcome is unknown.
+    /// Writes with a request ID, and makes up to three attempts while the outcome is unknown. Some attempts are repeated
+    /// as if their reply had been lost, and some retries wait for three replicas.
     async fn write_with_retries(&mut self, key: &str) {
         let value = self.new_value();
-        let words = words(&["DYN.SET", key, &value, "ID", &value]);
-        for _ in 0..3 {
-            let outcome = self.sent(key, Some(&value), &words).await;
-            if !matches!(outcome, Outcome::Unsure(_)) {
+        let mut command = words(&["DYN.SET", key, &value, "ID", &value]);
+        // Fallback nodes and ring changes move copies, so that they cannot be counted afterwards.
+        let can_count = self.plan.moves.is_empty() && (self.plan.nodes == 3 || !self.plan.sloppy);
+        let counts_copies = can_count && self.random.random_bool(0.5);
+        let nodes = self.running_nodes();
+        let is_confirmed =
+            |node: &Weak<Coordinator>| node.upgrade().is_some_and(|node| node.membership().all_support(Level::V8));
+        if !self.history.ids.borrow().is_empty() || nodes[..self.plan.nodes].iter().all(is_confirmed) {
+            self.history.ids.borrow_mut().insert(request_actor(&StorageKey::any(0, key.as_bytes()), value.as_bytes()));
+        }
+        for attempt in 0..3 {
+            let outcome = self.sent(key, Some(&value), &command, None).await;
+            if counts_copies && attempt > 0 && matches!(outcome, Outcome::Acknowledged(_)) {
+                self.check_three_copies(key, &value, &nodes);
+            }
+            if counts_copies && attempt == 0 {
+                command.extend(words(&["W", "3"]));
+            } else if !matches!(outcome, Outcome::Unsure(_)) && self.random.random_bool(0.8) {
                 return;
             }
             self.at = None;
+        }
+    }
+
+    fn running_nodes(&self) -> Vec<Weak<Coordinator>> {
+        let machines = self.history.machines.borrow();
+        machines.iter().map(|machine| machine.node.borrow().as_ref().map(Arc::downgrade).unwrap_or_default()).collect()
+    }
+
+    /// Records a request that fewer than three nodes have. A node that has not been running since `before` may have had
+    /// it.
+    fn check_three_copies(&self, key: &str, id: &str, before: &[Weak<Coordinator>]) {
+        let stored = StorageKey::any(0, key.as_bytes());
+        let request = request_actor(&stored, id.as_bytes());
+        let attempts = all_minted().into_iter().filter(|event| event.value.as_deref() == Some(id.as_bytes()));
+        let entries = attempts.map(|event| request_ids::entry_for(request, event.dot));
+        let entries: Vec<Context> = entries.map(|entry| Context::from_iter([(entry.actor, entry.hlc)])).collect();
+        let may_have_it = |(now, before): &(Weak<Coordinator>, &Weak<Coordinator>)| {
+            let copy = now.upgrade().filter(|_| now.ptr_eq(before)).and_then(|node| node.local(&stored).ok());
+            copy.is_none_or(|copy| {
+                copy.context.get(&request).is_some() || entries.iter().any(|entry| copy.context.descends(entry))
+            })
+        };
+        let copies = self.running_nodes().into_iter().zip(before).filter(may_have_it).count();
+        if copies < 3 {
+            let fault = format!("{key}: the retry of {id} with W 3 was acknowledged with {copies} copies");
+            self.history.short_retries.borrow_mut().push(fault);
         }
     }
 
@@ -312,10 +388,16 @@ impl Client {
     async fn write(&mut self, key: &str, with_value: bool, words: impl FnOnce(&str, &str) -> Vec<String>) {
         let value = self.new_value();
         let words = words(key, &value);
-        self.sent(key, with_value.then_some(&value), &words).await;
+        self.sent(key, with_value.then_some(&value), &words, None).await;
     }
 
-    async fn sent(&mut self, key: &str, value: Option<&String>, words: &[String]) -> Outcome {
+    async fn sent(
+        &mut self,
+        key: &str,
+        value: Option<&String>,
+        words: &[String],
+        known: Option<&Knowledge>,
+    ) -> Outcome {
         let from_ms = now_ms();
         // Record the write first, because another client may read its value before the reply arrives.
         let at = self.history.writes.borrow().len();
@@ -323,6 +405,7 @@ impl Client {
             key: key.to_owned(),
             value: value.cloned(),
             outcome: Outcome::Unsure("under way".to_owned()),
+            known: known.map(|known| known.values.clone()),
             words: String::new(),
             time_ms: (from_ms, from_ms),
         });
@@ -367,13 +450,13 @@ impl Client {
         self.history.seen.borrow_mut().push((key.to_owned(), value.text()));
     }
 
-    /// Reads a key's siblings and returns their context.
-    async fn read(&mut self, key: &str) -> Option<String> {
+    /// Reads a key's siblings and returns them with their context.
+    async fn read(&mut self, key: &str) -> Option<Knowledge> {
         let Asked::Replied(_, Value::Array(parts)) = self.ask(&words(&["DYN.GET", key])).await else { return None };
         self.history.reads.set(self.history.reads.get() + 1);
         let context = match &parts[..] {
             [context @ Value::Bulk(_), Value::Array(_)] => context.text(),
-            [Value::Nil, Value::Array(_)] => return None,
+            [Value::Nil, Value::Array(_)] => String::new(),
             _ => panic!("DYN.GET returned {parts:?}"),
         };
         let mut shown = self.history.shown.borrow_mut();
@@ -383,7 +466,7 @@ impl Client {
             self.history.seen.borrow_mut().push((key.to_owned(), value.text()));
             shown.insert(value.text());
         }
-        Some(context)
+        Some(Knowledge { context, values: parts[1].items().iter().map(Value::text).collect() })
     }
 
     async fn ask(&mut self, words: &[String]) -> Asked {

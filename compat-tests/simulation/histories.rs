@@ -91,6 +91,12 @@ fn a_node_restarts_with_an_old_clock_lease() -> Result<(), String> {
     Ok(())
 }
 
+/// Deletes what a node holds. Without a context, `DYN.DEL` would first read other nodes, and repair them.
+fn delete_without_reading(run: &mut Run, node: usize, key: &str) -> Result<(), String> {
+    let context = run.ask(node, &["DYN.GET", key, "LOCAL"])?.items()[0].text();
+    run.ask(node, &["DYN.DEL", key, "CONTEXT", &context]).map(drop)
+}
+
 /// B has missed a delete when it starts a read, and waits for C, which it cannot reach. Meanwhile B receives the
 /// tombstone, all nodes fsync it, and A collects it. B then asks A, which has nothing.
 fn a_read_outlasts_the_collection_of_a_tombstone() -> Result<(), String> {
@@ -109,7 +115,7 @@ fn a_read_outlasts_the_collection_of_a_tombstone() -> Result<(), String> {
     run.begin(&Fault::Hold(a, b));
     run.begin(&Fault::Hold(b, c));
     for key in &keys {
-        run.ask(a, &["DYN.DEL", key])?;
+        delete_without_reading(&mut run, a, key)?;
     }
     let reads: Vec<_> = keys.iter().map(|key| run.send(b, &["GET", key])).collect();
     run.pass(200)?;
@@ -165,7 +171,7 @@ fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
     run.pass(250)?;
     run.begin(&Fault::Hold(b, c));
     run.end(&Fault::Hold(a, c));
-    run.ask(a, &["DYN.DEL", "k"])?;
+    delete_without_reading(&mut run, a, "k")?;
     let node = run.machines[c].node.borrow().clone().expect("the node is running");
     if !run.wait(4_500, |_| node.replica().stats.tombstones_reaped.load(Ordering::Relaxed) > 0)? {
         return Err("setup failed: the tombstone was not collected".to_owned());

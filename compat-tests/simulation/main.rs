@@ -110,6 +110,9 @@ const CAUGHT_BY: &[(Mutation, &[u64])] = &[
     (Mutation::CountsReplaced, &[15, 7, 23]),
     (Mutation::ChangesAppliedUnseen, &[13, 21, 37, 45, 53, 61]),
     (Mutation::FallbacksReportAbsent, &[12, 6, 28, 54, 60, 76]),
+    (Mutation::WriteReturnsWholeContext, &[0]),
+    (Mutation::IdsInContexts, &[1, 0]),
+    (Mutation::RetrySkipsQuorum, &[31]),
 ];
 
 fn variable(name: &str) -> Option<u64> {

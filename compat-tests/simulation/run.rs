@@ -180,6 +180,7 @@ impl Run {
             self.store_redis_8_keys()?;
         }
         let (plan, history) = (self.plan.clone(), self.history.clone());
+        history.machines.replace(self.machines.clone());
         self.start_clients(clients::run(plan.clone(), history.clone()));
         let start_ms = self.now_ms;
         let mut events: Vec<(u64, usize, bool)> = Vec::new();

@@ -7,8 +7,8 @@
 //! as a sibling.
 //!
 //! # Contract
-//! - `DYN.SET` with a context uses [`Basis::Given`]. Without one it uses [`Basis::Nothing`], which adds a sibling.
-//!   `DYN.DEL` without a context uses [`Basis::Local`].
+//! - A context covers only what its client has read or written; see [`write`](mod@write). Without one, `DYN.SET` adds a
+//!   sibling, and `DYN.DEL` removes what a read quorum holds, or else what its coordinator holds.
 //! - A context that cannot be decoded causes an error and changes nothing. These commands never guess what a client has
 //!   seen.
 //! - Options may appear in any order, and the last of a repeated option wins. A malformed command issues no operations.
@@ -26,22 +26,25 @@ pub mod policy;
 pub mod regions;
 pub mod restore;
 pub mod ring;
+pub mod siblings;
 pub mod snapshot;
+mod write;
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got_one, or_reply, reply_or_error, string};
 use crate::command::arguments::{Lifetime, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
-use crate::domain::causality::token;
+use crate::command::types::json::normalize;
 use crate::domain::object::Object;
-use crate::domain::object::request::request_actor;
-use crate::dynamo::message::operation::{Basis, OperationKind, Put};
+use crate::dynamo::message::operation::OperationKind;
+use crate::peer::handshake::Level;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 pub use options::ID_BYTES_MAX;
-use options::{GetOptions, WriteOptions, wrote};
+use options::{GetOptions, WriteOptions, context_of};
 use smallvec::smallvec;
+use write::{Change, Write};
 
 /// `DYN.GET key [FIELD name] [R n] [LOCAL]`: returns the context and every live value, ordered by dot. LOCAL reads only
 /// this node's copy. The context is nil only if there is no record of the key.
@@ -78,32 +81,12 @@ fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
 
 /// `DYN.SET key [FIELD name] value [CONTEXT c] [W n] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL] [ID id]`: the context of the write.
 pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let now_ms = context.now_ms;
-    or_reply(dynamo_target(context, &arguments[1]).and_then(|target| {
-        let copies = policy::configured(context, target.key().database()).n;
-        match field::named(&arguments[2..]) {
-            Some((name, [value, options @ ..])) => {
-                // These arguments may also mean the string value `FIELD` followed by options, as they did before
-                // `DYN.SET` supported fields.
-                let instead = set_at(target.clone(), arguments, copies, now_ms).ok();
-                let options = match (WriteOptions::read(options, copies), instead) {
-                    (Err(_), Some(instead)) => return Ok(instead),
-                    (options, instead) => (options?, instead),
-                };
-                field::set(target, (name, value), options.0, options.1)
-            }
-            _ => set_at(target, arguments, copies, now_ms),
-        }
-    }))
+    or_reply(Setting::of(context, &arguments[1]).and_then(|setting| setting.set(&arguments[2..])).map(Write::start))
 }
 
-/// `DYN.DEL key [CONTEXT c] [W n]`: the context of the write. Without a context, it deletes everything that the
-/// coordinator holds.
+/// `DYN.DEL key [FIELD name] [CONTEXT c] [W n] [ID id]`: the context of the write.
 pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(dynamo_target(context, &arguments[1]).and_then(|target| {
-        let copies = policy::configured(context, target.key().database()).n;
-        del_at(target, arguments, copies)
-    }))
+    or_reply(Setting::of(context, &arguments[1]).and_then(|setting| setting.del(&arguments[2..])).map(Write::start))
 }
 
 /// Resolves the key of a `DYN.*` command. Its reads accept any sloppy quorum, which is safe because a later write
@@ -114,45 +97,63 @@ fn dynamo_target(context: &mut CommandContext, key: &Bytes) -> Result<Target, Re
     Ok(target)
 }
 
-fn set_at(mut target: Target, arguments: &[Bytes], copies: u8, now_ms: u64) -> Result<Step, Reply> {
-    let options = WriteOptions::read(&arguments[3..], copies)?;
-    if options.is_document {
-        return document::set(target, &arguments[2], options);
-    }
-    let expiry = options.lifetime.moment(now_ms, "dyn.set")?;
-    let basis = options.context.map_or(Basis::Nothing, Basis::given);
-    let mut put = Put { value: Some(arguments[2].clone()), expiry, basis, id: options.id.map(Box::new) };
-    target.w = options.w.or(target.w);
-    let keep = options.lifetime == Lifetime::Keep;
-    if !keep && put.id.is_none() {
-        return Ok(write(target, put));
-    }
-    let writer = target.clone();
-    Ok(target.get(move |object, now_ms| {
-        // A retry finds what the first try wrote, whichever coordinator ran it.
-        let actor = put.id.as_ref().map(|id| request_actor(writer.key(), id));
-        if actor.is_some_and(|actor| object.context.get(&actor).is_some()) {
-            return Ok(Step::Reply(Reply::text(token::encode(&object.context))));
-        }
-        if keep {
-            put.expiry = object.expiry(now_ms);
-        }
-        Ok(write(writer, put))
-    }))
+/// What is needed to read the arguments that follow the key of a write.
+struct Setting {
+    target: Target,
+    copies: u8,
+    now_ms: u64,
+    is_upgraded: bool,
 }
 
-fn del_at(mut target: Target, arguments: &[Bytes], copies: u8) -> Result<Step, Reply> {
-    let options = WriteOptions::read(&arguments[2..], copies)?;
-    if options.lifetime != Lifetime::Unstated || options.id.is_some() {
-        return Err(syntax_error());
+impl Setting {
+    fn of(context: &mut CommandContext, key: &Bytes) -> Result<Setting, Reply> {
+        let target = dynamo_target(context, key)?;
+        let copies = policy::configured(context, target.key().database()).n;
+        let is_upgraded = context.server.coordinator.membership().all_support(Level::V8);
+        Ok(Setting { target, copies, now_ms: context.now_ms, is_upgraded })
     }
-    target.w = options.w.or(target.w);
-    let basis = options.context.map_or(Basis::Local, Basis::given);
-    Ok(write(target, Put { value: None, expiry: None, basis, id: None }))
-}
 
-fn write(target: Target, put: Put) -> Step {
-    Step::Ask(smallvec![target.operation(OperationKind::Put(put))], Then::Plain(wrote))
+    fn write(&self, change: Change, options: WriteOptions) -> Write {
+        Write { target: self.target.clone(), change, options, is_upgraded: self.is_upgraded, instead: None }
+    }
+
+    fn set(&self, arguments: &[Bytes]) -> Result<Write, Reply> {
+        let Some((name, [value, options @ ..])) = field::named(arguments) else { return self.set_key(arguments) };
+        // These arguments may also mean the string value `FIELD` followed by options, as they did before `DYN.SET`
+        // supported fields.
+        let (options, instead) = match (WriteOptions::read(options, self.copies), self.set_key(arguments).ok()) {
+            (Err(_), Some(instead)) => return Ok(instead),
+            (options, instead) => (options?, instead.map(Box::new)),
+        };
+        if options.lifetime != Lifetime::Unstated || options.field.is_some() {
+            return Err(syntax_error());
+        }
+        Ok(Write { instead, ..self.write(Change::Member(name.clone(), Some(value.clone())), options) })
+    }
+
+    fn set_key(&self, arguments: &[Bytes]) -> Result<Write, Reply> {
+        let options = WriteOptions::read(&arguments[1..], self.copies)?;
+        let change = match options.lifetime {
+            _ if options.field.is_some() => return Err(syntax_error()),
+            Lifetime::Unstated | Lifetime::Keep if options.is_document => Change::Document(normalize(&arguments[0])?),
+            _ if options.is_document => {
+                return Err(Reply::error(
+                    "ERR DYN.SET takes no expiry for a JSON document; nothing was changed; use EXPIRE instead",
+                ));
+            }
+            _ => Change::Key(Some(arguments[0].clone()), options.lifetime.moment(self.now_ms, "dyn.set")?),
+        };
+        Ok(self.write(change, options))
+    }
+
+    fn del(&self, arguments: &[Bytes]) -> Result<Write, Reply> {
+        let mut options = WriteOptions::read(arguments, self.copies)?;
+        if options.lifetime != Lifetime::Unstated {
+            return Err(syntax_error());
+        }
+        let change = options.field.take().map_or(Change::Key(None, None), |name| Change::Member(name, None));
+        Ok(self.write(change, options))
+    }
 }
 
 fn got_siblings(outcomes: Outcomes, now_ms: u64) -> Reply {
@@ -168,51 +169,53 @@ fn context_and_values(object: &Object, now_ms: u64) -> Reply {
     if document::is_shown(object, now_ms) {
         return document::context_and_values(object, now_ms);
     }
-    let context = match &object.context {
-        context if context.is_empty() => Reply::Null,
-        context => Reply::text(token::encode(context)),
-    };
     let values = object.shown_values(now_ms).map(Reply::Bulk).collect();
-    Reply::Array(vec![context, Reply::Array(values)])
+    Reply::Array(vec![context_of(object), Reply::Array(values)])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::command::arguments::target::test_support::{
-        NOW_MS, after_get, arguments, asks, dot, feed, object, one, replies, target,
+        NOW_MS, arguments, asks, dot, feed, object, replies, target,
     };
     use crate::domain::causality::Context;
-    use crate::dynamo::message::operation::{Failure, Outcome};
+    use crate::domain::causality::token::{self, Token};
+    use crate::domain::object::edit::Effect;
+    use crate::domain::object::request_ids::{entry_for, request_actor};
+    use crate::dynamo::message::operation::{Basis, Failure, Outcome, Put, Work};
 
     fn seen() -> Context {
         [dot(1, 5), dot(2, 7)].iter().map(|dot| (dot.actor, dot.hlc)).collect()
     }
 
+    fn setting() -> Setting {
+        Setting { target: target(), copies: 3, now_ms: NOW_MS, is_upgraded: true }
+    }
+
+    fn with_token(text: &str) -> Vec<Bytes> {
+        arguments(&text.trim_end().replace("TOKEN", &token::encode(&seen())))
+    }
+
     fn set_step(text: &str) -> Step {
-        or_reply(set_at(
-            target(),
-            &arguments(&format!("dyn.set k v {text}").trim_end().replace("TOKEN", &token::encode(&seen()))),
-            3,
-            NOW_MS,
-        ))
+        or_reply(setting().set(&with_token(&format!("v {text}"))).map(Write::start))
     }
 
     fn del_step(text: &str) -> Step {
-        or_reply(del_at(
-            target(),
-            &arguments(&format!("dyn.del k {text}").trim_end().replace("TOKEN", &token::encode(&seen()))),
-            3,
-        ))
+        or_reply(setting().del(&with_token(&format!("k {text}"))[1..]).map(Write::start))
+    }
+
+    /// Answers the read of a key, and that of its archive if there is one.
+    fn after_read(step: Step, found: Object) -> Step {
+        let Step::Ask(reads, then) = step else { panic!("the command does not read") };
+        let copies = [found, Object::default()].into_iter().take(reads.len());
+        then.run(copies.map(|copy| Outcome::GotMetadata(Box::new(copy.into_metadata()))).collect(), NOW_MS)
     }
 
     fn put(step: Step) -> (Put, Option<u8>) {
-        let (operation, then) = asks(step);
-        let wrote = then.run(smallvec![Outcome::Written(seen())], NOW_MS);
-        assert_eq!(replies(wrote), Reply::text(token::encode(&seen())));
-        match operation.kind {
-            OperationKind::Put(put) => (put, operation.w),
-            kind => panic!("{kind:?}"),
+        match asks(step).0 {
+            crate::dynamo::message::operation::Operation { kind: OperationKind::Put(put), w, .. } => (put, w),
+            operation => panic!("{operation:?}"),
         }
     }
 
@@ -250,14 +253,27 @@ mod tests {
     }
 
     #[test]
-    fn a_retried_request_reads_first_and_writes_only_once() {
-        let fresh = put(after_get(set_step("ID abc"), object(&[(1, Some("a"), None)]))).0;
-        assert_eq!(fresh.id.as_deref(), Some(&Bytes::from("abc")));
-        let actor = request_actor(target().key(), b"abc");
+    fn a_retried_request_only_replicates_its_first_attempt() {
         let mut tried = object(&[(1, Some("a"), None)]);
-        tried.context.add(crate::domain::causality::Dot { hlc: crate::domain::causality::Hlc(9), actor });
-        let context = Reply::text(token::encode(&tried.context));
-        assert_eq!(replies(after_get(set_step("ID abc"), tried)), context);
+        let fresh = put(after_read(set_step("ID abc"), tried.clone())).0;
+        assert_eq!(fresh.id.as_deref(), Some(&Bytes::from("abc")));
+        let first = tried.siblings[0].dot;
+        tried.context.add(entry_for(request_actor(target().key(), b"abc"), first));
+        let (operation, then) = asks(after_read(set_step("ID abc W 3"), tried));
+        let OperationKind::Edit(edit) = operation.kind else { panic!("{operation:?}") };
+        assert!(matches!(edit.work, Work::Resolve { settlement, .. } if settlement.effect == Effect::Replicate));
+        assert_eq!(operation.w, Some(3));
+        let token = Token { seen: Context::new(), written: Some(first) };
+        assert_eq!(replies(then.run(smallvec![Outcome::Written(seen())], NOW_MS)), Reply::text(token.encode()));
+    }
+
+    #[test]
+    fn a_write_returns_the_given_context_and_its_own_dot() {
+        let mut whole = seen();
+        [dot(3, 8), dot(1, 9)].into_iter().for_each(|dot| whole.add(dot));
+        let token = Token { seen: seen(), written: Some(dot(1, 9)) };
+        let written = || [Outcome::Written(whole.clone())];
+        assert_eq!(replies(feed(set_step("CONTEXT TOKEN"), written())), Reply::text(token.encode()));
     }
 
     #[test]
@@ -273,15 +289,18 @@ mod tests {
     #[test]
     fn keepttl_reads_first_and_still_replaces_only_what_the_context_covers() {
         let expiring = object(&[(1, Some("v"), Some(NOW_MS + 5))]);
-        let (kept, _) = put(after_get(set_step("KEEPTTL CONTEXT TOKEN"), expiring));
+        let (kept, _) = put(after_read(set_step("KEEPTTL CONTEXT TOKEN"), expiring));
         assert_eq!(kept.expiry, Some(NOW_MS + 5));
         assert!(matches!(kept.basis, Basis::Given(context) if *context == seen()));
-        assert_eq!(put(after_get(set_step("KEEPTTL"), one("v"))).0.expiry, None);
+        assert_eq!(put(after_read(set_step("KEEPTTL"), object(&[(1, Some("v"), None)]))).0.expiry, None);
     }
 
     #[test]
-    fn del_covers_its_context_or_what_the_coordinator_holds() {
-        let (local, _) = put(del_step(""));
+    fn del_covers_its_context_or_what_it_finds() {
+        let found = object(&[(1, Some("a"), None)]);
+        let (read, _) = put(after_read(del_step(""), found.clone()));
+        assert!(matches!(read.basis, Basis::Given(context) if *context == found.context));
+        let (local, _) = put(feed(del_step(""), [Outcome::Failed(Failure::ReadShort { answered: 1, needed: 2 })]));
         assert!(matches!(local.basis, Basis::Local) && local.value.is_none());
         let (given, w) = put(del_step("w 2 context TOKEN"));
         assert!(matches!(given.basis, Basis::Given(context) if *context == seen()) && given.value.is_none());
@@ -290,10 +309,10 @@ mod tests {
 
     #[test]
     fn malformed_commands_issue_no_operations() {
-        for text in ["context", "w", "id", "nx", "persist", "ex 1 px 1", "keepttl ex 1", "context TOKEN w"] {
+        for text in ["context", "w", "id", "nx", "persist", "ex 1 px 1", "keepttl ex 1", "context TOKEN w", "field f"] {
             assert_eq!(replies(set_step(text)), syntax_error(), "{text}");
         }
-        for text in ["ex 1", "keepttl", "id x", "context", "r 1"] {
+        for text in ["ex 1", "keepttl", "id", "field", "context", "r 1"] {
             assert_eq!(replies(del_step(text)), syntax_error(), "{text}");
         }
         assert!(

@@ -172,8 +172,10 @@ fn known(failure: &Failure) -> String {
             COMMIT_BYTES_MAX >> 20
         ),
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
-        Failure::SiblingsFull { limit } => {
-            format!("the key holds {limit} concurrent values, the most that max-siblings allows")
+        Failure::SiblingsFull { count } => {
+            format!(
+                "the key or field holds {count} concurrent values, and another would exceed max-siblings or half of request_bytes_max"
+            )
         }
         Failure::ContextFull { limit } => {
             format!("the key's context would exceed the limit of {limit} entries")
@@ -227,7 +229,9 @@ fn advice(failure: &Failure) -> &'static str {
         Failure::SiblingsFull { .. } => {
             "read it with DYN.GET and write the merged value with DYN.SET key value CONTEXT context"
         }
-        Failure::ContextFull { .. } => "write it with SET or DEL, without CONTEXT and ID",
+        Failure::ContextFull { .. } => {
+            "write it without ID, with a context from DYN.GET; during an upgrade, run DYN.CONFIRMUPGRADE"
+        }
         Failure::ContextFromFuture => "check the nodes' clocks, or read the key again for a new context",
         Failure::ClocksDisagree => "correct the wrong clock (see clock_drift_node0 in INFO), or start the other nodes",
         Failure::ClockSpent => {
@@ -274,7 +278,7 @@ mod tests {
             UNSURE,
             Failure::ReadShort { answered: 0, needed: 2 },
             Failure::ForwardLost,
-            Failure::SiblingsFull { limit: 100 },
+            Failure::SiblingsFull { count: 100 },
             Failure::ContextFromFuture,
             Failure::ClockSpent,
             Failure::ClocksDisagree,

@@ -261,6 +261,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.get", dynamis::get),
     ("dyn.set", dynamis::set),
     ("dyn.del", dynamis::del),
+    ("dyn.siblings", dynamis::siblings::scan),
     ("dyn.scan", dynamis::backup::scan),
     ("dyn.dump", dynamis::backup::dump),
     ("dyn.restore", dynamis::restore::restore),

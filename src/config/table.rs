@@ -231,8 +231,9 @@ settings! {
              slowing reads down. 50 duplicates half of them, which gives the most even latency on nodes with spare \
              capacity.";
         max_siblings("max-siblings"): u32 = "100", "siblings", Range::Between(2, 10_000), mutable,
-            "The maximum number of siblings (concurrent values) of a key. A client write that would add another is \
-             refused. Clients that never merge siblings reach this limit; raising it makes each read of such a key \
+            "The maximum number of live siblings (concurrent values) of a string, a field or a JSON document. A client \
+             write that would add another is refused. Together, they may also take at most half of request_bytes_max in \
+             INFO. Clients that never merge siblings reach this limit; raising it makes each read of such a key \
              more expensive. It does not apply to replication and repair.";
         stream_idmp_duration("stream-idmp-duration"): u64 = "100", "s", Range::Between(1, 86_400), mutable,
             "How long a new stream remembers the idempotent ID of an XADD. A later retry adds a second entry. CONFIG \

@@ -17,6 +17,7 @@ use super::peers::Peers;
 use crate::domain::causality::NodeId;
 use crate::domain::key::databases::Databases;
 use crate::domain::key::{DATABASES, StorageKey};
+use crate::domain::object::request_ids::is_archive;
 use crate::dynamo::interest::{Changes, Subscriber, Subscriptions, Unread};
 use crate::dynamo::message::interest::{Report, Subscribe, Topic, WakeUp, body};
 use crate::dynamo::message::transaction::decode;
@@ -356,6 +357,11 @@ impl Interests {
     pub fn report(&self, keys: Option<&[StorageKey]>, writer: u64) {
         if !self.is_active.load(Relaxed) || keys.is_some_and(<[StorageKey]>::is_empty) {
             return;
+        }
+        // The archives of request IDs are no keys to clients.
+        if let Some(keys) = keys.filter(|keys| keys.iter().any(is_archive)) {
+            let visible: Vec<StorageKey> = keys.iter().filter(|key| !is_archive(key)).cloned().collect();
+            return self.report(Some(&visible), writer);
         }
         let (reports, view) = (self.state.lock().subscriptions.reports(keys), self.peers.view());
         for (id, report) in reports {

@@ -69,13 +69,14 @@ impl std::fmt::Display for NodeTag {
     }
 }
 
-/// The identity under which one node writes one key: the node, and the HLC at which it started writing that key. A
-/// write with a request `ID` uses a hash of the database, key and id instead, which is the same on every coordinator.
+/// The identity under which one node writes one key: the node, and the HLC at which it started writing that key.
+/// [Transactions](crate::domain::object::request) and [request IDs](crate::domain::object::request_ids) give the fields
+/// other meanings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
-    /// The node's tag, or the first half of the request id's hash.
+    /// The node's tag.
     pub node: NodeTag,
-    /// When the node started writing the key, or the second half of the request id's hash.
+    /// When the node started writing the key.
     pub actor_epoch: Hlc,
 }
 

@@ -275,7 +275,8 @@ pub enum AccessPattern {
     Repeated(usize),
     /// Only the version that WATCH records.
     Version,
-    /// All siblings of one member, whose name is the third argument.
+    /// All siblings of one member, whose name is the third argument. Without a name, those of up to
+    /// [`CONTESTED_NAMES_MAX`] members that have several.
     Siblings,
     /// All members, unless the collection is transferred in [pieces](super::object::indexed::pieces). The reply is then
     /// empty.
@@ -560,6 +561,9 @@ impl Write {
         }
     }
 }
+
+/// The maximum number of members with siblings that one read reports.
+pub const CONTESTED_NAMES_MAX: usize = 100;
 
 /// The maximum overhead of a member, in addition to its name and value.
 pub const MEMBER_BYTES: usize = 64;

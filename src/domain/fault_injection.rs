@@ -247,11 +247,17 @@ pub enum Mutation {
     FailedRepairIgnored,
     /// Every transaction that has no majority runs as plain commands.
     RunsWithoutMajority,
+    /// A write returns its object's whole context, which covers values that the client has never read.
+    WriteReturnsWholeContext,
+    /// Each request ID is an actor, which stays in the contexts that clients get.
+    IdsInContexts,
+    /// A retry succeeds as soon as a read finds its ID, without waiting for W replicas.
+    RetrySkipsQuorum,
 }
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 118] = [
+    pub const ALL: [Mutation; 121] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -370,6 +376,9 @@ impl Mutation {
         Mutation::FallbacksReportAbsent,
         Mutation::FailedRepairIgnored,
         Mutation::RunsWithoutMajority,
+        Mutation::WriteReturnsWholeContext,
+        Mutation::IdsInContexts,
+        Mutation::RetrySkipsQuorum,
     ];
 }
 

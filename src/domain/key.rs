@@ -47,7 +47,7 @@ pub fn slot(key: &[u8]) -> u16 {
 }
 
 /// Returns the bytes between the first `{` and the next `}`, or the whole key if there are none.
-fn hash_tag(key: &[u8]) -> &[u8] {
+pub(super) fn hash_tag(key: &[u8]) -> &[u8] {
     let tag = || {
         let behind = &key[memchr(b'{', key)? + 1..];
         Some(&behind[..memchr(b'}', behind)?]).filter(|tag| !tag.is_empty())

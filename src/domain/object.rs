@@ -49,6 +49,8 @@ pub mod packed;
 pub mod patch;
 pub mod record;
 pub mod request;
+pub mod request_ids;
+pub mod sibling_limits;
 pub mod sum;
 pub mod summary;
 pub mod tracked;
@@ -101,7 +103,8 @@ impl<V> Default for Object<V> {
 pub struct Sibling<V = Bytes> {
     /// The write that made the sibling.
     pub dot: Dot,
-    /// The node that created the dot. This is the actor's node, except for writes with an `ID`.
+    /// The node that created the dot. This is the actor's node, except for transactions, and for writes with an `ID` of
+    /// release 0.7.
     pub writer: NodeTag,
     /// The written value, excluding later increments ([`counter`]), or `None` for a tombstone.
     pub value: Option<V>,

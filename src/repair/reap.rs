@@ -11,12 +11,14 @@
 //! - Each pass reads only the keys that are [due](crate::replica::summary::due_index), so its cost follows the
 //!   garbage and not the number of keys. It uses the background budget, and sleeps for as long as it has worked.
 //! - It also runs on a full disk.
+//! - It keeps the metric for the most siblings up to date.
 
 use crate::domain::causality::{Actor, Hlc};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::request::TRANSACTIONS;
+use crate::domain::object::request_ids::ID_MEMORY_MS;
 use crate::domain::ring_config::Phase;
 use crate::membership::Membership;
 use crate::membership::view::View;
@@ -35,13 +37,16 @@ use tokio::time::{Instant, sleep};
 const PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a pass has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
-/// How long a request id is kept after its write is causally stable, so that a late retry does not write twice.
-pub const ID_MEMORY_MS: u64 = 60 * 60 * 1000;
 
 /// Runs the reaper. Never returns.
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     loop {
         ticks::pause(PAUSE).await;
+        if replica.most_siblings() > 0 {
+            let replica = replica.clone();
+            // A failure only leaves the metric too high until the next attempt.
+            let _ = spawn_blocking(move || replica.recount_siblings()).await;
+        }
         if is_broken(Mutation::ReapsByTimer) {
             replica.raise_gc_watermark(Hlc::from_ms(crate::runtime::env::wall_ms().saturating_sub(500)));
         }

@@ -11,9 +11,16 @@ use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::Put;
 use crate::runtime::env::simulation::{Minted, minted};
 
-/// Records a write. `object` is the local copy before the write, and `given` is the context that came with the write.
-pub(super) fn note_minted(key: &StorageKey, sibling: &Sibling<Held>, object: &Object<Held>, given: Option<&Context>) {
-    let replaced = |dot: &Dot| given.is_none_or(|given| given.covers(dot));
+/// Records a write. `object` is the local copy before the write, and `given` and `written` are the context and the
+/// client's last write that came with it.
+pub(super) fn note_minted(
+    key: &StorageKey,
+    sibling: &Sibling<Held>,
+    object: &Object<Held>,
+    given: Option<&Context>,
+    written: Option<Dot>,
+) {
+    let replaced = |dot: &Dot| given.is_none_or(|given| given.covers(dot)) || written == Some(*dot);
     minted(Minted {
         key: key.as_bytes().to_vec(),
         dot: sibling.dot,

@@ -10,7 +10,7 @@
 mod heavy;
 
 use super::Replica;
-use crate::domain::collection::{AccessPattern, EncodedReply, Evaluator, Kind, Request};
+use crate::domain::collection::{AccessPattern, CONTESTED_NAMES_MAX, EncodedReply, Evaluator, Kind, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::indexed::Indexed;
@@ -141,7 +141,11 @@ pub(super) fn answer(
         AccessPattern::AllIfSmall => (indexed.bytes() > whole_bytes_max()).then(|| Ok(Default::default())),
         AccessPattern::Siblings => {
             let mut reply = Vec::new();
-            indexed.part_with(BTreeSet::from([&request.arguments.get(2)?[..]]))?.encode(&mut reply);
+            let names = match request.arguments.get(2) {
+                Some(name) => BTreeSet::from([&name[..]]),
+                None => indexed.contested_names().take(CONTESTED_NAMES_MAX).collect(),
+            };
+            indexed.part_with(names)?.encode(&mut reply);
             Some(Ok(reply.into()))
         }
         _ => {

@@ -168,7 +168,7 @@ fn siblings_are_bounded_and_a_context_from_the_far_future_is_refused() {
         put(&replica, &value(text, Basis::Nothing)).unwrap();
     }
     let refused = put(&replica, &value("d", Basis::Nothing));
-    assert_eq!(refused, Err(NotStored::Failed(Failure::SiblingsFull { limit: 3 })));
+    assert_eq!(refused, Err(NotStored::Failed(Failure::SiblingsFull { count: 3 })));
     let actor = crate::domain::causality::Actor { node: ME, actor_epoch: Hlc(1) };
     let future: Context = [(actor, Hlc::from_ms(wall_ms() + 25 * 3_600_000))].into_iter().collect();
     let refused = put(&replica, &value("e", Basis::given(future)));

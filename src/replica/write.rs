@@ -21,13 +21,14 @@ mod committed;
 
 use super::Replica;
 use super::summary::share::Share;
-use crate::domain::causality::token::ENTRIES_MAX;
+use crate::domain::causality::token::{ENTRIES_MAX, ENTRIES_MAX_BEFORE_V8};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::{Record, is_whole, object_bytes};
-use crate::domain::object::request::{actor_of, request_actor};
+use crate::domain::object::request::actor_of;
+use crate::domain::object::request_ids::{self, request_actor};
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
@@ -169,7 +170,7 @@ impl Replica {
             Some(object) => Object::<Bytes>::decode(object).map_err(|_| Failure::Damaged)?.newest(),
             None => written.newest,
         };
-        let mut first = Hlc(0);
+        let (mut first, mut is_moved) = (Hlc(0), false);
         let stored = self.change(batch, key, (home, now_ms), |replica, record| {
             let (timestamp, actor_epoch) = replica.name(record.actor_epoch, now_ms, record.object.highest())?;
             let mut object = record.object.clone();
@@ -180,17 +181,20 @@ impl Replica {
                 let mut given = Some(timestamp);
                 let mut next = |above| given.take().or_else(|| replica.timestamp(now_ms, above).ok());
                 let moved = object.restamp_all((written.first, old), self.tag, &mut next, name);
-                let is_moved = moved.ok_or(Failure::ClockSpent)?;
+                is_moved = moved.ok_or(Failure::ClockSpent)?;
                 first = timestamp;
                 return Ok(is_moved.then_some(Record { actor_epoch: Some(actor_epoch), object }));
             }
             let dots = object.restamp(old, timestamp, name);
+            is_moved = dots.is_some();
             if is_simulated() {
                 super::inspection::note_restamped(key, &object, dots);
             }
             Ok(dots.map(|_| Record { actor_epoch: Some(actor_epoch), object }))
         })?;
-        let stored = Stored { counted: written.counted, edited: written.edited, first, ..stored };
+        // The last write in the context must be this one, because its client gets the right to replace that.
+        let context = if is_moved { stored.context } else { written.context };
+        let stored = Stored { counted: written.counted, edited: written.edited, first, context, ..stored };
         Ok(if written.head.is_some() { self.with_head(key, stored) } else { stored })
     }
 
@@ -285,8 +289,8 @@ impl Replica {
         conflict: Conflict,
         now_ms: u64,
     ) -> Result<Option<Record>, NotStored> {
-        let requested = put.id.as_ref().map(|id| request_actor(key, id));
-        if requested.is_some_and(|actor| record.object.context.get(&actor).is_some()) {
+        let request = put.id.as_ref().map(|id| request_actor(key, id));
+        if request.is_some_and(|request| request_ids::find(&record.object.context, request).is_some()) {
             return Ok(None);
         }
         let nothing = Context::new();
@@ -298,24 +302,29 @@ impl Replica {
                 (Cow::Owned(object), None)
             }
             Basis::Given(context) => (Cow::Borrowed(&record.object), Some(&**context)),
+            Basis::GivenAnd(given) => (Cow::Borrowed(&record.object), Some(&given.0)),
             Basis::Nothing => (Cow::Borrowed(&record.object), Some(&nothing)),
         };
-        let given_highest = given.map(Context::highest).unwrap_or_default();
+        let written = if let Basis::GivenAnd(given) = &put.basis { Some(given.1) } else { None };
+        let given_highest = given.map(Context::highest).max(written.map(|dot| dot.hlc)).unwrap_or_default();
         if self.clock.is_from_future(given_highest, now_ms) && given_highest > object.highest() {
             return Err(Failure::ContextFromFuture.into());
         }
         let (timestamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest().max(given_highest))?;
-        let actor = requested.unwrap_or(actor_of(self.tag, actor_epoch));
-        let sibling =
-            Sibling::new(Dot { hlc: timestamp, actor }, self.tag, put.value.clone().map(Held::Here), put.expiry);
+        // Release 0.7 recognizes an ID only as the actor of its write.
+        let id_actor = request.filter(|_| !self.is_v8_confirmed() || is_broken(Mutation::IdsInContexts));
+        let dot = Dot { hlc: timestamp, actor: id_actor.unwrap_or(actor_of(self.tag, actor_epoch)) };
+        let sibling = Sibling::new(dot, self.tag, put.value.clone().map(Held::Here), put.expiry);
         if is_simulated() {
             let covered = matches!(put.basis, Basis::Covering(_)).then_some(&object.context);
-            super::inspection::note_minted(key, &sibling, &object, given.or(covered));
+            super::inspection::note_minted(key, &sibling, &object, given.or(covered), written);
         }
-        let object = match given {
+        let mut object = match given {
             None => object.overwritten(sibling),
+            Some(entries) if put.value.is_none() && put.expiry.is_some() => object.archive(entries, sibling),
             Some(context) => {
                 let mut object = object.into_owned();
+                written.iter().for_each(|written| object.remove_write(*written));
                 if is_broken(Mutation::PutIsMerge) {
                     let mut put =
                         Object { context: context.clone(), siblings: vec![sibling], lifetime: object.lifetime };
@@ -324,11 +333,18 @@ impl Replica {
                 } else {
                     object.put(context, sibling, conflict);
                 }
-                self.check_siblings(&object)?;
+                object
+                    .limit_siblings(self.sibling_limits(), now_ms)
+                    .map_err(|count| Failure::SiblingsFull { count })?;
                 object
             }
         };
-        check_context(&record.object, &object, given.is_some() || requested.is_some())?;
+        if let (Some(request), None) = (request, id_actor) {
+            object.context.add(request_ids::entry_for(request, dot));
+        }
+        if given.is_some() || request.is_some() {
+            self.check_context(&record.object.context, &object.context)?;
+        }
         Ok(Some(Record { actor_epoch: Some(actor_epoch), object }))
     }
 
@@ -347,12 +363,14 @@ impl Replica {
         Ok(actor_of(self.tag, kept.map_or_else(|| self.timestamp(now_ms, above), Ok)?))
     }
 
-    fn check_siblings(&self, object: &Object<Held>) -> Result<(), Failure> {
-        let limit = self.siblings_max.load(Ordering::Relaxed);
-        match object.strings() {
-            count if count > limit as usize => Err(Failure::SiblingsFull { limit }),
-            _ => Ok(()),
+    /// Fails if a client's context or request ID has grown an object's context beyond the limit.
+    fn check_context(&self, before: &Context, after: &Context) -> Result<(), Failure> {
+        let entries = after.entries().len();
+        if entries <= ENTRIES_MAX_BEFORE_V8.max(before.entries().len()) {
+            return Ok(());
         }
+        let limit = if self.is_v8_confirmed() { ENTRIES_MAX } else { ENTRIES_MAX_BEFORE_V8 };
+        if entries > limit { Err(Failure::ContextFull { limit: limit as u32 }) } else { Ok(()) }
     }
 
     pub(super) fn timestamp(&self, now_ms: u64, above: Hlc) -> Result<Hlc, Failure> {
@@ -383,7 +401,9 @@ impl Replica {
         }
         self.flushes.seen.note(key.database(), after, self.tag);
         if after.siblings.len() > 1 {
-            self.stats.siblings_max.fetch_max(after.strings() as u64, Ordering::Relaxed);
+            if after.strings() > 1 {
+                self.note_siblings(key, after);
+            }
             if self.merges_regions(key.database()) && after.has_new_collision(before, self.clock.now_ms()) {
                 self.stats.region_collisions.fetch_add(1, Ordering::Relaxed);
             }
@@ -402,14 +422,4 @@ fn stored(bytes: &Bytes, record: Record) -> Stored {
     let bytes = bytes.len() + record.blob_bytes();
     let newest = if object.is_some() { Hlc(0) } else { record.object.newest() };
     Stored { object, newest, bytes, context: record.object.context, ..Stored::default() }
-}
-
-/// Fails if a context or request ID from a client would grow the object's context beyond the limit for client contexts.
-fn check_context(before: &Object<Held>, after: &Object<Held>, named: bool) -> Result<(), Failure> {
-    let entries = after.context.entries().len();
-    let grows = entries > before.context.entries().len();
-    if named && grows && entries > ENTRIES_MAX {
-        return Err(Failure::ContextFull { limit: ENTRIES_MAX as u32 });
-    }
-    Ok(())
 }

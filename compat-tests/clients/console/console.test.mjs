@@ -164,6 +164,25 @@ test("siblings appear side by side, and a merge spares one that was written mean
   assert.ok((await redis.ttl("cart:7")) > 0);
 });
 
+test("the keys with siblings are listed, and each opens in the key view", async () => {
+  await redis.set("list:merged", "one");
+  for (const value of ["one", "two", "three"]) await redis.call("DYN.SET", "list:string", value, "W", 3);
+  for (const value of ["one", "two"]) await redis.call("DYN.SET", "list:hash", "FIELD", "f", value, "W", 3);
+  await open("keys?match=list:*");
+  await see(".found", "list:merged");
+  await page.getByLabel("Show").selectOption("With siblings");
+  await press("Search");
+  await see(".found", /list:hash siblings in 1\sfield.*list:string 3\ssiblings/);
+  assert.equal(await page.locator(".found li").count(), 2);
+  await page.getByRole("link", { name: "list:string" }).click();
+  await see(".siblings", "three");
+  await look("sibling-list");
+  await press("Keep only this");
+  await see(".done", "Replaced 3 siblings");
+  await press("Search");
+  await page.getByRole("link", { name: "list:string" }).waitFor({ state: "detached" });
+});
+
 test("the siblings of a field can be resolved, and binary values survive the editor", async () => {
   const binary = Buffer.concat([Buffer.from(range(256)), Buffer.from("\\x41 é\r\n\ufeff")]);
   await redis.hset("profile", "name", "Ada");

@@ -341,7 +341,10 @@ const ROWS: &[Row] = &[
     )
     .comparison(Comparison::Type)
     .not_redis(OURS),
-    row("dyn.del", &["DYN.DEL $key"]).comparison(Comparison::Type).not_redis(OURS),
+    row("dyn.del", &["DYN.DEL $key", "DYN.DEL $key FIELD $value", "DYN.DEL $key ID $id"])
+        .comparison(Comparison::Type)
+        .not_redis(OURS),
+    row("dyn.siblings", &["DYN.SIBLINGS 0", "DYN.SIBLINGS x"]).comparison(Comparison::Type).not_redis(OURS),
     row("dyn.explain", &["DYN.EXPLAIN $key"]).comparison(Comparison::Type).not_redis(OURS),
     row("dyn.dump", &["DYN.DUMP $key"]).comparison(Comparison::Type).not_redis(OURS),
     row("dyn.restore", &["DYN.RESTORE $key name value"]).not_redis(OURS),

@@ -12,7 +12,8 @@ use bytes::Bytes;
 const COUNTERPARTS: &[(&str, &str, Option<&str>)] = &[
     ("dyn.get", "get", Some("hget")),
     ("dyn.set", "set", Some("hset")),
-    ("dyn.del", "del", None),
+    ("dyn.del", "del", Some("hdel")),
+    ("dyn.siblings", "scan", None),
     ("dyn.scan", "scan", None),
     ("dyn.changes", "scan", None),
     ("dyn.dump", "dump", None),

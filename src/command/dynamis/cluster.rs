@@ -10,12 +10,13 @@
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply};
 use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::dynamis::options::context_of;
 use crate::command::dynamis::policy;
 use crate::command::dynamis::ring::shown_change;
 use crate::command::failure;
 use crate::command::step::Step;
 use crate::coordinator::explain::{Explanation, ReplicaView};
-use crate::domain::causality::{Dot, NodeTag, token};
+use crate::domain::causality::{Dot, NodeTag};
 use crate::domain::key::Partition;
 use crate::domain::object::lifetime::Deadlines;
 use crate::domain::object::{Name, Object, Sibling};
@@ -190,8 +191,7 @@ fn replica_reply(replica: &ReplicaView, preview: Option<usize>, now_ms: u64) -> 
 }
 
 fn context_field(object: &Object) -> (Reply, Reply) {
-    let token = if object.context.is_empty() { Reply::Null } else { Reply::text(token::encode(&object.context)) };
-    (Reply::text("context"), token)
+    (Reply::text("context"), context_of(object))
 }
 
 fn sibling_reply(sibling: &Sibling, deadlines: Deadlines, shows_value: bool, now_ms: u64) -> Reply {

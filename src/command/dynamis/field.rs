@@ -1,4 +1,4 @@
-//! Siblings of one member of a collection: `DYN.GET key FIELD name` and `DYN.SET key FIELD name value`.
+//! Siblings of one member of a collection: the option `FIELD` of `DYN.GET`, `DYN.SET` and `DYN.DEL`.
 //!
 //! # Contract
 //! - `DYN.GET` returns the context and every live value of the field, or every live score of the member, ordered by
@@ -10,20 +10,20 @@
 //! - Some argument lists can also be read as the string value `FIELD` followed by options. That reading applies unless
 //!   the key holds a hash, a set or a sorted set.
 
-use super::options::{WriteOptions, wrote};
+use super::options::context_of;
 use crate::command::arguments::double::double;
+use crate::command::arguments::is;
 use crate::command::arguments::target::{Target, got_one, reply_or_error};
-use crate::command::arguments::{Lifetime, is, syntax_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::types::json::normalize;
 use crate::coordinator::Coordinator;
-use crate::domain::causality::token;
-use crate::domain::collection::{AccessPattern, Kind, Member, score, score_bytes};
+use crate::domain::collection::{AccessPattern, Kind, score, score_bytes};
+use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::value::Value;
-use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -40,7 +40,7 @@ pub fn named(arguments: &[Bytes]) -> Option<(&Bytes, &[Bytes])> {
 const IS_MEMBER: &[u8] = b"1";
 
 /// The key's collection type, or `None` if the key is missing. Fails unless that type can have such a member.
-fn kind<V: Value>(object: &Object<V>, name: &[u8], now_ms: u64) -> Result<Option<Kind>, Reply> {
+pub fn kind<V: Value>(object: &Object<V>, name: &[u8], now_ms: u64) -> Result<Option<Kind>, Reply> {
     match object.shown(now_ms).map(|shown| shown.kind()) {
         None => Ok(None),
         Some(Some(kind @ (Kind::Hash | Kind::Set | Kind::SortedSet))) => Ok(Some(kind)),
@@ -51,16 +51,21 @@ fn kind<V: Value>(object: &Object<V>, name: &[u8], now_ms: u64) -> Result<Option
 
 /// Reads a field's siblings from R replicas.
 pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
-    let may_be_large = coordinator.asks(target.key());
-    let kind = if may_be_large { excerpt::ask(AccessPattern::Siblings, [name.clone()]) } else { OperationKind::Get };
+    let kind = read(coordinator, target.key(), Some(name.clone()));
     let answer = move |outcomes: Outcomes, now_ms| {
         reply_or_error(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
     };
     Step::Ask(smallvec![target.operation(kind)], Then::Answer(Box::new(answer)))
 }
 
+/// The read of one member's siblings. Without a name, it reads some of the members that have several.
+pub fn read(coordinator: &Coordinator, key: &StorageKey, name: Option<Bytes>) -> OperationKind {
+    let may_be_large = coordinator.asks(key);
+    if may_be_large { excerpt::ask(AccessPattern::Siblings, name) } else { OperationKind::Get }
+}
+
 /// Extracts the result of the read: the whole object, or the relevant part of a large collection.
-fn object(outcomes: Outcomes) -> Result<Object, Reply> {
+pub fn object(outcomes: Outcomes) -> Result<Object, Reply> {
     let [Outcome::Edited(edited)] = &outcomes[..] else { return got_one(outcomes) };
     edited
         .result
@@ -72,10 +77,6 @@ fn object(outcomes: Outcomes) -> Result<Object, Reply> {
 
 /// The reply to `DYN.GET key FIELD name` for this copy of the key.
 pub fn context_and_values(object: &Object, name: &[u8], now_ms: u64) -> Result<Reply, Reply> {
-    let context = match &object.context {
-        context if context.is_empty() => Reply::Null,
-        context => Reply::text(token::encode(context)),
-    };
     let kind = kind(object, name, now_ms)?;
     let siblings = kind.map(|kind| object.siblings_of(kind, name, now_ms)).unwrap_or_default();
     let shown = |value: Bytes| match kind {
@@ -83,40 +84,21 @@ pub fn context_and_values(object: &Object, name: &[u8], now_ms: u64) -> Result<R
         Some(Kind::Set) => Reply::Bulk(Bytes::from_static(IS_MEMBER)),
         _ => Reply::Bulk(value),
     };
-    Ok(Reply::Array(vec![context, Reply::Array(siblings.into_iter().map(|(_, value)| shown(value)).collect())]))
+    Ok(Reply::Array(vec![
+        context_of(object),
+        Reply::Array(siblings.into_iter().map(|(_, value)| shown(value)).collect()),
+    ]))
 }
 
-/// Writes a field. If the arguments are also a valid string write, `instead` is the step that performs it.
-pub fn set(
-    mut target: Target,
-    (name, value): (&Bytes, &Bytes),
-    options: WriteOptions,
-    instead: Option<Step>,
-) -> Result<Step, Reply> {
-    if options.lifetime != Lifetime::Unstated || options.id.is_some() {
-        return Err(syntax_error());
+/// Converts a client's value to the form in which a member of this type stores it.
+pub fn stored_value(kind: Kind, value: &Bytes) -> Result<Bytes, Reply> {
+    match kind {
+        Kind::SortedSet => Ok(score_bytes(double(value)?)),
+        Kind::Set if value != IS_MEMBER => Err(Reply::error(
+            "ERR the value of a set member must be 1; nothing was changed; use SREM to remove the member",
+        )),
+        Kind::Set => Ok(Bytes::new()),
+        Kind::Json => normalize(value),
+        _ => Ok(value.clone()),
     }
-    target.w = options.w.or(target.w);
-    let (name, value, writer) = (name.clone(), value.clone(), target.clone());
-    let seen = options.context.unwrap_or_default();
-    Ok(target.probe(move |metadata, now_ms| {
-        let kind = match (kind(&metadata, &name, now_ms), instead) {
-            (Ok(Some(kind)), _) => kind,
-            (_, Some(instead)) => return Ok(instead),
-            (kind, None) => kind?.unwrap_or(Kind::Hash),
-        };
-        let value = match kind {
-            Kind::SortedSet => score_bytes(double(&value)?),
-            Kind::Set if value != IS_MEMBER => {
-                return Err(Reply::error(
-                    "ERR the value of a set member must be 1; nothing was changed; use SREM to remove the member",
-                ));
-            }
-            Kind::Set => Bytes::new(),
-            Kind::Json => normalize(&value)?,
-            _ => value,
-        };
-        let settle = Edit::kind(Work::Resolve { kind, member: Member { name, value }, seen });
-        Ok(Step::Ask(smallvec![writer.operation(settle)], Then::Plain(wrote)))
-    }))
 }

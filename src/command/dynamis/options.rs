@@ -1,10 +1,9 @@
-//! The options of `DYN.GET`, `DYN.SET` and `DYN.DEL`, and the replies to the two write commands.
+//! The options of `DYN.GET`, `DYN.SET` and `DYN.DEL`, and the context that a read returns.
 
-use crate::command::arguments::target::{reply_or_error, written_one};
 use crate::command::arguments::{Lifetime, is, quorum, syntax_error};
-use crate::command::step::Outcomes;
-use crate::domain::causality::Context;
-use crate::domain::causality::token;
+use crate::domain::causality::context::is_request;
+use crate::domain::causality::token::{self, Token};
+use crate::domain::object::Object;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -44,12 +43,14 @@ impl GetOptions {
 /// The options of `DYN.SET` and `DYN.DEL`.
 #[derive(Debug, Default)]
 pub(super) struct WriteOptions {
-    pub(super) context: Option<Context>,
+    pub(super) context: Option<Token>,
     /// Whether the context was issued for a JSON document.
     pub(super) is_document: bool,
     pub(super) w: Option<u8>,
     pub(super) lifetime: Lifetime,
     pub(super) id: Option<Bytes>,
+    /// The `FIELD` of `DYN.DEL`. That of `DYN.SET` precedes the value.
+    pub(super) field: Option<Bytes>,
 }
 
 impl WriteOptions {
@@ -64,6 +65,9 @@ impl WriteOptions {
             } else if is(word, "W") {
                 options.w = Some(quorum(argument()?, "W", copies)?);
                 at += 2;
+            } else if is(word, "FIELD") {
+                options.field = Some(argument()?.clone());
+                at += 2;
             } else if is(word, "ID") {
                 options.id = Some(request_id(argument()?)?);
                 at += 2;
@@ -75,8 +79,15 @@ impl WriteOptions {
     }
 }
 
-fn context(word: &[u8]) -> Result<Context, Reply> {
-    token::decode(word).map_err(|error| Reply::error(format!("ERR invalid context: {error}; nothing was changed")))
+/// Decodes a context. An empty one covers nothing, as suits a client that has read an unknown key.
+fn context(word: &[u8]) -> Result<Token, Reply> {
+    if word.is_empty() {
+        return Ok(Token::default());
+    }
+    let Token { seen, written } = token::decode(word)
+        .map_err(|error| Reply::error(format!("ERR invalid context: {error}; nothing was changed")))?;
+    // The server issues no request entries, and forged ones could make it ignore other clients' writes.
+    Ok(Token { seen: seen.filtered(|actor, _| !is_request(actor)), written })
 }
 
 fn request_id(word: &Bytes) -> Result<Bytes, Reply> {
@@ -86,7 +97,7 @@ fn request_id(word: &Bytes) -> Result<Bytes, Reply> {
     Ok(word.clone())
 }
 
-/// Replies with the context token of a completed write.
-pub(super) fn wrote(outcomes: Outcomes, _now_ms: u64) -> Reply {
-    reply_or_error(written_one(outcomes).map(|context| Reply::text(token::encode(&context))))
+/// The context that a read of this object returns. It is nil if there is no record of the key.
+pub(super) fn context_of(object: &Object) -> Reply {
+    if object.context.is_empty() { Reply::Null } else { Reply::text(token::encode(&object.client_context())) }
 }

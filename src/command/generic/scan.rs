@@ -91,9 +91,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         r: context.session.r,
         kind,
     });
-    let session = &context.session;
-    let walk =
-        Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start());
+    let walk = walk_from(context, from);
     Step::Wait(Box::pin(async move {
         let (cursor, keys) = match scan_until_full(walk, from, &options).await {
             Ok(found) => found,
@@ -105,6 +103,12 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         };
         answer(keys, |keys| scan_reply(cursor, keys))
     }))
+}
+
+/// Continues the connection's scan at a cursor.
+pub fn walk_from(context: &CommandContext, from: Cursor) -> Scan {
+    let session = &context.session;
+    Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start())
 }
 
 /// A filter for keys of one type.
@@ -149,7 +153,7 @@ impl OfType {
 }
 
 /// Scans from a cursor until there is enough for a reply. Returns the next cursor and the keys.
-async fn scan_until_full(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, Vec<Reply>), Failure> {
+pub async fn scan_until_full(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, Vec<Reply>), Failure> {
     let looked_max = options.count.saturating_mul(10).max(LOOKED_MIN);
     let (mut keys, mut live, mut looked, mut bytes, mut step) = (Vec::new(), 0, 0, 0, 0);
     loop {
@@ -182,7 +186,8 @@ fn ended_at(next: Next, keys: Vec<(u64, Bytes)>) -> (u64, Vec<Reply>) {
     (next.number, keys.into_iter().filter(|(token, _)| is_now(*token)).map(|(_, key)| Reply::Bulk(key)).collect())
 }
 
-fn scan_reply(cursor: u64, keys: Vec<Reply>) -> Reply {
+/// The reply to one call of a scan.
+pub fn scan_reply(cursor: u64, keys: Vec<Reply>) -> Reply {
     Reply::Array(vec![Reply::text(cursor.to_string()), Reply::Array(keys)])
 }
 

@@ -60,6 +60,7 @@ mod sequences;
 mod task;
 
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
+use crate::domain::object::request_ids::is_archive;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use foldhash::{HashMap, HashMapExt, HashSet};
@@ -311,7 +312,8 @@ fn take<H: Host>(
 /// Whether all keys of these operations were declared.
 fn covers(declared: &Declared, operations: &Operations) -> bool {
     let declared: HashSet<&Place> = declared.iter().collect();
-    operations.iter().all(|operation| declared.contains(&Place::of(operation)))
+    // Writes to an archive of request IDs only add to it, so they need no order.
+    operations.iter().all(|operation| declared.contains(&Place::of(operation)) || is_archive(&operation.key))
 }
 
 /// Whether an operation is a blind write, which cannot race and does not depend on the key's state.

@@ -4,15 +4,37 @@ use super::argument::{Argument, block, integer, key, one_of, string, token, unix
 use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
+use crate::domain::causality::token::is_of_document;
+use crate::peer::handshake::Level;
+use bytes::Bytes;
 
 const KEY: Argument = key("key");
 const FIELD: Argument = string("field").after("FIELD").optional();
 const CONTEXT: Argument = string("context").after("CONTEXT").optional();
 const R: Argument = integer("r").after("R").optional();
 const W: Argument = integer("w").after("W").optional();
+const ID: Argument = string("id").after("ID").optional();
 const SINCE: &str = "0.1.0";
 /// The flags of administrative commands that also work while this node waits for its place in the ring.
 const CHANGES: u16 = ADMIN | LOADING;
+
+/// Whether a `DYN.SET` has an `ID` for a member or a document.
+fn has_id_for_member(arguments: &[Bytes]) -> bool {
+    let is_field = arguments[2].eq_ignore_ascii_case(b"FIELD");
+    let options = || arguments.windows(2).skip(3);
+    options().any(|pair| pair[0].eq_ignore_ascii_case(b"ID"))
+        && ((is_field && arguments.len() > 6)
+            || options().any(|pair| pair[0].eq_ignore_ascii_case(b"CONTEXT") && is_of_document(&pair[1])))
+}
+
+/// Whether a `DYN.DEL` has a `FIELD` or an `ID`.
+fn has_field_or_id(arguments: &[Bytes]) -> bool {
+    arguments
+        .iter()
+        .skip(2)
+        .step_by(2)
+        .any(|name| name.eq_ignore_ascii_case(b"FIELD") || name.eq_ignore_ascii_case(b"ID"))
+}
 
 pub(super) const COMMANDS: &[Command] = &[
     command("dyn.get", -2, READONLY | FAST, Group::Dynamis)
@@ -21,6 +43,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Returns all siblings of a key and their causal context.")
         .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
+        .needs_level(Level::V8, has_id_for_member)
         .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .categories(&["string"])
@@ -45,16 +68,28 @@ pub(super) const COMMANDS: &[Command] = &[
                 ],
             )
             .optional(),
-            string("id").after("ID").optional(),
+            ID,
         ]),
     command("dyn.del", -2, WRITE, Group::Dynamis)
+        .needs_level(Level::V8, has_field_or_id)
         .one_key(&["RM", "delete"])
         .categories(&["keyspace"])
         .help(
             SINCE,
-            "Deletes the siblings covered by the context. Without a context, deletes all that the coordinator holds.",
+            "Deletes the siblings covered by the context. Without a context, deletes all that a read quorum holds.",
         )
-        .takes_arguments(&[KEY, CONTEXT, W]),
+        .takes_arguments(&[KEY, FIELD, CONTEXT, W, ID]),
+    command("dyn.siblings", -2, READONLY, Group::Dynamis)
+        .needs_level(Level::V8, |_| true)
+        .tips(&["nondeterministic_output"])
+        .costs("O(N) in the number of examined keys")
+        .categories(&["keyspace"])
+        .help(SINCE, "Iterates over the keys and fields that have siblings.")
+        .takes_arguments(&[
+            integer("cursor"),
+            string("pattern").after("MATCH").optional(),
+            integer("count").after("COUNT").optional(),
+        ]),
     command("dyn.scan", -2, READONLY, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of returned keys")

@@ -1,7 +1,21 @@
 //! A causal context: a version vector of what a reader has seen.
 
-use super::{Actor, Dot, Hlc};
+use super::{Actor, Dot, Hlc, NodeTag};
 use serde::{Deserialize, Serialize};
+
+/// The node of a request entry, without the lower half, which identifies its writer.
+pub const REQUESTS: NodeTag = NodeTag(0xffff_fffe << 32);
+
+/// Whether an entry records a [request ID](crate::domain::object::request_ids) instead of the writes of an actor.
+#[inline]
+pub fn is_request(actor: &Actor) -> bool {
+    actor.node.0 >> 32 == REQUESTS.0 >> 32
+}
+
+/// The request entry that says up to which timestamp the IDs of a writer have left the context.
+pub fn cutoff_of(writer: NodeTag) -> Actor {
+    Actor { node: writer, actor_epoch: Hlc(0) }
+}
 
 /// The highest HLC seen from each actor. Entries are sorted by actor, without duplicates.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +69,11 @@ impl Context {
 
     /// Whether this context covers everything that `other` covers.
     pub fn descends(&self, other: &Context) -> bool {
-        other.entries.iter().all(|(actor, hlc)| self.get(actor).is_some_and(|seen| seen >= *hlc))
+        let has = |actor: &Actor, hlc: Hlc| self.get(actor).is_some_and(|seen| seen >= hlc);
+        other
+            .entries
+            .iter()
+            .all(|(actor, hlc)| has(actor, *hlc) || (is_request(actor) && has(&cutoff_of(actor.node), *hlc)))
     }
 
     /// Records a write as seen.
@@ -69,11 +87,35 @@ impl Context {
         }
     }
 
-    /// Merges `other` into this context by taking the maximum for each actor.
+    /// Merges `other` into this context by taking the maximum for each actor. Request IDs that are not above their
+    /// writer's [cutoff](cutoff_of) are dropped.
     pub fn join(&mut self, other: &Context) {
+        let mut has_requests = false;
         for (actor, hlc) in &other.entries {
             self.add(Dot { hlc: *hlc, actor: *actor });
+            has_requests |= is_request(actor);
         }
+        if has_requests {
+            self.drop_cut_off();
+        }
+    }
+
+    #[cold]
+    fn drop_cut_off(&mut self) {
+        // A cutoff sorts before the other entries of its writer.
+        let mut cutoff = None;
+        self.entries.retain(|(actor, hlc)| {
+            if is_request(actor) && *actor == cutoff_of(actor.node) {
+                cutoff = Some((actor.node, *hlc));
+                return true;
+            }
+            cutoff.is_none_or(|(writer, up_to)| writer != actor.node || *hlc > up_to)
+        });
+    }
+
+    /// A copy that has only the entries of some actors.
+    pub fn filtered(&self, keeps: impl Fn(&Actor, Hlc) -> bool) -> Context {
+        Context { entries: self.entries.iter().filter(|(actor, hlc)| keeps(actor, *hlc)).copied().collect() }
     }
 
     /// The highest HLC of all entries.
@@ -110,7 +152,6 @@ impl FromIterator<(Actor, Hlc)> for Context {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::NodeTag;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 

@@ -8,22 +8,44 @@
 //! ```text
 //! 0       version, 1
 //! 1..     entries of 24 bytes, sorted by actor: node tag (8), epoch (8), HLC (8), all big-endian
+//! ..      in the token of a write: that write as one more entry, twice
 //! last 4  CRC32 of all preceding bytes, big-endian
 //! ```
+//!
+//! Release 0.7 reads the repeated entry like any other, so it also replaces the earlier writes of that actor.
 
-use super::{Actor, Context, Hlc, NodeTag};
+use super::{Actor, Context, Dot, Hlc, NodeTag};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 const VERSION: u8 = 1;
 const ENTRY_BYTES: usize = 24;
 
-/// The maximum number of entries in a client's context; the server never issues a longer one. A write with a context or
-/// a request id cannot grow an object's context past this limit, so a client cannot grow a key without bound.
-pub const ENTRIES_MAX: usize = 4096;
+/// A client's write cannot grow an object's context past this number of entries. Merges can, so a token may have twice as
+/// many.
+pub const ENTRIES_MAX: usize = 8192;
+
+/// The [limit](ENTRIES_MAX) of release 0.7, which refuses longer tokens.
+pub const ENTRIES_MAX_BEFORE_V8: usize = 4096;
 
 /// Precedes the token of a JSON document. Base64url has no dot, so no other token starts like this.
 pub const DOCUMENT_PREFIX: &str = "json.";
+
+/// The writes that a client has read or made, and that its next write therefore replaces.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Token {
+    /// What the client has read.
+    pub seen: Context,
+    /// The client's last write. An entry in `seen` would also cover what the same node wrote for other clients.
+    pub written: Option<Dot>,
+}
+
+impl Token {
+    /// Encodes the token.
+    pub fn encode(&self) -> String {
+        encode_with(&self.seen, self.written)
+    }
+}
 
 /// Why a token could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,11 +61,16 @@ pub enum TokenError {
     Version(u8),
 }
 
-/// Encodes a context as a token.
-pub fn encode(context: &Context) -> String {
-    let mut bytes = Vec::with_capacity(1 + context.entries().len() * ENTRY_BYTES + 4);
+/// Encodes the context of a read as a token.
+pub fn encode(seen: &Context) -> String {
+    encode_with(seen, None)
+}
+
+fn encode_with(seen: &Context, written: Option<Dot>) -> String {
+    let mut bytes = Vec::with_capacity(1 + (seen.entries().len() + 2) * ENTRY_BYTES + 4);
     bytes.push(VERSION);
-    for (actor, hlc) in context.entries() {
+    let written = written.map(|dot| (dot.actor, dot.hlc));
+    for (actor, hlc) in seen.entries().iter().copied().chain(written).chain(written) {
         for word in [actor.node.0, actor.actor_epoch.0, hlc.0] {
             bytes.extend_from_slice(&word.to_be_bytes());
         }
@@ -59,9 +86,9 @@ pub fn is_of_document(text: &[u8]) -> bool {
 }
 
 /// Decodes a token.
-pub fn decode(text: &[u8]) -> Result<Context, TokenError> {
+pub fn decode(text: &[u8]) -> Result<Token, TokenError> {
     let text = text.strip_prefix(DOCUMENT_PREFIX.as_bytes()).unwrap_or(text);
-    if text.len() > (1 + ENTRIES_MAX * ENTRY_BYTES + 4) * 4 / 3 + 4 {
+    if text.len() > (1 + 2 * ENTRIES_MAX * ENTRY_BYTES + 4) * 4 / 3 + 4 {
         return Err(TokenError::Malformed);
     }
     let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| TokenError::Malformed)?;
@@ -73,10 +100,13 @@ pub fn decode(text: &[u8]) -> Result<Context, TokenError> {
     if *version != VERSION {
         return Err(TokenError::Version(*version));
     }
-    if entries.len() % ENTRY_BYTES != 0 {
-        return Err(TokenError::Malformed);
-    }
-    Ok(entries.chunks_exact(ENTRY_BYTES).map(entry).collect())
+    let (entries, written) = match entries.as_chunks::<ENTRY_BYTES>() {
+        ([entries @ .., written, again], []) if written == again => (entries, Some(entry(written))),
+        (entries, []) => (entries, None),
+        _ => return Err(TokenError::Malformed),
+    };
+    let seen = entries.iter().map(|bytes| entry(bytes)).collect();
+    Ok(Token { seen, written: written.map(|(actor, hlc)| Dot { hlc, actor }) })
 }
 
 fn entry(bytes: &[u8]) -> (Actor, Hlc) {
@@ -97,7 +127,11 @@ mod tests {
         ) {
             let context: Context =
                 entries.into_iter().map(|(n, b, h)| (Actor { node: NodeTag(n), actor_epoch: Hlc(b) }, Hlc(h))).collect();
-            prop_assert_eq!(decode(encode(&context).as_bytes()), Ok(context));
+            let last = context.entries().last().map(|(actor, hlc)| Dot { hlc: *hlc, actor: *actor });
+            for written in [None, last] {
+                let token = Token { seen: context.clone(), written };
+                prop_assert_eq!(decode(token.encode().as_bytes()), Ok(token));
+            }
         }
 
         #[test]

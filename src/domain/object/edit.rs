@@ -18,15 +18,19 @@
 
 use super::counter::Entry;
 use super::field_expiry::FieldExpiry;
+use super::request_ids::{self, entry_for};
+use super::sibling_limits::SiblingLimits;
 use super::sum::{Sum, Total, zero};
 use super::value::Value;
 use super::{Name, Object, Register, Sibling};
+use crate::domain::causality::context::is_request;
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{self, Change, Held, Kind, Member, Write, score_bytes};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::sketch;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 
 /// The longest position of a list's element, in bytes.
@@ -64,6 +68,33 @@ pub enum NotEdited {
     ClockSpent,
     /// An element's position would be longer than [`POSITION_BYTES_MAX`].
     PositionFull,
+    /// The member has this many siblings, and no room for another.
+    SiblingsFull(u32),
+}
+
+/// The details of [settling](Object::settle_member) a member. Release 0.7 knows only the default.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Settlement {
+    /// What happens to the member.
+    pub effect: Effect,
+    /// The client's last write, which is replaced along with those that it has seen.
+    pub written: Option<Dot>,
+    /// The [hash](request_ids::request_actor) of the request's ID.
+    pub request: Option<Actor>,
+}
+
+/// What a [`Settlement`] does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Effect {
+    /// Replaces the siblings that the client knows with a new value.
+    #[default]
+    Write,
+    /// Removes the siblings that the client knows.
+    Remove,
+    /// Removes all siblings.
+    RemoveAll,
+    /// Changes no value, but makes the key reach W replicas. This serves a retry, also that of a string's write.
+    Replicate,
 }
 
 /// The result of an edit.
@@ -121,24 +152,45 @@ impl<V: Value> Object<V> {
         })
     }
 
-    /// Writes a member, and keeps those of its siblings that were not `seen`. A hash field keeps its deadline.
+    /// Writes or removes a member, and keeps those of its siblings that were not `seen`. A hash field keeps its deadline.
+    /// After an error, the object must be discarded.
     pub fn settle_member(
         &mut self,
         (kind, member): (Kind, &Member),
-        seen: &Context,
+        (seen, settlement): (&Context, &Settlement),
+        limits: SiblingLimits,
         editor: &mut Editor<'_, V>,
     ) -> Result<Edited, NotEdited> {
-        let shown = self.live(editor.now_ms).filter(|sibling| sibling.is_named(kind, &member.name)).last();
+        let (now_ms, Settlement { effect, written, request }) = (editor.now_ms, settlement.clone());
+        let is_retry = request.is_some_and(|request| request_ids::find(&self.context, request).is_some());
+        let effect = if is_retry { Effect::Replicate } else { effect };
+        let shown = self.live(now_ms).filter(|sibling| sibling.is_named(kind, &member.name)).last();
         let deadline = shown.and_then(|field| field.field_expiry.deadline());
-        let register = self.begin(editor.now_ms);
-        self.remove(|sibling| sibling.is_named(kind, &member.name) && seen.covers(&sibling.dot));
+        // A tombstone could replace a string, and only the deltas of a collection need a sibling.
+        let is_plain = effect != Effect::Write && self.shown(now_ms).is_some_and(|shown| shown.name.is_none());
+        let register = if is_plain { Register::default() } else { self.begin(now_ms) };
+        let last = self.highest().max(register.0).max(seen.highest()).max(written.map_or(Hlc(0), |dot| dot.hlc));
+        if !is_plain && effect != Effect::Replicate {
+            let is_known = |dot: &Dot| effect == Effect::RemoveAll || seen.covers(dot) || written == Some(*dot);
+            self.remove(|sibling| sibling.is_named(kind, &member.name) && is_known(&sibling.dot));
+        }
         let edited = Edited { is_changed: true, entry: None };
-        let last = self.highest().max(register.0).max(seen.highest());
         let mut session = Session { object: self, editor, last, register, edited };
-        session.put_until(kind, member, deadline)?;
-        session.object.date_removals(session.last);
-        session.object.detach_newest();
-        Ok(session.edited)
+        match effect {
+            Effect::Write => drop(session.put_until(kind, member, deadline)?),
+            _ if is_plain => drop(session.dot()?),
+            _ => session.end_removal()?,
+        }
+        let dot = Dot { hlc: session.last, actor: editor.actor };
+        self.context.add(dot);
+        self.context.join(&seen.filtered(|actor, _| is_request(actor)));
+        request.filter(|_| !is_retry).into_iter().for_each(|request| self.context.add(entry_for(request, dot)));
+        self.date_removals(dot.hlc);
+        if effect == Effect::Write {
+            self.detach_newest();
+            self.limit_siblings(limits, now_ms).map_err(NotEdited::SiblingsFull)?;
+        }
+        Ok(edited)
     }
 }
 
@@ -190,9 +242,11 @@ impl<V: Value> Session<'_, '_, V> {
             };
         }
         self.edited.is_changed = true;
-        if is_written {
-            return Ok(());
-        }
+        if is_written { Ok(()) } else { self.end_removal() }
+    }
+
+    fn end_removal(&mut self) -> Result<(), NotEdited> {
+        let now_ms = self.editor.now_ms;
         // Removing the last live field deletes the key, including its expired fields.
         if self.object.siblings.iter().all(|sibling| sibling.field_expiry.has_passed(now_ms) || sibling.value.is_none())
         {

@@ -174,6 +174,11 @@ impl Indexed {
         self.actor_epoch = actor_epoch;
     }
 
+    /// The names that have several siblings, in no particular order.
+    pub fn contested_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.rivals.names().map(|name| &name[..])
+    }
+
     /// The causal context.
     pub fn context(&self) -> &Context {
         &self.context

@@ -7,6 +7,7 @@ use super::request::is_creating;
 use super::tracked::{TRACKED, increment_dots};
 use super::value::Value;
 use super::{Object, Sibling};
+use crate::domain::causality::context::is_request;
 use crate::domain::causality::{Dot, Hlc, NodeTag};
 use bytes::Bytes;
 
@@ -62,7 +63,12 @@ impl<V: Value> Object<V> {
 
     /// The node that issued the object's highest timestamp, as far as the object records it.
     pub fn latest_writer(&self) -> Option<NodeTag> {
-        let seen = self.context.entries().iter().map(|(actor, hlc)| (*hlc, actor.node));
+        let seen = self
+            .context
+            .entries()
+            .iter()
+            .filter(|(actor, _)| !is_request(actor))
+            .map(|(actor, hlc)| (*hlc, actor.node));
         let written = self.siblings.iter().map(|sibling| (sibling.dot.hlc.max(sibling.expiry.0), sibling.writer));
         let counted = self.siblings.iter().flat_map(|sibling| increment_dots(&sibling.increments));
         let counted = counted.map(|dot| (dot.hlc, dot.actor.node));

@@ -3,7 +3,7 @@
 //!
 //! # Contract
 //! - A packed object is one string, or a small collection of one kind whose members all have the key's expiry register.
-//!   It contains no increments, no writes under a request id, and no tombstones. Every other object has to be decoded.
+//!   It contains no increments, no writes whose actor is a request ID, and no tombstones. Every other object has to be decoded.
 //! - Every read and write gives the same result as on the decoded [`Object`].
 
 use super::digest::{Digest, of_members, of_sibling, of_string};

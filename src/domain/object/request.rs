@@ -1,4 +1,4 @@
-//! Actors that belong to no node: those of request ids, by which retries are recognized, and those of transactions.
+//! Actors that belong to no node: those of transactions.
 
 use crate::domain::causality::{Actor, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
@@ -37,14 +37,4 @@ pub(super) fn is_creating(actor: Actor) -> bool {
 #[inline]
 pub fn actor_of(node: NodeTag, actor_epoch: Hlc) -> Actor {
     Actor { node: if actor_epoch.0 < TRANSACTION_EPOCH { node } else { TRANSACTIONS }, actor_epoch }
-}
-
-/// The actor of a write with an `ID`: the same on every coordinator, so that a retried request replaces itself.
-pub fn request_actor(key: &StorageKey, id: &[u8]) -> Actor {
-    let mut hash = xxhash_rust::xxh3::Xxh3::new();
-    hash.update(&(id.len() as u64).to_le_bytes());
-    hash.update(id);
-    hash.update(key.as_bytes());
-    let hash = hash.digest128();
-    Actor { node: NodeTag((hash >> 64) as u64), actor_epoch: Hlc(hash as u64 | 1) }
 }

@@ -1,6 +1,7 @@
 //! Gives a new write a later timestamp when its original one is below what another node already considers causally
 //! stable.
 
+use super::request_ids;
 use super::tracked::{TRACKED, is_descriptive, tracks_for};
 use super::value::Value;
 use super::{Object, Sibling};
@@ -43,6 +44,7 @@ impl<V: Value> Object<V> {
             if before.hlc == old {
                 sibling.dot = Dot { actor: name(before.actor), hlc: new };
                 self.context.add(sibling.dot);
+                request_ids::restamp(&mut self.context, (before, sibling.dot));
             }
             sibling.expiry.0 = new;
         }

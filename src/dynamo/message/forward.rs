@@ -6,7 +6,8 @@
 //!             key piece, u8 R, u8 W (0: use the database's policy), u8 kind:
 //!               0 get
 //!               1 put           u8 flags (1 value, 2 expiry, 4 id), [value piece], [u64 Unix ms], [id piece],
-//!                               u8 basis: 0 local, 1 given (context as object piece), 2 nothing; 3 is retired
+//!                               u8 basis: 0 local, 1 given (context as object piece), 2 nothing; 3 is retired;
+//!                               4 as 1, then the last write as another such piece (level V8)
 //!               2 (reserved)
 //!               3 increment     list of i64
 //!               4 get metadata  like get; the response is metadata
@@ -16,6 +17,7 @@
 //!               8 probe         like get metadata, but one member may represent the whole collection
 //!               9 get string    like get, but one member may represent the whole collection
 //!              10 sequence      list of operations, none of which is a sequence
+//!              11 settlement    like edit, then a piece (postcard) with the details of a resolve (level V8)
 //! responses one for each operation, in order:
 //!               0 got           object piece
 //!               1 written       object piece (its context)
@@ -36,12 +38,15 @@
 use super::data::read_key;
 use super::data_plane::{DATA, RequestKind};
 use super::failover::{put_trailer, take_trailer};
-use super::operation::{Basis, Counted, Edit, EditResult, Edited, Failure, Operation, OperationKind, Outcome, Put};
+use super::operation::{
+    Basis, Counted, Edit, EditResult, Edited, Failure, Operation, OperationKind, Outcome, Put, Work,
+};
 use super::transaction::RequestId;
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Query, Request};
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Amounts, Entry, Numbers};
+use crate::domain::object::edit::Settlement;
 use crate::domain::object::value::Metadata;
 use crate::util::codec::body::Body;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_i64, put_u8, put_u64};
@@ -232,8 +237,13 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
             amounts.iter().for_each(|amount| put_i64(out, *amount));
         }
         OperationKind::Edit(edit) => {
-            put_u8(out, 6);
+            let settlement = match &edit.work {
+                Work::Resolve { settlement, .. } if **settlement != Settlement::default() => Some(settlement),
+                _ => None,
+            };
+            put_u8(out, if settlement.is_some() { 11 } else { 6 });
             put_bytes(out, &postcard::to_allocvec(edit).unwrap_or_default());
+            settlement.iter().for_each(|details| put_bytes(out, &postcard::to_allocvec(details).unwrap_or_default()));
         }
     }
 }
@@ -335,6 +345,11 @@ fn put_after_value(out: &mut Vec<u8>, put: &Put) {
             put_u8(out, 1);
             put_context(out, context);
         }
+        Basis::GivenAnd(given) => {
+            put_u8(out, 4);
+            put_context(out, &given.0);
+            put_context(out, &Context::from_iter([(given.1.actor, given.1.hlc)]));
+        }
         Basis::Nothing => put_u8(out, 2),
     }
 }
@@ -356,9 +371,13 @@ fn read_operation(reader: &mut Reader<'_>, is_step: bool) -> Result<Operation, D
         10 if !is_step => OperationKind::Sequence(
             (0..reader.count(1)?).map(|_| read_operation(reader, true)).collect::<Result<_, _>>()?,
         ),
-        6 => {
-            let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
-            OperationKind::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
+        kind @ (6 | 11) => {
+            let malformed = |_| Damaged::Malformed("edit");
+            let mut edit = postcard::from_bytes::<Edit>(reader.bytes()?).map_err(malformed)?;
+            if let (11, Work::Resolve { settlement, .. }) = (kind, &mut edit.work) {
+                *settlement = postcard::from_bytes(reader.bytes()?).map_err(malformed)?;
+            }
+            OperationKind::Edit(Box::new(edit))
         }
         7 => OperationKind::Query(Box::new(decode_query(reader.bytes()?).map_err(|_| Damaged::Malformed("request"))?)),
         3 => {
@@ -396,6 +415,11 @@ fn read_put(reader: &mut Reader<'_>) -> Result<Put, Damaged> {
         0 => Basis::Local,
         1 => Basis::given(read_object(reader)?.context),
         2 => Basis::Nothing,
+        4 => {
+            let (seen, written) = (read_object(reader)?.context, read_object(reader)?.context);
+            let &[(actor, hlc)] = written.entries() else { return Err(Damaged::Malformed("basis")) };
+            Basis::GivenAnd(Box::new((seen, Dot { hlc, actor })))
+        }
         _ => return Err(Damaged::Malformed("basis")),
     };
     Ok(Put { value, expiry, basis, id })
@@ -413,7 +437,6 @@ mod tests {
     use crate::domain::key::StorageKey;
     use crate::domain::object::Sibling;
     use crate::domain::object::watch_version::WatchVersion;
-    use crate::dynamo::message::operation::Work;
     use proptest::prelude::*;
 
     fn object() -> Object {
@@ -485,6 +508,7 @@ mod tests {
             put(Basis::Local, true),
             put(Basis::given(object().context), false),
             put(Basis::Nothing, true),
+            put(Basis::GivenAnd(Box::new((object().context, object().siblings[0].dot))), true),
             OperationKind::Increment([1, -2, i64::MIN].into_iter().collect()),
             Edit::kind(Work::Run(vec![request(AccessPattern::Last(3))])),
             OperationKind::Query(Box::new(request(AccessPattern::Named))),

@@ -1,11 +1,12 @@
 //! Operations and their outcomes: the interface between commands and the coordinator. Nodes also forward them to
 //! other coordinators.
 
-use crate::domain::causality::Context;
+use crate::domain::causality::{Context, Dot};
 use crate::domain::collection::{EncodedReply, Held, Kind, Member, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Amounts, Entry, Numbers};
+use crate::domain::object::edit::{Effect, Settlement};
 use crate::domain::object::indexed::listing::Listing;
 use crate::domain::object::value::Metadata;
 use crate::domain::object::watch_version::WatchVersion;
@@ -143,14 +144,18 @@ pub enum Work {
         /// Whether the key must be absent. If it exists, the outcome is [`Outcome::Raced`].
         if_absent: bool,
     },
-    /// Writes one member, and replaces only those of its siblings that the client has seen.
+    /// Writes or removes one member, and replaces only those of its siblings that the client has seen.
     Resolve {
         /// The type of the collection.
         kind: Kind,
         /// The member, and its value.
         member: Member,
-        /// The client's context.
+        /// The client's context. For [`Effect::Replicate`], it is the request's entry, without which the outcome is
+        /// [`Outcome::Raced`].
         seen: Context,
+        /// The details, which are sent separately because they need level V8.
+        #[serde(skip)]
+        settlement: Box<Settlement>,
     },
     /// Sets the key's expiry.
     Expire(NewExpiry),
@@ -248,7 +253,7 @@ impl Edit {
         match &self.work {
             Work::Run(requests) => requests.iter().all(|request| request.frees_space),
             Work::Write { writes, .. } => writes.iter().all(Write::frees_space) || self.work.clears(),
-            Work::Resolve { .. } => false,
+            Work::Resolve { settlement, .. } => matches!(settlement.effect, Effect::Remove | Effect::RemoveAll),
             Work::Update(requests) => requests.iter().all(|request| request.frees_space),
             Work::Expire(expiry) => *expiry != NewExpiry::Never,
         }
@@ -386,11 +391,12 @@ impl OperationKind {
 pub struct Put {
     /// The new value, or `None` for a delete, which leaves a tombstone.
     pub value: Option<Bytes>,
-    /// Absolute Unix milliseconds at which the new value expires.
+    /// Absolute Unix milliseconds at which the new value expires. A delete has one only if it adds the entries of its
+    /// basis to an [archive](Object::archive).
     pub expiry: Option<u64>,
     /// The versions that the write has seen, and therefore replaces.
     pub basis: Basis,
-    /// The request ID (`ID`). A retry with the same ID never creates a second sibling.
+    /// The request ID (`ID`). A coordinator that has seen it only replicates its copy.
     pub id: Option<Box<Bytes>>,
 }
 
@@ -403,6 +409,8 @@ pub enum Basis {
     Covering(Box<Context>),
     /// The versions that the client's context covers.
     Given(Box<Context>),
+    /// Those versions, and the client's last write. This needs level V8.
+    GivenAnd(Box<(Context, Dot)>),
     /// Nothing: the value becomes a new sibling.
     Nothing,
 }
@@ -562,10 +570,10 @@ pub enum Failure {
     },
     /// The forwarded request got no answer: a write may or may not have taken effect.
     ForwardLost,
-    /// The key holds too many siblings for another; nothing was applied.
+    /// The key or member holds too many siblings, or too large ones, for another; nothing was applied.
     SiblingsFull {
-        /// `max-siblings`.
-        limit: u32,
+        /// The number of live siblings.
+        count: u32,
     },
     /// The client's context lies more than a day ahead of the clock; nothing was applied.
     ContextFromFuture,

@@ -13,13 +13,13 @@ use super::increment::Reading;
 use super::merging::increments_string;
 use super::update::{unchanged, work_for};
 use super::{NotStored, Stored, Written};
-use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, MEMBER_BYTES, Query, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::changes::encode_changes;
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::Delta;
-use crate::domain::object::edit::{Edited, Editor, NotEdited};
+use crate::domain::object::edit::{Edited, Editor, Effect, NotEdited, Settlement};
 use crate::domain::object::patch::{is_worth_patching, patched_bytes_min};
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
@@ -163,6 +163,21 @@ impl Replica {
         (stored, new)
     }
 
+    /// Checks that a [`Work::Resolve`] may run on a copy with this context.
+    pub(super) fn check_settlement(
+        &self,
+        own: &Context,
+        (seen, settlement): (&Context, &Settlement),
+        now_ms: u64,
+    ) -> Result<(), NotStored> {
+        let highest = seen.highest().max(settlement.written.map_or(Hlc(0), |dot| dot.hlc));
+        if highest > own.highest() && self.clock.is_from_future(highest, now_ms) {
+            return Err(Failure::ContextFromFuture.into());
+        }
+        // W copies of a state that lacks the first attempt would prove nothing.
+        if settlement.effect == Effect::Replicate && !own.descends(seen) { Err(NotStored::Raced) } else { Ok(()) }
+    }
+
     /// Edits a decoded record, and returns the new one.
     pub(super) fn apply_edit(
         &self,
@@ -221,7 +236,7 @@ impl Replica {
         if let Some(found) = found.filter(|found| editing.is_changed && !found.has_members())
             && let Some(minted) = editing.object.siblings.iter().find(|sibling| !sibling.is_counter_tombstone())
         {
-            crate::replica::inspection::note_minted(key, minted, &found, None);
+            crate::replica::inspection::note_minted(key, minted, &found, None, None);
         }
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
         let result = edit.work.result(replies.unwrap_or(work_replies), is_changed);
@@ -298,13 +313,13 @@ impl RecordEdit<'_> {
                 self.write(united.as_ref().map_or(&writes[..], std::slice::from_ref), *expiry)?
                     .map_err(Full::failure)?
             }
-            Work::Resolve { seen, .. } if self.replica.clock.is_from_future(seen.highest(), self.now_ms) => {
-                return Err(Failure::ContextFromFuture.into());
-            }
-            Work::Resolve { kind, member, seen } => {
-                let bytes = member.name.len() + member.value.len();
-                self.change(bytes, true, |object, editor| object.settle_member((*kind, member), seen, editor))?
-                    .map_err(Full::failure)?;
+            Work::Resolve { kind, member, seen, settlement } => {
+                self.replica.check_settlement(&self.object.context, (seen, settlement), self.now_ms)?;
+                let (bytes, limits) = (member.name.len() + member.value.len(), self.replica.sibling_limits());
+                self.change(bytes, true, |object, editor| {
+                    object.settle_member((*kind, member), (seen, settlement), limits, editor)
+                })?
+                .map_err(Full::failure)?;
             }
             Work::Expire(expiry) => self.expire(*expiry)?,
         }
@@ -426,6 +441,7 @@ impl RecordEdit<'_> {
         }
         let full = match changed {
             Err(NotEdited::ClockSpent) => return Err(Failure::ClockSpent),
+            Err(NotEdited::SiblingsFull(count)) => return Err(Failure::SiblingsFull { count }),
             Err(NotEdited::PositionFull) => Full::Position,
             Ok(edited) => {
                 if !may_exceed || !self.object.has_members() || !Size::of(&self.object).outgrows(before) {

@@ -19,7 +19,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::changes::{read_patched_changes, resolve};
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, PatchedDelta};
-use crate::domain::object::edit::{Editor, NotEdited};
+use crate::domain::object::edit::{Editor, NotEdited, Settlement};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::in_place::Unlogged;
 use crate::domain::object::record::Record;
@@ -57,7 +57,7 @@ impl From<NotEdited> for Stop {
     fn from(why: NotEdited) -> Stop {
         match why {
             NotEdited::ClockSpent => Stop::ClockSpent,
-            NotEdited::PositionFull => Stop::NeedsAll,
+            NotEdited::PositionFull | NotEdited::SiblingsFull(_) => Stop::NeedsAll,
         }
     }
 }
@@ -212,7 +212,9 @@ impl Replica {
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
             Work::Update(_) => Err(Stop::NeedsAll),
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
-            Work::Resolve { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
+            Work::Resolve { kind, member, seen, settlement } => {
+                editing.settle((*kind, member), (seen, settlement)).map(|()| Vec::new())
+            }
         };
         let IndexEdit { indexed, first, mut deltas, unlogged, planned, entry, .. } = editing;
         deltas.extend(indexed.delta_of(unlogged));
@@ -369,9 +371,9 @@ impl IndexEdit<'_> {
         Ok(())
     }
 
-    fn settle(&mut self, (kind, member): (Kind, &Member), seen: &Context) -> Result<(), Stop> {
+    fn settle(&mut self, (kind, member): (Kind, &Member), terms: (&Context, &Settlement)) -> Result<(), Stop> {
         let is_plain = kind == self.indexed.kind()
-            && !self.replica.clock.is_from_future(seen.highest(), self.now_ms)
+            && self.replica.check_settlement(self.indexed.context(), terms, self.now_ms).is_ok()
             && self.size().has_room(member.name.len() + member.value.len() + MEMBER_BYTES);
         let before = self.indexed.part_with(BTreeSet::from([&member.name[..]])).filter(|_| is_plain);
         let (before, actor, highest) = (before.ok_or(Stop::NeedsAll)?, self.actor()?, self.indexed.highest());
@@ -385,7 +387,11 @@ impl IndexEdit<'_> {
             doubtful: &|_| false,
             tracks: replica.tracks_increments(self.database),
         };
-        after.settle_member((kind, member), seen, &mut editor)?;
+        after.settle_member((kind, member), terms, replica.sibling_limits(), &mut editor)?;
+        // If all untouched fields have expired, a removal may have deleted the key.
+        if !after.has_members() {
+            return Err(Stop::NeedsAll);
+        }
         self.first = Some(after.newest());
         self.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
         Ok(())

@@ -50,10 +50,10 @@ impl Replica {
             let sibling = Sibling::new(dot, self.tag, put.value.clone().map(Held::Here), put.expiry);
             let minted = is_simulated().then(|| sibling.clone());
             object.put(seen, sibling, conflict);
-            self.check_siblings(&object).ok()?;
-            super::check_context(&indexed.past(), &object, given.is_some()).ok()?;
+            object.limit_siblings(self.sibling_limits(), now_ms).ok()?;
+            self.check_context(indexed.context(), &object.context).ok()?;
             if let Some(minted) = minted {
-                crate::replica::inspection::note_minted(key, &minted, &indexed.record()?.object, given);
+                crate::replica::inspection::note_minted(key, &minted, &indexed.record()?.object, given, None);
             }
             Some(Record { actor_epoch: Some(actor_epoch), object })
         })

@@ -194,8 +194,8 @@ section! {
     "foreground_p99_us": throttle.p99_us
         => gauge("dynamis_foreground_p99_seconds",
             "99th percentile of request latency over the last few seconds.").per(1_000_000.0),
-    "siblings_max": replica.stats.siblings_max.load(Relaxed)
-        => gauge("dynamis_siblings_max", "The most siblings ever stored in one key."),
+    "siblings_max": replica.most_siblings()
+        => gauge("dynamis_siblings_max", "The most live siblings that a string has now."),
     "tombstones": if replica.is_backfilling() { -1 } else { replica.gc_candidates.tombstones() }
         => gauge("dynamis_tombstones", "Tombstones currently stored."),
     "tombstones_held_percent": if stable.is_stalled { margins::tombstones_percent(server, store.disk_bytes) } else { 0 }

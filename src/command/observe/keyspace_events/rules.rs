@@ -100,6 +100,16 @@ fn one(command: &Command, arguments: &[Bytes], traced: &Traced, written: Written
             let has_any = members > 0 || traced.members.is_some_and(|members| members > 0);
             let is_told = is_changed || (command.emits_if_unchanged && has_any);
             let named = match traced.settled {
+                Some(_) if command.name == "dyn.del" && traced.members == Some(0) => return,
+                Some(kind) if command.name == "dyn.del" => {
+                    let (class, name) = match kind {
+                        Kind::Set => (b's', "srem"),
+                        Kind::SortedSet => (b'z', "zrem"),
+                        Kind::Json => (b'd', "json.del"),
+                        _ => (b'h', "hdel"),
+                    };
+                    return events.add(class, name, key);
+                }
                 Some(Kind::Set) => Some(event::Event::change(b's', "sadd")),
                 Some(Kind::SortedSet) => Some(event::Event::change(b'z', "zadd")),
                 Some(Kind::Json) => Some(event::Event::change(b'd', "json.set")),

@@ -18,6 +18,8 @@ use crate::command::table::{Found, find};
 use crate::command::types::stream::event::Events;
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
 use crate::domain::key::StorageKey;
+use crate::domain::object::edit::Effect;
+use crate::domain::object::request_ids::is_archive;
 use crate::dynamo::message::operation::{EditResult, Operation, OperationKind, Outcome, Work};
 use crate::resp::decode::{decode, is_null};
 use crate::resp::reply::Reply;
@@ -251,6 +253,8 @@ struct TracedOperation {
 }
 
 enum What {
+    /// Changes nothing that clients can see.
+    Bookkeeping,
     Reads,
     ReadsExcerpt,
     /// A stream command was asked to report its own events.
@@ -270,7 +274,7 @@ enum What {
         expires: bool,
     },
     Adds,
-    /// Writes one member of a collection of this type.
+    /// Writes or removes one member of a collection of this type.
     Settles(Kind),
     Updates,
     Writes(Vec<Write>),
@@ -321,6 +325,7 @@ impl TracedOperation {
     /// Plans the tracing of an operation, and adds auxiliary commands to it if necessary.
     fn of(operation: &mut Operation) -> TracedOperation {
         let what = match &mut operation.kind {
+            _ if is_archive(&operation.key) => What::Bookkeeping,
             OperationKind::Query(request) if request.query == Query::Excerpt => What::ReadsExcerpt,
             OperationKind::Get
             | OperationKind::GetString
@@ -333,6 +338,7 @@ impl TracedOperation {
             OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => surround(requests),
                 Work::Write { writes, .. } => What::Writes(writes.clone()),
+                Work::Resolve { settlement, .. } if settlement.effect == Effect::Replicate => What::Bookkeeping,
                 Work::Resolve { kind, .. } => What::Settles(*kind),
                 Work::Update(_) | Work::Expire(_) => What::Updates,
             },

@@ -119,7 +119,7 @@ impl Paged {
             _ if indexed.has_tracked() => None,
             OperationKind::Put(Put { basis, id: None, .. }) => match basis {
                 Basis::Given(context) => indexed.unseen_by(context),
-                Basis::Nothing => None,
+                Basis::GivenAnd(_) | Basis::Nothing => None,
                 Basis::Local | Basis::Covering(_) => Some(indexed.past()),
             },
             OperationKind::Edit(edit) if edit.work.deletes() => indexed.part(&[]),

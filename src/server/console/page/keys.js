@@ -1,8 +1,9 @@
-// The keys view: a search by pattern, beside the key that is open.
+// The keys view: a search by pattern or for siblings, beside the key that is open.
 
 import { abridged, escaped, unescaped } from "./bytes.js";
 import { run } from "./client.js";
 import { card, html, note } from "./dom.js";
+import { counted } from "./format.js";
 import { keyCard } from "./key.js";
 import { paged } from "./pages.js";
 import { asText } from "./resp.js";
@@ -13,6 +14,11 @@ const PAGE_KEYS = 50;
 /** A pattern that matches little must not scan the whole database unless the operator asks for more. */
 const SCANS_PER_PAGE_MAX = 20;
 
+/** A search for siblings reads every key that it examines, so each call examines fewer. */
+const SIBLINGS_COUNT_MAX = 500;
+
+/** @typedef {{database: number, pattern: string, onlySiblings: boolean}} Search */
+
 /** The search stays on the page while keys are opened, so that it keeps its position. */
 let shown = { search: "", element: html("div") };
 
@@ -22,10 +28,11 @@ let shown = { search: "", element: html("div") };
  */
 export function showKeys(view, route) {
   const [database, pattern, name] = [Number(route.get("db") ?? 0), route.get("match") ?? "*", route.get("key")];
-  const search = JSON.stringify([database, pattern]);
+  const terms = { database, pattern, onlySiblings: route.has("siblings") };
+  const search = JSON.stringify(terms);
   if (shown.search !== search || !shown.element.isConnected) {
     const hadFocus = shown.element.contains(document.activeElement);
-    shown = { search, element: html("div", { class: "columns keys" }, searchCard(database, pattern), html("div")) };
+    shown = { search, element: html("div", { class: "columns keys" }, searchCard(terms), html("div")) };
     view.replaceChildren(shown.element);
     if (hadFocus) view.querySelector("input")?.focus();
   }
@@ -35,50 +42,68 @@ export function showKeys(view, route) {
 }
 
 /**
- * @param {number} database
- * @param {string} pattern
+ * The address of a search, and of a key that is open beside it.
+ * @param {Search} search
+ * @param {string} [key]
  */
-function searchCard(database, pattern) {
+function addressOf({ database, pattern, onlySiblings }, key) {
+  const route = new URLSearchParams({ db: String(database), match: pattern });
+  if (onlySiblings) route.set("siblings", "1");
+  if (key !== undefined) route.set("key", key);
+  return `#keys?${route}`;
+}
+
+/** @param {Search} search */
+function searchCard(search) {
+  const { database, pattern, onlySiblings } = search;
   const input = html("input", { value: pattern, autocapitalize: "none", spellcheck: "false" });
   const options = Array.from({ length: DATABASES }, (_, index) => html("option", { selected: index === database }, `${index}`));
   const select = html("select", {}, options);
+  const scope = html("select", {}, html("option", {}, "All keys"), html("option", { selected: onlySiblings }, "With siblings"));
   const form = html(
     "form",
     { class: "controls", role: "search" },
     html("label", { class: "grow" }, "Pattern", input),
     html("label", {}, "Database", select),
+    html("label", {}, "Show", scope),
     html("button", { class: "primary" }, "Search"),
   );
-  const results = () => paged("0", (cursor) => findKeys(database, pattern, cursor));
+  const results = () => paged("0", (cursor) => findKeys(search, cursor));
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    const [db, match] = [select.value, input.value || "*"];
-    if (Number(db) === database && match === pattern) form.nextSibling?.replaceWith(results());
-    else location.hash = `keys?${new URLSearchParams({ db, match })}`;
+    const address = addressOf({ database: Number(select.value), pattern: input.value || "*", onlySiblings: scope.selectedIndex === 1 });
+    if (address === addressOf(search)) form.nextSibling?.replaceWith(results());
+    else location.hash = address;
   });
   return card("Search", form, results());
 }
 
 /**
- * @param {number} database
- * @param {string} pattern
+ * @param {Search} search
  * @param {string} cursor
  */
-async function findKeys(database, pattern, cursor) {
-  /** @type {Uint8Array[]} */
-  const names = [];
-  for (let scans = 0; scans < SCANS_PER_PAGE_MAX && names.length < PAGE_KEYS; scans++) {
+async function findKeys(search, cursor) {
+  const { database, pattern, onlySiblings } = search;
+  /** @type {Map<string, {name: Uint8Array, fields: number, siblings: number}>} */
+  const keys = new Map();
+  for (let scans = 0; scans < SCANS_PER_PAGE_MAX && keys.size < PAGE_KEYS; scans++) {
     // The fewer keys match, the further each call looks.
-    const count = Math.min(5000, Math.ceil((PAGE_KEYS * 2 ** scans) / (names.length + 1)));
-    const [[next, found]] = await run([["SCAN", cursor, "MATCH", pattern, "COUNT", Math.max(PAGE_KEYS, count)]], database);
-    names.push(...found);
+    const count = Math.min(onlySiblings ? SIBLINGS_COUNT_MAX : 5000, Math.ceil((PAGE_KEYS * 2 ** scans) / (keys.size + 1)));
+    const command = [onlySiblings ? "DYN.SIBLINGS" : "SCAN", cursor, "MATCH", pattern, "COUNT", Math.max(PAGE_KEYS, count)];
+    const [[next, found]] = await run([command], database);
+    for (const result of found) {
+      const [name, field, siblings] = onlySiblings ? result : [result, null, 0];
+      const fields = (keys.get(escaped(name))?.fields ?? 0) + (field === null ? 0 : 1);
+      keys.set(escaped(name), { name, fields, siblings });
+    }
     cursor = asText(next);
     if (cursor === "0") break;
   }
-  const items = names.map((name) => ({ name, key: escaped(name) })).sort((a, b) => a.key.localeCompare(b.key, "en", { numeric: true }));
-  const links = items.map(({ name, key }) => {
-    const href = `#keys?${new URLSearchParams({ db: String(database), match: pattern, key })}`;
-    return html("li", {}, html("a", { href }, html("code", {}, abridged(name))));
+  const items = [...keys].sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
+  const links = items.map(([key, { name, fields, siblings }]) => {
+    const amount = fields > 0 ? `siblings in ${counted(fields, "field")}` : counted(siblings, "sibling");
+    const detail = onlySiblings && html("span", { class: "note" }, ` ${amount}`);
+    return html("li", {}, html("a", { href: addressOf(search, key) }, html("code", {}, abridged(name)), detail));
   });
   const nothing = cursor === "0" ? "No matching keys were found." : "No key has matched so far. Next searches further.";
   const content = links.length > 0 ? html("ul", { class: "found", "aria-label": "Keys" }, links) : note(nothing);
