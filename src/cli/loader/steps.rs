@@ -204,9 +204,8 @@ fn collection_requests(
     }
     let send_later = |(member, deadline): &(Member, Option<u64>)| {
         let siblings = [&older[&member.name][..], &[(&member.value, *deadline)]].concat();
-        // `DYN.SET` would give each sibling the deadline of the previous one.
-        let expires = siblings.iter().any(|(_, deadline)| deadline.is_some());
-        siblings[1..].iter().all(|&(value, deadline)| match expires {
+        // `DYN.SET` would give each sibling the deadline of the previous one, and has limits that older backups may exceed.
+        siblings[1..].iter().all(|&(value, deadline)| match kind == Kind::Hash {
             true => send(&[
                 b"DYN.RESTORE",
                 key,
