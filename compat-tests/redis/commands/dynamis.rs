@@ -49,6 +49,7 @@ pub const ROWS: &[Row] = &[
     // An empty context covers nothing.
     ("DYN.DEL d CONTEXT \"\"", "\"…"),
     ("DYN.SET new one CONTEXT \"\"", "\"…"),
+    ("DEL new", ":1"),
     ("DYN.SIBLINGS x", "-ERR invalid cursor"),
     ("DYN.SIBLINGS 0 TYPE hash", "-ERR syntax error"),
     ("GET d", "\"one\""),
