@@ -209,7 +209,14 @@ fn logs_go_to_files_and_only_labelled_warnings_to_the_terminal() {
     wait::until("the other nodes warn", 20, || {
         ["[node-1] ", "[node-3] "].iter().all(|label| terminal().contains(label))
     });
-    assert!(terminal().lines().all(|line| line.starts_with("[node-") && !line.contains(" INFO ")), "{}", terminal());
+    // The parent process warns once of a slow build, for all its nodes.
+    let (shown, version) = (terminal(), run(&binary().to_string_lossy(), &["--version"]).output);
+    let slow_warnings = usize::from(!version.contains("release build"));
+    assert_eq!(shown.matches("cargo run --release").count(), slow_warnings, "{shown}");
+    assert!(
+        shown.lines().skip(slow_warnings).all(|line| line.starts_with("[node-") && !line.contains(" INFO ")),
+        "{shown}"
+    );
     for node in &cluster.nodes {
         assert!(read(node.dir.with_extension("log")).contains(" INFO "));
     }

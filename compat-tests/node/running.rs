@@ -61,7 +61,13 @@ fn a_panic_in_the_log_fails_the_test() {
 /// Returns the error of a start that must fail.
 fn refusal(arguments: &[&str]) -> String {
     let printed = run(&binary().to_string_lossy(), arguments);
-    assert!(!printed.well && printed.errors.starts_with("dynamis-server: "), "{arguments:?}: {printed:?}");
+    // An error that is found during the start follows the first lines of the log.
+    let mut lines =
+        printed.errors.lines().skip_while(|line| line.contains(" starting Dynamis ") || line.contains(" is slow"));
+    assert!(
+        !printed.well && lines.next().is_some_and(|line| line.starts_with("dynamis-server: ")),
+        "{arguments:?}: {printed:?}"
+    );
     printed.errors
 }
 

@@ -8,7 +8,8 @@
 //! - The returned context covers what the given one covered, and this write.
 //! - Release 0.7 cannot replace a single write. Until the upgrade is confirmed, a client's last write to a string stays a
 //!   sibling if it cannot be [absorbed](absorb_last_write), and that to a member is absorbed regardless.
-//! - A read that fails ends the command only if it needs the key's type, its expiry or its IDs.
+//! - A read that fails ends the command only if it needs the key's type or expiry, or is a delete with an `ID`. A
+//!   string stays writeable, because a retry that misses its first attempt can only add a sibling.
 
 use super::options::WriteOptions;
 use super::{document, field};
@@ -57,8 +58,9 @@ impl Write {
     pub(super) fn start(self) -> Step {
         let needs_read = !matches!(self.change, Change::Key(..))
             || self.options.lifetime == Lifetime::Keep
-            || self.options.id.is_some();
+            || (self.options.id.is_some() && matches!(self.change, Change::Key(None, _)));
         let gains_from_read = match &self.options.context {
+            _ if self.options.id.is_some() => true,
             Some(token) => token.written.is_some(),
             None => matches!(self.change, Change::Key(None, _)),
         };
@@ -72,6 +74,7 @@ impl Write {
             let mut outcomes = outcomes.into_iter().map(looked);
             or_reply(match (outcomes.next(), outcomes.next().transpose()) {
                 (Some(Ok(found)), Ok(archive)) => self.after_read(found, archive, now_ms),
+                (Some(Ok(found)), Err(_)) if !needs_read => self.after_read(found, None, now_ms),
                 _ if !needs_read => self.kind(None, &Context::new(), now_ms).map(|kind| self.send(kind, None)),
                 (Some(Err(reply)), _) | (_, Err(reply)) => Err(reply),
                 (None, _) => Err(failure::out_of_step()),
