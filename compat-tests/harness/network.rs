@@ -51,7 +51,8 @@ impl Network {
         match network.build() {
             Ok(()) => Some(network),
             Err(why) => {
-                say(&format!("SKIPPED, NOT TESTED: nodes cannot be cut apart on this machine: {why}"));
+                let cause = why.rsplit(": ").next().unwrap_or_default();
+                say(&format!("SKIPPED, NOT TESTED: this test needs iproute2, and must run as root ({cause})"));
                 None
             }
         }
