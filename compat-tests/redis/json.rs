@@ -282,7 +282,9 @@ fn edits_on_both_sides_of_a_partition_become_siblings_that_resolve_to_a_document
 
         expect(client, &["DYN.SET", key, "{", "CONTEXT", &context], "-ERR EOF while parsing…");
         expect(client, &["DYN.SET", key, &document("1, 2", padding), "CONTEXT", &context], "\"json.…");
-        assert_eq!(client.ask(&["DYN.GET", key]).items()[1].items().len(), 1);
+        let read = client.ask(&["DYN.GET", key]);
+        let starts: Vec<String> = read.items()[1].items().iter().map(|text| text.text()[..15].to_owned()).collect();
+        assert_eq!(starts, [r#"{"items":[1,2],"#], "{key}");
         expect(client, &["JSON.GET", key, "items"], r#""[1,2]""#);
         expect(client, &["TTL", key], "(:1..1000)");
     }
