@@ -8,8 +8,8 @@ Command = list[str | int]
 
 LIMITER = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 600) end return n"
 FILL_STREAM = "for i = 1, ARGV[2] do redis.call('XADD', KEYS[1], '*', 'f', ARGV[1]) end"
-# The number of members in a large collection.
-LARGE = 1000
+# The number of members in a small and in a large collection.
+SMALL, LARGE = 50, 1000
 
 
 @dataclass(frozen=True)
@@ -49,6 +49,22 @@ LOADS = {
     "INCR+GET": Load(
         600, lambda key, serial: ["GET" if serial % 2 else "INCR", f"m:{key}"], lambda key: ["INCR", f"m:{key}"]
     ),
+    "GET+SET": Load(
+        600,
+        lambda key, serial: ["GET", f"b:{key}"] if serial % 2 else ["SET", f"b:{key}", value()],
+        lambda key: ["SET", f"b:{key}", value()],
+    ),
+    "HGETALL": Load(600, lambda key, _: ["HGETALL", f"a:{key}"], lambda key: ["HSET", f"a:{key}", *pairs(10)]),
+    "LPUSH+RPOP": Load(
+        600,
+        lambda key, _: random.choice([["LPUSH", f"q:{key}", value(50)], ["RPOP", f"q:{key}"]]),
+        lambda key: ["RPUSH", f"q:{key}", *(value(50) for _ in range(SMALL))],
+    ),
+    "ZADD": Load(
+        600,
+        lambda key, serial: ["ZADD", f"z:{key}", serial, f"member:{serial % SMALL}"],
+        lambda key: ["ZADD", f"z:{key}", *(word for at in range(SMALL) for word in (str(at), f"member:{at}"))],
+    ),
     "busy-INCR": Load(1, lambda *_: ["INCR", "counter"]),
     "busy-INCR+GET": Load(1, lambda _, serial: ["GET" if serial % 2 else "INCR", "polled"]),
     "busy-HSET": Load(1, lambda _, serial: ["HSET", "hash", serial % 10, value()], lambda _: ["HSET", "hash", *pairs(10)]),
@@ -59,4 +75,4 @@ LOADS = {
     "busy-APPEND": Load(1, lambda *_: ["APPEND", "text", value(10)], lambda _: ["SET", "text", value(10_000)]),
     "busy-limiter": Load(1, lambda *_: ["EVAL", LIMITER, 1, "limit"]),
 }
-DEFAULT_LOADS = ["GET", "SET", "HSET", "SETNX", "limiter", "XADD"]
+DEFAULT_LOADS = ["GET", "SET", "HSET", "SETNX", "limiter", "XADD", "LPUSH+RPOP", "ZADD", "GET+SET"]
