@@ -225,7 +225,7 @@ impl Server {
         let saves = Saves::new(coordinator.now_ms() / 1000);
         let clients = Clients::with_unique_ids(xxhash_rust::xxh3::xxh3_64(run_id.as_bytes()));
         Arc::new(Server {
-            concurrency_limit: ConcurrencyLimit::new(coordinator.membership().clone(), config.io_threads.into()),
+            concurrency_limit: ConcurrencyLimit::new(coordinator.membership().clone(), config.io_threads.max(1).into()),
             tracker: Tracker::new(coordinator.clone(), clients.clone(), &config),
             scripts: Scripts::new(coordinator.memory.request_bytes_max().min(SCRIPT_BYTES_MAX) as usize),
             script_commands,

@@ -131,8 +131,6 @@ pub struct Caller<'a> {
     pub state: Option<&'a CallerState>,
     /// The caller's memory budget for large values. With `None`, they are neither counted nor limited.
     pub read_budget: Option<&'a Arc<ReadBudget>>,
-    /// Whether reads may return their objects [undecoded](crate::dynamo::message::operation::Outcome::Packed).
-    pub takes_packed: bool,
     /// Whether the caller is a transaction that holds the locks of all the keys, so that it must not wait for them.
     pub holds_locks: bool,
     /// The time at which that transaction began. No key may expire between its commands.

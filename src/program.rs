@@ -90,6 +90,9 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
         error.lines().for_each(|line| log.refuse(&line));
         return ExitCode::FAILURE;
     }
+    if loaded.config.io_threads == 0 {
+        loaded.config.io_threads = sizes.io_threads(loaded.dev_cluster.as_ref().map_or(1, |cluster| cluster.nodes));
+    }
     let threads = match Threads::start(loaded.config.io_threads.into(), leave_memory) {
         Ok(threads) => threads,
         Err(error) => {

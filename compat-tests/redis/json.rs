@@ -243,6 +243,40 @@ fn edits_publish_events_invalidate_caches_and_obey_acls() {
 }
 
 #[test]
+fn a_context_replaces_a_document_that_has_not_reached_the_writers_nodes() {
+    let cluster = Cluster::start_linked(5, &[], 4);
+    let (all, homes) = ([0, 1, 2, 3, 4], cluster.homes(0, 0, "k"));
+    let minority = vec![homes[2], all.into_iter().find(|node| !homes.contains(node)).unwrap()];
+    let majority: Vec<usize> = all.into_iter().filter(|node| !minority.contains(node)).collect();
+    let keys = [("{k}small", 1), ("{k}paged", 20_000)];
+    let document = |item: u8, padding| format!(r#"{{"item":{item},"padding":"{}"}}"#, "x".repeat(padding));
+    let client = &mut cluster.connect(homes[0]);
+    client.done("DYN.QUORUM W 3");
+    keys.iter().for_each(|(key, padding)| expect(client, &["JSON.SET", key, "$", &document(0, *padding)], "+OK"));
+
+    cluster.links().cut(&minority, &majority);
+    [&minority, &majority]
+        .iter()
+        .for_each(|side| side.iter().for_each(|node| cluster.wait_until_reachable(*node, side)));
+    for (key, padding) in keys {
+        for (item, writer) in [(1, homes[2]), (2, homes[0])] {
+            let context = cluster.connect(homes[2]).ask(&["DYN.GET", key, "LOCAL"]).items()[0].text();
+            let write = ["DYN.SET", key, &document(item, padding), "CONTEXT", &context];
+            expect(&mut cluster.connect(writer), &write, "\"json.…");
+        }
+    }
+    cluster.links().heal(&minority, &majority);
+
+    for (key, padding) in keys {
+        wait::until("the home node of the minority has only the last document", VIEW_SECONDS, || {
+            cluster.connect(homes[2]).ask(&["DYN.GET", key, "R", "3"]);
+            let read = cluster.connect(homes[2]).ask(&["DYN.GET", key, "LOCAL"]);
+            read.items()[1].items().iter().map(Value::text).eq([document(2, padding)])
+        });
+    }
+}
+
+#[test]
 fn edits_on_both_sides_of_a_partition_become_siblings_that_resolve_to_a_document() {
     let cluster = Cluster::start_linked(5, &[], 4);
     let (all, homes) = ([0, 1, 2, 3, 4], cluster.homes(0, 0, "k"));

@@ -188,11 +188,11 @@ settings! {
             "Which clients CLIENT LIST returns on this node. node: its own. cluster: those of all reachable nodes, \
              which BullMQ needs to find its workers. CLIENT KILL and CLIENT UNBLOCK act only on this node's clients \
              in either case.";
-        io_threads("io-threads"): u8 = "1", "threads", Range::Between(1, 128), at_start,
-            "The number of threads that serve clients and other nodes. As in Redis, 1 has the lowest cost per \
-             command; a standby thread takes over while the disk or a large command blocks it. More threads serve \
-             more clients in parallel and issue more concurrent reads to a slow disk. On a machine with more than \
-             four cores, try half the number of cores.";
+        io_threads("io-threads"): u8 = "0", "threads", Range::Between(0, 128), at_start,
+            "The number of threads that serve clients and other nodes. 0 chooses half of the available cores, but at \
+             most eight, and at most one for every 512 MiB of the memory limit. As in Redis, 1 has the lowest cost \
+             per command; a standby thread then takes over while the disk or a large command blocks it. More threads \
+             serve more clients in parallel and issue more concurrent reads to a slow disk.";
         proto_max_bulk_len("proto-max-bulk-len"): u64 = "512mb", "bytes", Range::Memory(1 << 20, 2 << 30), mutable,
             "The maximum size of one argument sent by a client. Larger values are refused with an error. A high limit \
              lets one value take N times its size in memory, because it is also in the frames sent to the other home \

@@ -372,7 +372,7 @@ impl Coordinator {
         };
         let ids: Vec<_> =
             caller.ticket.iter().flat_map(|ticket| operations.iter().map(|one| ticket.id_of(one))).collect();
-        let inner = Caller { state: Some(&state), ticket: None, takes_packed: false, ..caller };
+        let inner = Caller { state: Some(&state), ticket: None, ..caller };
         let ran = self.run_part(std::mem::take(operations).into_owned(), inner).await;
         transaction.records =
             ids.into_iter().zip(&ran.0).filter_map(|(id, outcome)| Some(record(id?, outcome))).collect();

@@ -19,6 +19,7 @@ use crate::domain::update;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::borrow::Cow;
 use std::ops::Range;
 
 /// One member as a reader sees it.
@@ -166,6 +167,20 @@ impl Change {
         match deadline {
             Some(deadline) => Change::PutExpiring(member, deadline),
             None => Change::Put(member),
+        }
+    }
+
+    /// The name of the existing member that the change may affect.
+    pub fn name(&self) -> Option<&Bytes> {
+        match self {
+            Change::Put(member)
+            | Change::PutExpiring(member, _)
+            | Change::PutSibling(member, _)
+            | Change::CountTo(member) => Some(&member.name),
+            Change::Remove(name) | Change::Add(name, _) | Change::Expire(name, _) | Change::RemoveExpired(name) => {
+                Some(name)
+            }
+            Change::PushHead(_) | Change::PushTail(_) | Change::Insert { .. } => None,
         }
     }
 
@@ -494,7 +509,7 @@ pub struct Evaluation {
 /// A reply that is encoded in the client's protocol, or the text of an error.
 pub type EncodedReply = Result<Bytes, String>;
 
-/// Reads the elements of a large list in place.
+/// Reads the elements of a list, or the fields of a small hash, in place.
 pub trait Elements {
     /// The number of elements, or `None` if the collection is not a list.
     fn length(&self) -> Option<usize>;
@@ -504,6 +519,11 @@ pub trait Elements {
 
     /// The ranks within `ranks` whose element is `value`, in ascending order, or `None` if a page is missing.
     fn positions(&self, ranks: Range<usize>, value: &[u8]) -> Option<Vec<usize>>;
+
+    /// Alternating names and values, if the collection is a small hash.
+    fn fields(&self) -> Option<Vec<Cow<'_, [u8]>>> {
+        None
+    }
 }
 
 /// The callbacks through which the lower layers evaluate commands.
@@ -513,7 +533,7 @@ pub struct Evaluator {
     pub evaluate: fn(&Request, &Selection, u64) -> Evaluation,
     /// Evaluates a request that looks up its own members on the index of a stream or another ordered type.
     pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
-    /// Builds a reply directly from the pages of a list, if the command supports that.
+    /// Builds a reply directly from the stored members, if the command supports that.
     pub reply_in_place: fn(&Request, &dyn Elements) -> Option<Bytes>,
     /// Returns the access pattern of a request with these arguments.
     pub needs: fn(&[Bytes]) -> AccessPattern,

@@ -43,6 +43,7 @@ pub mod member_patch;
 pub mod members;
 mod merge;
 mod put;
+mod ranked;
 mod restamp;
 pub mod gc;
 pub mod packed;

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 pub const PARENT_VARIABLE: &str = "DYNAMIS_DEV_CLUSTER_PARENT";
 
 /// The flags for which each node gets its own value.
-const OWN_FLAGS: [&str; 4] = ["port", "dir", "admin-port", "sentinel-port"];
+const OWN_FLAGS: [&str; 5] = ["port", "dir", "admin-port", "sentinel-port", "io-threads"];
 
 /// How far above its client port a node's admin port is, unless the operator has set one.
 const ADMIN_PORT_OFFSET: u16 = 2000;
@@ -247,6 +247,7 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
         first => Some(first.checked_add(index).ok_or(DevClusterError::SentinelPort(first))?),
     };
     command.args(["--sentinel-port", &sentinel_port.unwrap_or(0).to_string()]);
+    command.args(["--io-threads", &loaded.config.io_threads.to_string()]);
     if loaded.config.cache_bytes == 0 {
         // The nodes share the cache size that a single node would get.
         command

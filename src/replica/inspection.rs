@@ -32,13 +32,13 @@ pub(super) fn note_minted(
 }
 
 /// Records a write that replaces all local siblings.
-pub(super) fn note_overwritten(key: &StorageKey, dot: Dot, put: &Put, held: Option<&Packed<'_>>) {
+pub(super) fn note_overwritten(key: &StorageKey, dot: Dot, put: &Put, held: Option<&Packed<&[u8]>>) {
     minted(Minted {
         key: key.as_bytes().to_vec(),
         dot,
         value: put.value.as_deref().map(<[u8]>::to_vec),
         expires: put.expiry.is_some(),
-        replaced: held.into_iter().flat_map(Packed::siblings).map(|sibling| sibling.dot).collect(),
+        replaced: held.into_iter().flat_map(Packed::dots).collect(),
         given: None,
     });
 }

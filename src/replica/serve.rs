@@ -284,7 +284,7 @@ impl Replica {
     fn is_same_packed(&self, key: &StorageKey, known: Digest) -> bool {
         known != ONE_OF_SEVERAL
             && self
-                .read_packed(key, |held| held.digest(key))
+                .read_packed(key, |_, held| held.digest(key))
                 .is_some_and(|(_, own)| looks_for(known, own).unwrap_or(own == known))
     }
 

@@ -184,18 +184,18 @@ pub fn array_of_bulks(items: &[&[u8]]) -> Bytes {
 }
 
 /// Encodes a map from alternating names and values.
-pub fn map_of_bulks(items: &[&[u8]], protocol: Protocol) -> Bytes {
+pub fn map_of_bulks(items: &[impl AsRef<[u8]>], protocol: Protocol) -> Bytes {
     match protocol {
-        Protocol::Resp2 => array_of_bulks(items),
+        Protocol::Resp2 => bulks((b'*', items.len()), items),
         Protocol::Resp3 => bulks((b'%', items.len() / 2), items),
     }
 }
 
-fn bulks((kind, length): (u8, usize), items: &[&[u8]]) -> Bytes {
-    let bytes: usize = items.iter().map(|item| item.len() + FRAMING_BYTES / 2).sum();
+fn bulks((kind, length): (u8, usize), items: &[impl AsRef<[u8]>]) -> Bytes {
+    let bytes: usize = items.iter().map(|item| item.as_ref().len() + FRAMING_BYTES / 2).sum();
     let mut out = Body::from(Vec::with_capacity(bytes + 2 * FRAMING_BYTES));
     put_length(kind, length, &mut out);
-    items.iter().for_each(|item| put_bulk(item, &mut out));
+    items.iter().for_each(|item| put_bulk(item.as_ref(), &mut out));
     out.into_bytes()
 }
 

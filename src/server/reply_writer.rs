@@ -65,7 +65,7 @@ impl ReplyWriter {
             output: Body::default(),
             taken: 0,
             is_unfinished: false,
-            yields_before_write: server.config.load().io_threads == 1,
+            yields_before_write: server.config.load().io_threads <= 1,
             progress: Progress::new(server.coordinator.memory.clone()),
             server,
         }

@@ -111,7 +111,7 @@ const AS_REDIS: &[Row] = &[
         "-ERR CONFIG SET failed (possibly related to argument 'tls-auth-clients') - argument(s) must be one of the \
          following: no, yes, optional",
     ),
-    ("CONFIG GET io-threads", "{\"io-threads\": \"1\"}"),
+    ("CONFIG GET io-threads", "{\"io-threads\": \"…"),
     ("CONFIG GET syslog-facility", "{\"syslog-facility\": \"local0\"}"),
     ("CONFIG GET oom-score-adj-values", "{\"oom-score-adj-values\": \"0 200 800\"}"),
     ("CONFIG GET cluster-preferred-endpoint-type", "{\"cluster-preferred-endpoint-type\": \"ip\"}"),

@@ -4,7 +4,7 @@
 //! - `DYN.GET` returns the context and every live value of the field, or every live score of the member, ordered by
 //!   dot. For a set member, it returns 1 for each write that added the member.
 //! - `DYN.SET` replaces exactly the values that its context covers. Without a context, it adds a sibling. Other members
-//!   are not affected.
+//!   are not affected. A field's value has to be on the write's read quorum for that, and otherwise stays a sibling.
 //! - A JSON document is the member with the empty name. A restore adds its siblings in this way.
 //! - Lists are not supported. If the key does not exist, `DYN.SET` creates a hash field.
 //! - Some argument lists can also be read as the string value `FIELD` followed by options. That reading applies unless

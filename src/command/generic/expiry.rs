@@ -39,14 +39,18 @@ fn show(context: &mut CommandContext, arguments: &[Bytes], number: fn(u64, u64) 
 }
 
 fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
-    target.probe(move |object, now_ms| {
+    let mut step = target.probe(move |object, now_ms| {
         let shown = object.shown(now_ms).map(|_| object.expiry(now_ms));
         Ok(Step::Reply(Reply::Integer(match shown {
             None => -2,
             Some(None) => -1,
             Some(Some(at)) => i64::try_from(number(at, now_ms)).unwrap_or(i64::MAX),
         })))
-    })
+    });
+    if let Step::Ask(probes, _) = &mut step {
+        probes[0].local.takes_packed = true;
+    }
+    step
 }
 
 #[cfg(test)]

@@ -9,15 +9,14 @@ use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Kind;
 use crate::domain::object::Object;
 use crate::domain::object::value::{Metadata, Value};
-use crate::dynamo::message::operation::OperationKind;
+use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
 /// `EXISTS key [key …]`: how many of the named keys hold a value; a key named twice counts twice.
 pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let operations: Result<Operations, Reply> =
-        arguments[1..].iter().map(|key| context.operation(key, OperationKind::Probe)).collect();
+    let operations: Result<Operations, Reply> = arguments[1..].iter().map(|key| probe(context, key)).collect();
     match operations {
         Ok(operations) => Step::Ask(operations, Then::Plain(count_live)),
         Err(reply) => Step::Reply(reply),
@@ -32,10 +31,17 @@ pub fn touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// `TYPE key`: the name of the key's type, such as `string`, `hash`, `set`, `zset` or `list`, or `none` if the key does
 /// not exist.
 pub fn type_of(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    match context.operation(&arguments[1], OperationKind::Probe) {
+    match probe(context, &arguments[1]) {
         Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(name_type)),
         Err(reply) => Step::Reply(reply),
     }
+}
+
+/// Reads a key's existence and type, for which one member is enough.
+fn probe(context: &CommandContext, key: &Bytes) -> Result<Operation, Reply> {
+    let mut operation = context.operation(key, OperationKind::Probe)?;
+    operation.local.takes_packed = true;
+    Ok(operation)
 }
 
 fn name_type(outcomes: Outcomes, now_ms: u64) -> Reply {

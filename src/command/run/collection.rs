@@ -139,7 +139,7 @@ fn protocol(request: &Request) -> Protocol {
     if request.resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
 }
 
-/// Builds a reply directly from the elements of a large list, if the command supports that.
+/// Builds a reply directly from the stored members, if the command supports that.
 pub fn reply_in_place(request: &Request, elements: &dyn Elements) -> Option<Bytes> {
     let (entry, _) = evaluated(&request.arguments)?;
     entry.command.in_place?(request, elements, protocol(request))
@@ -229,6 +229,19 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
             let operation = context.operation(&arguments[*place], Edit::kind(Work::Run(vec![request])))?;
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
+        (false, [place])
+            if !command.uses_further_keys(arguments)
+                && !command.combines_collections()
+                && is_queried(context, needs, &arguments[*place]) =>
+        {
+            let operation = context.operation(&arguments[*place], OperationKind::Query(Box::new(request.clone())))?;
+            let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
+            let many = Many { command, evaluate, request, targets: Vec::new() };
+            Ok(Step::Ask(
+                smallvec![operation],
+                Then::Answer(Box::new(move |outcomes, now_ms| many.queried(outcomes, now_ms))),
+            ))
+        }
         // The element moves within one list.
         (true, [from, to]) if command.multi_key == MultiKey::MovesElement && arguments[*from] == arguments[*to] => {
             let operation = context.operation(&arguments[*from], Edit::kind(Work::Run(vec![request])))?;
@@ -267,7 +280,6 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                 None if command.group == Group::Geo && places.len() > 1 => Ok(area::begin(many)),
                 None => match Join::of(&many, &context.server.coordinator) {
                     Some(join) => Ok(join.begin(many)),
-                    None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),
                     None => read_all(many, writes, context.now_ms),
                 },
             }
@@ -365,29 +377,27 @@ fn read_into(held: &mut Vec<Held>, outcomes: Vec<Outcome>, now_ms: u64, meter: &
     Ok(())
 }
 
-impl Many {
-    /// Whether the command may be evaluated on a node that stores its only key.
-    fn asks(&self, coordinator: &Coordinator) -> bool {
-        self.targets.iter().all(|target| match self.request.needs {
-            AccessPattern::All => false,
-            AccessPattern::Each => coordinator.replica().has_index(target.key()),
-            _ => coordinator.asks(target.key()),
-        })
+/// Whether a read is evaluated on the node that reads its only key. One that needs all members is evaluated there only
+/// if that is this node.
+fn is_queried(context: &CommandContext, needs: AccessPattern, key: &[u8]) -> bool {
+    let (coordinator, key) = (&context.server.coordinator, || StorageKey::any(context.session.stored(), key));
+    match needs {
+        AccessPattern::All => !coordinator.asks(&key()),
+        AccessPattern::Each => coordinator.replica().has_index(&key()) || !coordinator.asks(&key()),
+        _ => true,
     }
+}
 
-    /// Evaluates the command on the node that reads its only key. If that node returns the value instead, evaluates it
-    /// here.
-    fn ask(self) -> Step {
-        let kind = || OperationKind::Query(Box::new(self.request.clone()));
-        let operations = self.targets.iter().map(|target| target.clone().operation(kind())).collect();
-        let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
+impl Many {
+    /// The reply to a query. If the node that has read the key returns its value instead, the command is evaluated here.
+    fn queried(&self, outcomes: Outcomes, now_ms: u64) -> Reply {
+        match &outcomes[..] {
             [Outcome::Edited(_)] => answer(outcomes, now_ms),
             [Outcome::Listed(listing)] => {
                 reply_or_error(listed(self.command, &self.request.arguments, Listing::clone(listing)))
             }
             _ => reply_or_error(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
-        };
-        Step::Ask(operations, Then::Answer(Box::new(then)))
+        }
     }
 }
 

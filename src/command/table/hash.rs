@@ -5,7 +5,7 @@ use super::build::command;
 use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::types::{hash, needs, random};
+use crate::command::types::{hash, in_place, needs, random};
 use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");
@@ -57,6 +57,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .evaluates(hash::hgetall)
         .needs(needs::each)
         .streams(Shape::Map)
+        .answers_in_place(in_place::hgetall)
         .fast_path(FastPath::GetHash)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])

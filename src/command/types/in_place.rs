@@ -1,15 +1,15 @@
-//! Builds the replies of `LRANGE` and `LPOS` directly from the pages of a large list, without copying the elements
-//! into a collection first.
+//! Builds the replies of `LRANGE`, `LPOS` and `HGETALL` directly from the stored members, without copying them into a
+//! collection first.
 
 use super::held::places;
 use super::list::search::lpos_among;
 use crate::domain::collection::{Elements, Request};
-use crate::resp::encode::{Protocol, array_of_bulks};
+use crate::resp::encode::{Protocol, array_of_bulks, map_of_bulks};
 use crate::resp::reply::Reply;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 
-/// Encodes the reply from a list's elements. It returns `None` to leave the request to the evaluator, which also
+/// Encodes the reply from the stored members. It returns `None` to leave the request to the evaluator, which also
 /// reports all errors.
 pub type InPlace = fn(&Request, &dyn Elements, Protocol) -> Option<Bytes>;
 
@@ -24,4 +24,10 @@ pub fn lrange(request: &Request, elements: &dyn Elements, _protocol: Protocol) -
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`
 pub fn lpos(request: &Request, elements: &dyn Elements, protocol: Protocol) -> Option<Bytes> {
     Some(lpos_among(&request.arguments, elements)?.encoded(protocol))
+}
+
+/// `HGETALL key`
+pub fn hgetall(request: &Request, elements: &dyn Elements, protocol: Protocol) -> Option<Bytes> {
+    let reply = map_of_bulks(&elements.fields()?, protocol);
+    Some(request.allowance.claim(reply.len()).ok()?.cover(reply))
 }

@@ -7,6 +7,7 @@ use crate::domain::collection::{EncodedReply, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
+use crate::domain::object::packed::Packed;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
@@ -26,8 +27,6 @@ pub struct Ctx<'a> {
     pub view: &'a Arc<View>,
     /// The memory budget for large values; `None` if they are not counted.
     pub read_budget: Option<&'a Arc<ReadBudget>>,
-    /// Whether reads that begin now may end as [`Outcome::Packed`].
-    pub takes_packed: bool,
     /// Whether the batch is [shared](super::shared_batch). Its reads are deferred unless their values are small.
     pub is_shared: bool,
     /// See [`Caller::frozen_ms`](crate::coordinator::Caller::frozen_ms).
@@ -59,6 +58,18 @@ impl Ctx<'_> {
     /// Answers a read from this node's copy, and decodes no more of the copy than necessary. Returns `None` if the copy
     /// is incomplete or cannot be read.
     pub fn read_local(&self, Operation { key, kind, local, .. }: &Operation) -> Option<Outcome> {
+        let is_evaluated = local.takes_packed || matches!(kind, OperationKind::Query(_));
+        if is_evaluated && !self.is_over() {
+            let answer =
+                |record: &Bytes, held: &Packed<&[u8]>| self.read_packed(kind, (record, held), || self.now_ms());
+            match self.coordinator.replica.read_packed(key, answer) {
+                Some((_, Some(outcome))) => return Some(outcome),
+                Some((None, _)) if !matches!(kind, OperationKind::Probe) => {
+                    return Some(Outcome::Got(Object::default()));
+                }
+                _ => {}
+            }
+        }
         if local.needs_only_length
             && let Some(Copied::Held(copy)) = self.unpaged_copy(key)
             && !copy.has_counted_value()
@@ -66,6 +77,26 @@ impl Ctx<'_> {
             return Some(Outcome::GotMetadata(Box::new(copy.into_metadata())));
         }
         self.read_local_at(key, kind, None, None)
+    }
+
+    /// Answers a read from a packed record, as of `at_ms`. Returns `None` if the record has to be decoded.
+    pub fn read_packed(
+        &self,
+        kind: &OperationKind,
+        (record, held): (&Bytes, &Packed<&[u8]>),
+        at_ms: impl Fn() -> u64,
+    ) -> Option<Outcome> {
+        match kind {
+            OperationKind::GetString => {
+                let is_free = || self.read_budget.is_none_or(|read_budget| read_budget.is_free(record.len() as u64));
+                held.string(record).filter(|_| is_free()).map(Outcome::Packed)
+            }
+            OperationKind::Query(request) => {
+                self.coordinator.replica.answer_packed(record, held, request, at_ms()).map(|reply| self.answered(reply))
+            }
+            OperationKind::Probe => Some(Outcome::GotMetadata(Box::new(held.sample()?))),
+            _ => None,
+        }
     }
 
     /// Whether this node stores the key's value in a blob file, or has no copy and so cannot know its size.
@@ -117,14 +148,7 @@ impl Ctx<'_> {
             None if is_metadata => {
                 return Some(Outcome::GotMetadata(Box::new(replica.peek_as_home(key).ok()?.into_metadata())));
             }
-            None => {
-                if self.takes_packed
-                    && let Some((record, ())) = replica.read_packed(key, |_| ())
-                {
-                    return Some(record.map_or_else(|| Outcome::Got(Object::default()), Outcome::Packed));
-                }
-                is_string.then(|| replica.sample_indexed(key)).flatten().or_else(|| replica.glance_as_home(key))?
-            }
+            None => is_string.then(|| replica.sample_indexed(key)).flatten().or_else(|| replica.glance_as_home(key))?,
         };
         if is_metadata {
             return Some(Outcome::GotMetadata(Box::new(object.into_metadata())));

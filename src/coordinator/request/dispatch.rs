@@ -476,7 +476,7 @@ impl<'a> Dispatch<'a> {
     where
         OpState: From<Box<ReadOp<V>>>,
     {
-        let Readers { candidates, allows_fallbacks, may_forward, if_behind } = readers;
+        let Readers { candidates, allows_fallbacks, takes_packed, may_forward, if_behind } = readers;
         self.ctx.coordinator.stats.gets.add(1);
         let mut candidates = readable(self.ctx.view, candidates);
         let me = self.ctx.view.me as u16;
@@ -524,6 +524,7 @@ impl<'a> Dispatch<'a> {
             purpose,
             policy,
             allows_fallbacks,
+            takes_packed,
             is_deferred: false,
             known,
             if_behind,

@@ -3,7 +3,7 @@
 //! | Path | Handles | Gain |
 //! |---|---|---|
 //! | [`read`] | batches of reads that need only this node's replicas | no batch in flight is created |
-//! | [`write`] | batches of puts, increments and changes to collections, when only this node stores the keys (N = 1) | half the cost for a single key |
+//! | [`write`] | any mix of such reads with writes to keys that only this node stores (N = 1) | half the cost for a single key |
 //!
 //! `command::run::batch` has another fast path above these, for read buffers that contain only one kind of command:
 //! GET, HGETALL, SET, or a change to a collection. The replica's fast paths (`replica::write::fast_path`) are below
@@ -13,7 +13,6 @@
 //! Outcomes, counters, the acknowledgements for WAIT and the record of requests in progress are the same as with an
 //! [`InFlightBatch`](super::in_flight_batch::InFlightBatch). `src/node/tests.rs` runs the same batches both ways.
 
-use super::acks::AckLog;
 use super::ctx::Ctx;
 use super::fast_path_switch::{is_open, note_taken};
 use super::op::lone_failure;
@@ -38,13 +37,13 @@ use tokio::sync::oneshot;
 pub fn read(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
-    Caller { read_budget, takes_packed, frozen_ms, .. }: Caller<'_>,
+    Caller { read_budget, frozen_ms, .. }: Caller<'_>,
 ) -> Option<Vec<Outcome>> {
     if !is_open() {
         return None;
     }
     let view = coordinator.glance();
-    let ctx = Ctx { coordinator, view: &view, read_budget, takes_packed, is_shared: false, frozen_ms };
+    let ctx = Ctx { coordinator, view: &view, read_budget, is_shared: false, frozen_ms };
     let was_over = ctx.is_over();
     // The vector is allocated here because `collect` would not know the final length.
     let mut shown = Vec::with_capacity(operations.len());
@@ -66,13 +65,12 @@ pub fn read(
 /// The outcomes in order, the operations to try again with their positions and stages, and the time spent waiting.
 pub type Written = (Vec<Outcome>, Vec<(usize, Operation, Stage)>, Waits);
 
-/// Runs a batch of writes to keys that only this node stores. Returns `None` for any other batch, and if this node
+/// Runs a batch of local reads and of writes to keys that only this node stores, in order. Returns `None` for any other batch, and if this node
 /// cannot write.
 pub async fn write(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
-    acks: Option<&AckLog>,
-    frozen_ms: Option<u64>,
+    caller @ Caller { read_budget, frozen_ms, .. }: Caller<'_>,
     pass: Pass<'_>,
 ) -> Option<Written> {
     if !is_open() {
@@ -81,10 +79,12 @@ pub async fn write(
     let (mut written, batch, epoch) = {
         let view = coordinator.glance();
         let replica = &coordinator.replica;
-        if !operations.iter().all(|operation| is_lone(&view, operation))
-            || operations.iter().any(|operation| replica.is_incomplete(&operation.key))
-            || !operations.iter().all(|operation| replica.takes(&operation.kind))
-        {
+        let is_joint = operations.iter().any(|operation| operation.local.joint.is_some());
+        let is_local = |operation: &Operation| match operation.kind.is_read() {
+            true => !is_joint && reads_locally(operation, &view),
+            false => is_lone(&view, operation) && replica.takes(&operation.kind),
+        };
+        if !operations.iter().all(|operation| is_local(operation) && !replica.is_incomplete(&operation.key)) {
             return None;
         }
         // The epoch must be entered before any timestamp is taken.
@@ -95,13 +95,12 @@ pub async fn write(
         }
         let mut batch = Batch::new();
         let now_ms = frozen_ms.unwrap_or_else(|| coordinator.now_ms());
-        let store = |batch: &mut Batch| store(coordinator, &view, operations, batch, now_ms);
-        let is_joint = operations.iter().any(|operation| operation.local.joint.is_some());
+        let ctx = Ctx { coordinator, view: &view, read_budget, is_shared: false, frozen_ms };
+        let store = |batch: &mut Batch| store(&ctx, operations, batch, now_ms);
         (if is_joint { replica.store().atomically(&mut batch, store) } else { store(&mut batch) }, batch, epoch)
     };
     drop(pass);
     note_taken();
-    coordinator.stats.puts.add((operations.len() - written.1.len()) as u64);
     if !batch.is_empty() {
         let (sender, hear) = oneshot::channel();
         let ctx = coordinator.clone();
@@ -118,9 +117,9 @@ pub async fn write(
         coordinator.replica.submit(batch, false, done);
         match hear.await.unwrap_or(Err(StorageError::Stopped)) {
             Ok(committed) => written.2.fsync_us = committed.fsync_us,
-            Err(error) => fail(coordinator, &mut written.0, &error),
+            Err(error) => fail(coordinator, operations, &mut written.0, &error),
         }
-        acks.iter().for_each(|acks| acks.note_ended(0));
+        caller.acks().iter().for_each(|acks| acks.note_ended(0));
     }
     Some(written)
 }
@@ -135,34 +134,44 @@ fn is_lone(view: &View, operation: &Operation) -> bool {
     policy.n == 1 && policy.dw == 0 && is_taken()
 }
 
-fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch: &mut Batch, now_ms: u64) -> Written {
-    let replica = &coordinator.replica;
-    let (mut outcomes, mut unleased) = (Vec::with_capacity(operations.len()), Vec::new());
+fn store(ctx: &Ctx<'_>, operations: &[Operation], batch: &mut Batch, now_ms: u64) -> Written {
+    let Coordinator { replica, stats, .. } = &**ctx.coordinator;
+    let (mut outcomes, mut left) = (Vec::with_capacity(operations.len()), Vec::new());
+    let (mut gets, mut puts, mut is_unleased) = (0, 0, false);
     for (at, operation) in operations.iter().enumerate() {
-        let conflict = view.policies[usize::from(operation.key.database())].conflict;
-        // No write starts after one that got no timestamp, so that all keep their order.
-        let mut stored = match unleased.is_empty() {
-            true => replica.apply(batch, operation, OtherCopies::None, (conflict, None), now_ms),
-            false => Err(NotStored::Failed(Failure::ClockSpent)),
+        let conflict = ctx.view.policies[usize::from(operation.key.database())].conflict;
+        // Nothing starts after a write that got no timestamp, so that all operations keep their order.
+        let outcome = if is_unleased {
+            None
+        } else if operation.kind.is_read() {
+            // A damaged copy is left to the next round, whose quorum read reports it.
+            ctx.read_local(operation).inspect(|_| gets += 1)
+        } else {
+            let mut stored = replica.apply(batch, operation, OtherCopies::None, (conflict, None), now_ms);
+            is_unleased = matches!(stored, Err(NotStored::Failed(Failure::ClockSpent)));
+            puts += u64::from(!is_unleased);
+            match stored {
+                _ if is_unleased => None,
+                Ok(ref mut stored) => Some(stored.take_outcome()),
+                Err(reason) => Some(reason.into()),
+            }
         };
-        if matches!(stored, Err(NotStored::Failed(Failure::ClockSpent))) {
-            unleased.push((at, operation.clone(), Stage::Leasing));
-        }
-        outcomes.push(match stored {
-            Ok(ref mut stored) => stored.take_outcome(),
-            Err(reason) => reason.into(),
-        });
+        outcomes.push(outcome.unwrap_or_else(|| {
+            left.push((at, operation.clone(), Stage::Leasing));
+            Outcome::Failed(Failure::ClockSpent)
+        }));
     }
-    (outcomes, unleased, Waits::default())
+    stats.gets.add(gets);
+    stats.puts.add(puts);
+    (outcomes, left, Waits::default())
 }
 
 /// Fails the writes of a batch whose commit has failed.
-fn fail(coordinator: &Coordinator, outcomes: &mut [Outcome], error: &StorageError) {
-    for outcome in outcomes
-        .iter_mut()
-        .filter(|outcome| matches!(outcome, Outcome::Written(_) | Outcome::Counted(_) | Outcome::Edited(_)))
-    {
-        *outcome = Outcome::Failed(lone_failure(error));
-        coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
+fn fail(coordinator: &Coordinator, operations: &[Operation], outcomes: &mut [Outcome], error: &StorageError) {
+    for (_, outcome) in operations.iter().zip(outcomes).filter(|(operation, _)| !operation.kind.is_read()) {
+        if matches!(outcome, Outcome::Written(_) | Outcome::Counted(_) | Outcome::Edited(_)) {
+            *outcome = Outcome::Failed(lone_failure(error));
+            coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }

@@ -149,7 +149,6 @@ impl InFlightBatch {
             coordinator,
             view: &view,
             read_budget: caller.read_budget,
-            takes_packed: caller.takes_packed,
             is_shared: routes.is_shared,
             frozen_ms: caller.frozen_ms,
         });
@@ -352,7 +351,6 @@ impl InFlightBatch {
             coordinator: &self.coordinator,
             view: &self.view,
             read_budget: self.read_budget.as_ref(),
-            takes_packed: false,
             is_shared: self.is_shared,
             frozen_ms: self.frozen_ms,
         }

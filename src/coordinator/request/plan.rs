@@ -99,6 +99,8 @@ pub struct Readers {
     pub candidates: Candidates,
     /// Whether fallback nodes alone may answer.
     pub allows_fallbacks: bool,
+    /// Whether a string may be returned [undecoded](crate::dynamo::message::operation::Outcome::Packed).
+    pub takes_packed: bool,
     /// Whether a replica with a large value should have the read forwarded to it rather than send the value.
     pub may_forward: bool,
     /// Where the read is forwarded if this node's copy of a paged collection turns out to be behind.
@@ -152,6 +154,7 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
         _ if is_read => Plan::Read(Readers {
             candidates,
             allows_fallbacks: operation.local.allows_fallbacks,
+            takes_packed: operation.local.takes_packed,
             may_forward: may_leave && counts_here,
             if_behind,
         }),

@@ -109,7 +109,7 @@ impl ReadBudget {
     }
 
     /// Whether a value is exempt from the budget, because it is among the first small values of its batch.
-    fn is_free(&self, bytes: u64) -> bool {
+    pub(super) fn is_free(&self, bytes: u64) -> bool {
         bytes == 0
             || (bytes < BUDGETED_BYTES_MIN as u64 && self.small_bytes.fetch_add(bytes, Relaxed) < SMALL_BYTES_FREE)
     }

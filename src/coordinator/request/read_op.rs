@@ -14,11 +14,12 @@ use super::ctx::Ctx;
 use super::outbound::{Next, Outbound, ReadRepair, UNPLACED};
 use super::placement::has_lost_majority;
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::collection::Query;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::record::Record;
+use crate::domain::object::record::{Record, packed_unchecked};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Length, Metadata, Value};
 use crate::domain::policy::Policy;
@@ -48,6 +49,8 @@ pub struct ReadOp<V = Bytes> {
     pub policy: Policy,
     /// Whether fallback nodes alone may answer.
     pub allows_fallbacks: bool,
+    /// See [`LocalOptions::takes_packed`].
+    pub takes_packed: bool,
     /// Whether this node's copy is too large for the read budget.
     pub is_deferred: bool,
     /// The summary of this node's copy of a paged collection. If it is present, the replicas only report whether they
@@ -138,11 +141,14 @@ impl ReadValue for Bytes {
             Purpose::Read(OperationKind::Probe) => {
                 Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged().into_metadata())))
             }
-            Purpose::Read(_) => {
-                if let Some(record) = read_op.record.take() {
-                    return Some(Outcome::Packed(record));
-                }
-                Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
+            Purpose::Read(kind) => {
+                // A replica may accept a renewal after it has responded, so its copy must not be judged by a later time.
+                let answer =
+                    |record| ctx.read_packed(&kind, (record, &packed_unchecked(record)?), || read_op.started_ms);
+                read_op.record.as_ref().and_then(answer).or_else(|| {
+                    read_op.decode_own(key, ctx);
+                    Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
+                })
             }
             Purpose::Write(operation) => {
                 let agreed = read_op.machine.stale(key).is_empty().then_some(read_op.own);
@@ -385,12 +391,13 @@ impl<V: ReadValue> ReadOp<V> {
             Purpose::Write(operation) => {
                 matches!(operation.kind, OperationKind::Edit(_)) || operation.kind.overwrites()
             }
-            purpose => purpose.returns_values() && V::MAY_COMPARE && ctx.takes_packed,
+            Purpose::Read(OperationKind::Query(request)) => request.query == Query::Command,
+            _ => self.takes_packed && V::MAY_COMPARE,
         };
         if takes_packed
             && self.machine.answers() == 0
             && self.machine.is_home(me)
-            && let Some((record, digest)) = ctx.coordinator.replica.read_packed(key, |held| held.digest(key))
+            && let Some((record, digest)) = ctx.coordinator.replica.read_packed(key, |_, held| held.digest(key))
         {
             self.record = record;
             self.machine.answered(key, me, digest, None);

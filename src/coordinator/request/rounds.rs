@@ -58,7 +58,7 @@ impl<'a> Rounds<'a> {
             let written = match coordinator.admit(&operations, caller).await {
                 Ok(_pass) if only_reads => fast_path::read(coordinator, &operations, caller)
                     .map(|outcomes| (outcomes, Vec::new(), Waits::default())),
-                Ok(pass) => fast_path::write(coordinator, &operations, caller.acks(), caller.frozen_ms, pass).await,
+                Ok(pass) => fast_path::write(coordinator, &operations, caller, pass).await,
                 Err(failure) => Some(refused(&operations, failure)),
             };
             if let Some(written) = written {

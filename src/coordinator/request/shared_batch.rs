@@ -170,8 +170,9 @@ impl Coordinator {
             return false;
         };
         let is_small = match kind {
-            OperationKind::Get | OperationKind::GetString => {
-                caller.takes_packed && !state.shared_reads.skips() && !self.replica.has_index(&operation.key)
+            OperationKind::GetString | OperationKind::Query(_) => {
+                let is_packed = operation.local.takes_packed || matches!(kind, OperationKind::Query(_));
+                is_packed && !state.shared_reads.skips() && !self.replica.has_index(&operation.key)
             }
             OperationKind::Put(_) | OperationKind::Increment(_) => true,
             OperationKind::Edit(edit) => match &edit.work {
@@ -196,7 +197,7 @@ impl Coordinator {
         yield_to_ready().await;
         let queue = self.shared_batches.queue(is_read);
         let Some(Members { operations, mut senders }) = queue.batches.lock().pop_front() else { return };
-        let (count, caller) = (operations.len(), Caller { takes_packed: is_read, ..Caller::default() });
+        let (count, caller) = (operations.len(), Caller::default());
         let started = match count {
             1 => Err(operations),
             _ => self.start_shared(operations, caller, Forwarding::Once, Instant::now() + self.request_timeout()),

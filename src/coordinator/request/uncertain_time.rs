@@ -98,7 +98,7 @@ async fn while_disputed(
             probes.push(Operation { key, kind: OperationKind::Probe, r: operation.r, w: operation.w, local });
         }
     }
-    let (probed, _) = coordinator.run_part(probes, Caller { takes_packed: false, ..caller }).await;
+    let (probed, _) = coordinator.run_part(probes, caller).await;
     for (at, outcome) in positions.into_iter().zip(probed) {
         failures[at] = match outcome {
             Outcome::GotMetadata(head) if !expires_in(replica, &operations[at].key, &head, &disputed) => None,

@@ -76,12 +76,17 @@ fn with_key(bytes: usize, key: &StorageKey, fill: impl FnOnce(&mut [u8])) -> Dig
 }
 
 /// Computes a sibling's digest from its fields.
+#[inline(always)]
 pub(super) fn of_sibling(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, Sum)]) -> u128 {
     if increments.is_empty() {
         let mut words = [0; SIBLING_BYTES];
         put_words(dot, expiry, increments, &mut &mut words[..]);
         return xxh3_128(&words);
     }
+    of_counter(dot, expiry, increments)
+}
+
+fn of_counter(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, Sum)]) -> u128 {
     let mut words = Vec::with_capacity(SIBLING_BYTES + increments.len() * INCREMENT_BYTES);
     put_words(dot, expiry, increments, &mut words);
     xxh3_128(&words)

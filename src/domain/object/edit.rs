@@ -183,7 +183,10 @@ impl<V: Value> Object<V> {
         }
         let dot = Dot { hlc: session.last, actor: editor.actor };
         self.context.add(dot);
-        self.context.join(&seen.filtered(|actor, _| is_request(actor)));
+        // Like a string's write, that of a document also replaces the values that have yet to arrive here. A field's
+        // cannot, because the context would cover other fields too.
+        self.context
+            .join(&seen.filtered(|actor, _| is_request(actor) || (kind == Kind::Json && effect == Effect::Write)));
         request.filter(|_| !is_retry).into_iter().for_each(|request| self.context.add(entry_for(request, dot)));
         self.date_removals(dot.hlc);
         if effect == Effect::Write {

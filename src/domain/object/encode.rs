@@ -47,8 +47,8 @@ pub(super) const VALUE: u8 = 1;
 pub(super) const REGISTER: u8 = 2;
 pub(super) const EXPIRES: u8 = 4;
 pub(super) const WRITER: u8 = 8;
-const COUNTER: u8 = 16;
-const INCREMENTS: u8 = 32;
+pub(super) const COUNTER: u8 = 16;
+pub(super) const INCREMENTS: u8 = 32;
 
 /// Set if the sibling is its actor's last write to the key, which is nearly always the case.
 pub(super) const LAST: u32 = 1 << 31;
@@ -218,7 +218,20 @@ impl<V: Value> Sibling<V> {
     }
 
     /// `before` is the previous sibling's register, if the format allows sharing it.
-    fn encode(&self, context: &Context, before: Option<Register>, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, context: &Context, before: Option<Register>, out: &mut Vec<u8>) {
+        self.encode_head(context, before, out);
+        if let Some(Name { kind, name }) = &self.name {
+            put_u8(out, *kind as u8);
+            put_bytes(out, name);
+        }
+        if let Some(value) = &self.value {
+            value.put(out);
+        }
+    }
+
+    /// Appends the fields that precede the name and the value.
+    #[inline]
+    pub(super) fn encode_head(&self, context: &Context, before: Option<Register>, out: &mut Vec<u8>) {
         let is_same = before == Some(self.expiry);
         let bits = if self.name.is_some() { NAMED } else { 0 } | if is_same { SAME_REGISTER } else { 0 };
         put_dot(out, context, self.dot, bits | if self.field_expiry.is_set() { FIELD_EXPIRY } else { 0 });
@@ -248,13 +261,6 @@ impl<V: Value> Sibling<V> {
             put_increments(out, &self.increments);
         }
         self.field_expiry.encode(out);
-        if let Some(Name { kind, name }) = &self.name {
-            put_u8(out, *kind as u8);
-            put_bytes(out, name);
-        }
-        if let Some(value) = &self.value {
-            value.put(out);
-        }
     }
 
     /// Decodes one sibling and appends it to `siblings`.

@@ -1,48 +1,104 @@
-//! Zero-copy access to the most common objects, which are read and rewritten directly in their
-//! [encoding](super::encode), as Redis does with a listpack.
+//! A view of the most common objects in their [encoding](super::encode), like a listpack in Redis. A command
+//! [selects](selection) the members that it reads, and an edit decodes only the [part] that it changes.
 //!
 //! # Contract
-//! - A packed object is one string, or a small collection of one kind whose members all have the key's expiry register.
-//!   It contains no increments, no writes whose actor is a request ID, and no tombstones. Every other object has to be decoded.
+//! - A packed object is one string without increments, or a small collection of one kind whose members all have the key's
+//!   expiry register. The collection may have untracked increments, and may end with the tombstone of a removal. No
+//!   write has a request ID as its actor. Every other object has to be decoded.
 //! - Every read and write gives the same result as on the decoded [`Object`].
+
+pub mod part;
+mod selection;
 
 use super::digest::{Digest, of_members, of_sibling, of_string};
 use super::encode::{
-    ENTRY_BYTES, EXPIRES, FIELD_EXPIRY, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN, VALUE, VERSION,
-    VERSION_OF_MEMBERS, WRITER, entry, member_bytes, put_dot, put_header, read_entries, read_lifetime,
+    COUNTER, ENTRY_BYTES, EXPIRES, FIELD_EXPIRY, INCREMENTS, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN,
+    VALUE, VERSION, VERSION_OF_MEMBERS, WRITER, entry, put_dot, put_header, read_entries, read_increments,
+    read_lifetime,
 };
 use super::field_expiry::{FieldExpiry, earlier};
 use super::gc::{ENTRIES_SPARE, gone};
 use super::request::TRANSACTIONS;
+use super::sum::Sum;
 use super::summary::Summary;
+use super::tracked::{TRACKED, is_descriptive};
 use super::{Object, Register, paged_bytes_min};
-use crate::domain::causality::{Context, Dot, Hlc, NodeTag};
-use crate::domain::collection::{Kind, Member};
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
-use crate::util::codec::diff::Copies;
 use crate::util::codec::{Reader, put_bytes, put_u8, put_u64};
 use bytes::Bytes;
 use smallvec::SmallVec;
+use std::cell::OnceCell;
 use std::ops::Range;
-use xxhash_rust::xxh3::xxh3_64;
 
 /// An upper bound on the size of an object's fixed fields plus the extra fields of its first sibling.
 const HEADER_BYTES: usize = 45;
 
-/// A view of an encoded object.
-#[derive(Clone, Copy, Debug)]
-pub struct Packed<'a> {
-    bytes: &'a [u8],
-    entries: &'a [[u8; ENTRY_BYTES]],
-    siblings: &'a [u8],
+/// The size of the length that precedes a name or a value.
+const LENGTH_BYTES: usize = size_of::<u32>();
+
+/// The bits of a sibling's first field that are not the index of its actor.
+const BITS: u32 = LAST | NAMED | SAME_REGISTER | FIELD_EXPIRY;
+
+/// An encoded object, and the positions of its siblings.
+#[derive(Debug)]
+pub struct Packed<B> {
+    bytes: B,
+    /// The position of the context entries.
+    entries: Range<usize>,
+    /// The siblings in the order of their dots. The first has a value, and so have all others except a last tombstone.
+    slots: SmallVec<[Slot; 1]>,
+    /// The number of siblings that have a value.
     count: usize,
     /// The collection type, or `None` for a string.
     kind: Option<Kind>,
     register: Register,
-    first: Dot,
-    /// The sum of the object's members' digests.
-    digests: u128,
     fields: FieldTotals,
+    /// The timestamp of the newest increment, or zero. The context does not cover increments.
+    counted: Hlc,
+    /// The sum of the siblings' digests, which a read does not need.
+    digests: OnceCell<u128>,
+}
+
+/// What a reader needs from a packed string.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PackedString {
+    /// The value.
+    pub value: Bytes,
+    /// Its expiry register.
+    pub register: Register,
+    /// The timestamp of its write.
+    pub written: Hlc,
+}
+
+/// Where the fields of one sibling are in the encoding.
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    hlc: Hlc,
+    start: u32,
+    /// The end of its expiry register. The bytes from here on do not depend on the rest of the object.
+    tail: u32,
+    name: u32,
+    value: u32,
+    end: u32,
+    /// The index of its actor among the context entries.
+    actor: u16,
+    /// The highest byte of its first field.
+    bits: u8,
+    flags: u8,
+}
+
+impl Slot {
+    #[inline(always)]
+    fn has(&self, bit: u32) -> bool {
+        u32::from(self.bits) << 24 & bit != 0
+    }
+
+    /// The position of a member's kind, which its name and its value follow.
+    fn body(&self) -> usize {
+        self.name as usize - LENGTH_BYTES - 1
+    }
 }
 
 /// A summary of the expiry registers of a hash's fields.
@@ -71,50 +127,6 @@ impl FieldTotals {
     }
 }
 
-/// The changes that [`Packed::put_members`] makes. No name appears twice.
-pub struct PackedEdit<'a> {
-    /// The type of the collection.
-    pub kind: Kind,
-    /// The members to write, with ascending dots, and their deadlines.
-    pub puts: &'a [(Dot, Member, Option<u64>)],
-    /// The new registers of existing hash fields.
-    pub expiries: &'a [(Bytes, FieldExpiry)],
-}
-
-/// A view of an encoded sibling.
-#[derive(Clone, Copy, Debug)]
-pub struct PackedSibling<'a> {
-    /// The write that made the sibling.
-    pub dot: Dot,
-    /// The node that created the dot.
-    pub writer: NodeTag,
-    /// The member's name, which is empty for a string.
-    pub name: &'a [u8],
-    /// The sibling's value.
-    pub value: &'a [u8],
-    /// A hash field's own expiry.
-    pub field_expiry: FieldExpiry,
-    /// Kind, name and value, encoded.
-    body: &'a [u8],
-}
-
-/// The siblings that are still to be read.
-struct Siblings<'a> {
-    reader: Reader<'a>,
-    entries: &'a [[u8; ENTRY_BYTES]],
-    is_named: bool,
-}
-
-impl<'a> Iterator for Siblings<'a> {
-    type Item = PackedSibling<'a>;
-
-    // Inlining lets the compiler skip the fields that a caller does not use.
-    #[inline(always)]
-    fn next(&mut self) -> Option<PackedSibling<'a>> {
-        Some(read_sibling(&mut self.reader, self.entries, self.is_named)?.0)
-    }
-}
-
 /// The properties of a packed object that Merkle trees, key counters and the reaper need.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
@@ -127,6 +139,7 @@ pub struct Totals {
     /// The earliest deadline of any hash field.
     pub first_field_deadline: Option<u64>,
     highest: Hlc,
+    has_tombstone: bool,
     /// How many more context entries the object has than siblings.
     spare_entries: usize,
 }
@@ -134,7 +147,10 @@ pub struct Totals {
 impl Totals {
     /// Whether the object [may have garbage](super::Object::may_have_garbage).
     pub fn may_have_garbage(&self) -> bool {
-        self.expiry.is_some() || self.first_field_deadline.is_some() || self.spare_entries > ENTRIES_SPARE
+        self.has_tombstone
+            || self.expiry.is_some()
+            || self.first_field_deadline.is_some()
+            || self.spare_entries > ENTRIES_SPARE
     }
 
     /// The equivalent of [`Object::collectable_from`](super::Object::collectable_from).
@@ -143,60 +159,47 @@ impl Totals {
         let whole = expiry.map_or(self.highest, |at| self.highest.max(gone(at, drift_ms_max)));
         self.first_field_deadline.map_or(whole, |at| whole.min(gone(at, drift_ms_max)))
     }
-
-    /// The totals of an object that was just written, whose highest timestamp is therefore in its context.
-    fn written(digest: Digest, expiry: Option<u64>, context: &Context, siblings: usize) -> Totals {
-        let spare_entries = context.entries().len().saturating_sub(siblings);
-        Totals { digest, expiry, end: expiry, first_field_deadline: None, highest: context.highest(), spare_entries }
-    }
 }
 
-impl<'a> Packed<'a> {
+impl<'a> Packed<&'a [u8]> {
     /// Returns `None` if `bytes` is malformed or does not qualify as a packed object.
-    pub fn of(bytes: &'a [u8]) -> Option<Packed<'a>> {
+    #[inline]
+    pub fn of(bytes: &'a [u8]) -> Option<Packed<&'a [u8]>> {
         let mut reader = Reader::new(bytes);
         let lifetime = match reader.u8().ok()? {
-            VERSION => None,
+            VERSION if u32::try_from(bytes.len()).is_ok() => None,
             VERSION_OF_MEMBERS if bytes.len() < paged_bytes_min() => Some(read_lifetime(&mut reader).ok()?),
             _ => return None,
         };
-        let entries = read_entries(&mut reader).ok()?;
-        let count = reader.count(SIBLING_BYTES_MIN).ok().filter(|count| *count > 0)?;
-        let siblings = reader.clone().rest();
-        let (first, Some(register)) = read_sibling(&mut reader, entries, lifetime.is_some())? else { return None };
-        let (mut kind, mut digests, mut fields) = (None, 0, FieldTotals::default());
-        if lifetime.is_some() {
-            (kind, digests) = (Some(Kind::of(first.body[0])?), of_member(first.dot, register, first.field_expiry));
-            fields.add(first.field_expiry);
-            let mut last = first.dot;
-            for _ in 1..count {
-                let (member, None) = read_sibling(&mut reader, entries, true)? else { return None };
-                last = Some(member.dot).filter(|dot| *dot > last && member.body[0] == first.body[0])?;
-                digests = digests.wrapping_add(of_sibling(last, register, &[]));
-                if member.field_expiry.is_set() {
-                    digests = digests.wrapping_add(member.field_expiry.digest(last.hlc));
-                    fields.add(member.field_expiry);
-                }
-            }
-        }
-        let is_uniform = lifetime.map_or(count == 1, |lifetime| lifetime == register);
-        let is_sound = reader.remaining() == 0 && entries.is_sorted_by(|one, next| entry(one).0 < entry(next).0);
-        (is_uniform && is_sound).then_some(Packed {
-            bytes,
-            entries,
-            siblings,
-            count,
-            kind,
-            register,
-            first: first.dot,
-            digests,
-            fields,
-        })
+        let encoded = read_entries(&mut reader).ok()?;
+        let entries = bytes.len() - reader.remaining() - encoded.len() * ENTRY_BYTES..bytes.len() - reader.remaining();
+        let siblings = reader.count(SIBLING_BYTES_MIN).ok()?;
+        let mut scan = Scan { bytes, entries: encoded, fields: FieldTotals::default(), counted: Hlc(0) };
+        let (first, register) = scan.sibling(bytes.len() - reader.remaining(), lifetime.is_some())?;
+        let register =
+            register.filter(|own| first.flags & VALUE != 0 && lifetime.is_none_or(|of_key| of_key == *own))?;
+        let (kind, slots) = match lifetime {
+            None => (None, (siblings == 1).then(|| SmallVec::from_buf([first]))?),
+            Some(_) => (Some(Kind::of(bytes[first.body()])?), SmallVec::from_vec(scan.members(first, siblings)?)),
+        };
+        let (last, Scan { fields, counted, .. }) = (slots[siblings - 1], scan);
+        let count = siblings - usize::from(last.flags & VALUE == 0);
+        (last.end as usize == bytes.len() && encoded.is_sorted_by(|one, next| entry(one).0 < entry(next).0))
+            .then(|| Packed { bytes, entries, slots, count, kind, register, fields, counted, digests: OnceCell::new() })
     }
 
+    /// The object as a string, which must be a slice of `owner`.
+    #[inline]
+    pub fn string(&self, owner: &Bytes) -> Option<PackedString> {
+        let value = self.kind.is_none().then(|| owner.slice_ref(self.value(&self.slots[0])))?;
+        Some(PackedString { value, register: self.register, written: self.lowest() })
+    }
+}
+
+impl<B: AsRef<[u8]>> Packed<B> {
     /// The encoded object.
-    pub fn bytes(&self) -> &'a [u8] {
-        self.bytes
+    pub fn bytes(&self) -> &[u8] {
+        self.bytes.as_ref()
     }
 
     /// The collection type, or `None` for a string.
@@ -204,14 +207,9 @@ impl<'a> Packed<'a> {
         self.kind
     }
 
-    /// The expiry register of all its siblings.
+    /// The expiry register of all its values.
     pub fn register(&self) -> Register {
         self.register
-    }
-
-    /// The earliest deadline of any hash field.
-    pub fn first_field_deadline(&self) -> Option<u64> {
-        self.fields.first()
     }
 
     /// When the key or the first of its fields expires, in Unix milliseconds.
@@ -227,189 +225,299 @@ impl<'a> Packed<'a> {
 
     /// The timestamp of the oldest sibling.
     pub fn lowest(&self) -> Hlc {
-        self.first.hlc
+        self.slots[0].hlc
     }
 
     /// The highest HLC in the object.
     pub fn highest(&self) -> Hlc {
-        self.entries.iter().map(|bytes| entry(bytes).1).fold(self.register.0.max(self.fields.newest), Hlc::max)
+        self.entries().map(|(_, hlc)| hlc).fold(self.register.0.max(self.fields.newest).max(self.counted), Hlc::max)
     }
 
     /// The object's context.
     #[inline]
     pub fn context(&self) -> Context {
-        self.entries.iter().map(entry).collect()
+        self.entries().collect()
     }
 
-    /// Whether the object's context covers a dot.
-    #[inline]
-    pub fn covers(&self, dot: Dot) -> bool {
-        self.entries.iter().map(entry).any(|(actor, hlc)| actor == dot.actor && hlc >= dot.hlc)
+    /// The dots of the siblings.
+    pub fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.slots.iter().map(|slot| self.dot(slot))
     }
 
-    /// The object's siblings, sorted by dot.
-    #[inline]
-    pub fn siblings(&self) -> impl Iterator<Item = PackedSibling<'a>> + use<'a> {
-        Siblings { reader: Reader::new(self.siblings), entries: self.entries, is_named: self.kind.is_some() }
+    /// The timestamp and writer of each sibling.
+    pub fn writes(&self) -> impl Iterator<Item = (Hlc, NodeTag)> {
+        self.slots.iter().map(|slot| (slot.hlc, self.writer(slot)))
+    }
+
+    /// The total size of the values.
+    pub fn value_bytes(&self) -> usize {
+        self.slots.iter().map(|slot| (slot.end - slot.value) as usize).sum()
+    }
+
+    /// The deadline of the newest field with this name.
+    pub fn field_deadline(&self, name: &[u8]) -> Option<u64> {
+        self.field_expiry(self.members().iter().rfind(|slot| self.is_named(slot, name))?).deadline()
     }
 
     /// The object's digest under a key.
     pub fn digest(&self, key: &StorageKey) -> Digest {
         match self.kind {
-            Some(_) => of_members(self.digests, self.register, key),
-            None => of_string(self.first, self.register, key),
+            Some(_) => of_members(self.digests(), self.register, key),
+            None => of_string(self.dot(&self.slots[0]), self.register, key),
         }
     }
 
-    /// The equivalent of [`Summary::with_string_expiry`].
-    pub fn summary(&self, key: &StorageKey) -> Summary {
+    /// The equivalent of [`Summary::with_string_expiry`], unless the object has increments or field deadlines.
+    pub fn summary(&self, key: &StorageKey) -> Option<Summary> {
         let (set, at) = self.register;
-        let set = if self.kind.is_some() { set } else { set.max(self.first.hlc) };
-        Summary { digest: self.digest(key), seen: self.context(), newest: (set, at) }
+        let set = if self.kind.is_some() { set } else { set.max(self.lowest()) };
+        (self.counted == Hlc(0) && self.fields.expiring == 0).then(|| Summary {
+            digest: self.digest(key),
+            seen: self.context(),
+            newest: (set, at),
+        })
     }
 
     /// Whether another copy has this object's whole context, and a lifetime that is at least as new.
     pub fn is_seen_by<V>(&self, other: &Object<V>) -> bool {
         (self.kind.is_none() || self.register <= other.lifetime)
-            && self.entries.iter().map(entry).all(|(actor, hlc)| other.context.covers(&Dot { hlc, actor }))
+            && self.entries().all(|(actor, hlc)| other.context.covers(&Dot { hlc, actor }))
     }
 
     /// The object's totals under a key.
     pub fn totals(&self, key: &StorageKey) -> Totals {
-        let spare_entries = self.entries.len().saturating_sub(self.count);
         Totals {
             digest: self.digest(key),
             expiry: self.register.1,
             end: self.end(),
             first_field_deadline: self.fields.first(),
             highest: self.highest(),
-            spare_entries,
+            has_tombstone: self.count < self.slots.len(),
+            spare_entries: self.entries().len().saturating_sub(self.slots.len()),
         }
     }
 
     /// Whether merging with `held` is certain to produce this object. Calls `unseen` with the timestamp and writer of
     /// each sibling that `held` does not cover. `is_base` promises that this object is an edit of a copy with the siblings
     /// of `held`, which therefore need not be compared.
-    pub fn supersedes(&self, held: &Packed<'_>, is_base: bool, mut unseen: impl FnMut(Hlc, NodeTag)) -> bool {
-        let mut entries = self.entries.iter().map(entry);
+    pub fn supersedes(&self, held: &Packed<B>, is_base: bool, mut unseen: impl FnMut(Hlc, NodeTag)) -> bool {
+        let mut entries = self.entries();
         let is_seen = |(actor, hlc)| entries.any(|own| own.0 == actor && own.1 >= hlc);
-        let shares_register = self.register == held.register;
-        let mut kept = held.siblings();
-        let stays = |sibling: PackedSibling<'_>| {
-            if held.covers(sibling.dot) {
-                return shares_register
-                    && (is_base
-                        || kept.any(|kept| kept.dot == sibling.dot && kept.field_expiry <= sibling.field_expiry));
+        let (shares_register, seen, mut kept) = (self.register == held.register, held.context(), held.slots.iter());
+        let stays = |slot: &Slot| {
+            let dot = self.dot(slot);
+            if !seen.covers(&dot) {
+                unseen(slot.hlc, self.writer(slot));
+                return true;
             }
-            unseen(sibling.dot.hlc, sibling.writer);
-            true
+            let is_older = |old: &Slot| {
+                held.field_expiry(old) <= self.field_expiry(slot) && held.increments(old) == self.increments(slot)
+            };
+            shares_register && (is_base || kept.find(|old| held.dot(old) == dot).is_some_and(is_older))
         };
         self.kind == held.kind
             && (self.kind.is_none() || shares_register)
-            && held.entries.iter().map(entry).all(is_seen)
-            && self.siblings().all(stays)
+            && held.entries().all(is_seen)
+            && self.slots.iter().all(stays)
     }
 
-    /// The most bytes that [`Packed::put_members`] appends.
-    pub fn bytes_with(&self, edit: &PackedEdit<'_>) -> usize {
-        let puts = edit.puts.iter().map(|(_, Member { name, value }, deadline)| {
-            member_bytes(name.len() + value.len() + deadline.map_or(0, |_| FieldExpiry::BYTES), &[])
-        });
-        let added = puts.sum::<usize>() + edit.expiries.len() * FieldExpiry::BYTES;
-        HEADER_BYTES + (self.entries.len() + 1) * ENTRY_BYTES + self.siblings.len() + added
+    #[inline]
+    fn encoded_entries(&self) -> &[[u8; ENTRY_BYTES]] {
+        self.bytes()[self.entries.clone()].as_chunks().0
     }
 
-    /// Appends this collection to `out`, with the written members replacing any siblings of the same names. The new
-    /// timestamps must be above [`Packed::highest`], and `context` must be the object's context plus those timestamps.
-    /// The parts of the encoding that stay the same are added to `copies`.
-    pub fn put_members(
-        &self,
-        key: &StorageKey,
-        &PackedEdit { kind, puts, expiries }: &PackedEdit<'_>,
-        context: &Context,
-        out: &mut Vec<u8>,
-        mut copies: Option<&mut Copies>,
-    ) -> Totals {
-        let start = out.len();
-        put_header(out, Some(self.register), context, 0);
-        let (header_end, mut count, mut digests) = (out.len(), 0u32, self.digests);
-        let mut fields = FieldTotals::default();
-        let begin_member = |out: &mut Vec<u8>, origin, field_expiry: FieldExpiry, is_first: bool| {
-            let bits = if field_expiry.is_set() { NAMED | FIELD_EXPIRY } else { NAMED };
-            begin_sibling(out, context, origin, bits, is_first.then_some(self.register));
-            field_expiry.encode(out);
+    #[inline]
+    fn entries(&self) -> impl ExactSizeIterator<Item = (Actor, Hlc)> {
+        self.encoded_entries().iter().map(entry)
+    }
+
+    #[inline]
+    fn members(&self) -> &[Slot] {
+        &self.slots[..self.count]
+    }
+
+    fn digests(&self) -> u128 {
+        *self.digests.get_or_init(|| {
+            let (entries, register) = (self.encoded_entries(), self.register);
+            let digest = |slot: &Slot| match slot.flags & (VALUE | INCREMENTS) == VALUE && !slot.has(FIELD_EXPIRY) {
+                true => {
+                    of_sibling(Dot { hlc: slot.hlc, actor: entry(&entries[usize::from(slot.actor)]).0 }, register, &[])
+                }
+                false => self.digest_of(slot),
+            };
+            self.slots.iter().map(digest).fold(0, u128::wrapping_add)
+        })
+    }
+
+    #[inline(never)]
+    fn digest_of(&self, slot: &Slot) -> u128 {
+        let register = if slot.flags & VALUE != 0 { self.register } else { (slot.hlc, None) };
+        of_sibling(self.dot(slot), register, &self.increments(slot))
+            .wrapping_add(self.field_expiry(slot).digest(slot.hlc))
+    }
+
+    #[inline(always)]
+    fn dot(&self, slot: &Slot) -> Dot {
+        Dot { hlc: slot.hlc, actor: entry(&self.encoded_entries()[usize::from(slot.actor)]).0 }
+    }
+
+    fn writer(&self, slot: &Slot) -> NodeTag {
+        let own = self.bytes()[slot.tail as usize..].first_chunk().filter(|_| slot.flags & WRITER != 0);
+        own.map_or_else(|| self.dot(slot).actor.node, |tag| NodeTag(u64::from_le_bytes(*tag)))
+    }
+
+    #[inline]
+    fn increments(&self, slot: &Slot) -> Vec<(Actor, Hlc, Sum)> {
+        if slot.flags & INCREMENTS == 0 {
+            return Vec::new();
+        }
+        let start = slot.tail as usize + if slot.flags & WRITER != 0 { size_of::<NodeTag>() } else { 0 };
+        read_increments(&mut Reader::new(&self.bytes()[start..])).expect("the scan has read them")
+    }
+
+    #[inline(always)]
+    fn field_expiry(&self, slot: &Slot) -> FieldExpiry {
+        if !slot.has(FIELD_EXPIRY) {
+            return FieldExpiry::default();
+        }
+        let mut reader = Reader::new(&self.bytes()[slot.body() - FieldExpiry::BYTES..]);
+        FieldExpiry::read(&mut reader, true).expect("the scan has read it")
+    }
+
+    #[inline(always)]
+    fn name(&self, slot: &Slot) -> &[u8] {
+        &self.bytes()[slot.name as usize..slot.value as usize - LENGTH_BYTES]
+    }
+
+    #[inline(always)]
+    fn value(&self, slot: &Slot) -> &[u8] {
+        &self.bytes()[slot.value as usize..slot.end as usize]
+    }
+
+    /// Names with a common prefix usually differ in their last byte, and list positions in their eighth. Checking those
+    /// first avoids a call to `memcmp`.
+    #[inline(always)]
+    fn is_named(&self, slot: &Slot, name: &[u8]) -> bool {
+        let is_same =
+            |own: &[u8]| own.last() == name.last() && own.first_chunk::<8>() == name.first_chunk() && own == name;
+        (slot.value - slot.name) as usize == name.len() + LENGTH_BYTES && is_same(self.name(slot))
+    }
+}
+
+/// Checks the siblings of an encoded object, and finds their [slots](Slot).
+struct Scan<'a> {
+    bytes: &'a [u8],
+    entries: &'a [[u8; ENTRY_BYTES]],
+    fields: FieldTotals,
+    counted: Hlc,
+}
+
+impl Scan<'_> {
+    /// Reads the siblings of a collection that follow the first, and returns all of them.
+    #[inline(never)]
+    fn members(&mut self, first: Slot, count: usize) -> Option<Vec<Slot>> {
+        let (mut slots, kind, bytes, entries) =
+            (Vec::with_capacity(count), self.bytes[first.body()], self.bytes, self.entries);
+        let (mut at, mut last) = (first.end as usize, (first.hlc, first.actor));
+        slots.push(first);
+        for left in (0..count.checked_sub(1)?).rev() {
+            if !usual_member(bytes, entries, at, kind)
+                .is_some_and(|slot| push_after(&mut slots, slot, &mut last, &mut at))
+            {
+                let slot = self.other_sibling(at, kind, left == 0)?;
+                push_after(&mut slots, slot, &mut last, &mut at).then_some(())?;
+            }
+        }
+        Some(slots)
+    }
+
+    /// Reads a further member, or the tombstone that may be last.
+    #[inline(never)]
+    fn other_sibling(&mut self, at: usize, kind: u8, is_last: bool) -> Option<Slot> {
+        let is_member = u32::from_le_bytes(*self.bytes.get(at..)?.first_chunk()?) & NAMED != 0;
+        let (slot, register) = self.sibling(at, is_member)?;
+        let is_valid = match is_member {
+            true => slot.flags & VALUE != 0 && register.is_none() && self.bytes[slot.body()] == kind,
+            false => is_last && slot.flags & !WRITER == 0 && register.is_some(),
         };
-        let mut copy = |out: &mut Vec<u8>, run: Range<usize>| {
-            if let Some(copies) = &mut copies {
-                copies.push(run.clone(), out.len() - start);
-            }
-            out.extend_from_slice(&self.bytes[run]);
-        };
-        // A sibling refers to its actor by position, which a new actor may shift.
-        let has_same_actors = context.entries().len() == self.entries.len();
-        let mut end = self.bytes.len() - self.siblings.len();
-        // Neighbours whose encodings stay the same are copied together.
-        let (mut reader, mut run) = (Reader::new(self.siblings), end..end);
-        while let Some((old, register)) = read_sibling(&mut reader, self.entries, true) {
-            let from = std::mem::replace(&mut end, self.bytes.len() - reader.remaining());
-            if puts.iter().any(|(_, member, _)| is_same_name(&member.name, old.name)) {
-                digests = digests.wrapping_sub(of_member(old.dot, self.register, old.field_expiry));
-                copy(out, std::mem::replace(&mut run, end..end));
-                continue;
-            }
-            // The timestamp of an actor's last write is only in the context, which may have advanced.
-            let is_last = Reader::new(&self.bytes[from..]).u32().is_ok_and(|bits| bits & LAST != 0);
-            let mut is_same = has_same_actors && !is_last && register.is_some() == (count == 0);
-            let mut field_expiry = old.field_expiry;
-            if let Some((_, new)) = expiries.iter().find(|(name, _)| is_same_name(name, old.name)) {
-                digests = digests.wrapping_sub(field_expiry.digest(old.dot.hlc)).wrapping_add(new.digest(old.dot.hlc));
-                (field_expiry, is_same) = (*new, false);
-            }
-            if is_same {
-                run.end = end;
-            } else {
-                copy(out, std::mem::replace(&mut run, end - old.body.len()..end));
-                begin_member(out, (old.dot, old.writer), field_expiry, count == 0);
-            }
-            fields.add(field_expiry);
-            count += 1;
-        }
-        copy(out, run);
-        for (dot, Member { name, value }, deadline) in puts {
-            let field_expiry = FieldExpiry::initial(dot.hlc, *deadline);
-            digests = digests.wrapping_add(of_member(*dot, self.register, field_expiry));
-            begin_member(out, (*dot, dot.actor.node), field_expiry, count == 0);
-            fields.add(field_expiry);
-            count += 1;
-            put_u8(out, kind as u8);
-            put_bytes(out, name);
-            put_bytes(out, value);
-        }
-        out[header_end - size_of::<u32>()..header_end].copy_from_slice(&count.to_le_bytes());
-        let totals = Totals::written(of_members(digests, self.register, key), self.register.1, context, count as usize);
-        let end = earlier(self.register.1, (fields.expiring == count as usize).then_some(fields.last_ms));
-        Totals { end, first_field_deadline: fields.first(), ..totals }
+        is_valid.then_some(slot)
     }
 
-    /// The value and deadline of the newest member with the given name.
-    pub fn member(&self, name: &[u8]) -> Option<(&'a [u8], Option<u64>)> {
-        self.siblings()
-            .filter(|sibling| is_same_name(sibling.name, name))
-            .map(|sibling| (sibling.value, sibling.field_expiry.deadline()))
-            .last()
-    }
-
-    /// Alternating names and values, or `None` if a name may have several siblings.
-    pub fn pairs(&self) -> Option<SmallVec<[&'a [u8]; 32]>> {
-        let (mut pairs, mut hashes) = (SmallVec::new(), SmallVec::<[u64; 16]>::new());
-        for PackedSibling { name, value, .. } in self.siblings() {
-            hashes.push(xxh3_64(name));
-            pairs.push(name);
-            pairs.push(value);
+    /// Reads a sibling and its register. The register is `None` if it is shared with the previous sibling.
+    #[inline(always)]
+    fn sibling(&mut self, start: usize, is_member: bool) -> Option<(Slot, Option<Register>)> {
+        let (length, mut reader) = (self.bytes.len(), Reader::new(self.bytes.get(start..)?));
+        let position = |reader: &Reader<'_>| (length - reader.remaining()) as u32;
+        let head = reader.u32().ok().filter(|head| (head & NAMED != 0) == is_member)?;
+        let actor = u16::try_from(head & !BITS).ok()?;
+        let (Actor { node, .. }, last) = entry(self.entries.get(usize::from(actor))?);
+        let hlc = if head & LAST != 0 { last } else { reader.u64().ok().map(Hlc).filter(|hlc| *hlc <= last)? };
+        let own_register = if head & SAME_REGISTER == 0 { REGISTER | EXPIRES } else { 0 };
+        let allowed = VALUE | WRITER | own_register | if is_member { COUNTER | INCREMENTS } else { 0 };
+        let flags = reader.u8().ok().filter(|flags| flags & !allowed == 0)?;
+        let set = if flags & REGISTER != 0 { Hlc(reader.u64().ok()?) } else { hlc };
+        let expiry = if flags & EXPIRES != 0 { Some(reader.u64().ok()?) } else { None };
+        let tail = position(&reader);
+        if flags & WRITER != 0 {
+            reader.u64().ok().filter(|_| node == TRANSACTIONS)?;
         }
-        hashes.sort_unstable();
-        hashes.is_sorted_by(|one, next| one < next).then_some(pairs)
+        if flags & INCREMENTS != 0 {
+            let (newest, rest) = newest_untracked(reader.rest())?;
+            (self.counted, reader) = (self.counted.max(newest), Reader::new(rest));
+        }
+        if head & FIELD_EXPIRY != 0 {
+            self.fields.add(FieldExpiry::read(&mut reader, true).ok()?);
+            reader.clone().u8().ok().filter(|kind| *kind == Kind::Hash as u8 && is_member)?;
+        }
+        let name_bytes = if is_member { reader.u8().and_then(|_| reader.bytes()).ok()?.len() } else { 0 };
+        let name = position(&reader) - name_bytes as u32;
+        let value_bytes = if flags & VALUE != 0 { reader.bytes().ok()?.len() } else { 0 };
+        let (end, bits) = (position(&reader), (head >> 24) as u8);
+        let slot =
+            Slot { hlc, start: start as u32, tail, name, value: end - value_bytes as u32, end, actor, bits, flags };
+        Some((slot, (own_register != 0).then_some((set, expiry))))
     }
+}
+
+/// Like [`Scan::sibling`], for a member that has no optional field but its writer. Nearly all members are of this form,
+/// whose fixed layout takes a quarter of the instructions.
+#[inline(always)]
+fn usual_member(bytes: &[u8], entries: &[[u8; ENTRY_BYTES]], start: usize, kind: u8) -> Option<Slot> {
+    let length_at = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..at + LENGTH_BYTES)?.first_chunk()?) as usize);
+    let [a, b, c, d, hlc @ .., flags] = *bytes.get(start..start + 13)?.first_chunk::<13>()?;
+    let (actor, hlc) = (u32::from_le_bytes([a, b, c, d]) ^ (NAMED | SAME_REGISTER), Hlc(u64::from_le_bytes(hlc)));
+    // Any other bit makes the index too large.
+    let (Actor { node, .. }, last) = entry(entries.get(actor as usize)?);
+    let (tail, has_writer) = (start + 13, flags == VALUE | WRITER && node == TRANSACTIONS);
+    let body = if has_writer { tail + size_of::<NodeTag>() } else { tail };
+    if hlc > last || (flags != VALUE && !has_writer) || *bytes.get(body)? != kind {
+        return None;
+    }
+    let name = body + 1 + LENGTH_BYTES;
+    let value = name + length_at(body + 1)? + LENGTH_BYTES;
+    let end = Some(value + length_at(value - LENGTH_BYTES)?).filter(|end| *end <= bytes.len())?;
+    let [start, tail, name, value, end] = [start as u32, tail as u32, name as u32, value as u32, end as u32];
+    Some(Slot { hlc, start, tail, name, value, end, actor: actor as u16, bits: d, flags })
+}
+
+/// Appends a slot and moves `at` to its end, unless its dot is not above the `last` one.
+#[inline(always)]
+fn push_after(slots: &mut Vec<Slot>, slot: Slot, last: &mut (Hlc, u16), at: &mut usize) -> bool {
+    let is_ordered = slot.hlc > last.0 || (slot.hlc == last.0 && slot.actor > last.1);
+    if is_ordered {
+        (*last, *at) = ((slot.hlc, slot.actor), slot.end as usize);
+        slots.push(slot);
+    }
+    is_ordered
+}
+
+/// Reads a sibling's increments. Returns their highest timestamp and the remaining bytes, unless any of them is
+/// [tracked](super::tracked).
+fn newest_untracked(bytes: &[u8]) -> Option<(Hlc, &[u8])> {
+    let mut reader = Reader::new(bytes);
+    let increments = read_increments(&mut reader).ok()?;
+    let is_untracked = increments.iter().all(|(actor, ..)| actor.node != TRACKED && !is_descriptive(*actor));
+    Some((increments.iter().map(|(_, hlc, _)| *hlc).max().filter(|_| is_untracked)?, reader.rest()))
 }
 
 /// The most bytes that [`put_string`] appends.
@@ -425,80 +533,18 @@ pub fn put_string(
     out: &mut Vec<u8>,
 ) -> Totals {
     put_header(out, None, context, 1);
-    begin_sibling(out, context, (dot, dot.actor.node), 0, Some((dot.hlc, expiry)));
+    put_head(out, context, (dot, 0, VALUE), Some((dot.hlc, expiry)));
     put_bytes(out, value);
-    Totals::written(of_string(dot, (dot.hlc, expiry), key), expiry, context, 1)
+    let (digest, spare_entries) = (of_string(dot, (dot.hlc, expiry), key), context.entries().len() - 1);
+    Totals { digest, expiry, end: expiry, highest: context.highest(), spare_entries, ..Totals::default() }
 }
 
-/// The digest of a member.
-#[inline]
-fn of_member(dot: Dot, register: Register, field_expiry: FieldExpiry) -> u128 {
-    of_sibling(dot, register, &[]).wrapping_add(field_expiry.digest(dot.hlc))
-}
-
-/// Names with a common prefix usually differ in their last byte, so checking it first avoids a call to `memcmp`.
-#[inline]
-fn is_same_name(one: &[u8], other: &[u8]) -> bool {
-    one.last() == other.last() && one == other
-}
-
-/// Appends the fields that precede a sibling's body. If `register` is `None`, it shares the previous sibling's.
+/// Appends the fields that precede a sibling's [tail](Slot::tail). If `register` is `None`, it shares the previous
+/// sibling's.
 #[inline(always)]
-fn begin_sibling(
-    out: &mut Vec<u8>,
-    context: &Context,
-    (dot, writer): (Dot, NodeTag),
-    bits: u32,
-    register: Option<Register>,
-) {
+fn put_head(out: &mut Vec<u8>, context: &Context, (dot, bits, flags): (Dot, u32, u8), register: Option<Register>) {
     put_dot(out, context, dot, bits | if register.is_none() { SAME_REGISTER } else { 0 });
-    let flags = if writer == dot.actor.node { VALUE } else { VALUE | WRITER };
-    if let Some((set, at)) = register {
-        let set = (set != dot.hlc).then_some(set.0);
-        put_u8(out, flags | set.map_or(0, |_| REGISTER) | at.map_or(0, |_| EXPIRES));
-        set.into_iter().chain(at).for_each(|word| put_u64(out, word));
-    } else {
-        put_u8(out, flags);
-    }
-    if flags & WRITER != 0 {
-        put_u64(out, writer.0);
-    }
-}
-
-/// Reads a sibling and its register. The register is `None` if it is shared with the previous sibling.
-#[inline(always)]
-fn read_sibling<'a>(
-    reader: &mut Reader<'a>,
-    entries: &[[u8; ENTRY_BYTES]],
-    is_named: bool,
-) -> Option<(PackedSibling<'a>, Option<Register>)> {
-    let at = reader.u32().ok().filter(|at| (at & NAMED != 0) == is_named)?;
-    let (actor, last) = entry(entries.get((at & !(LAST | NAMED | SAME_REGISTER | FIELD_EXPIRY)) as usize)?);
-    let hlc = if at & LAST != 0 { last } else { reader.u64().ok().map(Hlc).filter(|hlc| *hlc <= last)? };
-    let mut writer = actor.node;
-    let register = match (at & SAME_REGISTER != 0, reader.u8().ok()?) {
-        (true, VALUE) => None,
-        (true, flags) if flags == VALUE | WRITER && actor.node == TRANSACTIONS => {
-            writer = NodeTag(reader.u64().ok()?);
-            None
-        }
-        (false, flags) if flags & !(REGISTER | EXPIRES | WRITER) == VALUE => {
-            let set = if flags & REGISTER != 0 { Hlc(reader.u64().ok()?) } else { hlc };
-            let expiry = if flags & EXPIRES != 0 { Some(reader.u64().ok()?) } else { None };
-            if flags & WRITER != 0 {
-                writer = reader.u64().ok().map(NodeTag).filter(|_| actor.node == TRANSACTIONS)?;
-            }
-            Some((set, expiry))
-        }
-        _ => return None,
-    };
-    let field_expiry = FieldExpiry::read(reader, at & FIELD_EXPIRY != 0).ok()?;
-    let rest = reader.clone().rest();
-    if field_expiry.is_set() && !(is_named && rest.first() == Some(&(Kind::Hash as u8))) {
-        return None;
-    }
-    let name = if is_named { reader.u8().and_then(|_| reader.bytes()).ok()? } else { &[] };
-    let value = reader.bytes().ok()?;
-    let body = &rest[..rest.len() - reader.remaining()];
-    Some((PackedSibling { dot: Dot { hlc, actor }, writer, name, value, field_expiry, body }, register))
+    let (set, at) = register.map_or((None, None), |(set, at)| ((set != dot.hlc).then_some(set.0), at));
+    put_u8(out, flags | set.map_or(0, |_| REGISTER) | at.map_or(0, |_| EXPIRES));
+    set.into_iter().chain(at).for_each(|word| put_u64(out, word));
 }

@@ -115,7 +115,7 @@ fn assemble(
 /// Returns a record's actor epoch and [`Packed`] object. Returns `None` if the record is damaged, is not packed, or may
 /// be followed by deltas.
 #[inline]
-pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
+pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<&[u8]>)> {
     let ([WHOLE, actor_epoch @ ..], _) = record.split_first_chunk::<HEADER_BYTES>()? else { return None };
     if is_large_collection(record) {
         return None;
@@ -127,7 +127,7 @@ pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
 
 /// Returns the packed object of a record whose checksum the caller has already verified.
 #[inline]
-pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
+pub fn packed_unchecked(record: &[u8]) -> Option<Packed<&[u8]>> {
     Packed::of(record.get(HEADER_BYTES..record.len().checked_sub(SEAL_BYTES)?)?)
 }
 

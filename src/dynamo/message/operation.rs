@@ -8,6 +8,7 @@ use crate::domain::object::Object;
 use crate::domain::object::counter::{Amounts, Entry, Numbers};
 use crate::domain::object::edit::{Effect, Settlement};
 use crate::domain::object::indexed::listing::Listing;
+use crate::domain::object::packed::PackedString;
 use crate::domain::object::value::Metadata;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::domain::update;
@@ -47,6 +48,9 @@ pub struct LocalOptions {
     pub is_direct: bool,
     /// Whether an [`OperationKind::GetString`] may return [`Outcome::GotMetadata`] if that shows the string's length.
     pub needs_only_length: bool,
+    /// Whether an [`OperationKind::GetString`] may return [`Outcome::Packed`], and one member may stand for a small
+    /// collection in the result of an [`OperationKind::Probe`].
+    pub takes_packed: bool,
     /// Whether the operation has been found not to depend on an uncertain time.
     pub is_time_checked: bool,
     /// The operation's position in the forwarded batch in which it has arrived.
@@ -427,10 +431,9 @@ impl Basis {
 pub enum Outcome {
     /// The merge of what R replicas hold; an empty object when none holds anything.
     Got(Object),
-    /// This node's undecoded record, if all the replicas that were read agree and the caller [accepts this
-    /// form](crate::coordinator::Caller). The record is small and verified, and its object is
-    /// [packed](crate::domain::object::packed).
-    Packed(Bytes),
+    /// The only sibling of a small string, if all the replicas that were read agree and the operation
+    /// [accepts this form](LocalOptions::takes_packed).
+    Packed(PackedString),
     /// The merged metadata of R replicas.
     GotMetadata(Box<Metadata>),
     /// Acknowledged W times. The context covers the write and everything its coordinator had seen.

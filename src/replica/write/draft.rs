@@ -24,7 +24,6 @@ use crate::domain::object::changes::encode_changes;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
-use crate::domain::object::patch::is_worth_patching;
 use crate::domain::object::record::Record;
 use crate::domain::object::request::replacing_epoch;
 use crate::domain::object::summary::Summary;
@@ -136,6 +135,15 @@ impl Draft {
         if let Form::Decoded(record) = self.form { Ok(record) } else { self.record(replica, key) }
     }
 
+    /// The draft's record, if it has one that is not decoded.
+    pub fn encoded(&self) -> Option<Bytes> {
+        match &self.form {
+            Form::Untouched(record) => record.clone(),
+            Form::Packed(record, ..) => record.shared_value(),
+            Form::Decoded(_) | Form::Paged(_) => None,
+        }
+    }
+
     /// The draft's object, if it is decoded.
     pub fn object(&self) -> Option<&Object<Held>> {
         if let Form::Decoded(record) = &self.form { Some(&record.object) } else { None }
@@ -169,6 +177,13 @@ impl Draft {
         bytes_max: u64,
         now_ms: u64,
     ) -> Result<Outcome, Failure> {
+        if let OperationKind::Query(request) = kind
+            && let Some(record) = self.encoded()
+            && let Some((_, held)) = replica.current(key, &record, now_ms)
+            && let Some(reply) = replica.answer_packed(&record, &held, request, now_ms)
+        {
+            return Ok(Outcome::from_replies(vec![reply]));
+        }
         self.decode(replica, key)?;
         if !matches!(kind, OperationKind::Get) {
             // Without an index, each read would copy a large collection.
@@ -259,13 +274,18 @@ impl Draft {
             Form::Decoded(_) | Form::Paged(_) => return None,
         };
         let (mut change, mut copies) = (None, Copies::default());
-        let note = |made: PackedChange| change = Some(PackedChange { after: made.after, ..earlier.unwrap_or(made) });
+        let mut note = |mut made: PackedChange| {
+            made.before = earlier.map_or(made.before, |earlier| earlier.before);
+            change = Some(made);
+        };
         let (result, record) = match kind {
             OperationKind::Put(put) => replica.build_put(key, old.as_ref(), put, now_ms, note)?,
-            OperationKind::Edit(edit) => {
+            OperationKind::Edit(edit) if kind.parts() <= DECODED_REQUESTS_MAX => {
                 let reading = Reading::own(replica.gc_watermark());
-                let copies = is_worth_patching(old.as_ref()?).then_some(&mut copies);
-                replica.build_edit(key, old.as_ref()?, &Change { edit, reading }, now_ms, copies, note)?
+                replica.edit_part(key, old.as_ref()?, &Change { edit, reading }, now_ms, |made, kept| {
+                    note(made);
+                    copies = kept;
+                })?
             }
             _ => return None,
         };
@@ -471,6 +491,19 @@ impl Draft {
         self.clone().into_state(replica, key, None)
     }
 
+    /// Like [`Draft::store`], but does not decode a draft that is still packed.
+    pub fn store_over(
+        mut self,
+        base: &Base,
+        replica: &Replica,
+        batch: &mut Batch,
+        key: &StorageKey,
+        now_ms: u64,
+    ) -> Result<(), Failure> {
+        let Some((new, change, _)) = self.take_packed() else { return self.store(replica, batch, key, now_ms) };
+        base.replace(replica, batch, (key, &new, self.conflict), now_ms, || replica.note_packed(key, change))
+    }
+
     /// Makes the draft visible, and adds it to a batch.
     pub fn store(mut self, replica: &Replica, batch: &mut Batch, key: &StorageKey, now_ms: u64) -> Result<(), Failure> {
         if let Form::Paged(paged) = self.form {
@@ -494,6 +527,40 @@ impl Draft {
         match merged {
             Err(NotStored::Failed(failure)) => Err(failure),
             _ => Ok(()),
+        }
+    }
+}
+
+/// The stored record from which a draft has started.
+#[derive(Clone)]
+pub(super) struct Base {
+    pub record: Option<Bytes>,
+    /// The version of the flush vectors from before that record was read.
+    pub flushed: u64,
+}
+
+impl Base {
+    /// Stores a draft's record as it is and calls `note`, or merges it if the stored copy has changed meanwhile.
+    pub fn replace(
+        &self,
+        replica: &Replica,
+        batch: &mut Batch,
+        (key, new, conflict): (&StorageKey, &KeyValue, Conflict),
+        now_ms: u64,
+        note: impl FnOnce(),
+    ) -> Result<(), Failure> {
+        let stored = replica.rewrite(batch, key, (None, now_ms), |old| {
+            if old != self.record || replica.flushes.version() != self.flushed {
+                return (Err(NotStored::Raced), None);
+            }
+            note();
+            (Ok(Default::default()), Some(new.clone()))
+        });
+        match stored {
+            Ok(_) => Ok(()),
+            Err(NotStored::Failed(failure)) => Err(failure),
+            Err(_) => Draft { is_changed: true, ..Draft::of_record(new.shared_value(), conflict) }
+                .store(replica, batch, key, now_ms),
         }
     }
 }
@@ -531,7 +598,7 @@ fn write_record(
         OperationKind::Edit(edit) => {
             let unconditional = edit.seen.as_ref().map(|_| Edit { seen: None, ..Edit::clone(edit) });
             let change = Change { edit: unconditional.as_ref().unwrap_or(edit), reading };
-            let (record, made) = replica.apply_edit((key, record), change, conflict, true, now_ms)?;
+            let (record, made) = replica.apply_edit((key, record.clone(), None), change, conflict, true, now_ms)?;
             let edited = Edited { result: made.result, context: record.object.context.clone(), entry: made.entry };
             Ok((record, Outcome::Edited(Box::new(edited))))
         }

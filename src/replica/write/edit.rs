@@ -14,12 +14,13 @@ use super::merging::increments_string;
 use super::update::{unchanged, work_for};
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, MEMBER_BYTES, Query, Request, Write};
+use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Query, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::changes::encode_changes;
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::edit::{Edited, Editor, Effect, NotEdited, Settlement};
+use crate::domain::object::packed::part::Untouched;
 use crate::domain::object::patch::{is_worth_patching, patched_bytes_min};
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
@@ -82,7 +83,9 @@ pub struct Change<'a> {
 struct RecordEdit<'a> {
     replica: &'a Replica,
     key: &'a StorageKey,
+    /// The whole object, or the part of it that is not in `rest`.
     object: Object<Held>,
+    rest: Option<&'a mut Untouched>,
     actor: Actor,
     now_ms: u64,
     /// A newly created collection supersedes the expiries up to this timestamp. This node may have garbage-collected
@@ -121,7 +124,9 @@ impl Replica {
     ) -> Result<Stored, NotStored> {
         batch.removing(change.edit.frees_space());
         self.rewrite(batch, key, (home, now_ms), |old| {
-            let packed = old.as_ref().and_then(|old| self.edit_packed(key, old, &change, now_ms));
+            let note = |change, _| self.note_packed(key, change);
+            let own = old.as_ref().filter(|_| home.is_none());
+            let packed = own.and_then(|old| self.edit_part(key, old, &change, now_ms, note));
             let packed = packed.or_else(|| self.update_packed(key, old.as_ref(), &change, now_ms));
             let base = old.as_ref().filter(|old| is_worth_patching(old)).cloned();
             let mut written =
@@ -151,16 +156,12 @@ impl Replica {
         }
         self.drop_flushed_siblings(key.database(), &mut change.reading.object);
         let mut made = None;
-        let (mut stored, new) = self.change_decoded(key, old, |record| {
-            let (record, what) = self.apply_edit((key, record), change, conflict, at_home, now_ms)?;
+        let (stored, new) = self.change_decoded(key, old, |record| {
+            let (record, what) = self.apply_edit((key, record.clone(), None), change, conflict, at_home, now_ms)?;
             made = Some(what);
             Ok(Some(record))
         });
-        if let (Ok(stored), Some(Made { result, entry, first, changes, head })) = (&mut stored, made) {
-            stored.edited = Some(Box::new(operation::Edited { result, context: stored.context.clone(), entry }));
-            (stored.first, stored.changes, stored.head) = (first, changes, head);
-        }
-        (stored, new)
+        (stored.map(|stored| made.into_iter().fold(stored, |stored, made| made.add_to(stored))), new)
     }
 
     /// Checks that a [`Work::Resolve`] may run on a copy with this context.
@@ -178,10 +179,10 @@ impl Replica {
         if settlement.effect == Effect::Replicate && !own.descends(seen) { Err(NotStored::Raced) } else { Ok(()) }
     }
 
-    /// Edits a decoded record, and returns the new one.
+    /// Edits a decoded record, or its part if there is a `rest`, and returns the result.
     pub(super) fn apply_edit(
         &self,
-        (key, record): (&StorageKey, &Record),
+        (key, record, rest): (&StorageKey, Record, Option<&mut Untouched>),
         Change { edit, mut reading }: Change<'_>,
         conflict: Conflict,
         at_home: bool,
@@ -195,7 +196,7 @@ impl Replica {
         }
         let doubts = self.doubts(key, &reading, at_home);
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
-        let object = record.object.clone().merge(reading.object.into_held(), conflict);
+        let object = record.object.merge(reading.object.into_held(), conflict);
         if edit.seen.as_ref().is_some_and(|seen| seen.is_touched(key, &object, now_ms)) {
             return Err(NotStored::Raced);
         }
@@ -208,16 +209,20 @@ impl Replica {
             _ => (None, None),
         };
         let work = decided.as_ref().unwrap_or(&edit.work);
-        let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
+        let actor = self.actor(record.actor_epoch, now_ms, object.highest().max(highest_in(&rest)))?;
         if !object.has_members() && object.value_bytes() >= patched_bytes_min() && !work.deletes() && !work.clears() {
             self.store.expect_edit(key.as_bytes());
         }
         // The old state of a large collection is kept, so that other replicas can be sent only a delta.
-        let before = (object.has_members() && object.encoded_bytes() >= paged_bytes_min()).then(|| object.clone());
+        let is_whole = rest.is_some()
+            || matches!(work, Work::Resolve { kind, seen, .. } if replaces_unknown(*kind, seen, &object.context));
+        let before =
+            (!is_whole && object.has_members() && object.encoded_bytes() >= paged_bytes_min()).then(|| object.clone());
         let mut editing = RecordEdit {
             replica: self,
             key,
             object,
+            rest,
             actor,
             now_ms,
             // A fallback or incomplete node may be missing a collection that is live elsewhere, so it must not
@@ -263,6 +268,17 @@ impl Replica {
     }
 }
 
+/// Whether a client replaces versions of a document that the copy with the context `own` lacks. A delta names what it
+/// removes, so the result has to be sent whole.
+pub(super) fn replaces_unknown(kind: Kind, seen: &Context, own: &Context) -> bool {
+    kind == Kind::Json && !own.descends(seen)
+}
+
+/// The timestamp that an edit has to exceed for the sake of the members that it does not see.
+fn highest_in(rest: &Option<&mut Untouched>) -> Hlc {
+    rest.as_ref().map_or(Hlc(0), |rest| rest.highest())
+}
+
 /// Whether the writes begin by adding members to a key that holds another type.
 fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool {
     let Some(write @ Write::Change(kind, _)) = writes.first() else { return false };
@@ -280,6 +296,15 @@ pub(super) struct Made {
     changes: Option<Bytes>,
     /// See [`Stored::head`].
     head: Option<Bytes>,
+}
+
+impl Made {
+    /// Completes the write that has stored the edit.
+    pub(super) fn add_to(self, stored: Stored) -> Stored {
+        let Made { result, entry, first, changes, head } = self;
+        let edited = Some(Box::new(operation::Edited { result, context: stored.context.clone(), entry }));
+        Stored { edited, first, changes, head, ..stored }
+    }
 }
 
 /// The limit that an edit would exceed.
@@ -315,11 +340,13 @@ impl RecordEdit<'_> {
             }
             Work::Resolve { kind, member, seen, settlement } => {
                 self.replica.check_settlement(&self.object.context, (seen, settlement), self.now_ms)?;
+                let before = self.object.context.clone();
                 let (bytes, limits) = (member.name.len() + member.value.len(), self.replica.sibling_limits());
                 self.change(bytes, true, |object, editor| {
                     object.settle_member((*kind, member), (seen, settlement), limits, editor)
                 })?
                 .map_err(Full::failure)?;
+                self.replica.check_context(&before, &self.object.context)?;
             }
             Work::Expire(expiry) => self.expire(*expiry)?,
         }
@@ -371,8 +398,11 @@ impl RecordEdit<'_> {
 
     /// Evaluates a command on the current object, and applies its writes.
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
-        let Evaluation { reply, mut writes } =
-            (evaluator.evaluate)(request, &self.object.select(request, self.now_ms), self.now_ms);
+        let selection = match &mut self.rest {
+            Some(rest) => rest.select(&mut self.object, request, self.now_ms),
+            None => self.object.select(request, self.now_ms),
+        };
+        let Evaluation { reply, mut writes } = (evaluator.evaluate)(request, &selection, self.now_ms);
         if request.frees_space && reply.is_ok() {
             writes.extend(self.replica.expired_removals(&self.object, request, self.now_ms));
         }
@@ -388,8 +418,9 @@ impl RecordEdit<'_> {
         if self.object.shown(self.now_ms).is_none() {
             return Ok(());
         }
-        let hlc = self.replica.timestamp(self.now_ms, self.object.highest())?;
+        let hlc = self.replica.timestamp(self.now_ms, self.object.highest().max(highest_in(&self.rest)))?;
         self.object.expire(self.now_ms, hlc, expiry.at());
+        self.rest.iter_mut().for_each(|rest| rest.expire(self.object.lifetime));
         // WAIT uses the context to check which replicas have the write.
         self.object.context.add(Dot { hlc, actor: self.actor });
         (self.first, self.is_changed) = (self.first.or(Some(hlc)), true);
@@ -401,6 +432,7 @@ impl RecordEdit<'_> {
         if writes.is_empty() {
             return Ok(Ok(()));
         }
+        self.rest.iter_mut().for_each(|rest| rest.prepare(&mut self.object, writes, self.now_ms));
         self.change(writes.iter().map(Write::bytes).sum(), inserts(writes), |object, editor| {
             object.edit_all(writes, expiry, editor)
         })
@@ -418,8 +450,9 @@ impl RecordEdit<'_> {
         let may_exceed = !before.has_room(added);
         let old = (may_exceed || may_fail).then(|| self.object.clone());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
+        let highest = highest_in(&self.rest);
         let mut timestamp = |above: Hlc| {
-            let timestamp = replica.timestamp(now_ms, above).ok()?;
+            let timestamp = replica.timestamp(now_ms, above.max(highest)).ok()?;
             first.get_or_insert(timestamp);
             Some(timestamp)
         };

@@ -6,7 +6,8 @@
 //! | [`Replica::read_packed`] | a read of a small record |
 //! | [`Replica::put_packed`] | a plain `SET` of a key that is absent or holds one string |
 //! | [`Replica::update_packed`] | `SET NX` and similar commands on such a key |
-//! | [`Replica::edit_packed`] | commands that write a few named members or their deadlines into a small collection |
+//! | [`Replica::answer_packed`] | a command that reads a small collection |
+//! | [`Replica::edit_part`] | an edit of a small collection, which the general editor makes on a part of it |
 //! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
 //! | [`Replica::accept_packed`] | a draft whose base is the local copy, which is checked and stored with one lookup |
 //! | [`Replica::merge_deletion`] | an incoming tombstone that has seen all of the local copy |
@@ -17,26 +18,24 @@
 //! general path.
 
 use super::edit::Change;
+use super::increment::Reading;
 use super::update::unchanged;
-use super::{NotStored, Stored, Written};
-use crate::domain::causality::{Actor, Context, Dot, Hlc};
-use crate::domain::collection::{
-    self, AccessPattern, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write,
-};
-use crate::domain::fault_injection::{Mutation, is_broken};
+use super::{Stored, Written};
+use crate::domain::causality::{Actor, Dot, Hlc};
+use crate::domain::collection::{EncodedReply, Kind, Query, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::field_expiry::FieldExpiry;
-use crate::domain::object::packed::{Packed, PackedEdit, Totals, put_string, string_bytes};
-use crate::domain::object::record::{self, whole_behind};
+use crate::domain::object::packed::part::Spliced;
+use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
+use crate::domain::object::record::{self, Record, whole_behind};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held as StoredValue;
 use crate::domain::object::{Object, Sibling, paged_bytes_min, patch};
+use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Content, Evaluated, Update};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::share::Share;
-
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
@@ -45,64 +44,25 @@ use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-/// The maximum number of names in an edit, because each one takes a linear search through the members.
-const NAMES_MAX: usize = 16;
-
-/// The changes made by the commands so far, with at most one entry per member name.
-#[derive(Default)]
-struct Pending {
-    /// The members that were put, and their deadlines.
-    puts: SmallVec<[(Member, Option<u64>); 1]>,
-    /// The new deadlines of stored fields.
-    deadlines: Vec<(Bytes, Option<u64>)>,
-}
-
-impl Pending {
-    /// A member and its deadline, as the next command sees them.
-    #[inline]
-    fn member(&self, name: &Bytes, record: &Bytes, held: &Packed<'_>) -> Option<(Member, Option<u64>)> {
-        self.puts.iter().find(|(put, _)| put.name == name).cloned().or_else(|| {
-            let (value, stored) = held.member(name)?;
-            let deadline = self.deadlines.iter().find(|(own, _)| own == name).map_or(stored, |(_, new)| *new);
-            Some((Member { name: name.clone(), value: record.slice_ref(value) }, deadline))
-        })
-    }
-
-    /// Adds a change, or returns `None` if it needs the general path.
-    #[inline]
-    fn add(&mut self, change: collection::Change) -> Option<()> {
-        let deadline = change.deadline();
-        match change {
-            collection::Change::Put(member) | collection::Change::PutExpiring(member, _) => {
-                self.deadlines.retain(|(name, _)| *name != member.name);
-                self.puts.retain(|(put, _)| put.name != member.name);
-                self.puts.push((member, deadline));
-            }
-            collection::Change::Expire(name, _) => match self.puts.iter_mut().find(|(put, _)| put.name == name) {
-                Some((_, own)) => *own = deadline,
-                None => {
-                    self.deadlines.retain(|(own, _)| *own != name);
-                    self.deadlines.push((name, deadline));
-                }
-            },
-            _ => return None,
-        }
-        Some(())
-    }
-}
-
-/// The data needed to update the Merkle trees and key counters for a new packed record.
+/// What a new record changes in the Merkle trees and key counters.
 #[derive(Clone, Copy)]
 pub(super) struct PackedChange {
     pub(super) before: Share,
-    pub(super) after: Totals,
+    pub(super) after: Share,
+    /// The size of the old values, if none remains.
+    freed_bytes: usize,
 }
 
 impl PackedChange {
     #[inline]
-    fn new(key: &StorageKey, before: Option<&Packed<'_>>, after: Totals) -> PackedChange {
-        PackedChange { before: before.map(|held| Share::of_packed(&held.totals(key))).unwrap_or_default(), after }
+    fn new(before: Share, after: &Totals) -> PackedChange {
+        PackedChange { before, after: Share::of_packed(after), freed_bytes: 0 }
     }
+}
+
+#[inline]
+fn share(key: &StorageKey, held: Option<&Packed<&[u8]>>) -> Share {
+    held.map(|held| Share::of_packed(&held.totals(key))).unwrap_or_default()
 }
 
 impl Replica {
@@ -111,7 +71,7 @@ impl Replica {
     pub fn read_packed<T: Default>(
         &self,
         key: &StorageKey,
-        look: impl FnOnce(&Packed<'_>) -> T,
+        look: impl FnOnce(&Bytes, &Packed<&[u8]>) -> T,
     ) -> Option<(Option<Bytes>, T)> {
         if self.is_incomplete(key) || self.has_index(key) {
             return None;
@@ -120,7 +80,8 @@ impl Replica {
             return Some((None, T::default()));
         };
         let (_, held) = (record.len() < BUDGETED_BYTES_MIN).then(|| record::packed(&record))??;
-        let found = self.flushes.spares(key.database(), held.lowest()).then(|| look(&held))?;
+        let found = self.flushes.spares(key.database(), held.lowest()).then(|| look(&record, &held))?;
+        drop(held);
         Some((Some(record), found))
     }
 
@@ -156,7 +117,7 @@ impl Replica {
             totals = put_string(key, (dot, value, *expiry), &context, out);
         });
         let new = KeyValue::new(new, key.as_bytes().len());
-        note(PackedChange::new(key, held, totals));
+        note(PackedChange::new(share(key, held), &totals));
         Some((Ok(Stored::whole(&new, context)), Some(new)))
     }
 
@@ -195,113 +156,61 @@ impl Replica {
         Some(written)
     }
 
-    /// The fast path of [`Replica::edit`], if the quorum read has found only the local record. The caller holds the
-    /// key's lock.
-    pub(super) fn edit_packed(
+    /// Runs an edit on the [part](crate::domain::object::packed::part) of a packed collection that it needs, if the
+    /// quorum read has found only this record. `note` receives the change, and the ranges of the object that it has kept.
+    pub(super) fn edit_part(
         &self,
         key: &StorageKey,
         old: &Bytes,
-        change: &Change<'_>,
+        Change { edit, reading }: &Change<'_>,
         now_ms: u64,
+        note: impl FnOnce(PackedChange, Copies),
     ) -> Option<Written> {
-        self.build_edit(key, old, change, now_ms, None, |change| self.note_packed(key, change))
-    }
-
-    /// Builds the record of an edit, and passes it to `note`. `copies` receives the unchanged ranges of the object.
-    #[inline]
-    pub(super) fn build_edit(
-        &self,
-        key: &StorageKey,
-        old: &Bytes,
-        Change { edit, reading, .. }: &Change<'_>,
-        now_ms: u64,
-        copies: Option<&mut Copies>,
-        note: impl FnOnce(PackedChange),
-    ) -> Option<Written> {
-        let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
-        let removes = |request: &Request| request.frees_space && !matches!(request.needs, AccessPattern::Fields { .. });
-        let names = |request: &Request| request.names().filter(|_| !removes(request)).map(|names| names.len());
         let is_read = reading.object.is_empty()
             && reading.record.as_ref().is_none_or(|read| std::ptr::eq(&read[..], &old[..]) || read == old);
-        if requests.iter().map(names).sum::<Option<usize>>()? > NAMES_MAX
-            || !is_read
-            || !self.can_evaluate(reading.gc_watermark)
-        {
+        // The limits on collections are checked on the part alone, so the result has to stay far below them.
+        let needs_all =
+            edit.seen.is_some() || matches!(edit.work, Work::Resolve { .. }) || edit.bytes() >= paged_bytes_min();
+        if !is_read || needs_all || record::is_string(old) || self.is_incomplete(key) {
             return None;
         }
-        // A packed object has a single expiry register, so the injected fault `NewMemberHasOwnExpiry` needs the general
-        // path.
-        let (kept, held) = self.current(key, old, now_ms).filter(|_| !is_broken(Mutation::NewMemberHasOwnExpiry))?;
-        let (kind, mut pending, mut context) = (held.kind()?, Pending::default(), held.context());
-        let mut replies = Vec::with_capacity(requests.len());
-        for request in requests {
-            replies.push(self.evaluate_packed((key, request), (old, &held, kind), &mut pending, now_ms)?);
-        }
-        let result = EditResult::Replies(replies);
-        let edited = |context: &Context| Box::new(Edited { result, context: context.clone(), entry: None });
-        if pending.puts.is_empty() && pending.deadlines.is_empty() {
-            return Some((Err(NotStored::Unchanged(edited(&context))), None));
-        }
-        let actor = self.actor(kept, now_ms, held.highest()).ok()?;
-        let (mut puts, mut expiries) = (SmallVec::<[_; 1]>::new(), Vec::new());
-        if !pending.deadlines.is_empty() {
-            let hlc = self.timestamp(now_ms, held.highest()).ok()?;
-            context.add(Dot { hlc, actor });
-            expiries = pending.deadlines.into_iter().map(|(name, at)| (name, FieldExpiry::new(hlc, at))).collect();
-        }
-        for (member, deadline) in pending.puts {
-            let dot = Dot { hlc: self.timestamp(now_ms, held.highest()).ok()?, actor };
-            context.add(dot);
-            puts.push((dot, member, deadline));
-        }
-        let changes = PackedEdit { kind, puts: &puts, expiries: &expiries };
-        let first = changes.expiries.first().map_or_else(|| changes.puts[0].0.hlc, |(_, register)| register.set);
-        // This stays far below the limits on collections, which the general path enforces.
-        let bytes = Some(held.bytes_with(&changes)).filter(|bytes| *bytes < 2 * paged_bytes_min())?;
-        let mut totals = Totals::default();
-        let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
-            totals = held.put_members(key, &changes, &context, out, copies);
-        });
-        let new = KeyValue::new(new, key.as_bytes().len());
-        note(PackedChange::new(key, Some(&held), totals));
-        let stored = Stored { edited: Some(edited(&context)), first, ..Stored::whole(&new, context) };
-        Some((Ok(stored), Some(new)))
+        let (actor_epoch, held) = self.current(key, old, now_ms)?;
+        held.kind().filter(|kind| !matches!(kind, Kind::Json | Kind::Bloom))?;
+        let before = share(key, Some(&held));
+        let (object, mut rest) = held.split(old);
+        let reading = Reading { gc_watermark: reading.gc_watermark, of_home: reading.of_home, ..Reading::default() };
+        let (part, change) = (Record { actor_epoch, object }, Change { edit, reading });
+        // Nothing is merged, so the conflict rule does not matter.
+        let (part, made) = match self.apply_edit((key, part, Some(&mut rest)), change, Conflict::Siblings, true, now_ms)
+        {
+            Ok(edited) => edited,
+            Err(refused) => return Some((Err(refused), None)),
+        };
+        let Spliced { keyed, totals, copies } = rest.splice(key, &part);
+        let new = KeyValue::new(keyed, key.as_bytes().len());
+        let change = match totals {
+            Some(totals) => PackedChange::new(before, &totals),
+            None => {
+                let whole = Record::decode_unchecked(&new.shared_value()?).ok()?.object;
+                let freed_bytes = if whole.has_value() { 0 } else { record::packed_unchecked(old)?.value_bytes() };
+                PackedChange { before, after: Share::of(key, &whole), freed_bytes }
+            }
+        };
+        note(change, copies);
+        Some((Ok(made.add_to(Stored::whole(&new, part.object.context))), Some(new)))
     }
 
-    /// Evaluates a request on the stored members and the changes of earlier requests. Returns `None` if it makes any
-    /// change other than a put or a deadline.
-    fn evaluate_packed(
+    /// Evaluates a read-only command on a packed collection, as of `at_ms`. Returns `None` if the record has to be decoded.
+    pub fn answer_packed(
         &self,
-        (key, request): (&StorageKey, &Request),
-        (record, held, kind): (&Bytes, &Packed<'_>, Kind),
-        pending: &mut Pending,
-        now_ms: u64,
+        record: &Bytes,
+        held: &Packed<&[u8]>,
+        request: &Request,
+        at_ms: u64,
     ) -> Option<EncodedReply> {
-        let (mut members, mut deadlines) = (Vec::<Member>::new(), Vec::new());
-        for name in request.names()? {
-            if members.iter().all(|member| member.name != name)
-                && let Some((member, deadline)) = pending.member(name, record, held)
-            {
-                members.push(member);
-                if let Some(deadline) = deadline {
-                    deadlines.push((name.clone(), deadline));
-                }
-            }
-        }
-        let selection =
-            Held::Collection(Collection { kind, members, deadlines: deadlines.into_iter().collect() }).into();
-        let Evaluation { reply, mut writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
-        self.make_mergeable(key.database(), request, &mut writes);
-        for write in writes {
-            let changes = match write {
-                Write::Change(of, changes) if of == kind => changes,
-                _ => return None,
-            };
-            for change in changes {
-                pending.add(change)?;
-            }
-        }
-        Some(reply)
+        let is_live = held.first_deadline().is_none_or(|deadline| deadline > at_ms);
+        (is_live && request.query == Query::Command)
+            .then(|| held.answer(record, request, self.evaluator.get()?, at_ms))?
     }
 
     /// The fast path of [`Replica::merge_put`] on a home node. Returns whether it has stored the copy.
@@ -355,7 +264,7 @@ impl Replica {
                 None => None,
             };
             let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
-            let PackedChange { before, .. } = PackedChange::new(key, held, Totals::default());
+            let before = share(key, held);
             if base.is_some_and(|base| base != before.digest) {
                 return None;
             }
@@ -368,7 +277,7 @@ impl Replica {
             let is_newer = match (held, copy.register()) {
                 (Some(held), _) => copy.supersedes(held, base.is_some(), |hlc, writer| unseen.push((hlc, writer))),
                 (None, (set, at)) => {
-                    unseen.extend(copy.siblings().map(|sibling| (sibling.dot.hlc, sibling.writer)));
+                    unseen.extend(copy.writes());
                     at.is_none() || set > settled
                 }
             };
@@ -379,7 +288,7 @@ impl Replica {
             for (hlc, writer) in unseen.iter().filter(|(_, writer)| *writer != self.tag) {
                 self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
-            let change = PackedChange { before, after: copy.totals(key) };
+            let change = PackedChange::new(before, &copy.totals(key));
             let new = patched.unwrap_or_else(|| {
                 let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
                 KeyValue::new(new, key.as_bytes().len())
@@ -396,7 +305,7 @@ impl Replica {
     }
 
     /// The record that results from patching an object, with the given actor epoch.
-    fn patched(&self, key: &StorageKey, (epoch, old): (Option<Hlc>, &Packed<'_>), patch: &[u8]) -> Option<KeyValue> {
+    fn patched(&self, key: &StorageKey, (epoch, old): (Option<Hlc>, &Packed<&[u8]>), patch: &[u8]) -> Option<KeyValue> {
         self.store.expect_edit(key.as_bytes());
         let mut applied = None;
         let new = whole_behind(key.as_bytes(), epoch, patch::expanded_bytes(patch)?, |out| {
@@ -426,8 +335,8 @@ impl Replica {
                 return None;
             }
             self.observe_timestamp(now_ms, copy.highest(), || copy.latest_writer());
-            self.update_summaries(key, &Share::of_packed(&held.totals(key)), &Share::of(key, copy));
-            self.gc_candidates.note_freed(held.siblings().map(|sibling| sibling.value.len()).sum());
+            self.update_summaries(key, &share(key, Some(&held)), &Share::of(key, copy));
+            self.gc_candidates.note_freed(held.value_bytes());
             self.flushes.seen.note(key.database(), copy, self.tag);
             let new = whole_behind(key.as_bytes(), kept, encoded.len(), |out| out.extend_from_slice(encoded));
             Some(KeyValue::new(new, key.as_bytes().len()))
@@ -440,26 +349,33 @@ impl Replica {
         merged.unwrap_or(false)
     }
 
-    /// The [summary](Summary::with_string_expiry) of a packed record that has no field deadlines.
+    /// The [summary](Summary::with_string_expiry) of a packed record that has no increments or field deadlines.
     pub fn summarize_packed(&self, key: &StorageKey, record: &[u8]) -> Option<Summary> {
         let (_, held) = record::packed(record)?;
-        (held.first_field_deadline().is_none() && self.flushes.spares(key.database(), held.lowest()))
-            .then(|| held.summary(key))
+        held.summary(key).filter(|_| self.flushes.spares(key.database(), held.lowest()))
     }
 
     /// Returns a record's actor epoch and packed object, unless something in it has expired or was flushed.
     #[inline]
-    fn current<'a>(&self, key: &StorageKey, record: &'a [u8], now_ms: u64) -> Option<(Option<Hlc>, Packed<'a>)> {
+    pub(super) fn current<'a>(
+        &self,
+        key: &StorageKey,
+        record: &'a [u8],
+        now_ms: u64,
+    ) -> Option<(Option<Hlc>, Packed<&'a [u8]>)> {
         record::packed(record).filter(|(_, held)| self.is_packed_current(key, held, now_ms))
     }
 
-    fn is_packed_current(&self, key: &StorageKey, object: &Packed<'_>, now_ms: u64) -> bool {
+    fn is_packed_current(&self, key: &StorageKey, object: &Packed<&[u8]>, now_ms: u64) -> bool {
         object.first_deadline().is_none_or(|at| at > now_ms) && self.flushes.spares(key.database(), object.lowest())
     }
 
     /// Like [`Replica::note_change`], for a packed record.
     pub(super) fn note_packed(&self, key: &StorageKey, change: PackedChange) {
-        self.update_summaries(key, &change.before, &Share::of_packed(&change.after));
+        self.update_summaries(key, &change.before, &change.after);
+        if change.freed_bytes > 0 {
+            self.gc_candidates.note_freed(change.freed_bytes);
+        }
     }
 }
 

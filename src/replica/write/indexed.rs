@@ -8,7 +8,7 @@
 //! - The other home nodes receive only the changes, not the collection. A node that has missed an earlier change, or
 //!   lacks the base of a patch, refuses them ([`Refusal::Lacks`]) and has to [catch up](Replica::merge_difference).
 
-use super::edit::{Size, TOO_LONG};
+use super::edit::{Size, TOO_LONG, replaces_unknown};
 use super::{NotStored, Stored, keyed};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{
@@ -373,6 +373,7 @@ impl IndexEdit<'_> {
 
     fn settle(&mut self, (kind, member): (Kind, &Member), terms: (&Context, &Settlement)) -> Result<(), Stop> {
         let is_plain = kind == self.indexed.kind()
+            && !replaces_unknown(kind, terms.0, self.indexed.context())
             && self.replica.check_settlement(self.indexed.context(), terms, self.now_ms).is_ok()
             && self.size().has_room(member.name.len() + member.value.len() + MEMBER_BYTES);
         let before = self.indexed.part_with(BTreeSet::from([&member.name[..]])).filter(|_| is_plain);

@@ -4,9 +4,9 @@
 //! A string or document of any size gets an offer, but a large one only if the caller asks for that. A write that
 //! changes many members, or finds damage, gets none and runs as a transaction.
 
-use super::draft::Draft;
+use super::draft::{Base, Draft};
 use super::fast_path::PackedChange;
-use super::{NotStored, Stored, keyed};
+use super::keyed;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
@@ -188,14 +188,12 @@ impl Offer {
             } else {
                 whole(&new)
             };
-            if matches!(&self.state, Some(Offered::Object(object)) if is_slow_collection(object)) {
-                return None;
-            }
             self.result = Some(Finished::Decoded(new, Box::new([with_flushed.unwrap_or(before), after.object])));
         } else {
-            self.base = draft.into_record(replica, key).ok()?.object.digest(key);
+            let packed = draft.encoded().and_then(|record| Some(replica.current(key, &record, 0)?.1.digest(key)));
+            self.base = packed.or_else(|| Some(draft.into_record(replica, key).ok()?.object.digest(key)))?;
         }
-        Some(())
+        (!matches!(&self.state, Some(Offered::Object(object)) if is_slow_collection(object))).then_some(())
     }
 
     /// A [`patch`] that turns the base into the new state, if that is much smaller.
@@ -251,17 +249,8 @@ impl Offer {
         now_ms: u64,
         note: impl FnOnce(),
     ) -> bool {
-        let stored = replica.rewrite(batch, key, (None, now_ms), |old| {
-            if old != self.record || replica.flushes.version() != self.flushed {
-                return (Err(NotStored::Raced), None);
-            }
-            note();
-            (Ok(Stored::default()), Some(new.clone()))
-        });
-        let Err(NotStored::Raced) = stored else { return stored.is_ok() };
-        let mut draft = Draft::of_record(new.shared_value(), self.conflict);
-        draft.is_changed = true;
-        draft.store(replica, batch, key, now_ms).is_ok()
+        let base = Base { record: self.record.clone(), flushed: self.flushed };
+        base.replace(replica, batch, (key, new, self.conflict), now_ms, note).is_ok()
     }
 }
 
@@ -313,7 +302,7 @@ impl Replica {
 
     /// The digest of a key, unless this node's copy is incomplete or damaged.
     pub fn digest_as_home(&self, key: &StorageKey, now_ms: u64) -> Result<Digest, Refusal> {
-        let packed = self.read_packed(key, |held| held.digest(key)).map(|(_, digest)| digest);
+        let packed = self.read_packed(key, |_, held| held.digest(key)).map(|(_, digest)| digest);
         match packed.or_else(|| Some(self.summary_indexed(key, now_ms)?.digest)) {
             Some(digest) => Ok(digest),
             // All members would have to be decoded.

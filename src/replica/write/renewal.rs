@@ -69,7 +69,7 @@ impl<'a> Renewed<'a> {
             && let Some(held) = packed_unchecked(record)
             && held.first_deadline().is_none_or(|at_ms| at_ms > now_ms)
         {
-            return Some([held.register().1, self.fields.iter().filter_map(|name| held.member(name)?.1).min()]);
+            return Some([held.register().1, self.fields.iter().filter_map(|name| held.field_deadline(name)).min()]);
         }
         let object = Record::decode(record).ok()?.object;
         Some([object.expiry(now_ms), self.next_field_deadline(&object, now_ms)])

@@ -5,11 +5,12 @@
 //! - In a cluster, the transactions of a group share a workspace, and its [writes](Workspace::into_writes) go to all home
 //!   nodes. They are made under the [transactions' actor](transaction_epoch).
 
-use super::draft::Draft;
 pub use super::draft::size::Size;
+use super::draft::{Base, Draft};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::domain::object::record::is_large_collection;
 use crate::domain::object::request::transaction_epoch;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, paged_bytes_min};
@@ -59,6 +60,8 @@ struct Slot {
     draft: Draft,
     /// The stored state of a small collection, if the home nodes are to receive only its changes.
     base: Option<Arc<Object<Held>>>,
+    /// The stored record, if the draft has started without decoding it.
+    stored: Option<Base>,
     /// Whether reads use the draft even while it is unchanged.
     is_pinned: bool,
     /// The draft's part of the workspace's size.
@@ -66,7 +69,7 @@ struct Slot {
 }
 
 impl Slot {
-    /// Starts a decoded draft from the borrowed or stored copy of a key.
+    /// Starts a draft from the borrowed or stored copy of a key. In a cluster, it is decoded.
     fn load(
         replica: &Replica,
         (key, borrowed): (&StorageKey, Option<&Bytes>),
@@ -78,8 +81,14 @@ impl Slot {
         } else if let Some((draft, _)) = Draft::of_index(replica, key, conflict, is_replicated) {
             draft
         } else {
-            let stored = replica.store.get(key.as_bytes()).map_err(|error| Failure::Storage(error.to_string()))?;
-            Draft::of_record(stored, conflict)
+            let flushed = replica.flushes.version();
+            let record = replica.store.get(key.as_bytes()).map_err(|error| Failure::Storage(error.to_string()))?;
+            let draft = Draft::of_record(record.clone(), conflict);
+            if !is_replicated && !record.as_deref().is_some_and(is_large_collection) {
+                let stored = Some(Base { record, flushed });
+                return Ok(Slot { draft, base: None, stored, is_pinned: false, size: Size::default() });
+            }
+            draft
         };
         draft.decode(replica, key)?;
         // Below these sizes, a delta is no cheaper than the whole collection.
@@ -87,7 +96,7 @@ impl Slot {
         let base = draft.object().filter(|object| {
             is_replicated && borrowed.is_none() && object.has_members() && sizes.contains(&object.encoded_bytes())
         });
-        Ok(Slot { base: base.cloned().map(Arc::new), draft, is_pinned: false, size: Size::default() })
+        Ok(Slot { base: base.cloned().map(Arc::new), stored: None, draft, is_pinned: false, size: Size::default() })
     }
 }
 
@@ -300,9 +309,13 @@ impl Workspace {
         let keys = is_large.then(|| self.drafts.keys().map(|key| Bytes::copy_from_slice(key.as_bytes())).collect());
         let apply = |batch: &mut Batch| {
             let (mut result, mut has_changed) = (Ok(()), false);
-            for (key, Slot { draft, .. }) in self.drafts {
+            for (key, Slot { draft, stored, .. }) in self.drafts {
                 let is_changed = draft.is_changed;
-                match draft.store(replica, batch, &key, now_ms) {
+                let stored = match stored {
+                    Some(base) => draft.store_over(&base, replica, batch, &key, now_ms),
+                    None => draft.store(replica, batch, &key, now_ms),
+                };
+                match stored {
                     Ok(()) => has_changed |= is_changed,
                     Err(_) if has_changed => result = Err(Failure::WriteUnsure { acknowledged: 0, needed: 1 }),
                     Err(failure) => return Err(failure),

@@ -17,6 +17,12 @@ const FIXED_BYTES: u64 = 48 * MIB;
 /// The lowest limit that `maxmemory` can set.
 const ALLOWED_BYTES_MIN: u64 = 256 * MIB;
 
+/// Each serving thread keeps freed memory of its own, so the default has at most one for this much of the limit.
+const BYTES_PER_THREAD: u64 = 512 * MIB;
+
+/// The most serving threads by default. More would wait for the committer, which is serial.
+const THREADS_USUAL_MAX: u64 = 8;
+
 /// The most that one request may hold on a large machine: the largest request plus the largest value.
 pub const REQUEST_BYTES_USUAL: u64 = (1024 + 512) * MIB;
 
@@ -64,6 +70,17 @@ impl Sizes {
         }
     }
 
+    /// The default of `io-threads` for each of this many nodes on this machine.
+    pub fn io_threads(&self, nodes: u16) -> u8 {
+        self.threads_on(std::thread::available_parallelism().map_or(1, usize::from), nodes)
+    }
+
+    /// The other half of the cores is left to the kernel's networking, flushes and compaction.
+    fn threads_on(&self, cores: usize, nodes: u16) -> u8 {
+        ((cores as u64 / 2).min(self.allowed_bytes / BYTES_PER_THREAD) / u64::from(nodes)).clamp(1, THREADS_USUAL_MAX)
+            as u8
+    }
+
     /// The most that one request may hold: the part of the limit that remains after the other budgets.
     pub fn request_bytes(&self) -> u64 {
         let left = self.allowed_bytes.saturating_sub(self.shared_bytes());
@@ -85,6 +102,14 @@ impl Sizes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_serving_threads_follow_the_cores_and_the_memory() {
+        let threads = |cores, mib, nodes| Sizes::within(mib * MIB, &Config::default()).threads_on(cores, nodes);
+        assert_eq!([1, 3, 4, 16, 64].map(|cores| threads(cores, 1 << 16, 1)), [1, 1, 2, 8, 8]);
+        assert_eq!([256, 1023, 1024, 2048].map(|mib| threads(64, mib, 1)), [1, 1, 2, 4]);
+        assert_eq!([3, 5, 9].map(|nodes| threads(16, 1 << 16, nodes)), [2, 1, 1]);
+    }
 
     #[test]
     fn the_defaults_fit_every_limit_from_256_mib_on() {

@@ -149,6 +149,10 @@ impl Trace {
                 });
                 self.read(key, held.as_ref());
             }
+            (What::Reads, Outcome::Packed(string)) => {
+                let is_live = string.register.1.is_none_or(|at| at > now_ms);
+                self.read(key, is_live.then(|| Held::String(Bytes::new())).as_ref());
+            }
             (What::Reads, Outcome::GotMetadata(head)) => {
                 let held = head.shown(now_ms).map(|_| Held::String(Bytes::new()));
                 self.read(key, held.as_ref());

@@ -2,32 +2,35 @@
 //! or a command that [changes a collection, a counter or a whole key](edits). A lone [script] also has one.
 //!
 //! Contract: [`run`] produces the same replies, statistics and records as the general path ([`super::run`]). It leaves
-//! a batch to the general path if it could involve a transaction, a pause, a subscription, disabled replies or a
-//! redirect. A single `GET` costs two thirds of what it costs on the general path.
+//! a batch to the general path if it could involve a transaction, a pause, a subscription, disabled replies, a
+//! denial or a redirect. A single `GET` costs two thirds of what it costs on the general path.
 
 mod edits;
-mod reads;
 mod script;
 
 use super::accesses;
 use super::lookups::Lookups;
 use super::pending_reply::ClientReply;
-use super::upgrade;
+use super::{permission, upgrade};
 use crate::command::Server;
-use crate::command::arguments::target::{reply_or_error, written};
+use crate::command::arguments::target::{got, reply_or_error, written};
 use crate::command::cluster::redirect;
-use crate::command::failure::WRONG_TYPE;
+use crate::command::failure::{self, WRONG_TYPE};
 use crate::command::observe::executed::Executed;
 use crate::command::observe::observers;
 use crate::command::run::{collection, update};
 use crate::command::table::execution::FastPath;
 use crate::command::table::{self, Entry, Found, flag};
+use crate::command::types::string::strings;
+use crate::command::types::{Call, hash};
 use crate::coordinator::Caller;
 use crate::coordinator::request::fast_path_switch;
 use crate::coordinator::request::waits::{Times, Waits};
 use crate::domain::allowance::Claim;
+use crate::domain::collection::{AccessPattern, Request as Query};
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
-use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome, Put};
+use crate::dynamo::message::operation::{Basis, LocalOptions, Operation, OperationKind, Outcome, Put};
+use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::{PortKind, Replies, Session};
@@ -66,6 +69,11 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
         FastPath::Script => !server.coordinator.is_single_node() || server.clients.is_watched(),
         _ => false,
     };
+    let is_denied =
+        |request: &Request| permission::refusal(entry, &request.arguments, session, false, &mut None).is_some();
+    if !session.user.is_unlimited() && (path == FastPath::Script || requests.iter().any(is_denied)) {
+        return None;
+    }
     let is_refused = entry.command.needs_level.is_some()
         && requests.iter().any(|request| upgrade::refusal(server, entry, &request.arguments).is_some());
     (!needs_scheduler && !server.keyspace_events.concerns(entry) && !is_refused && !is_listed && !is_transaction)
@@ -99,11 +107,7 @@ fn common(requests: &[Request]) -> Option<(&'static Entry, FastPath)> {
 }
 
 fn is_plain_session(session: &Session) -> bool {
-    session.authenticated
-        && session.user.is_unlimited()
-        && session.transaction.is_none()
-        && session.replies == Replies::On
-        && !session.is_listening()
+    session.authenticated && session.transaction.is_none() && session.replies == Replies::On && !session.is_listening()
 }
 
 /// Runs requests that [`only`] has accepted, and returns the replies of those that have run. If a large value does not
@@ -140,7 +144,6 @@ pub async fn run(
         ticket: None,
         state: Some(&session.caller),
         read_budget: Some(&session.read_budget),
-        takes_packed: true,
         holds_locks: false,
         frozen_ms: None,
     };
@@ -155,8 +158,8 @@ pub async fn run(
     let took = ended - started;
     let now_ms = LazyCell::new(|| started_ms.unwrap_or_else(|| server.coordinator.now_ms_for(&session.caller)));
     let reply = |outcome| match path {
-        FastPath::GetString => reads::get(outcome, || *now_ms),
-        FastPath::GetHash => reads::hgetall(outcome, session.protocol, || *now_ms),
+        FastPath::GetString => strings::value_in(outcome, || *now_ms),
+        FastPath::GetHash => hgetall(outcome, session, || *now_ms),
         _ => reply_or_error(written(outcome).map(|_| Reply::Ok)),
     };
     let answer = |outcome| client_reply(session, reply(outcome));
@@ -165,6 +168,21 @@ pub async fn run(
     answers.extend(outcomes.into_iter().map(answer));
     count(server, session, entry, requests, &answers, (took.as_micros() as u64, waits));
     answers
+}
+
+fn hgetall(outcome: Outcome, session: &Session, now_ms: impl Fn() -> u64) -> Reply {
+    let Outcome::Edited(edited) = outcome else {
+        let (resp3, allowance) = (session.protocol == Protocol::Resp3, &Default::default());
+        let call = Call { arguments: &[], now_ms: now_ms(), resp3, seed: 0, allowance };
+        return reply_or_error(
+            got(outcome).and_then(|object| Ok(hash::hgetall(&call, &[object.held(call.now_ms)])?.reply)),
+        );
+    };
+    edited
+        .result
+        .into_replies()
+        .pop()
+        .map_or_else(failure::out_of_step, |reply| reply.map_or_else(Reply::Error, Reply::Encoded))
 }
 
 #[inline]
@@ -177,7 +195,13 @@ fn client_reply(session: &Session, reply: Reply) -> ClientReply {
 fn operation(session: &Session, request: &Request, path: FastPath) -> Operation {
     let kind = match request.arguments.get(2) {
         None if path == FastPath::GetString => OperationKind::GetString,
-        None => OperationKind::Get,
+        None => {
+            let query = Query {
+                resp3: session.protocol == Protocol::Resp3,
+                ..Query::new(request.arguments.to_vec(), AccessPattern::All)
+            };
+            OperationKind::Query(Box::new(query))
+        }
         Some(value) => {
             OperationKind::Put(Put { value: Some(value.clone()), expiry: None, basis: Basis::Local, id: None })
         }
@@ -187,7 +211,7 @@ fn operation(session: &Session, request: &Request, path: FastPath) -> Operation 
         kind,
         r: session.r,
         w: session.w,
-        local: Default::default(),
+        local: LocalOptions { takes_packed: path == FastPath::GetString, ..LocalOptions::default() },
     }
 }
 

@@ -28,11 +28,12 @@ impl Lookups {
         let found = outcomes.iter().filter_map(|outcome| match outcome {
             Outcome::Got(object) => Some(object.live(now_ms).next().is_some()),
             Outcome::GotMetadata(head) => Some(head.live(now_ms).next().is_some()),
+            Outcome::Packed(string) => Some(string.register.1.is_none_or(|at| at > now_ms)),
             Outcome::Listed(_) => Some(true),
             Outcome::Edited(_) if entry.command.update.is_some() => {
                 Some(Facts::of(outcome).is_none_or(|facts| facts.existed))
             }
-            // The command was evaluated on a collection's index, so the key exists.
+            // The command was evaluated on a stored collection, so the key exists.
             Outcome::Edited(_) if entry.command.is(flag::READONLY) => Some(true),
             _ => None,
         });

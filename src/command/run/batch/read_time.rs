@@ -5,6 +5,7 @@
 
 use crate::domain::object::Object;
 use crate::domain::object::field_expiry::earlier;
+use crate::domain::object::packed::PackedString;
 use crate::domain::object::value::Value;
 use crate::dynamo::message::operation::Outcome;
 
@@ -16,6 +17,9 @@ pub fn of(outcomes: &[Outcome], started_ms: u64, ended_ms: u64) -> u64 {
         let (written, next) = match outcome {
             Outcome::Got(object) => times(object, started_ms),
             Outcome::GotMetadata(metadata) => times(&**metadata, started_ms),
+            Outcome::Packed(PackedString { register: (set, at), written, .. }) => {
+                (set.max(written).ms(), at.filter(|at_ms| *at_ms > started_ms))
+            }
             _ => continue,
         };
         (written_ms, deadline) = (written.max(written_ms), earlier(deadline, next));

@@ -21,9 +21,19 @@ use std::collections::HashMap;
 
 /// `GET key`: the value, or nil.
 pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
-        reply_or_error(got_one(outcomes).map(|object| value_or_null(&object, now_ms)))
-    })
+    let read = context.operation(&arguments[1], OperationKind::GetString).map(|mut read| {
+        read.local.takes_packed = true;
+        read
+    });
+    ask(read, |mut outcomes, now_ms| outcomes.pop().map_or_else(failure::out_of_step, |read| value_in(read, || now_ms)))
+}
+
+/// The reply to `GET`, given the outcome of its read.
+pub fn value_in(outcome: Outcome, now_ms: impl Fn() -> u64) -> Reply {
+    if let Outcome::Packed(string) = outcome {
+        return if string.register.1.is_none_or(|at| at > now_ms()) { Reply::Bulk(string.value) } else { Reply::Null };
+    }
+    reply_or_error(got(outcome).map(|object| value_or_null(&object, now_ms())))
 }
 
 /// `STRLEN key`: the value's length in bytes; 0 if the key is missing.

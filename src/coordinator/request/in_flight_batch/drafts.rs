@@ -64,14 +64,8 @@ impl InFlightBatch {
         let epoch = Arc::new(epoch);
         let longest = writes.iter().map(|write| coordinator.replica.paged_bytes(&write.key)).max().unwrap_or(0);
         let bytes = MEMBERS_COST as usize * longest + writes.iter().map(|write| write.state.bytes()).sum::<usize>();
-        let mut dispatch = Dispatch::new(Ctx {
-            coordinator,
-            view,
-            read_budget: None,
-            takes_packed: false,
-            is_shared: false,
-            frozen_ms: None,
-        });
+        let mut dispatch =
+            Dispatch::new(Ctx { coordinator, view, read_budget: None, is_shared: false, frozen_ms: None });
         let ops = (0..).zip(writes).map(|(at, write)| dispatch.replicate(at, write, gc_watermark)).collect();
         let batch = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),

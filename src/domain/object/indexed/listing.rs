@@ -4,8 +4,9 @@
 //! that changes in the meantime.
 
 use super::Indexed;
-use super::selection::{SHOWN_MAX, between};
+use super::selection::SHOWN_MAX;
 use crate::domain::collection::{AccessPattern, Kind, Member, Query, Request};
+use crate::domain::object::ranked::{Ranked, between};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;

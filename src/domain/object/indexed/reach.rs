@@ -1,8 +1,8 @@
 //! Estimates how many members a command reads or changes, without running it.
 
 use super::Indexed;
-use super::selection::between;
 use crate::domain::collection::{AccessPattern, Ends, Evaluator, FindRanges, Kind, Member, Ordered, Request};
+use crate::domain::object::ranked::{Ranked, between};
 use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::Range;

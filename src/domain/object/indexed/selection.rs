@@ -8,6 +8,7 @@ use crate::domain::collection::{
     AccessPattern, Collection, Elements, Ends, Evaluation, Evaluator, FieldDeadlines, FindRanges, Held,
     INTEGER_SET_MEMBERS_MAX, Kind, Member, Ordered, Request, Rest, Selection, sort_integer_set,
 };
+use crate::domain::object::ranked::Ranked;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -51,6 +52,35 @@ impl Ordered for Indexed {
 
     fn member_at(&self, rank: usize) -> Option<Member> {
         self.members(rank..rank + 1).next()
+    }
+}
+
+impl Ranked for Indexed {
+    fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    fn stored(&self) -> usize {
+        self.len()
+    }
+
+    fn by_name(&self, name: &[u8]) -> Option<Member> {
+        self.member(name)
+    }
+
+    fn at(&self, ranks: Range<usize>) -> Vec<Member> {
+        match self.kind {
+            Kind::SortedSet => self.scores.range(ranks).map(|(_, pair)| pair.member()).collect(),
+            _ => self.members(ranks).collect(),
+        }
+    }
+
+    fn rank_of(&self, score: u64, name: &[u8]) -> usize {
+        self.scores.rank((score, name))
+    }
+
+    fn score_at(&self, rank: usize) -> Option<u64> {
+        self.scores.range(rank..rank + 1).next().map(|(score, _)| score)
     }
 }
 
@@ -106,6 +136,9 @@ impl Indexed {
                 count <= SHOWN_MAX || (count < length && meter.add(self.decoded_bytes() / self.len() * count).is_ok());
             fits.then_some(count)
         };
+        if let Some(by_rank) = self.select_by_rank(request, length, &mut admit) {
+            return self.unless_failed(by_rank?);
+        }
         match request.needs {
             AccessPattern::All
             | AccessPattern::Each
@@ -113,35 +146,12 @@ impl Indexed {
             | AccessPattern::Version
             | AccessPattern::AllIfSmall
             | AccessPattern::Siblings => return None,
-            AccessPattern::Number => {}
             AccessPattern::Document { .. } => members.extend(self.members(0..1)),
             AccessPattern::Named | AccessPattern::Paired { .. } | AccessPattern::Fields { .. } => {
                 match self.may_have_deadlines() {
                     true => (members, deadlines) = self.live_named(request.names()?, now_ms),
                     false => members = self.named(request.names()?),
                 }
-            }
-            AccessPattern::First(count) => members.extend(self.members(0..admit(count.min(length))?)),
-            AccessPattern::Last(count) => members.extend(self.members(length - admit(count.min(length))?..length)),
-            AccessPattern::Ranks { start, end, is_reverse, arguments: naming } => {
-                let ranks = between(start, end, length);
-                let ranks = if is_reverse { length - ranks.end..length - ranks.start } else { ranks };
-                admit(ranks.len())?;
-                // A command that takes one index distinguishes a missing element from a missing list. Give it a list of
-                // one element and an index that is out of range.
-                let (ranks, range) = match naming {
-                    1 if ranks.is_empty() => (0..1, &["1"][..]),
-                    _ => (ranks, &["0", "-1"][..usize::from(naming).min(2)]),
-                };
-                members = if is_scored { self.scored(ranks) } else { self.members(ranks).collect() };
-                arguments = Some(with_range(request, range));
-            }
-            AccessPattern::Outside { start, end } => {
-                let kept = between(start, end, length);
-                admit(length - kept.len())?;
-                members.extend(self.members(0..kept.start).chain(self.members(kept.end..length)));
-                // Pass an empty range, so that every selected member is outside it.
-                arguments = Some(with_range(request, &["1", "0"]));
             }
             AccessPattern::Equal(count) => members = self.equal(request.arguments.last()?, count),
             AccessPattern::Pivot if self.kind == Kind::List => match self.equal(request.arguments.get(3)?, 1).first() {
@@ -162,28 +172,7 @@ impl Indexed {
             AccessPattern::Drawn(count) => {
                 members = self.random_members(request.seed, admit(count.min(length))?, true, now_ms)?
             }
-            AccessPattern::Least(count) if is_scored => members = self.scored(0..admit(count.min(length))?),
-            AccessPattern::Greatest(count) if is_scored => {
-                members = self.scored(length - admit(count.min(length))?..length)
-            }
-            AccessPattern::Span { skipped, .. } if is_scored => {
-                let ranks = self.span(request)?;
-                admit(ranks.len())?;
-                members = self.scored(ranks);
-                // If a command has several `LIMIT` options, the last one wins.
-                let no_limit = ["LIMIT", "0", "-1"].map(Bytes::from);
-                arguments = (skipped > 0).then(|| [&request.arguments[..], &no_limit].concat());
-            }
-            AccessPattern::Between(ends) if is_scored => {
-                rest = Some(Rest::Count(self.ranks(ends, &request.arguments, false)?.len()))
-            }
             AccessPattern::Ranges(find) if is_scored => members = self.in_ranges(find, &request.arguments)?,
-            AccessPattern::Place { is_reverse } if is_scored => {
-                let member = request.arguments.get(2).and_then(|name| self.member(name));
-                let rank = member.as_ref().map_or(0, |one| self.scores.rank((super::order(&one.value), &one.name)));
-                rest = Some(Rest::Count(if is_reverse && member.is_some() { length - 1 - rank } else { rank }));
-                members.extend(member);
-            }
             // As in Redis, the first call of a scan returns a whole integer set.
             AccessPattern::Page { from: 0, .. } if self.is_integer_set() => {
                 (members, rest) = (self.integers(), Some(Rest::Cursor(0)))
@@ -197,12 +186,7 @@ impl Indexed {
                 rest = Some(Rest::Cursor(next));
             }
             // The command will fail with a type error, so it needs no members.
-            AccessPattern::Least(_)
-            | AccessPattern::Greatest(_)
-            | AccessPattern::Span { .. }
-            | AccessPattern::Lookups(_)
-            | AccessPattern::Between(_) => {}
-            AccessPattern::Place { .. } | AccessPattern::Ranges(_) | AccessPattern::Pivot | AccessPattern::Ordered => {}
+            _ => {}
         }
         let rest = rest.unwrap_or(Rest::Count(length.saturating_sub(members.len())));
         self.unless_failed(Selection {
@@ -343,11 +327,6 @@ impl Indexed {
         found
     }
 
-    /// The members in a range of ranks, in score order.
-    fn scored(&self, ranks: Range<usize>) -> Vec<Member> {
-        self.scores.range(ranks).map(|(_, pair)| pair.member()).collect()
-    }
-
     /// The members of [`AccessPattern::Ranges`], each once.
     fn in_ranges(&self, FindRanges(find): FindRanges, arguments: &[Bytes]) -> Option<Vec<Member>> {
         let mut members = self.named(arguments.iter().skip(2));
@@ -357,59 +336,12 @@ impl Indexed {
             if members.len() + ranks.len() > SEARCHED_MAX {
                 return None;
             }
-            members.extend(self.scored(ranks));
+            members.extend(self.at(ranks));
         }
         members.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         members.dedup_by(|one, other| one.name == other.name);
         Some(members)
     }
-
-    /// The ranks of the members of a [`AccessPattern::Span`].
-    pub(super) fn span(&self, request: &Request) -> Option<Range<usize>> {
-        let AccessPattern::Span { ends, is_reverse, skipped, count } = request.needs else { return None };
-        let Range { start, end } = self.ranks(ends, &request.arguments, is_reverse)?;
-        let (from, to) = (skipped.min(end - start), skipped.saturating_add(count).min(end - start));
-        Some(if is_reverse { end - to..end - from } else { start + from..start + to })
-    }
-
-    /// The ranks between two bounds. Returns `None` for lexicographic bounds if the scores differ, because the members
-    /// are then not sorted by name.
-    pub(super) fn ranks(&self, ends: Ends, arguments: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
-        let scores = &self.scores;
-        let (start, end) = match ends {
-            Ends::Scores(from, below) => (scores.rank((from, &[])), scores.rank((below, &[]))),
-            Ends::Names => {
-                let score_at = |rank: usize| scores.range(rank..rank + 1).next().map(|(score, _)| score);
-                let score = score_at(0).filter(|least| Some(*least) == score_at(scores.len() - 1))?;
-                // A bound that starts with `after_prefix` maps to the rank just after its name.
-                let rank = |word: &Bytes, after_prefix: u8| match &word[..] {
-                    b"+" => scores.len(),
-                    [first, name @ ..] if *first == after_prefix => scores.rank((score, &[name, &[0]].concat())),
-                    [_, name @ ..] => scores.rank((score, name)),
-                    [] => 0,
-                };
-                let (min, max) = if is_reverse { (3, 2) } else { (2, 3) };
-                (rank(arguments.get(min)?, b'('), rank(arguments.get(max)?, b'['))
-            }
-        };
-        Some(start..end.max(start))
-    }
-}
-
-/// Copies the request's arguments, replacing its range arguments with `range`.
-fn with_range(request: &Request, range: &'static [&'static str]) -> Vec<Bytes> {
-    let mut arguments = request.arguments.clone();
-    let range = range.iter().map(|index| Bytes::from_static(index.as_bytes()));
-    arguments.iter_mut().skip(2).zip(range).for_each(|(word, index)| *word = index);
-    arguments
-}
-
-/// Converts an inclusive Redis index range to ranks within `length`. Negative indexes count from the end.
-pub(super) fn between(start: i64, end: i64, length: usize) -> Range<usize> {
-    let length = length as i64;
-    let place = |rank: i64| if rank < 0 { rank.saturating_add(length) } else { rank };
-    let (start, end) = (place(start).max(0), place(end).min(length - 1));
-    if start > end { 0..0 } else { start as usize..end as usize + 1 }
 }
 
 /// Draws numbers below a bound (splitmix64).

@@ -2,16 +2,14 @@
 
 use super::*;
 use crate::domain::causality::NodeTag;
-use crate::domain::collection::{AccessPattern, Evaluator, Selection};
+use crate::domain::collection::{self, AccessPattern, Evaluation, Evaluator, Held, Member, Selection, Write};
 use crate::domain::object::flush::{FlushVector, FlushVectors};
-use crate::domain::object::record::Record;
 use crate::domain::object::test_support::{self, Home};
 use crate::domain::policy::Conflict::Siblings;
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::operation::Edit;
+use crate::dynamo::message::operation::{Edit, NewExpiry};
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{replica_behind, value};
-use crate::replica::write::increment::Reading;
 use crate::replica::write::keyed;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -59,7 +57,7 @@ fn states() -> impl Strategy<Value = Vec<Object>> {
 }
 
 /// Evaluates the test commands. `set key name value …` writes fields, `add` keeps existing fields, `setex` also sets
-/// deadlines, and `expire` only sets deadlines. All return the previous values and deadlines.
+/// deadlines, `expire` only sets deadlines, `del` removes fields, and `incr` adds 1. All return the previous values and deadlines.
 fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
     let hash = match &selection.held {
         Held::Collection(hash) if hash.kind == Kind::Hash => hash,
@@ -69,7 +67,9 @@ fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
     let before: Vec<_> =
         pairs.clone().map(|member| (hash.value(&member.name), hash.deadlines.get(&member.name))).collect();
     let changes = pairs.filter_map(|member| match (&request.arguments[0][..], hash.value(&member.name).is_some()) {
-        (b"add", true) | (b"expire", false) => None,
+        (b"add", true) | (b"expire" | b"del", false) => None,
+        (b"del", true) => Some(collection::Change::Remove(member.name)),
+        (b"incr", _) => Some(collection::Change::Add(member.name, 1)),
         (b"expire", true) => Some(collection::Change::Expire(member.name, Some(FUTURE_MS + 1))),
         (name, _) => Some(collection::Change::put(member, (name == b"setex").then_some(FUTURE_MS + 2))),
     });
@@ -143,7 +143,7 @@ fn the_packed_digest_equals_the_decoded_digest() {
         let compare = |state| {
             let key = twins.holding(state);
             assert_eq!(
-                twins.fast.read_packed(&key, |held| held.digest(&key))?.1,
+                twins.fast.read_packed(&key, |_, held| held.digest(&key))?.1,
                 twins.general.read(&key).unwrap().digest(&key)
             );
             Some(())
@@ -175,16 +175,24 @@ fn a_fast_path_edit_writes_the_same_bytes_as_the_general_path() {
         &["set k ab 4 c 5 a 6", "add k c 7 b 8"],
         &["setex k a 9 d 9"],
         &["expire k a - b -", "add k a 1"],
+        &["del k a -"],
+        &["del k b -", "del k ab -", "set k c 1"],
+        &["incr k a -", "incr k e -", "del k a -"],
     ];
+    let runs = batches.map(|lines| Work::Run(lines.iter().copied().map(request).collect()));
+    let others = [Work::Expire(NewExpiry::At(FUTURE_MS + 3)), Work::Expire(NewExpiry::Never), Work::deletion()];
+    let works = Vec::from_iter(runs.into_iter().chain(others));
+    let edit_packed = |replica: &Replica, key: &StorageKey, old: &Bytes, change: &Change<'_>, now_ms| {
+        replica.edit_part(key, old, change, now_ms, |change, _| replica.note_packed(key, change))
+    };
     on_histories(|twins, states| {
-        let compare = |(state, lines): (_, &[&'static str])| {
+        let compare = |(state, work): (_, &Work)| {
             let (key, now_ms) = (twins.holding(state), wall_ms());
-            let edit =
-                &Edit { work: Work::Run(lines.iter().copied().map(request).collect()), seen: None, is_atomic: false };
+            let edit = &Edit { work: work.clone(), seen: None, is_atomic: false };
             let change = Change { edit, reading: Reading::own(Hlc(1)) };
             // The general path may use a timestamp even if it changes nothing.
             twins.fast.clock.raise(twins.general.clock.last());
-            let fast = twins.fast.edit_packed(&key, &twins.record(&key)?, &change, now_ms)?;
+            let fast = edit_packed(&twins.fast, &key, &twins.record(&key)?, &change, now_ms)?;
             let general = twins.general.edit_decoded(&key, twins.record(&key), change, (Siblings, true), now_ms);
             assert_eq!(format!("{fast:?}"), format!("{general:?}"));
             // The second edit adds no actor, so it copies most members without encoding them again.
@@ -195,13 +203,13 @@ fn a_fast_path_edit_writes_the_same_bytes_as_the_general_path() {
                 }
                 let change = Change { edit, reading: Reading::own(Hlc(1)) };
                 twins.fast.clock.raise(twins.general.clock.last());
-                let fast = twins.fast.edit_packed(&key, &record, &change, now_ms)?;
+                let fast = edit_packed(&twins.fast, &key, &record, &change, now_ms)?;
                 let general = twins.general.edit_decoded(&key, Some(record), change, (Siblings, true), now_ms);
                 assert_eq!(format!("{fast:?}"), format!("{general:?}"));
             }
             Some(())
         };
-        states.iter().flat_map(|state| batches.map(|lines| (state, lines))).filter_map(compare).count()
+        states.iter().flat_map(|state| works.iter().map(move |work| (state, work))).filter_map(compare).count()
     });
 }
 
@@ -255,7 +263,7 @@ fn a_draft_is_accepted_only_on_its_base_and_has_the_result_of_a_merge() {
             let (key, mut copies, now_ms) = (twins.holding(&home.object), Copies::default(), wall_ms());
             let edit = &Edit { work: Work::Run(vec![request(line)]), seen: None, is_atomic: false };
             let (old, change) = (twins.record(&key)?, Change { edit, reading: Reading::own(Hlc(1)) });
-            let new = writer.build_edit(&key, &old, &change, now_ms, Some(&mut copies), |_| ())?.0.ok()?.object?;
+            let new = writer.edit_part(&key, &old, &change, now_ms, |_, kept| copies = kept)?.0.ok()?.object?;
             let (patch, base) = (patch::of_edit(&record::object_bytes(&old), &new, &copies), home.object.digest(&key));
             let draft = (&patch.as_ref().unwrap_or(&new)[..], Hlc(1));
             let accept = |base, admit: &dyn Fn() -> bool| {
@@ -269,7 +277,7 @@ fn a_draft_is_accepted_only_on_its_base_and_has_the_result_of_a_merge() {
             patched.set(patched.get() + usize::from(patch.is_some()));
             Some(())
         };
-        let lines = ["set k a 2", "setex k b 3 c 4", "set k long 5"];
+        let lines = ["set k a 2", "setex k b 3 c 4", "set k long 5", "del k a -", "incr k b -"];
         states.iter().flat_map(|state| lines.map(|line| (state, line))).filter_map(compare).count()
     });
     assert!(patched.get() > 100, "only {} patches were accepted", patched.get());
@@ -308,10 +316,12 @@ proptest! {
             let Some(packed) = Packed::of(&bytes) else { continue };
             let (object, totals) = (Object::<Bytes>::decode(&bytes.clone().into()).unwrap(), packed.totals(&key));
             prop_assert_eq!((totals.digest, packed.highest()), (object.digest(&key), object.highest()));
-            if let (Some(pairs), Held::Collection(Collection { kind: Kind::Hash, members, .. })) = (packed.pairs(), object.held(0)) {
-                prop_assert!(members.iter().flat_map(|member| [&member.name[..], &member.value]).eq(pairs));
+            let owner = Bytes::from(bytes.clone());
+            if packed.kind().is_some() && packed.first_deadline().is_none_or(|at| at > 0) {
+                let (mut part, mut rest) = Packed::of(&owner).unwrap().split(&owner);
+                prop_assert_eq!(rest.select(&mut part, &Request::new(Vec::new(), AccessPattern::All), 0).held, object.held(0));
             }
-            prop_assert_eq!(packed.summary(&key), Summary::with_string_expiry(&object, &key));
+            prop_assert!(packed.summary(&key).is_none_or(|summary| summary == Summary::with_string_expiry(&object, &key)));
             prop_assert_eq!(totals.may_have_garbage(), object.may_have_garbage());
             prop_assert_eq!(totals.collectable_from(500), object.collectable_from(500));
         }

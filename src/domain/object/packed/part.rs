@@ -1,0 +1,292 @@
+//! Lets the [editor](crate::domain::object::edit) change a packed collection without decoding all of it.
+//!
+//! The editor works on a *part*: an [`Object`] with the collection's context, its tombstone, and the members that the
+//! commands name. The other members stay [`Untouched`], and their bytes are copied into the new record.
+//!
+//! # Contract
+//! The new record has the same bytes as if the whole collection had been decoded, edited and encoded.
+//!
+//! # Invariants
+//! - Every sibling is either in the part or untouched.
+//! - When the editor runs, the part has a live member if the collection has one. That member stands for the untouched
+//!   ones, which are live and have the same kind and register.
+
+use super::selection::{NAMES_MAX, has_few_names};
+use super::{Packed, Slot, Totals, put_head};
+use crate::domain::causality::Hlc;
+use crate::domain::collection::{self, Change, Request, Selection, Write};
+use crate::domain::key::StorageKey;
+use crate::domain::object::digest::of_members;
+use crate::domain::object::encode::{COUNTER, EXPIRES, FIELD_EXPIRY, LAST, NAMED, REGISTER, VALUE, put_header};
+use crate::domain::object::record::{Record, packed_unchecked, whole_behind};
+use crate::domain::object::tracked::has_tracked;
+use crate::domain::object::value::{Held, Length, Metadata, Value};
+use crate::domain::object::{Name, Object, Register, Sibling};
+use crate::util::codec::diff::Copies;
+use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
+use std::ops::Range;
+
+/// The members of a packed collection that are not in its part.
+pub struct Untouched {
+    packed: Packed<Bytes>,
+    /// For each slot, whether it has moved into the part.
+    is_taken: SmallVec<[bool; 128]>,
+    /// The number of untouched members.
+    left: usize,
+    /// Their expiry register.
+    register: Register,
+    /// The sum of their digests under the register of `packed`.
+    digests: u128,
+    /// Whether the part may differ from `packed`.
+    is_changed: bool,
+    /// The ranges that `packed` shares with the stored object, unless it is that object.
+    copies: Option<Copies>,
+}
+
+/// An edited collection.
+pub struct Spliced {
+    /// The key, followed by the new record.
+    pub keyed: Bytes,
+    /// The totals of the new object, unless they take decoding it.
+    pub totals: Option<Totals>,
+    /// The ranges that the new object shares with the old one.
+    pub copies: Copies,
+}
+
+impl Packed<&[u8]> {
+    /// Splits a collection in which nothing has expired into a part and the rest. It must be a slice of `owner`.
+    pub fn split(self, owner: &Bytes) -> (Object<Held>, Untouched) {
+        let (digests, bytes) = (self.digests(), owner.slice_ref(self.bytes));
+        let Packed { entries, slots, count, kind, register, fields, counted, digests: known, .. } = self;
+        let mut part = Object { context: Default::default(), siblings: Vec::with_capacity(4), lifetime: register };
+        let (is_taken, left) = (smallvec![false; slots.len()], slots.len());
+        let packed = Packed { bytes, entries, slots, count, kind, register, fields, counted, digests: known };
+        part.context = packed.context();
+        let mut rest = Untouched { packed, is_taken, left, register, digests, is_changed: false, copies: None };
+        // The last member is the cheapest to take, because its dot usually has to be encoded again anyway.
+        (count - 1..left).for_each(|at| rest.take(at, &mut part));
+        (part, rest)
+    }
+
+    /// The object's metadata, in which one member stands for all, unless its fields have deadlines of their own.
+    pub fn sample(&self) -> Option<Metadata> {
+        let slot = self.members().last().filter(|_| self.fields.expiring == 0)?;
+        let name = self.kind.map(|kind| Name { kind, name: Bytes::new() });
+        let sibling = Sibling::new(self.dot(slot), self.writer(slot), Some(Length(slot.end - slot.value)), None);
+        let lifetime = if name.is_some() { self.register } else { Register::default() };
+        Some(Object {
+            context: self.context(),
+            siblings: vec![Sibling { name, expiry: self.register, ..sibling }],
+            lifetime,
+        })
+    }
+}
+
+impl<B: AsRef<[u8]>> Packed<B> {
+    /// Decodes a member with this register, or a tombstone.
+    fn sibling(&self, owner: &Bytes, slot: &Slot, register: Register) -> Sibling<Held> {
+        let tombstone = Sibling::new(self.dot(slot), self.writer(slot), None, None);
+        let Some(kind) = self.kind.filter(|_| slot.flags & VALUE != 0) else { return tombstone };
+        Sibling {
+            value: Some(Held::Here(owner.slice_ref(self.value(slot)))),
+            name: Some(Name { kind, name: owner.slice_ref(self.name(slot)) }),
+            expiry: register,
+            field_expiry: self.field_expiry(slot),
+            increments: self.increments(slot),
+            counter: slot.flags & COUNTER != 0,
+            ..tombstone
+        }
+    }
+}
+
+impl Untouched {
+    /// A bound on the timestamps of the untouched members.
+    pub fn highest(&self) -> Hlc {
+        self.packed.counted.max(self.packed.fields.newest)
+    }
+
+    /// Selects what a request needs from the whole collection.
+    pub fn select(&mut self, part: &mut Object<Held>, request: &Request, now_ms: u64) -> Selection {
+        if let Some(names) = request.names().filter(|_| has_few_names(request)) {
+            names.for_each(|name| self.take_named(name, part));
+            self.keep_one_live(part, now_ms);
+            return part.select(request, now_ms);
+        }
+        if self.is_changed && self.left > 0 {
+            self.start_again(part, now_ms);
+        }
+        if let Some(selection) = (!self.is_changed).then(|| self.packed.select(&self.packed.bytes, request)).flatten() {
+            return selection;
+        }
+        self.take_all(part);
+        part.select(request, now_ms)
+    }
+
+    /// Moves the members that these writes may change into the part.
+    pub fn prepare(&mut self, part: &mut Object<Held>, writes: &[Write], now_ms: u64) {
+        self.is_changed = true;
+        self.keep_one_live(part, now_ms);
+        match writes {
+            // A deletion does not look at what it removes.
+            [Write::Replace(collection::Held::Nothing)] => {
+                self.is_taken.fill(true);
+                (self.left, self.digests) = (0, 0);
+            }
+            [Write::Change(kind, changes)] if Some(*kind) == self.packed.kind => {
+                let names = changes.iter().filter_map(Change::name);
+                // Whether an expired field is dropped depends on all other fields.
+                let expires = changes
+                    .iter()
+                    .filter_map(Change::deadline)
+                    .chain(part.first_field_deadline())
+                    .any(|at| at <= now_ms);
+                match names.clone().count() <= NAMES_MAX && !expires {
+                    true => names.for_each(|name| self.take_named(name, part)),
+                    false => self.take_all(part),
+                }
+            }
+            _ => self.take_all(part),
+        }
+    }
+
+    /// Gives the untouched members the register that the part has just got.
+    pub fn expire(&mut self, register: Register) {
+        (self.register, self.is_changed) = (register, true);
+    }
+
+    /// Builds the record of the whole collection.
+    pub fn splice(self, key: &StorageKey, Record { actor_epoch, object: part }: &Record) -> Spliced {
+        let (head, mut copies) = (key.as_bytes(), Copies::default());
+        let keyed = whole_behind(head, *actor_epoch, self.bytes_with(part), |out| copies = self.encode(part, out));
+        let scanned = || packed_unchecked(&keyed[head.len()..]).map(|new| self.with_digests(new, part).totals(key));
+        let totals = self.totals(key, part).or_else(scanned);
+        Spliced { keyed, totals, copies }
+    }
+
+    /// The totals of the whole collection, if they follow from the part and the sum of the other digests.
+    fn totals(&self, key: &StorageKey, part: &Object<Held>) -> Option<Totals> {
+        let is_uniform = |sibling: &Sibling<Held>| {
+            sibling.name.is_none() || (sibling.expiry == self.register && !sibling.field_expiry.is_set())
+        };
+        let is_plain = self.left > 0
+            && self.register == self.packed.register
+            && self.packed.fields.expiring == 0
+            && !has_tracked(&part.context);
+        (is_plain && part.siblings.iter().all(is_uniform)).then(|| Totals {
+            digest: of_members(self.digests.wrapping_add(part.digests()), self.register, key),
+            expiry: self.register.1,
+            end: self.register.1,
+            first_field_deadline: None,
+            highest: part.highest().max(self.highest()),
+            has_tombstone: part.siblings.iter().any(|sibling| sibling.value.is_none()),
+            spare_entries: part.context.entries().len().saturating_sub(self.left + part.siblings.len()),
+        })
+    }
+
+    fn take(&mut self, at: usize, part: &mut Object<Held>) {
+        if std::mem::replace(&mut self.is_taken[at], true) {
+            return;
+        }
+        let (packed, slot) = (&self.packed, &self.packed.slots[at]);
+        (self.left, self.digests) = (self.left - 1, self.digests.wrapping_sub(packed.digest_of(slot)));
+        let sibling = packed.sibling(&packed.bytes, slot, self.register);
+        part.siblings.insert(part.siblings.partition_point(|other| other.dot < sibling.dot), sibling);
+    }
+
+    fn take_named(&mut self, name: &[u8], part: &mut Object<Held>) {
+        let mut from = 0;
+        while let Some(found) = self.packed.members()[from..].iter().position(|slot| self.packed.is_named(slot, name)) {
+            self.take(from + found, part);
+            from += found + 1;
+        }
+    }
+
+    fn take_all(&mut self, part: &mut Object<Held>) {
+        part.siblings.reserve(self.left);
+        (0..self.packed.count).for_each(|at| self.take(at, part));
+    }
+
+    fn keep_one_live(&mut self, part: &mut Object<Held>, now_ms: u64) {
+        if self.is_changed
+            && part.live(now_ms).next().is_none()
+            && let Some(at) = self.is_taken.iter().rposition(|is_taken| !is_taken)
+        {
+            self.take(at, part);
+        }
+    }
+
+    /// Encodes the changes so far and splits the result, so that the next command finds all members in one place.
+    fn start_again(&mut self, part: &mut Object<Held>, now_ms: u64) {
+        let mut bytes = Vec::with_capacity(self.bytes_with(part));
+        let copies = Some(self.encode(part, &mut bytes));
+        let bytes = Bytes::from(bytes);
+        if let Some(new) = Packed::of(&bytes).filter(|new| new.first_deadline().is_none_or(|at| at > now_ms)) {
+            let rest;
+            (*part, rest) = self.with_digests(new, part).split(&bytes);
+            *self = Untouched { copies, ..rest };
+        }
+    }
+
+    /// Spares the view of the new object from hashing the untouched members again.
+    fn with_digests<'a>(&self, mut new: Packed<&'a [u8]>, part: &Object<Held>) -> Packed<&'a [u8]> {
+        if self.register == self.packed.register {
+            new.digests = self.digests.wrapping_add(part.digests()).into();
+        }
+        new
+    }
+
+    /// An estimate of the size of the whole collection.
+    fn bytes_with(&self, part: &Object<Held>) -> usize {
+        part.encoded_bytes() + if self.left > 0 { self.packed.bytes.len() } else { 0 }
+    }
+
+    /// Appends the whole collection, and returns the ranges that it shares with the stored one.
+    fn encode(&self, part: &Object<Held>, out: &mut Vec<u8>) -> Copies {
+        let (packed, context) = (&self.packed, &part.context);
+        let has_members = self.left > 0 || part.lifetime != Register::default() || part.has_members();
+        let (start, mut copies) = (out.len(), Copies::default());
+        let mut copy = |out: &mut Vec<u8>, range: Range<usize>| {
+            copies.push(range.clone(), out.len() - start);
+            out.extend_from_slice(&packed.bytes[range]);
+        };
+        put_header(out, has_members.then_some(part.lifetime), context, self.left + part.siblings.len());
+        // A sibling refers to its actor by position, which a new actor may shift.
+        let has_same_actors = context.entries().len() == packed.entries().len();
+        let (mut taken, mut before) = (part.siblings.iter().peekable(), None);
+        let (members, mut at) = (packed.members(), 0);
+        while let Some(slot) = members.get(at) {
+            at += 1;
+            if !self.is_taken[at - 1] {
+                let register = (before != Some(self.register)).then_some(self.register);
+                let bits = if slot.has(FIELD_EXPIRY) { NAMED | FIELD_EXPIRY } else { NAMED };
+                put_head(out, context, (packed.dot(slot), bits, slot.flags & !(REGISTER | EXPIRES)), register);
+                // The following members keep their bytes. Only the timestamp of an actor's last write is in the context,
+                // which may have advanced.
+                let is_same = |(next, is_taken): &(&Slot, &bool)| has_same_actors && !**is_taken && !next.has(LAST);
+                at += members[at..].iter().zip(&self.is_taken[at..]).take_while(is_same).count();
+                copy(out, slot.tail as usize..members[at - 1].end as usize);
+                before = Some(self.register);
+            } else if let Some(sibling) = taken.next_if(|sibling| sibling.dot == packed.dot(slot)) {
+                // Only the removal of a tracked counter changes the value of a sibling.
+                if sibling
+                    .value
+                    .as_ref()
+                    .and_then(Value::at_hand)
+                    .is_some_and(|own| std::ptr::eq(own, packed.value(slot)))
+                {
+                    sibling.encode_head(context, before, out);
+                    copy(out, slot.body()..slot.end as usize);
+                } else {
+                    sibling.encode(context, before, out);
+                }
+                before = has_members.then_some(sibling.expiry);
+            }
+        }
+        for sibling in taken {
+            sibling.encode(context, before, out);
+            before = has_members.then_some(sibling.expiry);
+        }
+        self.copies.as_ref().map(|earlier| earlier.then(&copies)).unwrap_or(copies)
+    }
+}
