@@ -325,6 +325,19 @@ fn the_clock_stands_still_for_the_expiry_of_a_large_collection() {
 }
 
 #[test]
+fn the_clock_stands_still_for_the_fields_of_a_hash() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    let script = "local function left() return redis.call('HPTTL', KEYS[1], 'FIELDS', 1, 'field-0')[1] end \
+        local before = left() for _ = 1, 3e6 do end return before - left()";
+    for (key, fields) in [("small", 2), ("large", 2000)] {
+        fill(&mut connection, &format!("HSET {key}"), fields, |at| format!("field-{at} value"));
+        connection.done(&format!("HEXPIRE {key} 1000 FIELDS 1 field-0"));
+        assert_eq!(eval(&mut connection, script, &[key]).integer(), 0, "{key}");
+    }
+}
+
+#[test]
 fn a_script_sees_its_own_writes_and_leaves_its_connection_unchanged() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(0);

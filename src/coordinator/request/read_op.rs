@@ -143,8 +143,8 @@ impl ReadValue for Bytes {
             }
             Purpose::Read(kind) => {
                 // A replica may accept a renewal after it has responded, so its copy must not be judged by a later time.
-                let answer =
-                    |record| ctx.read_packed(&kind, (record, &packed_unchecked(record)?), || read_op.started_ms);
+                let at_ms = ctx.frozen_ms.unwrap_or(read_op.started_ms);
+                let answer = |record| ctx.read_packed(&kind, (record, &packed_unchecked(record)?), || at_ms);
                 read_op.record.as_ref().and_then(answer).or_else(|| {
                     read_op.decode_own(key, ctx);
                     Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))

@@ -36,7 +36,7 @@ impl Coordinator {
         for lease in 1..=LEASES_MAX {
             self.replica.clock.leased().await;
             let view = self.glance();
-            let ctx = Ctx { coordinator: self, view: &view, read_budget, is_shared: false, frozen_ms: None };
+            let ctx = Ctx { coordinator: self, view: &view, read_budget, is_shared: false, frozen_ms: Some(now_ms) };
             for operation in &operations[outcomes.len()..] {
                 let region =
                     workspace.executor().and_then(|node| Scope::at(node).writing_region(&view, &operation.key));
