@@ -77,3 +77,28 @@ fn every_command_is_listed() {
     let missing: Vec<_> = commands.iter().filter(|name| !name.contains('|') && !is_named(name)).collect();
     assert!(commands.len() > 100 && missing.is_empty(), "docs/commands.md does not name {missing:?}");
 }
+
+/// The numbered list of a page, without its line breaks and the targets of its links.
+fn promises(page: &str) -> String {
+    let text = read(&root().join(page));
+    let list = text[text.find("\n1. **").expect("a numbered list")..].split("\n\n").next().unwrap_or_default();
+    let unlinked = list.split("](").enumerate().map(|(at, part)| match part.split_once(')') {
+        Some((_, rest)) if at > 0 => rest,
+        _ => part,
+    });
+    unlinked.collect::<String>().split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn the_readme_has_the_promises_and_limits_of_the_manual() {
+    assert!(promises("README.md").contains(" 5. **"));
+    assert_eq!(promises("README.md"), promises("docs/consistency.md"));
+    let [readme, limits] = ["README.md", "docs/limits.md"].map(|page| read(&root().join(page)));
+    for (in_readme, in_manual) in [
+        ("up to 100 nodes are supported", "Up to 100 are supported"),
+        ("256 MiB and 3 million members", "256 MiB and 3,000,000 members"),
+        ("more than 65,536 members", "[65,536]"),
+    ] {
+        assert!(readme.contains(in_readme) && limits.contains(in_manual), "{in_readme}");
+    }
+}
