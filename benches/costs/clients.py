@@ -11,8 +11,8 @@ from loads import Command
 from lockstep import Failed, Lockstep
 from operations.client import Client
 
-# The loads get only simple strings, integers, pairs of integers, and bulk strings without line breaks.
-REPLY = rb"(?:[+:].*|\*2\r\n:.*\n:.*|\$-1|\$\d+\r\n.*)\r\n"
+# The loads get only simple strings, integers, pairs of integers, hashes of ten fields, and bulk strings without line breaks.
+REPLY = rb"(?:[+:].*|\*2\r\n:.*\n:.*|\*20(?:\r\n.*(?=\r)){40}|\$-1|\$\d+\r\n.*)\r\n"
 ERROR = re.compile(rb"^-.*", re.MULTILINE)
 
 
