@@ -6,7 +6,6 @@ use crate::faults::Plan;
 use crate::suspension::Processor;
 use dynamis::config::Config;
 use dynamis::coordinator::Coordinator;
-use dynamis::domain::ring_config::Phase;
 use dynamis::node::{Exit, Node, StartError};
 use dynamis::runtime::env::simulation::{self, Host};
 use dynamis::runtime::throttle::task::Task;
@@ -165,12 +164,6 @@ impl Machine {
             polled
         })
         .await
-    }
-
-    /// Whether the node has given up its place in the ring. It may still be handing over its hints.
-    pub fn has_left_ring(&self) -> bool {
-        let view = self.node.borrow().as_ref().map(|node| node.view());
-        self.gone.get() || view.is_some_and(|view| view.phase == Phase::Stable && !view.is_in_ring(view.me))
     }
 
     /// How many forgotten nodes have set their files aside on this machine.

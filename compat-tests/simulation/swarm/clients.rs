@@ -438,8 +438,8 @@ impl Clients {
         let commits = u64::from(is_beside_full_disk && operations.iter().any(is_commit));
         self.commits_beside_full_disks.set(self.commits_beside_full_disks.get() + commits);
         let mut excuses = self.terms.borrow().excuses(node, &sequence);
-        // A node that has left the ring closes its connections.
-        excuses.extend(self.machines[node].has_left_ring().then_some(Excuse::FaultyNode));
+        // A node that has left the cluster closes its connections.
+        excuses.extend(self.machines[node].gone.get().then_some(Excuse::FaultyNode));
         self.failures.borrow_mut().extend(failures.into_iter().map(|failure| failure.excused_by(excuses.clone())));
         operations
     }
