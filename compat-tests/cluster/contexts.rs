@@ -98,6 +98,34 @@ fn the_context_of_a_write_replaces_that_write_and_no_unseen_value() {
     }
 }
 
+/// Both sides of the network partition accept writes, and neither sees those of the other.
+#[test]
+fn the_context_of_a_write_replaces_it_from_across_a_network_partition() {
+    let cluster = Cluster::start_linked(3, &[("max-siblings", "6")], 0);
+    wait::until("the level is confirmed", 30, || (0..3).all(|at| cluster.info(at, "upgrade_confirmed") == 1));
+    let (mut sides, contested) = ([0, 1].map(|at| cluster.connect(at)), Place { key: "contested", ..STRING });
+    sides[0].done("DYN.QUORUM W 3");
+    sides[0].done("JSON.SET document $ 0");
+    let (of_document, _) = DOCUMENT.read(&mut sides[0]);
+    sides.iter_mut().for_each(|side| drop(side.done("DYN.QUORUM R 1 W 1")));
+    cluster.links().cut(&[0], &[1, 2]);
+    cluster.wait_until_reachable(0, &[0]);
+    cluster.wait_until_reachable(1, &[1, 2]);
+    contested.write(&mut sides[0], 0, r#""""#, "");
+    for (place, first, last) in [(STRING, r#""""#, 20), (contested, r#""""#, 2), (DOCUMENT, &of_document, 2)] {
+        let mut context = first.to_owned();
+        for value in 1..=last {
+            context = place.write(&mut sides[(value as usize + 1) % 2], value, &context, "");
+        }
+    }
+    cluster.links().heal(&[0], &[1, 2]);
+    (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
+    sides[0].done("DYN.QUORUM R 3");
+    assert_eq!(STRING.read(&mut sides[0]).1, [20]);
+    assert_eq!(contested.read(&mut sides[0]).1, [0, 2]);
+    assert_eq!(DOCUMENT.read(&mut sides[0]).1, [2]);
+}
+
 #[test]
 fn the_context_of_a_write_to_one_field_covers_no_other_field() {
     let cluster = with_places(3, &[]);

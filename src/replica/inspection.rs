@@ -20,13 +20,13 @@ pub(super) fn note_minted(
     given: Option<&Context>,
     written: Option<Dot>,
 ) {
-    let replaced = |dot: &Dot| given.is_none_or(|given| given.covers(dot)) || written == Some(*dot);
+    let replaced = |dot: &Dot| given.is_none_or(|given| given.covers(dot));
     minted(Minted {
         key: key.as_bytes().to_vec(),
         dot: sibling.dot,
         value: sibling.value.as_ref().and_then(Held::at_hand).map(<[u8]>::to_vec),
         expires: sibling.expiry.1.is_some(),
-        replaced: object.siblings.iter().map(|sibling| sibling.dot).filter(replaced).collect(),
+        replaced: object.siblings.iter().map(|sibling| sibling.dot).filter(replaced).chain(written).collect(),
         given: given.cloned(),
     });
 }

@@ -140,10 +140,26 @@ impl Replica {
             return stored;
         }
         self.rewrite(batch, key, (home, now_ms), |old| {
-            self.put_packed(key, old.as_ref(), put, now_ms).unwrap_or_else(|| {
-                self.change_decoded(key, old, |record| self.apply_put(record, key, put, conflict, now_ms))
-            })
+            self.put_packed(key, old.as_ref(), put, now_ms)
+                .unwrap_or_else(|| self.put_decoded(key, old, put, conflict, now_ms))
         })
+    }
+
+    fn put_decoded(&self, key: &StorageKey, old: Option<Bytes>, put: &Put, conflict: Conflict, now_ms: u64) -> Written {
+        let mut sole_write = None;
+        let (mut stored, new) = self.change_decoded(key, old, |record| {
+            let new = self.apply_put(record, key, put, conflict, now_ms)?;
+            sole_write = new.as_ref().and_then(|new| new.object.sole_write());
+            Ok(new)
+        });
+        // A node of release 0.7 would pass the entry on to its client.
+        if let (Ok(stored), Some(entry)) = (&mut stored, sole_write)
+            && !matches!(put.basis, Basis::Local | Basis::Covering(_))
+            && self.is_v8_confirmed()
+        {
+            stored.context.add(entry);
+        }
+        (stored, new)
     }
 
     /// Adds the metadata to a write of a large object, so that its values need not be sent.

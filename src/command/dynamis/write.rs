@@ -25,7 +25,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Sibling;
 use crate::domain::object::edit::{Effect, Settlement};
-use crate::domain::object::request_ids::{self, Archiving, ID_MEMORY_MS, archive_key, request_actor};
+use crate::domain::object::request_ids::{self, Archiving, ID_MEMORY_MS, SOLE_WRITE, archive_key, request_actor};
 use crate::domain::object::value::{Length, Metadata};
 use crate::dynamo::message::operation::{Basis, Edit, Operation, OperationKind, Outcome, Put, Work};
 use crate::resp::reply::Reply;
@@ -55,7 +55,10 @@ pub(super) struct Write {
 
 impl Write {
     /// The first step.
-    pub(super) fn start(self) -> Step {
+    pub(super) fn start(mut self) -> Step {
+        if let Some(token) = &mut self.options.context {
+            token.written = token.written.filter(|written| !token.seen.covers(written));
+        }
         let needs_read = !matches!(self.change, Change::Key(..))
             || self.options.lifetime == Lifetime::Keep
             || (self.options.id.is_some() && matches!(self.change, Change::Key(None, _)));
@@ -211,10 +214,13 @@ impl Write {
 
     /// The token for the next write. `whole` is the object's context.
     fn reply(self, whole: &Context, written: Option<Dot>) -> Reply {
-        let token = match is_broken(Mutation::WriteReturnsWholeContext) {
+        let mut token = match is_broken(Mutation::WriteReturnsWholeContext) {
             false => Token { written, ..self.options.context.unwrap_or_default() },
             true => Token { seen: whole.filtered(|actor, _| !is_request(actor)), written: None },
         };
+        if let Some(written) = written.filter(|written| whole.get(&SOLE_WRITE) == Some(written.hlc)) {
+            token.seen.add(written);
+        }
         match self.change {
             Change::Document(_) => document::prefixed(&token.encode()),
             _ => Reply::text(token.encode()),
@@ -222,8 +228,8 @@ impl Write {
     }
 }
 
-/// Turns the client's last write into an entry of its context, if that covers no other value. An entry also replaces the
-/// write at a coordinator that has not received it yet. The read of a large collection does not return all members, so
+/// Turns the client's last write into an entry of its context, if that covers no other value. A coordinator that has not
+/// received the write yet then needs no extra entry to remove it. The read of a large collection does not return all members, so
 /// their writes stay as they are.
 fn absorb_last_write(token: &mut Token, found: &Metadata, is_forced: bool) {
     let Some(written) = token.written else { return };

@@ -3,6 +3,7 @@
 use crate::domain::causality::Context;
 use crate::domain::object::Object;
 use crate::domain::object::counter::Entry;
+use crate::domain::object::request_ids::SOLE_WRITE;
 use crate::dynamo::message::operation::Outcome;
 
 /// The data that shows whether a replica has a write.
@@ -18,7 +19,7 @@ impl Evidence {
     /// Derives the evidence from a write's outcome.
     pub fn of(outcome: &Outcome) -> Option<Evidence> {
         let (context, entry) = match outcome {
-            Outcome::Written(context) => (context.clone(), None),
+            Outcome::Written(context) => (context.filtered(|actor, _| *actor != SOLE_WRITE), None),
             Outcome::Counted(counted) => (counted.context.clone(), Some(counted.entry)),
             Outcome::Edited(edited) => (edited.context.clone(), edited.entry),
             Outcome::Sequence(steps) => {

@@ -173,6 +173,8 @@ impl<V: Value> Object<V> {
         if !is_plain && effect != Effect::Replicate {
             let is_known = |dot: &Dot| effect == Effect::RemoveAll || seen.covers(dot) || written == Some(*dot);
             self.remove(|sibling| sibling.is_named(kind, &member.name) && is_known(&sibling.dot));
+            // A document has only one member, whereas a field's write might have gone to another field.
+            written.filter(|_| kind == Kind::Json).into_iter().for_each(|written| self.remove_on_arrival(written));
         }
         let edited = Edited { is_changed: true, entry: None };
         let mut session = Session { object: self, editor, last, register, edited };

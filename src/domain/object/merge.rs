@@ -60,7 +60,7 @@ impl<V: Value> Object<V> {
         context.join(&self.context);
         let lifetime = self.lifetime.max(other.lifetime);
         let mut merged = Object { context, siblings, lifetime };
-        merged.drop_repeated();
+        merged.drop_replaced();
         merged.apply_conflict_rule(conflict);
         if has_tracked(&merged.context) {
             merged.drop_superseded();

@@ -3,7 +3,7 @@
 use super::tracked::has_tracked;
 use super::value::Value;
 use super::{Object, Sibling};
-use crate::domain::causality::{Context, Dot, Hlc};
+use crate::domain::causality::{Context, Hlc};
 use crate::domain::policy::Conflict;
 
 impl<V: Value> Object<V> {
@@ -20,11 +20,6 @@ impl<V: Value> Object<V> {
         self.siblings.push(sibling);
         self.apply_conflict_rule(conflict);
         self.detach_newest();
-    }
-
-    /// Removes the sibling with this dot. A [put](Object::put) must follow, or other replicas would not notice.
-    pub fn remove_write(&mut self, dot: Dot) {
-        self.remove(|old| old.dot == dot);
     }
 
     /// Replaces all siblings. This serves plain SET and DEL, which cover everything that their coordinator holds.

@@ -8,6 +8,7 @@
 //! |---|---|---|---|
 //! | an ID | [`REQUESTS`] and 32 bits of a hash of the write's actor | a hash of the key and the ID | that of the write |
 //! | a cutoff | the same | 0 | the IDs of that actor are archived up to here |
+//! | a removal | [`REQUESTS`] and 32 bits of a hash of a dot | [`REMOVED`] | that of the dot, whose sibling every merge drops |
 //! | an ID of release 0.7 | a hash of the key and the ID | the same as in the first row | that of the write, whose actor this is |
 //!
 //! # Contract
@@ -41,6 +42,13 @@ const ARCHIVE_PREFIX: &[u8] = b"\0dynamis-request-ids{";
 /// The part of a key's hash tag that is repeated in these names, so that they usually share the key's slot.
 const TAG_BYTES_MAX: usize = 512;
 
+/// The epoch of a removal's entry. That of an ID is odd.
+const REMOVED: Hlc = Hlc(2);
+
+/// The actor of an entry that only a write's outcome contains. It says that the object has no other sibling from the
+/// actor of that write, so its client may get an ordinary entry for it.
+pub const SOLE_WRITE: Actor = Actor { node: REQUESTS, actor_epoch: Hlc(4) };
+
 /// The hash of a key and an ID, which is the same on every node. Release 0.7 writes under it.
 pub fn request_actor(key: &StorageKey, id: &[u8]) -> Actor {
     let mut hash = Xxh3::new();
@@ -62,13 +70,19 @@ pub fn entry_for(request: Actor, write: Dot) -> Dot {
     Dot { hlc: write.hlc, actor: Actor { node: writer_of(write.actor), ..request } }
 }
 
+/// The entry that removes one write from the replicas that have it. Its actor's entry would also cover earlier writes.
+fn removal_of(write: Dot) -> Dot {
+    let node = writer_of(Actor { node: NodeTag(write.actor.node.0 ^ write.hlc.0), ..write.actor });
+    Dot { hlc: write.hlc, actor: Actor { node, actor_epoch: REMOVED } }
+}
+
 fn dots(context: &Context) -> impl Iterator<Item = Dot> + Clone {
     context.entries().iter().map(|(actor, hlc)| Dot { hlc: *hlc, actor: *actor })
 }
 
-/// The entries of IDs, without the cutoffs.
+/// The entries of IDs.
 fn ids(context: &Context) -> impl Iterator<Item = Dot> + Clone {
-    dots(context).filter(|entry| is_request(&entry.actor) && entry.actor != cutoff_of(entry.actor.node))
+    dots(context).filter(|entry| is_request(&entry.actor) && entry.actor.actor_epoch.0 % 2 == 1)
 }
 
 /// The entry of a request's latest attempt.
@@ -166,16 +180,39 @@ impl<V: Value> Object<V> {
         record
     }
 
-    /// Drops the siblings of attempts that a later attempt of the same request has not seen.
+    /// Removes the sibling with this dot, even if it has not arrived yet. A [put](Object::put) must follow, or other
+    /// replicas would not notice.
+    pub fn remove_write(&mut self, write: Dot) {
+        self.remove(|old| old.dot == write);
+        self.remove_on_arrival(write);
+    }
+
+    /// Lets a later merge remove the sibling with this dot, if this copy has not seen it.
+    pub(super) fn remove_on_arrival(&mut self, write: Dot) {
+        if !self.context.covers(&write) {
+            self.context.add(removal_of(write));
+        }
+    }
+
+    /// The [`SOLE_WRITE`] entry of the newest sibling, if it has earned one.
+    pub fn sole_write(&self) -> Option<Dot> {
+        let (newest, others) = self.siblings.split_last()?;
+        let is_sole = others.iter().all(|other| other.dot.actor != newest.dot.actor);
+        is_sole.then_some(Dot { actor: SOLE_WRITE, ..newest.dot })
+    }
+
+    /// Drops the siblings that a removal names, and those of attempts that a later attempt of the same request has not
+    /// seen. Both spare a sibling with increments, which are other clients' writes.
     #[inline]
-    pub(super) fn drop_repeated(&mut self) {
-        if ids(&self.context).nth(1).is_none() {
+    pub(super) fn drop_replaced(&mut self) {
+        if !dots(&self.context).any(|entry| is_request(&entry.actor)) {
             return;
         }
+        self.siblings
+            .retain(|sibling| !self.context.covers(&removal_of(sibling.dot)) || !sibling.increments.is_empty());
         let mut attempts: Vec<Dot> = ids(&self.context).collect();
         attempts.sort_unstable_by_key(|entry| (entry.actor.actor_epoch, *entry));
         for pair in attempts.windows(2).filter(|pair| pair[0].actor.actor_epoch == pair[1].actor.actor_epoch) {
-            // Increments are other clients' writes, which the later attempt does not repeat.
             self.siblings.retain(|sibling| {
                 sibling.dot.hlc != pair[0].hlc
                     || entry_for(pair[0].actor, sibling.dot) != pair[0]
@@ -251,6 +288,20 @@ mod tests {
         write(&mut retry, &seen, dot(2, 7), request(1));
         let merged = first.merge(retry, Conflict::Siblings);
         assert_eq!(merged.siblings.iter().map(|sibling| sibling.dot).collect::<Vec<_>>(), [dot(2, 7)]);
+    }
+
+    #[test]
+    fn a_removal_replaces_one_write_that_arrives_later() {
+        let (mut first, mut second) = (Object::default(), Object::default());
+        write(&mut first, &Context::new(), dot(1, 4), request(0));
+        assert_eq!(first.sole_write().map(|entry| entry.hlc), Some(Hlc(4)));
+        write(&mut first, &Context::new(), dot(1, 5), request(1));
+        assert_eq!(first.sole_write(), None);
+        second.remove_write(dot(1, 5));
+        write(&mut second, &Context::new(), dot(2, 6), request(2));
+        let merged = first.merged(second.clone(), Conflict::Siblings);
+        assert_eq!(merged.siblings.iter().map(|sibling| sibling.dot).collect::<Vec<_>>(), [dot(1, 4), dot(2, 6)]);
+        assert_eq!(second.merge(first, Conflict::Siblings), merged);
     }
 
     #[test]
