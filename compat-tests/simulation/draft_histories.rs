@@ -266,6 +266,28 @@ fn draft_whose_only_voter_is_cut_off_waits_for_a_node_that_is_restarting() {
     run_history(history, None).unwrap();
 }
 
+/// A voter declines a first offer if it would have to load a large collection. Near that size, it may disagree with the
+/// first home node.
+#[test]
+fn draft_that_empties_a_barely_large_list_survives_a_silent_voter() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let [first, _, third] = homes(&run);
+        for length in (180..400).step_by(30) {
+            let (key, element, cut) = (format!("{{k}}{length}"), "e".repeat(length), Fault::Split(vec![third]));
+            let push = run.send_all(first, commands(&["MULTI", &format!("RPUSH {key} {element}"), "EXEC"]));
+            run.reply(&push)?;
+            run.pass(ROUND_TRIP_MS)?;
+            run.begin(&cut);
+            assert_eq!(run.ask(first, &["RPOP", &key])?.text(), element);
+            run.end(&cut);
+            run.pass(5_000)?;
+        }
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
+
 /// Kills the first home node while both voters may have its draft, although neither has received it.
 fn lose_a_vote(run: &mut Run) -> Result<Fault, String> {
     let [first, ..] = homes(run);

@@ -37,7 +37,7 @@ pub fn vote_of(response: &Response) -> Vote {
     match response {
         Response::Same | Response::Applied { .. } => Vote::Accepted,
         Response::Refused(Refusal::Storage) => Vote::Unknown,
-        Response::Refused(Refusal::Ahead | Refusal::Locked | Refusal::Lacks) => Vote::Deferred,
+        Response::Refused(Refusal::Ahead | Refusal::Locked | Refusal::Lacks | Refusal::Large) => Vote::Deferred,
         _ => Vote::Refused,
     }
 }

@@ -26,7 +26,8 @@ pub enum Vote {
     Pending,
     /// The node has the same base, and has stored the draft.
     Accepted,
-    /// The node has stored nothing, but may accept a second offer: the key was locked, or its copy may only be behind.
+    /// The node has stored nothing, but may accept a second offer: the key was locked or slow to load, or its copy may
+    /// only be behind.
     Deferred,
     /// The node has stored nothing, and never will.
     Refused,
