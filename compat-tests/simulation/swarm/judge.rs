@@ -53,6 +53,7 @@ impl Judge {
         for Pair { workload, mut operations, sequel, .. } in pairs {
             let model = self.models.get_mut(&workload.kind.model).expect("the model is running");
             let second = sequel.map(|(recreation, at)| {
+                let recreation = with_shifted_deliveries(recreation, shift_s);
                 let start = model.step(&State::default(), &workload.keys, &shifted(recreation, shift_s));
                 (start.expect("it has no replies to compare"), operations.split_off(at))
             });
@@ -72,6 +73,24 @@ impl Judge {
         report.violations.sort_by_key(|violation| (violation.in_doubt, violation.window.len()));
         report
     }
+}
+
+/// Moves the delivery times in the dumps of streams to the model's calendar. Each is eight bytes, and no other content of a
+/// dump looks like a millisecond of the simulated day. The model's present is the simulation's start, so they also move
+/// back an hour: Redis treats a delivery in the future as idle forever.
+fn with_shifted_deliveries(mut operation: Operation, shift_s: i64) -> Operation {
+    for command in operation.action.commands.iter_mut().filter(|command| command[0] == b"RESTORE") {
+        let (body, checksum) = command[3].split_last_chunk_mut().expect("a dump has a checksum");
+        for at in 8..=body.len() {
+            let time = body[..at].last_chunk_mut().expect("there are eight bytes");
+            let at_ms = i64::from_le_bytes(*time);
+            if at_ms.abs_diff(1000 * EPOCH_S as i64) < 86_400_000 {
+                *time = (at_ms + 1000 * (shift_s - 3600)).to_le_bytes();
+            }
+        }
+        *checksum = crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(body).to_le_bytes();
+    }
+    operation
 }
 
 /// Moves the Unix times in an operation from the simulation's calendar to the model's.

@@ -283,10 +283,10 @@ impl Walk<'_> {
         self.steps
     }
 
-    /// Each node returns only when the next one is down.
+    /// Each node returns only when the next one is down. A round of causal stability takes about ten of these restarts.
     fn overlapping_restarts(mut self) -> Vec<Step> {
         let mut node = 0;
-        for _ in 0..10 {
+        for _ in 0..15 {
             node = (node + 1 + self.random.below(3)) % self.setup.nodes;
             let (returning, crash) = (self.active.pop(), *self.random.pick(&[Crash::Stop, Crash::Kill]));
             self.add(Trouble::Down(node, crash));
