@@ -60,6 +60,10 @@ pub use error::{Exit, StartError};
 /// How often a stopping node checks whether its clients have disconnected and its requests have finished.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How long a node that has left the ring still serves its connected clients. Its handover runs meanwhile, and a client
+/// that connects for each task can finish that task.
+const LEAVING_LINGER: Duration = Duration::from_secs(2);
+
 /// A running node.
 pub struct Node {
     data_dir: Arc<DataDir>,
@@ -117,16 +121,20 @@ impl Node {
             }
         }
         tracing::info!("this node no longer has a place in the ring; redirecting its clients");
-        self.close().await;
+        self.close(LEAVING_LINGER).await;
         self.replica.retire();
         pending().await
     }
 
-    /// Redirects clients, stops accepting requests, and finishes those in progress.
-    async fn close(&self) {
+    /// Redirects clients, stops accepting them, and serves the remaining ones for up to `linger`. It then finishes the
+    /// requests in progress.
+    async fn close(&self, linger: Duration) {
         self.server.begin_stop();
         self.drain().await;
         self.sentinel.iter().for_each(JoinHandle::abort);
+        if !linger.is_zero() {
+            self.client_server.linger(linger).await;
+        }
         self.client_server.stop().await;
         self.coordinator.deliveries.stop();
         finish_forwarded(&self.coordinator, &self.replica).await;
@@ -134,7 +142,7 @@ impl Node {
 
     /// Shuts down cleanly: drains the clients, notifies the other nodes, and writes everything to disk.
     pub async fn stop(self) {
-        self.close().await;
+        self.close(Duration::ZERO).await;
         self.membership.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
         self.server.coordinator.stop_drafting();

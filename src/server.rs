@@ -92,6 +92,7 @@ pub struct Entrance {
 /// A server that accepts clients.
 pub struct ClientServer {
     server: Arc<Server>,
+    refusing: watch::Sender<bool>,
     stopping: watch::Sender<bool>,
     tasks_ended: tokio::sync::Mutex<mpsc::Receiver<()>>,
 }
@@ -99,7 +100,7 @@ pub struct ClientServer {
 impl ClientServer {
     /// Starts accepting clients on all of these sockets.
     pub fn open(entrances: Vec<Entrance>, server: Arc<Server>) -> ClientServer {
-        let (stopping, stop) = watch::channel(false);
+        let ((refusing, refuse), (stopping, stop)) = (watch::channel(false), watch::channel(false));
         // Every task holds a sender, so the channel closes when the last connection has ended.
         let (presence, tasks_ended) = mpsc::channel(1);
         let failure_logged_ms = Arc::new(AtomicU64::new(0));
@@ -109,6 +110,7 @@ impl ClientServer {
                 port_kind,
                 is_tls,
                 failure_logged_ms: failure_logged_ms.clone(),
+                refuse: refuse.clone(),
                 stop: stop.clone(),
                 presence: presence.clone(),
             };
@@ -119,14 +121,20 @@ impl ClientServer {
                 tokio::spawn(acceptor.accept_unix_loop(socket));
             }
         }
-        ClientServer { server, stopping, tasks_ended: tokio::sync::Mutex::new(tasks_ended) }
+        ClientServer { server, refusing, stopping, tasks_ended: tokio::sync::Mutex::new(tasks_ended) }
+    }
+
+    /// Stops accepting clients, and serves the connected ones until they have left or `limit` has passed.
+    pub async fn linger(&self, limit: Duration) {
+        self.refusing.send_replace(true);
+        let _ = tokio::time::timeout(limit, self.tasks_ended.lock().await.recv()).await;
     }
 
     /// Stops accepting clients, and waits for the connections to close. It is safe to call this twice.
     pub async fn stop(&self) {
         let mut tasks_ended = self.tasks_ended.lock().await;
-        // This fails only if all tasks have already ended.
-        let _ = self.stopping.send(true);
+        self.refusing.send_replace(true);
+        self.stopping.send_replace(true);
         // A client that is missing from this list sees `stopping` when its task starts.
         self.server.clients.all().iter().for_each(|client| client.drain());
         if tokio::time::timeout(STOP_PATIENCE, tasks_ended.recv()).await.is_err() {
@@ -146,6 +154,7 @@ struct Acceptor {
     is_tls: bool,
     /// When a failed TLS handshake was last logged as a warning, in Unix milliseconds.
     failure_logged_ms: Arc<AtomicU64>,
+    refuse: watch::Receiver<bool>,
     stop: watch::Receiver<bool>,
     presence: mpsc::Sender<()>,
 }
@@ -155,7 +164,7 @@ impl Acceptor {
         loop {
             let accepted = tokio::select! {
                 biased;
-                _ = self.stop.wait_for(|stopping| *stopping) => return,
+                _ = self.refuse.wait_for(|refusing| *refusing) => return,
                 accepted = listener.accept() => accepted,
             };
             match accepted {
@@ -174,7 +183,7 @@ impl Acceptor {
         loop {
             let accepted = tokio::select! {
                 biased;
-                _ = self.stop.wait_for(|stopping| *stopping) => return,
+                _ = self.refuse.wait_for(|refusing| *refusing) => return,
                 accepted = socket.accept() => accepted,
             };
             match accepted {

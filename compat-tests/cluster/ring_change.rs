@@ -162,6 +162,17 @@ fn three_nodes_become_five_and_then_four_despite_kills() {
     check(&cluster, &[1, 2, 3, 4], &observed);
 }
 
+#[test]
+fn a_node_that_has_left_the_ring_lets_its_connected_clients_finish() {
+    let mut cluster = Cluster::start(4, &[]);
+    let mut client = cluster.connect(3);
+    client.done("DYN.LEAVE");
+    wait::until("it accepts no new clients", 60, || cluster.nodes[3].try_connect().is_err());
+    client.done("SET last v");
+    cluster.nodes[3].wait_until_ended();
+    assert_eq!(cluster.connect(0).done("GET last").text(), "v");
+}
+
 /// Five new nodes start at the same time, and all join through the same seed.
 #[test]
 fn five_nodes_join_at_once() {
