@@ -30,7 +30,7 @@ pub fn release() {
 }
 
 /// Releases this thread's heap if the policy asks for that after every job.
-pub(super) fn end_job() {
+pub fn end_job() {
     if POLICY.get().is_some_and(|policy| policy.after_every_job) {
         release();
     }

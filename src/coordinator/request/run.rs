@@ -289,6 +289,11 @@ impl Coordinator {
         caller.read_budget.inspect(|read_budget| set_allowances(&mut operations, read_budget));
         if let Some(reading) = self.replica.fetch_ahead(operations.iter().map(|operation| &operation.key)) {
             let _ = reading.await;
+            if self.is_single_node() {
+                let begun = Instant::now();
+                Box::pin(self.load_from_slow_disk(&operations)).await;
+                (deadline, route) = (deadline + begun.elapsed(), self.route(&operations, caller, forwarding));
+            }
         }
         if operations.iter().any(|operation| self.needs_loading(operation)) {
             // Another home node may take as long to load its own indexes.
@@ -344,6 +349,17 @@ impl Coordinator {
             _ => false,
         };
         uses_index && self.replica.index_state(&operation.key) == IndexState::Cold
+    }
+
+    /// Queues the loads that [`Coordinator::needs_loading`] does not look for. Each would otherwise take its own thread.
+    async fn load_from_slow_disk(&self, operations: &[Operation]) {
+        for operation in operations {
+            match &operation.kind {
+                OperationKind::Edit(edit) if !edit.uses_index() => {}
+                OperationKind::Edit(_) | OperationKind::Query(_) => self.replica.load_index(&operation.key).await,
+                _ => {}
+            }
+        }
     }
 
     /// Loads the indexes of paged collections, and returns how long that took.

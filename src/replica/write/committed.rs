@@ -71,6 +71,18 @@ impl Replica {
         merged.or_else(|refusal| if refusal == Refusal::Behind { Ok(()) } else { Err(refusal) })
     }
 
+    /// Decides from the index alone what [`Replica::force_committed`] would do with the changes to a large collection.
+    /// Returns whether this node already has them, or `None` if they have to be forced.
+    pub fn has_committed(&self, write: &Write) -> Option<bool> {
+        let NewState::Changes(changes) = &write.state else { return None };
+        let (before, deltas) = read_changes(changes).ok()?;
+        let own = self.read_indexed(&write.key, 0, |index| index.summary(&write.key))?;
+        if !own.includes_above(&before, self.collectable_up_to()) {
+            return Some(false);
+        }
+        deltas.iter().all(|delta| own.includes(&Summary::of(&delta.written, &write.key))).then_some(true)
+    }
+
     /// Merges a write that an ordinary merge has refused, in time proportional to the key's size. The local copy must
     /// have every causally stable write. Fails with [`Refusal::Lacks`] if that copy lacks the base state of the deltas.
     pub fn force_committed(&self, batch: &mut Batch, write: &Write, conflict: Conflict) -> Result<(), Refusal> {

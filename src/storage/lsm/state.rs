@@ -32,12 +32,16 @@ use super::write_delay::{DELAYED_FROM, WriteDelay};
 use crate::domain::object::delta::is_block;
 use crate::domain::object::patch::patched_bytes_min;
 use crate::domain::object::record::{Record, is_string, is_whole};
+use crate::runtime::heap;
 use crate::storage::checkpoint::Checkpoint;
 use crate::storage::derived::is_journal;
 use crate::storage::engine::{Keyspace, Pending, Visit, Write};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 pub(super) use flush::Flusher;
+
+/// The allocator keeps megabytes for each thread that has read a record of this size.
+const LARGE_READ_BYTES: usize = 16 << 10;
 
 /// The maximum time to wait for a memtable flush.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -200,9 +204,14 @@ impl EngineState {
             Ok(record) => return Ok(record),
             Err(change_token) => change_token,
         };
-        let found = self.slow_reads.run(|| self.tables.get(Keyspace::Objects, key))?;
+        let read = || self.tables.get(Keyspace::Objects, key);
+        let found = if is_ahead { self.slow_reads.count(read) } else { self.slow_reads.run(read) }?;
         if found.is_some() || is_ahead {
             self.memtable.remember(key, found.as_deref(), change_token);
+        }
+        // Dozens of threads take turns on a slow disk, and each would keep the freed blocks of its large reads.
+        if found.as_ref().is_some_and(|record| record.len() >= LARGE_READ_BYTES) && self.slow_reads.are_common() {
+            heap::end_job();
         }
         Ok(found)
     }

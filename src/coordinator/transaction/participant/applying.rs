@@ -4,6 +4,8 @@
 //! - Small commits are one record of the log, which survives a power failure completely or not at all.
 //! - Large ones are stored in slices, so neither a key's mutex nor the log is held for long. The group's locks hide the
 //!   intermediate states, and a recovery repeats the writes after a crash.
+//! - At most [two](super::LARGE_MERGES_MAX) merges run on other threads, and one that loads a whole collection counts against the
+//!   memory budget. A write that a catch-up has already brought costs only a look at the collection's summary.
 //! - If a large request is repeated while the original is still running, the repeat waits for the original's result.
 
 use super::Participant;
@@ -73,7 +75,7 @@ impl Participant {
                 |key| homes_of(&view, key).read.contains(&(view.me as u16)) && !self.replica.is_incomplete(key);
             if self.catch_up_with_majority(&view, scope, &keys).await || keys.iter().all(is_complete) {
                 for write in slices.merge_each(&std::mem::take(&mut refused)).await {
-                    if !slices.merge(&write, Replica::force_committed, true).await {
+                    if !slices.force(&write).await {
                         refused.push(write);
                     }
                 }
@@ -123,6 +125,15 @@ impl Slices<'_> {
         Some(())
     }
 
+    /// Merges a write that was refused even after a catch-up. That catch-up has usually brought the write itself.
+    async fn force(&mut self, write: &Write) -> bool {
+        let replica = &self.participant.replica;
+        match offload::run_if(offload::is_large(0, write.bytes()), || replica.has_committed(write)) {
+            Some(is_stored) => is_stored,
+            None => self.merge(write, Replica::force_committed, true).await,
+        }
+    }
+
     /// Returns whether the write was merged. `reads_whole` says that the merge may visit every member of the stored
     /// copy.
     async fn merge(&mut self, write: &Write, merge: Merge, reads_whole: bool) -> bool {
@@ -139,6 +150,9 @@ impl Slices<'_> {
         if bytes <= inline_collection_bytes_max() {
             return merge(replica, &mut self.batch, write, conflict).is_ok();
         }
+        let _turn = self.participant.large_merges.acquire().await;
+        let whole_bytes = if reads_whole { replica.decoded_bytes(&write.key) } else { 0 };
+        let _memory = self.participant.memory.holder(Lane::Replica).take(whole_bytes as u64);
         let (replica, write, mut batch) = (replica.clone(), write.clone(), std::mem::take(&mut self.batch));
         let merged = spawn_blocking(move || (merge(&replica, &mut batch, &write, conflict).is_ok(), batch)).await;
         self.has_failed = merged.is_err();
