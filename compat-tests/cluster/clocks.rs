@@ -127,6 +127,33 @@ fn reboot(cluster: &mut Cluster, at: usize, ahead_s: i64) {
     cluster.nodes[at].restart();
 }
 
+/// Two nodes have no majority that could settle the time.
+#[test]
+fn a_small_dispute_extends_each_time_to_live() {
+    let mut cluster = Cluster::prepared(2, &[], None);
+    cluster.nodes.iter_mut().zip([-20, 0]).for_each(|(node, ahead_s)| node.set_clock(ahead_s));
+    cluster.start_and_settle();
+    wait::until("both nodes notice", 20, || info::total(&cluster, "clocks_disputed") == 2);
+    let writes = [
+        "SET # v EX 600",
+        "SET # v NX PX 600000",
+        "SETEX # 600 v",
+        "MSETEX 1 # EX EX 600",
+        "DYN.SET # v EX 600",
+        "EVAL redis.call('SADD',KEYS[1],1);redis.call('EXPIRE',KEYS[1],600) 1 #",
+    ];
+    for (number, write) in writes.iter().enumerate() {
+        let (mut client, key) = (cluster.connect(number % 2), format!("key:{number}"));
+        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is set").as_secs() as i64;
+        client.done(&write.replace('#', &key));
+        let lifetime_s = client.done(&format!("EXPIRETIME {key}")).integer() - now_s;
+        assert!((599..615).contains(&lifetime_s), "{write} lasts {lifetime_s} s by the latest clock");
+    }
+    let mut client = cluster.connect(0);
+    client.done("SET fixed v EXAT 4000000000");
+    assert_eq!(client.done("EXPIRETIME fixed").integer(), 4_000_000_000);
+}
+
 /// With one node down, a node that has seen its clock settles the time. Once that node has restarted too, the two clocks
 /// dispute it until the wrong one is corrected.
 #[test]

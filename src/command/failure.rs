@@ -182,7 +182,7 @@ fn known(failure: &Failure) -> String {
         }
         Failure::ContextFromFuture => "the context is more than a day ahead of this node's clock".to_owned(),
         Failure::ClocksDisagree => {
-            "the nodes' clocks disagree, and too few nodes are up to settle when the key expires".to_owned()
+            "the nodes' clocks disagree, and no majority has settled when the key expires".to_owned()
         }
         Failure::ClockSpent => "this node could not renew its clock lease".to_owned(),
         Failure::Damaged => "this node's record of the key is damaged and no other replica could repair it".to_owned(),

@@ -104,6 +104,7 @@ pub async fn run<P: Presence + Sync>(
     let timings = Timings::start();
     session.client.heard(timings.started());
     if session.tracking.is_none()
+        && server.coordinator.replica().clock.time.is_certain()
         && let Some(repeated) = fast_path::only(server, session, requests)
     {
         let mut claim = Claim::default();
@@ -400,7 +401,10 @@ impl<'a, P> RequestBatch<'a, P> {
         }
         let may_wait = !pending_reply.child && !self.session.is_script;
         let mut context = CommandContext { session: self.session, server: self.server, now_ms: self.now_ms, may_wait };
-        let step = handler(&mut context, arguments);
+        let time = &self.server.coordinator.replica().clock.time;
+        let longer = (!time.is_certain())
+            .then(|| pending_reply.found?.command.with_longer_ttl(arguments, time.expiry_extension_ms()?));
+        let step = handler(&mut context, longer.flatten().as_deref().unwrap_or(arguments));
         match (&mut self.watching, pending_reply.found) {
             (Some(watching), Some(entry)) => watching.listen((number, entry), arguments, self.session.stored(), step),
             _ => step,

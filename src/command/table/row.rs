@@ -21,6 +21,7 @@ use crate::coordinator::transaction::mode::TransactionKind;
 use crate::peer::handshake::Level;
 use crate::resp::listed::Shape;
 use crate::runtime::env::wall_ms;
+use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -187,6 +188,35 @@ impl Command {
                     || self.group == Group::Dynamis
             }
         }
+    }
+
+    /// The arguments with a time to live that is at least `extension_ms` longer, if they have one.
+    pub fn with_longer_ttl(&self, arguments: &[Bytes], extension_ms: u64) -> Option<Vec<Bytes>> {
+        let amount_at = |at: usize| parse_integer(arguments.get(at)?).filter(|amount| *amount > 0);
+        let option_from = |first: usize| {
+            let mut options = (first..arguments.len()).take_while(|at| !is(&arguments[*at], "FIELDS"));
+            options.find_map(|at| {
+                Form::of(&arguments[at]).map(|form| (at + 1, form)).filter(|_| amount_at(at + 1).is_some())
+            })
+        };
+        let (at, form) = match self.name {
+            "expire" | "setex" | "hexpire" => (2, Form::Ex),
+            "pexpire" | "psetex" | "hpexpire" => (2, Form::Px),
+            "restore" if !has_option(arguments, 4, "ABSTTL") => (2, Form::Px),
+            "getex" | "increx" | "hgetex" | "hsetex" => option_from(2)?,
+            "set" => option_from(3)?,
+            "dyn.set" if !is(arguments.get(2)?, "FIELD") => option_from(3)?,
+            "msetex" => option_from(usize::try_from(amount_at(1)?).ok()?.checked_mul(2)?.checked_add(2)?)?,
+            _ => return None,
+        };
+        let extension = match form {
+            Form::Ex => extension_ms.div_ceil(1000),
+            Form::Px => extension_ms,
+            Form::ExAt | Form::PxAt => return None,
+        };
+        let mut longer = arguments.to_vec();
+        longer[at] = amount_at(at)?.checked_add_unsigned(extension)?.to_string().into();
+        Some(longer)
     }
 
     /// Whether an update or a collection command sets the deadline of a key or a field.

@@ -2,7 +2,8 @@
 //! uncertain.
 //!
 //! # Contract
-//! - While the time is disputed, no operation sets a deadline, or uses a key that has expired by only some clocks. Finding
+//! - Nothing is refused in a [small dispute](crate::replica::clock::cluster_time::ClusterTime::expiry_extension_ms).
+//! - While the time is disputed by more, no operation sets a deadline, or uses a key that has expired by only some clocks. Finding
 //!   those keys costs one read. A plain `SET` does the same by every clock, and needs none.
 //! - Whatever still runs uses the earliest clock, so it never treats a live value as expired. That includes backups, and
 //!   the fields of a large hash whose index this node does not have.
@@ -18,6 +19,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::value::Metadata;
 use crate::dynamo::message::operation::{Failure, LocalOptions, Operation, OperationKind, Outcome, Work};
 use crate::replica::Replica;
+use crate::replica::clock::cluster_time::JUMP_MS_MIN;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -29,6 +31,7 @@ pub async fn refusals(
 ) -> Vec<Option<Outcome>> {
     let failures = match coordinator.replica.clock.time.is_unchecked() {
         true => while_unchecked(coordinator, operations, caller).await,
+        false if coordinator.replica.clock.time.expiry_extension_ms().is_some() => vec![None; operations.len()],
         false => while_disputed(coordinator, operations, caller).await,
     };
     let transaction = caller.transaction();
@@ -75,7 +78,8 @@ async fn while_unchecked(
     }
     // The commands have already used the wrong time if the wall clock was off at the start, or was right to jump.
     let correction_ms = replica.clock.time.correction_ms();
-    if correction_ms.abs_diff(used_ms) > replica.clock.drift_ms_max() || (used_ms != 0 && correction_ms == 0) {
+    let error_ms_max = if correction_ms == 0 { JUMP_MS_MIN } else { replica.clock.drift_ms_max() };
+    if correction_ms.abs_diff(used_ms) > error_ms_max.min(replica.clock.drift_ms_max()) {
         return vec![Some(Failure::ClocksDisagree); operations.len()];
     }
     while_disputed(coordinator, operations, caller).await

@@ -33,6 +33,9 @@ const READING_MS_MAX: i64 = 250;
 /// The wall clock has jumped if it has gained more than this many milliseconds on the monotonic clock.
 pub const JUMP_MS_MIN: u64 = 100;
 
+/// Keys can be given an expiry while the clocks dispute the time by at most this many milliseconds.
+const SMALL_DISPUTE_MS_MAX: u64 = 60_000;
+
 /// A clock that exceeds the drift limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongClock {
@@ -160,6 +163,13 @@ impl ClusterTime {
         Some(self.now_ms()..=u64::try_from(latest).unwrap_or(0))
     }
 
+    /// In a small dispute, how far the latest clock is ahead of this node's time. A time to live is extended by as much, so
+    /// that it is not cut short whichever clock proves right.
+    pub fn expiry_extension_ms(&self) -> Option<u64> {
+        let disputed = self.dispute()?;
+        Some(disputed.end().saturating_sub(*disputed.start())).filter(|ms| *ms <= SMALL_DISPUTE_MS_MAX)
+    }
+
     /// The time in Unix milliseconds, if the clocks of a majority have settled it.
     pub fn settled_ms(&self) -> Option<u64> {
         let agreement = self.state.lock().clocks.agreement(self.own_offset(), self.drift_ms_max());
@@ -255,8 +265,8 @@ impl ClusterTime {
         match (std::mem::replace(&mut state.dispute, dispute), dispute) {
             (None, Some(range)) => tracing::warn!(
                 difference_ms = range.high.saturating_sub(range.low),
-                "the nodes' clocks disagree, and no majority settles the time; refusing new expiries, and commands on \
-                 keys that have expired by only some clocks; check NTP on all nodes, and start those that are down"
+                "the nodes' clocks disagree, and no majority settles the time; keys last longer by the difference, or, \
+                 beyond a minute, commands that depend on it are refused; check NTP on all nodes, and start those that are down"
             ),
             (Some(_), None) => tracing::info!("the time is no longer disputed"),
             _ => {}
