@@ -432,7 +432,8 @@ impl Replica {
         let _ = self.is_v8_confirmed.set(is_confirmed);
     }
 
-    fn is_v8_confirmed(&self) -> bool {
+    /// Whether every node understands the formats of release 0.8.
+    pub fn is_v8_confirmed(&self) -> bool {
         self.is_v8_confirmed.get().is_some_and(|is_confirmed| is_confirmed())
     }
 

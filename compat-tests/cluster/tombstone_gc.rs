@@ -56,6 +56,22 @@ fn deleted_keys_are_collected_and_stay_deleted() {
     }
 }
 
+#[test]
+fn a_deleted_session_is_collected_before_its_former_expiry() {
+    let cluster = super::contexts::confirmed(3, &[]);
+    for command in ["HSET KEY user ann", "EXPIRE KEY 2592000"] {
+        for_all_keys(&cluster, &ALL, command);
+    }
+    for (key, command) in KEYS.zip(["DEL KEY", "HDEL KEY user"].iter().cycle()) {
+        cluster.connect(key % 3).done(&command.replace("KEY", &format!("key:{key}")));
+    }
+    wait::until("the tombstones are collected", 2 * SOON_SECONDS, || info::total(&cluster, "tombstones") == 0);
+    for key in KEYS {
+        cluster.connect(key % 3).done(&format!("HSET key:{key} user bob"));
+        assert_eq!(cluster.connect(0).done(&format!("TTL key:{key}")).integer(), -1);
+    }
+}
+
 /// The old home nodes remember the expiry of a deleted collection, so a new home node has to learn of the deletion.
 #[test]
 fn a_collection_that_is_recreated_after_a_join_does_not_inherit_its_old_expiry() {

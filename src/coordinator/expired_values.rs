@@ -1,5 +1,6 @@
 //! Replaces expired values with tombstones while garbage collection is [stalled](crate::repair::stability), so that
-//! they free their space although a node is down.
+//! they free their space although a node is down. It also clears the expiries of deleted collections, which keep their
+//! tombstones.
 //!
 //! # Contract
 //! - A value is replaced only after the other nodes have [confirmed](confirmation) that none of them can have extended
@@ -20,10 +21,11 @@ mod confirmation;
 use super::Coordinator;
 use super::caller::CallerState;
 use super::request::placement::homes;
-use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::collection::{Change, Kind, Write};
+use crate::domain::causality::{Context, Hlc, NodeTag};
+use crate::domain::collection::{Change, Kind, Member, Write};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::disposal::DisposalBounds;
+use crate::domain::object::edit::{Effect, Settlement};
 use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::domain::policy::{Conflict, Policy};
@@ -40,6 +42,7 @@ use crate::runtime::env::{spawn_blocking, yield_to_ready};
 use crate::runtime::throttle::task::Task;
 use crate::runtime::ticks;
 use crate::storage::error::StorageError;
+use bytes::Bytes;
 use confirmation::absent_nodes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -83,6 +86,7 @@ impl Coordinator {
         loop {
             ticks::pause(PAUSE).await;
             self.note_contacts();
+            self.clear_former_expiries(&caller).await;
             let view = self.view();
             let absent = absent_nodes(&view);
             let lacks_space = replica.store().is_low_on_space() || self.eviction.is_over_limit();
@@ -106,6 +110,25 @@ impl Coordinator {
                 tracing::warn!(%error, "could not search for expired values; will retry; check this node's disk");
                 sleep(Duration::from_millis(RETRY_MS)).await;
             }
+        }
+    }
+
+    /// Lets the tombstones of deleted collections be collected before their former expiry. The write changes no value, even
+    /// if the key exists again. If it fails, the reaper names the key again.
+    async fn clear_former_expiries(self: &Arc<Self>, caller: &CallerState) {
+        let (mut keys, view) = (self.replica.gc_candidates.take_kept_by_expiry(), self.view());
+        keys.retain(|key| self.replica.is_v8_confirmed() && rank(&view, key) == Some(0));
+        let clear = |key: &StorageKey| {
+            let member = Member { name: Bytes::new(), value: Bytes::new() };
+            let settlement = Box::new(Settlement { effect: Effect::Replicate, ..Settlement::default() });
+            Operation::new(
+                key.clone(),
+                Edit::kind(Work::Resolve { kind: Kind::Hash, member, seen: Context::new(), settlement }),
+            )
+        };
+        for keys in keys.chunks(BATCH_KEYS) {
+            self.run(keys.iter().map(clear).collect(), caller).await;
+            yield_to_ready().await;
         }
     }
 

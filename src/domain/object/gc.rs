@@ -67,7 +67,8 @@ impl<V: Value> Object<V> {
     /// The lowest GC watermark at which something can be removed from an object that [may have
     /// garbage](Object::may_have_garbage). Entries of request ids may be kept for longer.
     pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
-        let spare = self.has_spare_entries(0);
+        let is_tombstone = |sibling: &Sibling<V>| sibling.value.is_none() && !sibling.is_counter_tombstone();
+        let spare = self.has_spare_entries(0) || (self.has_members() && self.siblings.iter().any(is_tombstone));
         let waits_for_expiry = !spare && self.siblings.iter().any(|sibling| sibling.value.is_some());
         let expiry = self.expiries().map(|at| gone(at, drift_ms_max)).min();
         let whole = self.highest().max(expiry.filter(|_| waits_for_expiry).unwrap_or_default());
@@ -92,6 +93,11 @@ impl<V: Value> Object<V> {
             && self.oldest_removal().is_none()
     }
 
+    /// Whether the key has been deleted, and only an expiry after `at_ms` keeps its tombstone from being collected.
+    pub fn is_kept_by_expiry(&self, at_ms: u64) -> bool {
+        !self.has_value() && self.lifetime.1.is_some_and(|at| at > at_ms) && self.oldest_removal().is_none()
+    }
+
     /// Whether the key has an expiry that may not have passed on every node yet.
     fn holds_expiry(&self, gc_watermark: Hlc, drift_ms_max: u64) -> bool {
         self.lifetime.1.is_some() && !has_expired(self.lifetime.1, gc_watermark, drift_ms_max)
@@ -108,7 +114,8 @@ impl<V: Value> Object<V> {
     /// deleted.
     ///
     /// The key's expiry and its tombstones are kept until that expiry has passed, even if no member remains. A home
-    /// node that dropped them earlier would treat a recreated key as a continuation of the deleted one.
+    /// node that dropped them earlier would treat a recreated key as a continuation of the deleted one. A deleted key's
+    /// expiry is therefore [cleared](Object::is_kept_by_expiry) by a write first.
     pub fn collect_garbage(&mut self, below: &GcBounds<'_>) -> bool {
         let before = (self.siblings.len(), self.context.entries().len(), self.lifetime);
         self.siblings

@@ -155,7 +155,8 @@ impl Totals {
 
     /// The equivalent of [`Object::collectable_from`](super::Object::collectable_from).
     pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
-        let expiry = earlier(self.expiry, self.first_field_deadline).filter(|_| self.spare_entries == 0);
+        let expiry =
+            earlier(self.expiry, self.first_field_deadline).filter(|_| self.spare_entries == 0 && !self.has_tombstone);
         let whole = expiry.map_or(self.highest, |at| self.highest.max(gone(at, drift_ms_max)));
         self.first_field_deadline.map_or(whole, |at| whole.min(gone(at, drift_ms_max)))
     }

@@ -14,6 +14,7 @@ use crate::domain::object::Object;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
+use crate::domain::object::request_ids::is_archive;
 use crate::domain::object::value::Held;
 use crate::replica::Replica;
 use crate::replica::summary::due::DueBefore;
@@ -85,6 +86,13 @@ impl Replica {
 
     /// Sets the due time of an object from which nothing could be removed.
     fn reap_later(&self, key: &StorageKey, below: &GcBounds<'_>, object: &Object<Held>) {
+        if object.is_kept_by_expiry(below.gc_watermark.ms() + REVISIT_MS) && !is_archive(key) {
+            // A write that has not seen the deletion must still get the expiry.
+            if object.highest() > below.settled {
+                return self.reap_from(key, Hlc(below.gc_watermark.0 + 1));
+            }
+            self.gc_candidates.note_kept_by_expiry(key);
+        }
         let is_kept = object.collectable_from(below.drift_ms_max) <= below.gc_watermark;
         let next = object.collectable_after(below.gc_watermark, below.drift_ms_max);
         next.into_iter()

@@ -1,9 +1,14 @@
 //! Counts the tombstones and the deleted bytes.
 
+use crate::domain::key::StorageKey;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 /// About how much disk space a tombstone with a short key takes.
 const TOMBSTONE_BYTES: u64 = 100;
+
+/// The maximum number of keys that wait for their expiry to be cleared. The reaper finds the others again.
+const KEPT_MAX: usize = 1 << 15;
 
 /// The amount of data that waits for garbage collection.
 #[derive(Debug, Default)]
@@ -11,6 +16,7 @@ pub struct GcCandidates {
     tombstones: AtomicI64,
     freed_bytes: AtomicU64,
     resting: AtomicBool,
+    kept_by_expiry: Mutex<Vec<StorageKey>>,
 }
 
 impl GcCandidates {
@@ -22,6 +28,18 @@ impl GcCandidates {
     /// The size of the values that were deleted since the last call. They stay on disk until a compaction.
     pub fn take_freed_bytes(&self) -> u64 {
         self.freed_bytes.swap(0, Ordering::Relaxed)
+    }
+
+    pub(in crate::replica) fn note_kept_by_expiry(&self, key: &StorageKey) {
+        let mut keys = self.kept_by_expiry.lock();
+        if keys.len() < KEPT_MAX {
+            keys.push(key.clone());
+        }
+    }
+
+    /// Takes the deleted collections whose tombstones only their former expiry keeps.
+    pub fn take_kept_by_expiry(&self) -> Vec<StorageKey> {
+        std::mem::take(&mut self.kept_by_expiry.lock())
     }
 
     /// Pauses or resumes the reaper.
