@@ -6,6 +6,7 @@
 //! - No event is published for a key that has expired only on this node. R home nodes are read first, because the key's
 //!   expiry may have been extended elsewhere. Of a hash that still exists, only one expired field is read. If that field
 //!   was extended, the others are found again when the extension arrives here.
+//! - If an expiry is dropped before it is published, all client-side caches are flushed.
 //! - The task runs only while these events or [reports](super::interest) are wanted, and after each step of a search it
 //!   sleeps for as long as that step took.
 
@@ -31,6 +32,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of keys whose expiry is confirmed in one batch.
 const ASKED: usize = 1_000;
 
+/// A long search stops to publish whenever it has found this many expiries.
+const WAITING_MAX: usize = 16_384;
+
 /// Called for each key that has expired or has lost fields to expiry.
 pub type OnExpired = Box<dyn Fn(&Expiry) + Send + Sync>;
 
@@ -51,6 +55,8 @@ impl Coordinator {
     }
 
     async fn look(self: &Arc<Self>, events: &mut ExpiryEvents, now_ms: u64, on_expired: &OnExpired) {
+        // A recount reaches some keys long after their deadlines.
+        let is_recounting = self.replica.is_backfilling();
         let mut has_more = self.replica.is_due(Consumer::Events, self.replica.expired_before(now_ms));
         while has_more {
             let (replica, began) = (self.replica.clone(), Instant::now());
@@ -60,10 +66,23 @@ impl Coordinator {
                 None => return,
             }
             sleep(began.elapsed()).await;
+            if self.replica.expired.waiting() >= WAITING_MAX {
+                self.publish(events, on_expired).await;
+            }
         }
-        self.replica.take_expired().into_iter().for_each(|expiry| events.notice(expiry));
-        let from_ms = events.looked(now_ms);
-        self.replica.expired.forget_before(from_ms);
+        self.publish(events, on_expired).await;
+        if !is_recounting && !self.replica.is_backfilling() {
+            self.replica.expired.forget_before(events.looked(now_ms));
+        }
+    }
+
+    /// Publishes the expiries that have been found, and for which this node is responsible.
+    async fn publish(self: &Arc<Self>, events: &mut ExpiryEvents, on_expired: &OnExpired) {
+        let (found, has_overflowed) = self.replica.take_expired();
+        if has_overflowed {
+            self.interests.report(None, 0);
+        }
+        found.into_iter().for_each(|expiry| events.notice(expiry));
         let due = {
             let view = self.glance();
             let is_first = |key: &StorageKey| {
@@ -84,7 +103,7 @@ impl Coordinator {
                     None => events.notice(expiry.clone()),
                 }
                 // Other fields may have expired even if this one has not, and a needless invalidation is harmless.
-                if has_expired == Some(true) || expiry.what == Expired::Fields {
+                if has_expired != Some(false) || expiry.what == Expired::Fields {
                     self.interests.report(Some(std::slice::from_ref(&expiry.key)), 0);
                 }
             }

@@ -8,7 +8,7 @@
 //! - If a home node goes down before it publishes an event, the next home node publishes it instead, provided that it
 //!   learns of the failure within [`KEPT_MS`]. Events published within that time may then be published again.
 //! - Keys that expired before this node started watching produce no event.
-//! - Memory is bounded: if more than [`NOTICED_MAX`] expiries are pending at once, the latest ones are not published.
+//! - Memory is bounded: at most [`NOTICED_MAX`] expiries are remembered for other nodes, and the latest ones are dropped.
 
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
@@ -102,7 +102,7 @@ impl ExpiryEvents {
 
     /// Records that a local copy has expired. Repeated calls are harmless.
     pub fn notice(&mut self, expiry: Expiry) {
-        if expiry.at_ms >= self.from_ms && !self.is_announced(&expiry) && self.noticed.len() < NOTICED_MAX {
+        if expiry.at_ms >= self.from_ms && !self.is_announced(&expiry) {
             let Expiry { key, at_ms, what, field, is_replaced } = expiry;
             let noticed = self.noticed.entry((at_ms, key, field)).or_insert((what, is_replaced));
             *noticed = (what, is_replaced).max(*noticed);
@@ -132,6 +132,9 @@ impl ExpiryEvents {
             }
             !is_due
         });
+        while self.noticed.len() > NOTICED_MAX {
+            self.noticed.pop_last();
+        }
         // The end of a whole key comes first, because its event covers the fields that expire with it.
         due.sort_by_key(|expiry| (expiry.at_ms, std::cmp::Reverse(expiry.what)));
         due
@@ -196,7 +199,15 @@ mod tests {
         for at_ms in 0..NOTICED_MAX as u64 + 9 {
             home.notice(expiry(1, at_ms));
         }
+        assert_eq!(publish(&mut home, false), 0);
         assert_eq!(publish(&mut home, true), NOTICED_MAX);
+    }
+
+    #[test]
+    fn the_first_home_node_publishes_any_number_of_expiries() {
+        let mut home = ExpiryEvents::new(0);
+        (0..=NOTICED_MAX as u64).for_each(|at_ms| home.notice(expiry(1, at_ms)));
+        assert_eq!(publish(&mut home, true), NOTICED_MAX + 1);
     }
 
     /// An event among three home nodes: a key expires, a node polls, or a node dies and the others detect it.

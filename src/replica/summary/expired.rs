@@ -48,9 +48,11 @@ impl Replica {
         })
     }
 
-    /// Returns the expiries recorded since the last call.
-    pub fn take_expired(&self) -> Vec<Expiry> {
-        std::mem::take(&mut *self.expired.noted.lock())
+    /// Returns the expiries recorded since the last call, and whether others may have been dropped for lack of room.
+    pub fn take_expired(&self) -> (Vec<Expiry>, bool) {
+        let noted = std::mem::take(&mut *self.expired.noted.lock());
+        let is_full = noted.len() >= buffer::NOTED_MAX;
+        (noted, is_full)
     }
 }
 

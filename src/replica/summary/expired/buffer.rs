@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The maximum number of buffered keys.
-const NOTED_MAX: usize = 1 << 18;
+pub(super) const NOTED_MAX: usize = 1 << 18;
 
 /// The expired keys whose events have not been published yet.
 #[derive(Debug)]
@@ -40,6 +40,11 @@ impl ExpiredKeys {
     /// The earliest expiry time to record, in Unix milliseconds, or `u64::MAX` if recording is off.
     pub fn from_ms(&self) -> u64 {
         self.from_ms.load(Ordering::Relaxed)
+    }
+
+    /// The number of buffered keys.
+    pub fn waiting(&self) -> usize {
+        self.noted.lock().len()
     }
 
     /// Ignores expiries before `from_ms` from now on. Has no effect if recording is off.
