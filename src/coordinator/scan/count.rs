@@ -3,7 +3,7 @@
 //! # Contract
 //! - The count of each partition is requested from R of its home nodes.
 //! - If they disagree because a copy is in transit or missing, [`crate::dynamo::scan::key_count`] decides whether to
-//!   scan the partition as SCAN would, so that a missing copy hides no key.
+//!   ask again, or to scan the partition as SCAN would.
 //! - A node that is still recounting after an unclean shutdown says so immediately, and another node is asked. If too
 //!   few nodes have a count, this node waits for its own recount or scans.
 //! - A node has to read the slots in which keys have expired, including their tombstones. If that exceeds the request
@@ -14,9 +14,10 @@ use super::range_quorum::{policy, slots, survey};
 use crate::dynamo::message::keys::{Count, read_counts};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::scan::Position;
-use crate::dynamo::scan::key_count::{KeyCount, add_up};
+use crate::dynamo::scan::key_count::{KeyCount, Sum};
 use crate::dynamo::scan::range_quorum::RangeRequest;
 use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges};
+use crate::membership::view::View;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::{Instant, timeout};
@@ -62,12 +63,29 @@ impl Scan {
         // A ring change waits for this epoch, as it does for a scan.
         let _epoch = self.coordinator.replica.in_flight.enter();
         let view = self.coordinator.view();
+        let ranges: Vec<PartitionRange> = self.cover.ahead(&Position::token(0), view.ring.partitions()).collect();
+        self.check_not_lost(&ranges)?;
+        let (mut sum, mut asked) = (Sum::of_ranges(ranges.len()), ranges.clone());
+        while !asked.is_empty() {
+            let Some(key_counts) = self.ask_for_counts(&view, &asked).await? else { return Ok(None) };
+            sum.add(&key_counts);
+            asked = sum.to_ask().into_iter().map(|at| ranges[at]).collect();
+        }
+        let mut total = sum.known;
+        for at in sum.to_scan {
+            total += self.count_by_walking(SlotRanges::of([ranges[at].slots])).await?;
+        }
+        Ok(Some(total))
+    }
+
+    async fn ask_for_counts(
+        &self,
+        view: &View,
+        partition_ranges: &[PartitionRange],
+    ) -> Result<Option<Vec<KeyCount>>, Failure> {
         let unknown = Arc::new(AtomicBool::new(false));
-        let partition_ranges: Vec<PartitionRange> =
-            self.cover.ahead(&Position::token(0), view.ring.partitions()).collect();
-        self.check_not_lost(&partition_ranges)?;
         let ask = |request: RangeRequest, limit| {
-            let count = Count { database: self.database, slots: slots(&request, &partition_ranges) };
+            let count = Count { database: self.database, slots: slots(&request, partition_ranges) };
             let (coordinator, unknown, runs) = (self.coordinator.clone(), unknown.clone(), count.slots.len());
             let link = view.nodes[usize::from(request.node)].link.clone();
             async move {
@@ -80,9 +98,8 @@ impl Scan {
             }
         };
         let deadline = Instant::now() + self.coordinator.request_timeout();
-        let nodes = (&*view, self.coordinator.stability.status().in_round);
-        let answers = match survey(nodes, policy(&view, self.database, self.r), &partition_ranges, deadline, ask).await
-        {
+        let nodes = (view, self.coordinator.stability.status().in_round);
+        let answers = match survey(nodes, policy(view, self.database, self.r), partition_ranges, deadline, ask).await {
             Err(Failure::ReadShort { .. }) if unknown.load(Ordering::Relaxed) => return Ok(None),
             answers => answers?,
         };
@@ -90,12 +107,7 @@ impl Scan {
         for (request, counts) in answers {
             request.partition_ranges.iter().zip(counts).for_each(|(at, count)| key_counts[*at].add(count));
         }
-        let sum = add_up(&key_counts);
-        let mut total = sum.known;
-        for at in sum.to_scan {
-            total += self.count_by_walking(SlotRanges::of([partition_ranges[at].slots])).await?;
-        }
-        Ok(Some(total))
+        Ok(Some(key_counts))
     }
 
     async fn count_by_walking(&self, cover: SlotRanges) -> Result<u64, Failure> {

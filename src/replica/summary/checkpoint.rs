@@ -218,6 +218,10 @@ impl Replica {
         let mut notes = Vec::from_iter(notes.filter(|(number, _)| *number > header.last_note));
         notes.sort_unstable();
         notes.dedup();
+        // The log may continue a later checkpoint, as in a directory whose parts were copied at different times.
+        if notes.first().is_some_and(|(number, _)| *number > header.last_note + 1) {
+            return None;
+        }
         let mut tally = self.summaries.tally.lock();
         (tally.last_note, tally.saved_bytes) = (tally.last_note.max(header.last_note), Some(0));
         tally.due.restore(header.ends);

@@ -8,7 +8,8 @@ use crate::dynamo::message::operation::{Basis, Put};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::storage::commit::batch::Batch;
-use crate::storage::engine::{Engine, Keyspace, Write};
+use crate::storage::engine::{DerivedRequest, Engine, Keyspace, Write};
+use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -102,6 +103,25 @@ fn a_checkpoint_is_rejected_after_another_release_has_run_or_a_commit_has_failed
     engine.refuse_writes(false);
     put(&replica, &key(1), None, false);
     assert!(restart(&engine, 3).is_backfilling());
+}
+
+#[test]
+fn a_checkpoint_is_rejected_if_the_log_continues_a_later_one() {
+    let engine = Arc::new(MemoryEngine::new());
+    let (replica, mut older) = (replica_over(engine.clone(), Hlc(0)), Vec::new());
+    put(&replica, &key(0), None, false);
+    replica.checkpoint(1).unwrap();
+    let mut copy = |key: &[u8], value: &[u8]| {
+        older.push(KeyValue::copied(key, value));
+        std::ops::ControlFlow::Continue(())
+    };
+    engine.derived(DerivedRequest::Scan(&[0], &[u8::MAX], &mut copy)).unwrap();
+    put(&replica, &key(1), None, false);
+    replica.checkpoint(1).unwrap();
+    put(&replica, &key(2), None, false);
+    engine.derived(DerivedRequest::Clear).unwrap();
+    engine.derived(DerivedRequest::Write(&mut older.into_iter(), 0)).unwrap();
+    assert!(restart(&engine, 2).is_backfilling());
 }
 
 #[test]
