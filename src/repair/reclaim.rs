@@ -7,6 +7,8 @@
 //! # Contract
 //! - While garbage collection is stalled, the store is compacted before deleted values fill the disk. Nothing happens
 //!   while the disk has plenty of room.
+//! - Once deletions or a handover have ended, the memtables are flushed, and the store is compacted if an eighth of it is
+//!   still garbage. A quiet node would otherwise keep that space.
 //! - A node that refuses writes for lack of space compacts whenever its store has changed, for at most a tenth of the
 //!   time.
 
@@ -14,6 +16,7 @@ use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
 use crate::runtime::throttle::task::Task;
 use crate::runtime::ticks;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -26,19 +29,69 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A flush needs this much free space to start a new log segment and to write its table.
 const FREE_BYTES_MIN: u64 = 8 << 20;
 
+/// Deletions have ended if they free less than [`QUIET_BYTES_MAX`] in this time.
+const QUIET_TIME: Duration = Duration::from_secs(10);
+const QUIET_BYTES_MAX: u64 = 1 << 20;
+
+/// Less garbage is not worth any work on a quiet node.
+const GARBAGE_BYTES_MIN: u64 = 16 << 20;
+
+/// Decides what a node does after many deletions.
+#[derive(Default)]
+struct Aftermath {
+    /// The bytes that were freed in this period, and in the earlier ones since the last flush.
+    recent_bytes: u64,
+    unflushed_bytes: u64,
+    /// Whether the last period ended with a flush, whose garbage the store has estimated since.
+    has_flushed: bool,
+}
+
+#[derive(Debug, PartialEq)]
+enum Cleanup {
+    Flush,
+    Compact,
+}
+
+impl Aftermath {
+    /// Ends a period of [`QUIET_TIME`].
+    fn end_period(&mut self, disk_bytes: u64, reclaimable_bytes: u64) -> Option<Cleanup> {
+        let (recent_bytes, has_flushed) = (take(&mut self.recent_bytes), take(&mut self.has_flushed));
+        let matters = |bytes: u64| bytes >= GARBAGE_BYTES_MIN.max(disk_bytes / 8);
+        self.unflushed_bytes += recent_bytes;
+        if recent_bytes < QUIET_BYTES_MAX && matters(self.unflushed_bytes) {
+            (self.unflushed_bytes, self.has_flushed) = (0, true);
+            return Some(Cleanup::Flush);
+        }
+        (has_flushed && matters(reclaimable_bytes)).then_some(Cleanup::Compact)
+    }
+}
+
 /// Runs forever.
 pub async fn run(replica: Arc<Replica>, stability: Arc<StabilityDriver>) {
     let store = replica.store();
     let (mut deleted_bytes, mut compacted_bytes, mut rested_at) = (0, 0, Instant::now());
+    let (mut aftermath, mut period_began, mut tombstone_bytes) = (Aftermath::default(), Instant::now(), 0u64);
     loop {
         ticks::pause(POLL_INTERVAL).await;
         let freed_bytes = replica.gc_candidates.take_freed_bytes();
+        let earlier_tombstone_bytes = replace(&mut tombstone_bytes, replica.gc_candidates.tombstone_bytes());
+        aftermath.recent_bytes += freed_bytes + earlier_tombstone_bytes.saturating_sub(tombstone_bytes);
         deleted_bytes = if stability.status().is_stalled { deleted_bytes + freed_bytes } else { 0 };
         let is_full = !store.is_writable() && Instant::now() >= rested_at && store.disk_bytes() != compacted_bytes;
         let is_due =
             is_full || (deleted_bytes > 0 && is_worthwhile(deleted_bytes, store.disk_bytes(), store.headroom_bytes()));
         let is_possible = || store.takes_removals() && store.stats().free_bytes >= FREE_BYTES_MIN;
-        if !is_due || !is_possible() || replica.throttle.is_paused(Task::Compaction) {
+        let has_period_ended = period_began.elapsed() >= QUIET_TIME;
+        if !(is_due || has_period_ended) || !is_possible() || replica.throttle.is_paused(Task::Compaction) {
+            continue;
+        }
+        if !is_due {
+            period_began = Instant::now();
+            match aftermath.end_period(store.disk_bytes(), store.stats().background.reclaimable_bytes) {
+                Some(Cleanup::Flush) => replica.reclaim().await,
+                Some(Cleanup::Compact) => replica.compact().await,
+                None => {}
+            }
             continue;
         }
         let begun = Instant::now();
@@ -59,6 +112,22 @@ fn is_worthwhile(deleted_bytes: u64, disk_bytes: u64, headroom_bytes: u64) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_cleans_up_once_its_deletions_have_ended() {
+        let mut aftermath = Aftermath::default();
+        let mut period = |freed_mib: u64, reclaimable_mib: u64| {
+            aftermath.recent_bytes += freed_mib << 20;
+            aftermath.end_period(800 << 20, reclaimable_mib << 20)
+        };
+        assert_eq!([period(99, 0), period(0, 500), period(1, 0)], [None, None, None]);
+        assert_eq!([period(0, 0), period(0, 99)], [Some(Cleanup::Flush), None]);
+        assert_eq!(
+            [period(100, 0), period(0, 0), period(0, 100)],
+            [None, Some(Cleanup::Flush), Some(Cleanup::Compact)]
+        );
+        assert_eq!(period(0, 100), None);
+    }
 
     #[test]
     fn a_store_is_compacted_only_when_its_garbage_matters() {
