@@ -8,7 +8,7 @@ use super::call::ask;
 use super::view::{Node, View};
 use super::{Command, Membership};
 use crate::domain::causality::{Hlc, NodeId};
-use crate::dynamo::gossip::healing::{Outages, check, pairs_need_homes};
+use crate::dynamo::gossip::healing::{Obstacle, Outages, check, pairs_need_homes};
 use crate::dynamo::message::change::{Observation, OutageReport};
 use crate::dynamo::message::control::Control;
 use crate::runtime::env::spawn_blocking;
@@ -41,9 +41,9 @@ pub struct HealingInputs {
 
 impl Membership {
     /// Forgets a node that has been down for too long. It never returns. `times` returns this node's clock and the cluster
-    /// watermark.
-    pub async fn heal(self: Arc<Self>, inputs: impl Fn() -> HealingInputs, times: impl Fn() -> (Hlc, Hlc)) {
-        let (mut outages, mut logged) = (Outages::default(), None);
+    /// watermark, and lets that watermark catch up with the clock if its argument is true.
+    pub async fn heal(self: Arc<Self>, inputs: impl Fn() -> HealingInputs, times: impl Fn(bool) -> (Hlc, Hlc)) {
+        let (mut outages, mut logged, mut unhealable_for) = (Outages::default(), None, Duration::ZERO);
         for tick in 0usize.. {
             ticks::pause(TICK).await;
             let view = self.view();
@@ -51,9 +51,21 @@ impl Membership {
             let mut down: Vec<NodeId> = view.nodes.iter().filter(is_down).map(|node| node.id).collect();
             down.sort_unstable();
             let up = view.nodes.iter().filter(|node| node.responds()).map(|node| node.id);
-            let (now, watermark) = times();
+            let (now, watermark) = times(down.is_empty() && outages.awaits_watermark() && !inputs().delay.is_zero());
             outages.observe_quorums(up, pairs_need_homes(&view.policies), now, watermark);
-            let Some(lasted) = outages.observe(&down, TICK) else {
+            let dead = || down.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
+            let lasted = outages.observe(&down, TICK);
+            if lasted.is_none() && !down.is_empty() {
+                let delay = inputs().delay;
+                if !delay.is_zero() && (unhealable_for..unhealable_for + TICK).contains(&delay) {
+                    let why = Obstacle::TooMany(down.len());
+                    tracing::warn!(member = %dead(), "cannot forget a dead node automatically: {why}");
+                }
+                unhealable_for += TICK;
+            } else {
+                unhealable_for = Duration::ZERO;
+            }
+            let Some(lasted) = lasted else {
                 (*self.outage.lock(), logged) = (Observation::default(), None);
                 continue;
             };
@@ -65,7 +77,7 @@ impl Membership {
             if !is_overdue || tick % view.nodes.len() != view.me || !view.is_read_from(view.me) {
                 continue;
             }
-            let dead = down.iter().map(NodeId::to_string).collect::<Vec<_>>().join(",");
+            let dead = dead();
             match self.forget_if_safe(view, &down, below_n).await {
                 Ok(()) => {
                     tracing::warn!(member = %dead, "forgetting a node that has been down for auto-forget-after-ms")

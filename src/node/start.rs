@@ -179,7 +179,12 @@ impl Node {
         let (healed, watched) = (membership.clone(), server.clone());
         tasks.push(spawn_supervised("self-healing", move || {
             let (watched, replica) = (watched.clone(), watched.coordinator.replica().clone());
-            let times = move || (Hlc::from_ms(replica.clock.now_ms()), replica.collectable_up_to());
+            let times = move |catches_up: bool| {
+                if catches_up {
+                    replica.clock.advance();
+                }
+                (Hlc::from_ms(replica.clock.now_ms()), replica.collectable_up_to())
+            };
             healed.clone().heal(move || healing_inputs(&watched), times)
         }));
 

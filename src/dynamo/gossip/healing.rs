@@ -65,6 +65,11 @@ impl Outages {
         self.watermark = watermark;
     }
 
+    /// Whether the watermark has to rise before two dead nodes can be forgotten. It stands still in an idle cluster.
+    pub fn awaits_watermark(&self) -> bool {
+        self.strict_since.values().any(|since| *since > self.watermark)
+    }
+
     /// Records which nodes have been down for the last `elapsed`. If they could be healed, returns their shortest total.
     pub fn observe(&mut self, down: &[NodeId], elapsed: Duration) -> Option<Duration> {
         self.lasted.retain(|node, _| down.contains(node));
@@ -83,6 +88,12 @@ pub enum Obstacle {
     /// This node has not responded, reaches a missing one, or misses others.
     #[error("node {0} does not confirm that it is the only node that is down")]
     Unconfirmed(NodeId),
+    /// The outage is not one that [`Outages`] measures.
+    #[error(
+        "{0} nodes are down; at most two are forgotten, and two only if no database has had sloppy quorums with W below 3 \
+         since all nodes were last up; start them, or run CLUSTER FORGET"
+    )]
+    TooMany(usize),
     /// Too few voters consider the node overdue.
     #[error("auto-forget-after-ms is not set, or has not passed, on more than half of the nodes")]
     NoMajority,
@@ -296,6 +307,16 @@ mod tests {
         assert_eq!(outages.observe(&[id(1), id(3)], second), None, "node 3 may not know of the strict quorums");
         outages.observe_quorums(std::iter::empty(), pairs_need_homes(&[Policy::default()]), Hlc(30), Hlc(30));
         assert_eq!(outages.observe(&[id(1), id(2)], second), None);
+    }
+
+    #[test]
+    fn the_watermark_is_awaited_once_after_the_quorums_have_become_strict() {
+        let mut outages = Outages::default();
+        let mut awaits = |is_strict, now, watermark| {
+            outages.observe_quorums([id(1)].into_iter(), is_strict, Hlc(now), Hlc(watermark));
+            outages.awaits_watermark()
+        };
+        assert_eq!([awaits(false, 5, 1), awaits(true, 6, 5), awaits(true, 9, 6)], [false, true, false]);
     }
 
     #[test]
