@@ -184,6 +184,11 @@ impl Health {
         self.link_since_ms.load(Ordering::Relaxed)
     }
 
+    /// When the link went down, in Unix milliseconds. Returns `None` if it is up, or has never been.
+    pub fn link_lost_ms(&self) -> Option<u64> {
+        Some(self.link_lost_ms.load(Ordering::Relaxed)).filter(|ms| *ms > 0 && !self.is_link_up())
+    }
+
     /// Whether the link has been down without interruption since this Unix millisecond.
     pub fn is_link_down_since(&self, ms: u64) -> bool {
         !self.is_link_up() && self.link_lost_ms.load(Ordering::Relaxed) <= ms

@@ -90,6 +90,20 @@ test("a killed node is named within five seconds", async () => {
   await stage.stable();
 });
 
+test("two dead nodes of three do not look like one", async () => {
+  await open("ring");
+  await see("h1", /^\s*dynamis$/);
+  await nodes[2].kill();
+  await see("#health .health.warning", /All keys are still served\..*1 of 3, the first of them for \d+\ss/);
+  await nodes[1].kill();
+  await see("#health .health.critical", /100% of the keys have lost the majority of their replicas\..*2 of 3/);
+  assert.doesNotMatch(await page.textContent("#health"), /still served/);
+  await look("ring-without-majority");
+  for (const node of nodes.slice(1)) node.start();
+  await see("#health", "All is well.");
+  await stage.stable();
+});
+
 test("a full disk on another node is named with its remedy", async () => {
   await nodes[1].client.config("SET", "free-space-min-bytes", "1048576gb");
   await until("the health line names the node", async () => {

@@ -173,11 +173,17 @@ fn summary(server: &Arc<Server>) -> Reply {
     let hints = view.nodes.iter().map(|node| (node, replica.hinted_bytes(node.tag))).filter(|(_, bytes)| *bytes > 0);
     let hints = hints.map(|(node, bytes)| (Reply::text(node.id.to_string()), number(bytes)));
     let rows = background::rows(server);
+    let lost = view
+        .nodes
+        .iter()
+        .filter_map(|node| Some((Reply::text(node.id.to_string()), number(node.health.link_lost_ms()? / 1000))));
     fields.extend(map([
         ("hinted-bytes", Reply::Map(hints.collect())),
         ("tasks", Reply::Array(rows.iter().filter(|row| !row.is_idle()).map(background::Row::shown).collect())),
         ("regions", regions::shown(&server.coordinator)),
         ("alerts", Reply::Array(alerts(server, &view, &values))),
+        ("cluster-name", Reply::text(server.config.load().cluster_name.clone())),
+        ("down-since", Reply::Map(lost.collect())),
     ]));
     Reply::Map(fields)
 }

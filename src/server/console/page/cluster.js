@@ -15,7 +15,8 @@ import { asText } from "./resp.js";
  * @typedef {{version: string, commit: string, "clock-ahead-ms": number, "uptime-s": number, clients: number,
  *   "disk-used-bytes": number, "disk-free-bytes": number | null, "memory-bytes": number, "memory-limit-bytes": number,
  *   "disk-writable": number, rebuilding: number, "last-backup-age-s": number | null,
- *   "hinted-bytes": Record<string, number>, tasks: Task[], regions?: Region[], alerts: Alert[]}} Status
+ *   "hinted-bytes": Record<string, number>, tasks: Task[], regions?: Region[], alerts: Alert[],
+ *   "cluster-name"?: string, "down-since"?: Record<string, number>}} Status
  *
  * @typedef {{id: string, address: string, partitions: number, "partitions-done": number, "bytes-done": number,
  *   "bytes-per-s": number, "seconds-left": number, "partitions-to-hand-over": number, trouble: string}} Progress
@@ -36,6 +37,7 @@ import { asText } from "./resp.js";
  * @property {boolean} isReachable
  * @property {number} share The fraction of all copies that it stores.
  * @property {number} hintedBytes What other nodes hold for it.
+ * @property {number} downSince When the first other node lost its link to it, in Unix seconds, or else infinity.
  * @property {[import("./dom.js").Tone, string]} state
  * @property {Status} [status]
  * @property {string} [error] Why there is no status.
@@ -73,6 +75,7 @@ export async function readCluster(previous) {
       isReachable: member.reachable === "yes",
       share: member["home-of-partitions"] / Math.max(1, copies),
       hintedBytes: reports.reduce((sum, report) => sum + (report.status?.["hinted-bytes"][id] ?? 0), 0),
+      downSince: Math.min(...reports.map((report) => report.status?.["down-since"]?.[id] ?? Infinity)),
       status,
       error,
       progress: change.members.find((progress) => progress.id === id),

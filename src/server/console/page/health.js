@@ -2,7 +2,7 @@
 
 import { LoginError } from "./client.js";
 import { SYMBOLS, html, messageOf } from "./dom.js";
-import { counted, some, timeOfDay } from "./format.js";
+import { counted, duration, percent, some, timeOfDay } from "./format.js";
 import { ReplyError } from "./resp.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
@@ -13,7 +13,7 @@ import { ReplyError } from "./resp.js";
  * @param {unknown} error Why the latest attempt failed, if it did.
  */
 export function health(cluster, error) {
-  const lines = error || !cluster ? [unknown(cluster, error)] : problems(cluster);
+  const lines = error || !cluster ? [unknown(cluster, error)] : [...outage(cluster), ...problems(cluster)];
   const tone = lines.some((line) => line.tone === "critical") ? "critical" : lines[0].tone;
   const paragraphs = lines.map((line) =>
     html("p", { class: line.tone }, html("strong", {}, `${SYMBOLS[line.tone]} ${line.summary}`), ` ${line.detail}`),
@@ -34,6 +34,24 @@ function unknown(cluster, error) {
   }
   const age = cluster ? ` The figures below are from ${timeOfDay(cluster.readAt)}.` : "";
   return { tone: "critical", summary: messageOf(error), detail: `Check it, or open another node's console.${age}` };
+}
+
+/**
+ * Says what the nodes that are down mean for the keys. Transactions and strict quorums need a majority of the replicas.
+ * @param {Cluster} cluster
+ * @returns {Line[]}
+ */
+function outage({ nodes, ring, readAt }) {
+  const down = nodes.filter((node) => !node.isReachable);
+  if (down.length === 0) return [];
+  const addresses = new Set(down.map((node) => node.address));
+  const lacking = ring.homes.filter(([, , homes]) => 2 * homes.filter((home) => addresses.has(home)).length >= homes.length);
+  const since = Math.min(...down.map((node) => node.downSince));
+  const age = since < Infinity ? `, the first of them for ${duration(Math.max(0, readAt - since))}` : "";
+  const detail = `Nodes that are down: ${down.length} of ${nodes.length}${age}.`;
+  if (lacking.length === 0) return [{ tone: "warning", summary: "All keys are still served.", detail }];
+  const summary = `${percent(lacking.length / ring.homes.length)} of the keys have lost the majority of their replicas.`;
+  return [{ tone: "critical", summary, detail: `Commands on them may fail or miss recent writes. ${detail}` }];
 }
 
 /**

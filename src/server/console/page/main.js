@@ -44,6 +44,8 @@ async function poll(loop) {
     if (loop !== loops) return;
     cluster = fresh;
     update(byId("health"), [health(cluster, null)]);
+    const clusterName = cluster.nodes.map((node) => node.status?.["cluster-name"]).find(Boolean);
+    if (clusterName) document.title = byId("cluster-name").textContent = clusterName;
     content = await LIVE_VIEWS[name]?.(cluster, query);
   } catch (caught) {
     error = caught;
