@@ -37,7 +37,6 @@ pub struct Observations {
 
 /// The health of a peer, from best to worst. The module has the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "the module's table describes the variants")]
 pub enum Standing {
     Serving,
     Slow,
