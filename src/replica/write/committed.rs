@@ -73,14 +73,16 @@ impl Replica {
 
     /// Decides from the index alone what [`Replica::force_committed`] would do with the changes to a large collection.
     /// Returns whether this node already has them, or `None` if they have to be forced.
-    pub fn has_committed(&self, write: &Write) -> Option<bool> {
+    pub fn has_committed(&self, batch: &mut Batch, write: &Write) -> Option<bool> {
         let NewState::Changes(changes) = &write.state else { return None };
         let (before, deltas) = read_changes(changes).ok()?;
         let own = self.read_indexed(&write.key, 0, |index| index.summary(&write.key))?;
         if !own.includes_above(&before, self.collectable_up_to()) {
             return Some(false);
         }
-        deltas.iter().all(|delta| own.includes(&Summary::of(&delta.written, &write.key))).then_some(true)
+        deltas.iter().all(|delta| own.includes(&Summary::of(&delta.written, &write.key))).then_some(())?;
+        // The batch that has brought them may not be in the log yet, and an empty edit makes this one wait for it.
+        self.store.edit_indexed(batch, write.key.as_bytes(), |_| Some((true, Vec::new()))).ok()?
     }
 
     /// Merges a write that an ordinary merge has refused, in time proportional to the key's size. The local copy must

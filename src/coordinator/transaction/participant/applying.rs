@@ -128,7 +128,7 @@ impl Slices<'_> {
     /// Merges a write that was refused even after a catch-up. That catch-up has usually brought the write itself.
     async fn force(&mut self, write: &Write) -> bool {
         let replica = &self.participant.replica;
-        match offload::run_if(offload::is_large(0, write.bytes()), || replica.has_committed(write)) {
+        match offload::run_if(offload::is_large(0, write.bytes()), || replica.has_committed(&mut self.batch, write)) {
             Some(is_stored) => is_stored,
             None => self.merge(write, Replica::force_committed, true).await,
         }
