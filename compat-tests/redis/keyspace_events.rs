@@ -79,6 +79,23 @@ fn other_nodes_publish_the_expiries_of_a_dead_node() {
     }
 }
 
+#[test]
+fn a_node_that_stops_leaves_no_expiry_to_be_published_again() {
+    let mut cluster = Cluster::start(3, &PATIENT);
+    let (mut listener, mut connection) = (listeners(&cluster).swap_remove(0), cluster.connect(0));
+    for wave in ["before", "after"] {
+        let mut missing: BTreeSet<String> = (0..30).map(|number| format!("{wave}-{number}")).collect();
+        missing.iter().for_each(|key| drop(connection.done(&format!("SET {key} v PX 1000"))));
+        while !missing.is_empty() {
+            let (name, key) = event(&mut listener);
+            assert!(name == "expired" && missing.remove(&key), "{name} {key}");
+        }
+        if wave == "before" {
+            cluster.nodes[2].sigterm();
+        }
+    }
+}
+
 /// A node that was partitioned while a key's TTL was extended does not report the key as expired.
 #[test]
 fn a_ttl_extended_elsewhere_publishes_no_expiry() {

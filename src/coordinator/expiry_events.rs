@@ -6,22 +6,27 @@
 //! - No event is published for a key that has expired only on this node. R home nodes are read first, because the key's
 //!   expiry may have been extended elsewhere. Of a hash that still exists, only one expired field is read. If that field
 //!   was extended, the others are found again when the extension arrives here.
+//! - After the ring or the set of serving nodes has changed, a node [pauses](Coordinator::hand_over_events), so that its
+//!   view and that of the former publisher agree. A stopping node publishes nothing.
 //! - If an expiry is dropped before it is published, all client-side caches are flushed.
 //! - The task runs only while these events or [reports](super::interest) are wanted, and after each step of a search it
 //!   sleeps for as long as that step took.
 
 use super::Coordinator;
 use super::caller::CallerState;
-use super::request::placement::first_reachable_home;
+use super::request::placement::{first_reachable_home, homes};
 use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::value::Metadata;
-use crate::dynamo::expiry_events::{Expired, Expiry, ExpiryEvents};
+use crate::dynamo::expiry_events::{Expired, Expiry, ExpiryEvents, KEPT_MS, Published};
+use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::keys::State;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::membership::view::View;
 use crate::replica::summary::due_index::Consumer;
 use crate::runtime::ticks;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -32,6 +37,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of keys whose expiry is confirmed in one batch.
 const ASKED: usize = 1_000;
 
+/// After a change, a node waits this long before it repeats what has been published, and twice as long before it continues.
+const HANDOVER_PAUSE: Duration = Duration::from_millis(200);
+
 /// A long search stops to publish whenever it has found this many expiries.
 const WAITING_MAX: usize = 16_384;
 
@@ -41,7 +49,7 @@ pub type OnExpired = Box<dyn Fn(&Expiry) + Send + Sync>;
 impl Coordinator {
     /// Searches for expired keys forever, and calls `on_expired` to publish each one.
     pub async fn publish_expired(self: Arc<Self>, on_expired: Arc<OnExpired>) {
-        let mut watching: Option<ExpiryEvents> = None;
+        let (mut watching, started) = (None, Instant::now());
         loop {
             ticks::pause(PAUSE).await;
             if !self.replica.expired.is_watched() {
@@ -49,8 +57,42 @@ impl Coordinator {
                 self.replica.rest(Consumer::Events).await;
                 continue;
             }
-            let events = watching.get_or_insert_with(|| ExpiryEvents::new(self.replica.expired.from_ms()));
+            let (events, known) = watching.get_or_insert_with(|| {
+                // Another node may have published for this one until its start.
+                let is_returning = started.elapsed() < Duration::from_millis(KEPT_MS) && !self.is_single_node();
+                (ExpiryEvents::new(self.replica.expired.from_ms()), (!is_returning).then(|| roles(&self.glance())))
+            });
+            let now = Some(roles(&self.glance()));
+            if std::mem::replace(known, now) != now {
+                self.hand_over_events(events).await;
+            }
             self.look(events, self.now_ms(), &on_expired).await;
+        }
+    }
+
+    /// Tells each key's home nodes, which may be new, what has been published, and waits for them to do the same.
+    async fn hand_over_events(&self, events: &ExpiryEvents) {
+        sleep(HANDOVER_PAUSE).await;
+        Vec::from_iter(events.announced()).chunks(ASKED).for_each(|published| self.tell_homes(published));
+        sleep(2 * HANDOVER_PAUSE).await;
+    }
+
+    fn tell_homes(&self, published: &[Published]) {
+        let (view, mut shares) = (self.glance(), BTreeMap::<u16, Vec<&Published>>::new());
+        for event @ Published { key, .. } in published {
+            let database = usize::from(key.database());
+            let others = view.other.iter().flat_map(|other| {
+                other.ring.homes(other.ring.partitions().of(key.token()), other.policies[database].n.into())
+            });
+            for node in homes(&view, key, view.policies[database].n).chain(others.copied()) {
+                let share = shares.entry(node).or_default();
+                share.extend((share.last() != Some(&event)).then_some(event));
+            }
+        }
+        for (node, share) in shares {
+            if let Some(link) = &view.nodes[usize::from(node)].link {
+                link.tell(postcard::to_extend(&share, vec![DATA, RequestKind::Expired as u8]).unwrap_or_default());
+            }
         }
     }
 
@@ -82,6 +124,7 @@ impl Coordinator {
         if has_overflowed {
             self.interests.report(None, 0);
         }
+        self.replica.expired.take_published().into_iter().for_each(|published| events.mark_announced(published));
         found.into_iter().for_each(|expiry| events.notice(expiry));
         let due = {
             let view = self.glance();
@@ -89,15 +132,17 @@ impl Coordinator {
                 let n = view.policies[usize::from(key.database())].n;
                 first_reachable_home(&view, key, n, &[]).is_some_and(|home| usize::from(home) == view.me)
             };
-            events.due(is_first)
+            events.due(|key| !self.membership().is_leaving() && is_first(key))
         };
         for due in due.chunks(ASKED) {
+            let mut published = Vec::new();
             for (expiry, has_expired) in due.iter().zip(self.have_expired(due).await) {
                 match has_expired {
                     _ if events.is_announced(expiry) => continue,
                     Some(true) => {
                         on_expired(expiry);
-                        events.mark_announced(expiry);
+                        events.mark_announced(expiry.published());
+                        published.push(expiry.published());
                     }
                     Some(false) => {}
                     None => events.notice(expiry.clone()),
@@ -107,6 +152,7 @@ impl Coordinator {
                     self.interests.report(Some(std::slice::from_ref(&expiry.key)), 0);
                 }
             }
+            self.tell_homes(&published);
         }
     }
 
@@ -128,6 +174,12 @@ impl Coordinator {
         };
         due.iter().zip(reads).map(|(expiry, read)| if read.is_some() { confirm(expiry) } else { Some(true) }).collect()
     }
+}
+
+/// A value that changes whenever a key may get another first home node.
+fn roles(view: &View) -> (u64, u64) {
+    let serving = view.nodes.iter().filter(|node| node.is_reachable() && !node.is_leaving());
+    (view.version, serving.fold(view.phase as u64, |all, node| all ^ node.tag.0))
 }
 
 /// The read that shows whether an expiry has really happened, or `None` if no read can.

@@ -1,12 +1,12 @@
 //! Expiry notifications: decides which home node of a key publishes its `expired` event, and when.
 //!
 //! Every home node notices the same expiry, but subscribers should see it once. The first reachable home node publishes
-//! it, and the others remember it for a while in case that node goes down.
+//! it and tells the others, which remember it until then in case that node goes down.
 //!
 //! # Contract
 //! - While all home nodes can reach each other, each expiry that they notice is published once, by one of them.
 //! - If a home node goes down before it publishes an event, the next home node publishes it instead, provided that it
-//!   learns of the failure within [`KEPT_MS`]. Events published within that time may then be published again.
+//!   learns of the failure within [`KEPT_MS`]. An event is repeated only if that node was not told of it.
 //! - Keys that expired before this node started watching produce no event.
 //! - Memory is bounded: at most [`NOTICED_MAX`] expiries are remembered for other nodes, and the latest ones are dropped.
 
@@ -49,7 +49,19 @@ pub struct Expiry {
     pub is_replaced: bool,
 }
 
+/// An expiry whose event has been published.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Published {
+    pub key: StorageKey,
+    at_ms: u64,
+    is_of_fields: bool,
+}
+
 impl Expiry {
+    pub fn published(&self) -> Published {
+        Published { key: self.key.clone(), at_ms: self.at_ms, is_of_fields: self.what != Expired::Key }
+    }
+
     /// Whether a newer copy of the hash shows that the field was extended or rewritten before its deadline.
     pub fn is_refuted_by(&self, hash: &Object) -> bool {
         let Some(name) = &self.field else { return false };
@@ -140,14 +152,25 @@ impl ExpiryEvents {
         due
     }
 
-    /// Records that an expiry was published. A due expiry that is not recorded here can be noticed again.
-    pub fn mark_announced(&mut self, expiry: &Expiry) {
-        if self.announced.len() < NOTICED_MAX {
-            self.announced.insert((expiry.at_ms, expiry.key.clone()));
-            if expiry.what != Expired::Key {
-                self.announced_fields.insert(expiry.key.clone(), expiry.at_ms);
+    /// Records that this node or another one has published an expiry. A due expiry that is not recorded here can be
+    /// noticed again.
+    pub fn mark_announced(&mut self, Published { key, at_ms, is_of_fields }: Published) {
+        self.noticed.remove(&(at_ms, key.clone(), None));
+        if self.announced.len() < NOTICED_MAX && at_ms >= self.from_ms {
+            self.announced.insert((at_ms, key.clone()));
+            if is_of_fields {
+                let last = self.announced_fields.entry(key).or_default();
+                *last = at_ms.max(*last);
             }
         }
+    }
+
+    /// The events that are still remembered.
+    pub fn announced(&self) -> impl Iterator<Item = Published> {
+        self.announced.iter().map(|(at_ms, key)| {
+            let is_of_fields = self.announced_fields.get(key) == Some(at_ms);
+            Published { key: key.clone(), at_ms: *at_ms, is_of_fields }
+        })
     }
 }
 
@@ -163,7 +186,7 @@ mod tests {
     /// Publishes all due expiries and returns their number.
     fn publish(home: &mut ExpiryEvents, is_first: bool) -> usize {
         let due = home.due(|_| is_first);
-        due.iter().for_each(|expiry| home.mark_announced(expiry));
+        due.iter().for_each(|expiry| home.mark_announced(expiry.published()));
         due.len()
     }
 
@@ -204,6 +227,16 @@ mod tests {
     }
 
     #[test]
+    fn a_successor_skips_what_it_was_told_of_before_or_after_noticing_it() {
+        let (mut first, mut successor) = (ExpiryEvents::new(0), ExpiryEvents::new(0));
+        [1, 2].into_iter().for_each(|key| first.mark_announced(expiry(key, 5).published()));
+        successor.notice(expiry(1, 5));
+        first.announced().for_each(|published| successor.mark_announced(published));
+        [2, 3].into_iter().for_each(|key| successor.notice(expiry(key, 5)));
+        assert_eq!(successor.due(|_| true), [expiry(3, 5)]);
+    }
+
+    #[test]
     fn the_first_home_node_publishes_any_number_of_expiries() {
         let mut home = ExpiryEvents::new(0);
         (0..=NOTICED_MAX as u64).for_each(|at_ms| home.notice(expiry(1, at_ms)));
@@ -238,7 +271,7 @@ mod tests {
                 expired.iter().for_each(|expiry| homes[at].notice(expiry.clone()));
                 let first = alive.iter().position(|is_alive| *is_alive);
                 for expiry in homes[at].due(|_| first == Some(at)) {
-                    homes[at].mark_announced(&expiry);
+                    homes[at].mark_announced(expiry.published());
                     *announced.entry((expiry.at_ms, expiry.key)).or_default() += 1;
                 }
                 homes[at].looked(now_ms);

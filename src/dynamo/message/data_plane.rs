@@ -94,6 +94,8 @@ pub enum RequestKind {
     WakeUp = 91,
     /// Like [`RequestKind::ForwardLocked`], with the transaction's Unix millisecond as its trailer.
     ForwardLockedAt = 92,
+    /// A list of [published expiries](crate::dynamo::expiry_events::Published). It has no response.
+    Expired = 93,
 }
 
 const ALL: &[RequestKind] = &[
@@ -138,6 +140,7 @@ const ALL: &[RequestKind] = &[
     RequestKind::RenewingDraft,
     RequestKind::WakeUp,
     RequestKind::ForwardLockedAt,
+    RequestKind::Expired,
 ];
 
 impl RequestKind {

@@ -5,7 +5,7 @@ use crate::domain::object::Object;
 use crate::domain::object::field_expiry::NearestDeadlines;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::value::Value;
-use crate::dynamo::expiry_events::{Expired, Expiry};
+use crate::dynamo::expiry_events::{Expired, Expiry, Published};
 use crate::dynamo::message::keys::State;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -23,11 +23,18 @@ pub struct ExpiredKeys {
     /// expiries of hash fields are recorded.
     keys_from_ms: AtomicU64,
     pub(super) noted: Mutex<Vec<Expiry>>,
+    /// What other nodes have published since the last search.
+    published: Mutex<Vec<Published>>,
 }
 
 impl Default for ExpiredKeys {
     fn default() -> ExpiredKeys {
-        ExpiredKeys { from_ms: AtomicU64::new(u64::MAX), keys_from_ms: AtomicU64::new(0), noted: Mutex::default() }
+        ExpiredKeys {
+            from_ms: AtomicU64::new(u64::MAX),
+            keys_from_ms: AtomicU64::new(0),
+            noted: Mutex::default(),
+            published: Mutex::default(),
+        }
     }
 }
 
@@ -40,6 +47,19 @@ impl ExpiredKeys {
     /// The earliest expiry time to record, in Unix milliseconds, or `u64::MAX` if recording is off.
     pub fn from_ms(&self) -> u64 {
         self.from_ms.load(Ordering::Relaxed)
+    }
+
+    /// Records the events of another node. One that is dropped may be repeated.
+    pub fn note_published(&self, events: Vec<Published>) {
+        let mut published = self.published.lock();
+        if self.is_watched() && published.len() < NOTED_MAX {
+            published.extend(events);
+        }
+    }
+
+    /// Takes the events of other nodes.
+    pub fn take_published(&self) -> Vec<Published> {
+        std::mem::take(&mut self.published.lock())
     }
 
     /// The number of buffered keys.
