@@ -241,6 +241,8 @@ test("markup in keys and values stays text", async () => {
   await look("markup");
   await page.getByRole("link", { name: "<\\xff\\x00&key=#" }).click();
   await see(`${KEY} pre`, "found");
+  // The node has restarted since an earlier test lowered this threshold.
+  await nodes[1].client.config("SET", "slowlog-log-slower-than", 0);
   await nodes[1].client.set(markup, markup);
   await open("work");
   await see("td code", markup);
