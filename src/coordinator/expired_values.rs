@@ -21,11 +21,10 @@ mod confirmation;
 use super::Coordinator;
 use super::caller::CallerState;
 use super::request::placement::homes;
-use crate::domain::causality::{Context, Hlc, NodeTag};
-use crate::domain::collection::{Change, Kind, Member, Write};
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::collection::{Change, Kind, Write};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::disposal::DisposalBounds;
-use crate::domain::object::edit::{Effect, Settlement};
 use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::domain::policy::{Conflict, Policy};
@@ -42,7 +41,6 @@ use crate::runtime::env::{spawn_blocking, yield_to_ready};
 use crate::runtime::throttle::task::Task;
 use crate::runtime::ticks;
 use crate::storage::error::StorageError;
-use bytes::Bytes;
 use confirmation::absent_nodes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -118,16 +116,17 @@ impl Coordinator {
     async fn clear_former_expiries(self: &Arc<Self>, caller: &CallerState) {
         let (mut keys, view) = (self.replica.gc_candidates.take_kept_by_expiry(), self.view());
         keys.retain(|key| self.replica.is_v8_confirmed() && rank(&view, key) == Some(0));
-        let clear = |key: &StorageKey| {
-            let member = Member { name: Bytes::new(), value: Bytes::new() };
-            let settlement = Box::new(Settlement { effect: Effect::Replicate, ..Settlement::default() });
-            Operation::new(
-                key.clone(),
-                Edit::kind(Work::Resolve { kind: Kind::Hash, member, seen: Context::new(), settlement }),
-            )
+        // A write would abort the `WATCH` of a client that has created the key again.
+        let is_deleted = |key: &&StorageKey| {
+            let copy = (!self.replica.has_index(key)).then(|| self.replica.peek(key).ok()).flatten();
+            copy.is_some_and(|copy| copy.into_metadata().is_kept_by_expiry(self.now_ms()))
         };
+        let clear = |key: &StorageKey| Operation::new(key.clone(), OperationKind::clear_former_expiry());
         for keys in keys.chunks(BATCH_KEYS) {
-            self.run(keys.iter().map(clear).collect(), caller).await;
+            let operations = Vec::from_iter(keys.iter().filter(is_deleted).map(clear));
+            if !operations.is_empty() {
+                self.run(operations, caller).await;
+            }
             yield_to_ready().await;
         }
     }

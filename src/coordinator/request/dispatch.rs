@@ -593,7 +593,7 @@ impl<'a> Dispatch<'a> {
         if (writing.is_none() || self.blocked.contains(&token)) && !is_broken(Mutation::WriteIgnoresDraft) {
             return self.block(Op::postponed(operation));
         }
-        self.ctx.coordinator.stats.puts.add(1);
+        self.ctx.coordinator.stats.puts.add(operation.kind.counts_as_write().into());
         let mut wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
         // Fallback nodes may count only toward the copies beyond a majority.
         wanted.sloppy &= policy.w > policy.n / 2 + 1 || !coordinator.needs_majority(&operation, policy);

@@ -49,7 +49,7 @@ impl Coordinator {
                 } else if workspace.size().memory as u64 > self.memory.request_bytes_max() {
                     Outcome::Failed(Failure::TransactionTooLarge)
                 } else {
-                    self.stats.puts.add(1);
+                    self.stats.puts.add(operation.kind.counts_as_write().into());
                     workspace.write(&self.replica, operation, (policy(&view, operation), region), now_ms)
                 };
                 if matches!(outcome, Outcome::Failed(Failure::ClockSpent)) && lease < LEASES_MAX {

@@ -276,6 +276,21 @@ impl Edit {
 }
 
 impl OperationKind {
+    /// A write that changes no value, but clears the expiry of a collection that has been deleted.
+    pub fn clear_former_expiry() -> OperationKind {
+        let member = Member { name: Bytes::new(), value: Bytes::new() };
+        let settlement = Box::new(Settlement { effect: Effect::Replicate, ..Settlement::default() });
+        Edit::kind(Work::Resolve { kind: Kind::Hash, member, seen: Context::new(), settlement })
+    }
+
+    /// Whether the statistics count the operation as a write. [`OperationKind::clear_former_expiry`] is part of garbage
+    /// collection.
+    pub fn counts_as_write(&self) -> bool {
+        let OperationKind::Edit(edit) = self else { return !self.is_read() };
+        !matches!(&edit.work, Work::Resolve { seen, settlement, .. }
+            if settlement.effect == Effect::Replicate && seen.entries().is_empty())
+    }
+
     /// Whether the operation only removes data, now or by expiry. Such a write is accepted even if the disk is full.
     pub fn frees_space(&self) -> bool {
         match self {

@@ -320,7 +320,7 @@ impl Proposal {
         coordinator
             .stats
             .puts
-            .add(self.operations.iter().filter(|queued| !queued.operation.kind.is_read()).count() as u64);
+            .add(self.operations.iter().filter(|queued| queued.operation.kind.counts_as_write()).count() as u64);
         if self.draft.effect == Effect::None {
             return true;
         }
