@@ -9,12 +9,13 @@
 //! - An [`exchange::Exchange`] is the state machine that compares one database between two home nodes. Its traffic
 //!   grows with the size of the difference, not with the size of the data, and every effect is bounded.
 //! - Writes in flight look like differences. A leaf is therefore compared twice before its keys are listed, and each
-//!   key is checked again when it is repaired.
+//!   key is checked again when it is repaired. Costly steps [wait longer](patience).
 //!
 //! # Non-goals
 //! This module does not transfer objects or choose between versions; each side does that by merging.
 
 pub mod exchange;
+pub mod patience;
 pub mod sum;
 pub mod tree;
 

@@ -44,7 +44,7 @@ use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
 use crate::runtime::env::{Instant, random_u64, spawn_blocking};
 use crate::runtime::throttle::task::Task;
-use peer::{ARRIVAL, Broken};
+use peer::{ARRIVAL, Broken, Memo, Urgency};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -93,7 +93,7 @@ pub async fn run(
     replica: Arc<Replica>,
     interval: Arc<Interval>,
 ) {
-    let mut round = Round::default();
+    let (mut round, memo) = (Round::default(), Memo::default());
     let mut next = tokio::time::Instant::now() + interval.pause();
     loop {
         replica.throttle.allowed(Task::Exchange).await;
@@ -128,7 +128,7 @@ pub async fn run(
         let view = membership.view();
         for id in round.due(&view) {
             let Some(peer) = view.index_of(&id) else { continue };
-            let ended = compare::compare_with(&membership, &replica, &view, peer, false).await;
+            let ended = compare::compare_with(&membership, &replica, &view, peer, Urgency::Periodic(&memo)).await;
             round.ended(id, &ended);
             match ended {
                 Ok(repaired) => {
@@ -156,7 +156,7 @@ async fn compare_wanted(membership: &Membership, stability: &StabilityDriver, re
     for tag in nodes {
         let peer = view.index_of_tag(tag).filter(|peer| view.nodes[*peer].is_reachable());
         let Some(peer) = peer else { continue };
-        match compare::compare_with(membership, replica, &view, peer, true).await {
+        match compare::compare_with(membership, replica, &view, peer, Urgency::Wanted).await {
             Ok(_) => {
                 replica.stats.exchanges.fetch_add(1, Ordering::Relaxed);
                 stability.compared(generation, tag);

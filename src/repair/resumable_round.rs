@@ -4,6 +4,7 @@
 //! is not forgotten even if the incarnation that has found it ends at once.
 
 use super::exchange::compare::compare_with;
+use super::exchange::peer::Urgency;
 use super::stability::StabilityDriver;
 use crate::domain::causality::NodeTag;
 use crate::domain::ring_config::Phase;
@@ -197,7 +198,7 @@ async fn compare(
         if view.nodes[peer].is_reachable()
             && !replica.is_backfilling()
             && !replica.throttle.is_paused(throttle::task::Task::Exchange)
-            && compare_with(membership, replica, view, peer, true).await.is_ok()
+            && compare_with(membership, replica, view, peer, Urgency::Wanted).await.is_ok()
         {
             done.push(view.nodes[peer].tag);
         }

@@ -1,12 +1,13 @@
 //! One anti-entropy comparison with one other node. It descends from partitions to keys in every database that either
 //! node holds.
 
-use super::peer::{ARRIVAL, Broken, Direction, Peer, ask};
+use super::peer::{ARRIVAL, Broken, Direction, Peer, Urgency, ask};
 use super::repair_keys;
 use crate::domain::causality::NodeId;
 use crate::domain::key::{DATABASES, Partition, StorageKey};
 use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::exchange::{Effect, Event, Exchange};
+use crate::dynamo::merkle::patience::{COSTLY_KEYS_MIN, Subject};
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::exchange::{Asked, Caller, ExchangeRequest, Standing, Sums, read_listing};
 use crate::membership::Membership;
@@ -33,16 +34,15 @@ pub(super) fn walks_for(link: &Link) -> usize {
 }
 
 /// Compares and repairs the partitions that this node shares with `peer`. Returns the number of repaired keys.
-/// `is_wanted` means that causal stability is waiting for this comparison.
 pub(in crate::repair) async fn compare_with(
     membership: &Membership,
     replica: &Arc<Replica>,
     view: &View,
     peer: usize,
-    is_wanted: bool,
+    urgency: Urgency<'_>,
 ) -> Result<u64, Broken> {
     let shared = |database: u8| shared(view, peer, usize::from(view.policies[usize::from(database)].n));
-    compare(membership, replica, view, (peer, is_wanted), Direction::Both, &shared).await
+    compare(membership, replica, view, (peer, urgency), Direction::Both, &shared).await
 }
 
 /// Compares the given partitions of each database with `peer` and repairs them. Returns the number of repaired keys.
@@ -54,14 +54,14 @@ pub(in crate::repair) async fn compare_partitions(
     direction: Direction,
     partitions: &(dyn Fn(u8) -> Vec<u32> + Send + Sync),
 ) -> Result<u64, Broken> {
-    compare(membership, replica, view, (peer, true), direction, partitions).await
+    compare(membership, replica, view, (peer, Urgency::Wanted), direction, partitions).await
 }
 
 async fn compare(
     membership: &Membership,
     replica: &Arc<Replica>,
     view: &View,
-    (peer, is_wanted): (usize, bool),
+    (peer, urgency): (usize, Urgency<'_>),
     direction: Direction,
     partitions: &(dyn Fn(u8) -> Vec<u32> + Send + Sync),
 ) -> Result<u64, Broken> {
@@ -89,7 +89,7 @@ async fn compare(
             continue;
         }
         let conflict = view.policies[usize::from(database)].conflict;
-        let peer = Peer { link, replica, database, conflict, direction, is_wanted };
+        let peer = Peer { link, replica, database, conflict, direction, urgency };
         let comparison = Comparison {
             peer,
             membership,
@@ -142,7 +142,14 @@ pub(in crate::repair) async fn give_one(
     key: StorageKey,
     conflict: Conflict,
 ) -> Result<(), Broken> {
-    let peer = Peer { link, replica, database: key.database(), conflict, direction: Direction::Give, is_wanted: true };
+    let peer = Peer {
+        link,
+        replica,
+        database: key.database(),
+        conflict,
+        direction: Direction::Give,
+        urgency: Urgency::Wanted,
+    };
     repair_keys::give_keys(&peer, vec![key]).await.map(drop)
 }
 
@@ -205,14 +212,16 @@ impl Comparison<'_> {
 
     /// Runs one of `walks` concurrent walks, until it is done or any of them fails.
     async fn walk(&self, mut exchange: Exchange, walks: u32) -> Result<(), Broken> {
-        let (mut effect, mut has_large_objects) = (exchange.start(), false);
+        let (mut effect, mut has_large_objects, mut has_waited) = (exchange.start(), false, false);
         while !self.has_failed.load(Ordering::Relaxed) {
             let begun = Instant::now();
             let event = match effect {
-                Effect::Compare { bits, indexes } => self.compare(bits, &indexes).await?,
+                Effect::Compare { bits, indexes } => {
+                    self.compare(bits, &indexes, std::mem::take(&mut has_waited)).await?
+                }
                 Effect::Wait => {
                     tokio::time::sleep(ARRIVAL).await;
-                    effect = exchange.handle(Event::Passed);
+                    (effect, has_waited) = (exchange.handle(Event::Passed), true);
                     continue;
                 }
                 Effect::List { leaves, after } => self.list(leaves, after).await?,
@@ -273,9 +282,10 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    async fn compare(&self, bits: u8, indexes: &[u32]) -> Result<Event, Broken> {
+    /// Fetches the sums of both nodes. In the `second` comparison of leaves, a postponed difference counts as none.
+    async fn compare(&self, bits: u8, indexes: &[u32], second: bool) -> Result<Event, Broken> {
         let runs: Vec<Run> = indexes.iter().filter_map(|index| Run::new(bits, *index)).collect();
-        let theirs = ask_sums(
+        let mut theirs = ask_sums(
             self.peer.link,
             self.peer.replica,
             self.peer.database,
@@ -284,6 +294,13 @@ impl Comparison<'_> {
         )
         .await?;
         let mine = self.peer.replica.trees.sums(self.peer.database, &runs);
+        for ((index, mine), theirs) in indexes.iter().zip(&mine).zip(&mut theirs.sums).filter(|_| second) {
+            let leaf = Subject::Leaf { database: self.peer.database, index: *index };
+            let is_costly = mine != theirs && mine.count.min(theirs.count) >= COSTLY_KEYS_MIN;
+            if is_costly && !self.peer.has_lasted(leaf, mine.hash().wrapping_sub(theirs.hash())) {
+                *theirs = *mine;
+            }
+        }
         Ok(Event::Compared { mine, theirs: theirs.sums })
     }
 

@@ -1,7 +1,7 @@
 //! Sends other home nodes the [keys that they have missed](crate::replica::missed_keys).
 
 use super::compare::{ask_sums, walks_for};
-use super::peer::{Broken, Direction, Peer};
+use super::peer::{Broken, Direction, Peer, Urgency};
 use super::repair_keys::repair_keys;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
@@ -70,7 +70,14 @@ async fn send(
             repairs.push(async {
                 for same in keys.chunk_by(|one, other| one.database() == other.database()) {
                     let (database, conflict) = (same[0].database(), policy(&same[0]).conflict);
-                    let peer = Peer { link, replica, database, conflict, direction: Direction::Both, is_wanted: false };
+                    let peer = Peer {
+                        link,
+                        replica,
+                        database,
+                        conflict,
+                        direction: Direction::Both,
+                        urgency: Urgency::Missed,
+                    };
                     replica.stats.keys_repaired.fetch_add(repair_keys(&peer, same.to_vec()).await?, Relaxed);
                 }
                 Ok(())

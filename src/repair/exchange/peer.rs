@@ -1,13 +1,16 @@
 //! The other node of an anti-entropy exchange: how requests are sent to it, and why an exchange can fail.
 
 use crate::domain::policy::Conflict;
+use crate::dynamo::merkle::patience::{Patience, Subject};
 use crate::dynamo::message::exchange::Caller;
 use crate::peer::link::Link;
 use crate::repair::time_to_merge;
 use crate::replica::Replica;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
+use crate::runtime::env::Instant;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -52,6 +55,29 @@ pub enum Direction {
     Give,
 }
 
+/// Which differences in large collections and large leaves are repaired.
+#[derive(Clone, Copy)]
+pub(in crate::repair) enum Urgency<'a> {
+    /// All of them, because causal stability or a ring change is waiting.
+    Wanted,
+    /// Those in collections that do not change for a moment. The other node is known to have missed a write.
+    Missed,
+    /// Those that have lasted.
+    Periodic(&'a Memo),
+}
+
+/// The differences that periodic comparisons have postponed.
+pub(in crate::repair) struct Memo {
+    patience: Mutex<Patience>,
+    origin: Instant,
+}
+
+impl Default for Memo {
+    fn default() -> Memo {
+        Memo { patience: Mutex::default(), origin: Instant::now() }
+    }
+}
+
 /// The link to the other node, and the parameters of the exchange.
 pub(super) struct Peer<'a> {
     pub link: &'a Link,
@@ -59,8 +85,7 @@ pub(super) struct Peer<'a> {
     pub database: u8,
     pub conflict: Conflict,
     pub direction: Direction,
-    /// Whether causal stability is waiting for this comparison.
-    pub is_wanted: bool,
+    pub urgency: Urgency<'a>,
 }
 
 impl Peer<'_> {
@@ -71,6 +96,12 @@ impl Peer<'_> {
             Direction::Both if repairing => Caller::Repairs,
             Direction::Both => Caller::Looks,
         }
+    }
+
+    /// Whether a costly difference should be repaired now.
+    pub(super) fn has_lasted(&self, subject: Subject, fingerprint: u128) -> bool {
+        let Urgency::Periodic(Memo { patience, origin }) = self.urgency else { return true };
+        patience.lock().has_lasted(self.link.peer().tag(), subject, fingerprint, origin.elapsed().as_millis() as u64)
     }
 
     /// Sends a request and counts the bytes transferred.

@@ -1,13 +1,13 @@
 //! Repairs a few keys on two home nodes: rereads them, merges the other node's copies into the local ones, and sends
 //! back whatever the other node still lacks.
 
-use super::peer::{ARRIVAL, Broken, Direction, Peer};
+use super::peer::{ARRIVAL, Broken, Direction, Peer, Urgency};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::summary::Summary;
 use crate::domain::policy::Conflict;
+use crate::dynamo::merkle::patience::Subject;
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::message::pieces::Offer;
 use crate::repair::pieces::fetch::Fetch;
@@ -68,7 +68,7 @@ pub(super) async fn repair_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Resul
     let is_short = move |key: &StorageKey| replica.index_state(key) == IndexState::None;
     let (mut whole, long): (Vec<_>, Vec<_>) = spawn_blocking(move || keys.into_iter().partition(is_short)).await?;
     let mut repaired = 0;
-    for key in if peer.is_wanted { long } else { without_busy_collections(peer, long).await } {
+    for key in worth_comparing(peer, long).await {
         match repair_large(peer, &key).await? {
             Some(is_changed) => repaired += u64::from(is_changed),
             None => whole.push(key),
@@ -137,21 +137,24 @@ pub(super) async fn give_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<
     give(peer, held, Hlc(0), true).await
 }
 
-/// Filters out large collections that are being modified, because each comparison would visit every member. Skipping
-/// them is safe: a node that applies a change to such a collection either already has all of the writer's earlier
-/// state, or requests that state.
-async fn without_busy_collections(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Vec<StorageKey> {
+/// Selects large collections by the [urgency](Urgency), because each comparison visits every member.
+async fn worth_comparing(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Vec<StorageKey> {
+    if matches!(peer.urgency, Urgency::Wanted) {
+        return keys;
+    }
     for key in &keys {
         peer.replica.load_index(key).await;
     }
-    let summary = |key: &StorageKey| peer.replica.summary_indexed(key, peer.replica.clock.now_ms());
-    let before: Vec<_> = keys.iter().map(summary).collect();
-    if before.iter().any(Option::is_some) {
+    let digest = |key: &StorageKey| Some(peer.replica.summary_indexed(key, peer.replica.clock.now_ms())?.digest);
+    let before: Vec<_> = keys.iter().map(digest).collect();
+    if matches!(peer.urgency, Urgency::Missed) && before.iter().any(Option::is_some) {
         tokio::time::sleep(ARRIVAL).await;
     }
-    let if_unchanged =
-        |(key, before): (StorageKey, Option<Summary>)| (before.is_none() || summary(&key) == before).then_some(key);
-    keys.into_iter().zip(before).filter_map(if_unchanged).collect()
+    let is_quiet = |key: &StorageKey, before: Digest| {
+        digest(key) == Some(before) && peer.has_lasted(Subject::Collection(key.clone()), before.0)
+    };
+    let quiet = keys.into_iter().zip(before).filter(|(key, before)| before.is_none_or(|before| is_quiet(key, before)));
+    quiet.map(|(key, _)| key).collect()
 }
 
 /// Rereads the keys on both nodes, and returns those that still differ. Those that the peer would send in pieces are
