@@ -5,6 +5,7 @@ pub mod merkle;
 pub mod message;
 pub mod paxos;
 pub mod completeness;
+pub mod collected;
 pub mod gossip;
 pub mod quorum;
 pub mod disk_watch;

@@ -12,6 +12,7 @@
 //! - [`reclaim`] compacts the store before deleted values fill the disk, and after they have.
 //! - [`checkpoints`] saves the summaries of the records. Without one, [`backfill`] recounts them while the node serves.
 //! - [`transfer`] copies partitions to this node, or hands them over, when the ring changes.
+//!   It shares the copying of a [`partition`] with the rebuild.
 //! - [`scrub`] reads all data periodically to find bit rot, and [`damage`] drops what is damaged so that it is rebuilt.
 //! - [`pauses`] honours an operator's pauses of background work for as long as that is safe.
 //! - [`stability`] determines which writes every home node has on disk, and [`reap`] garbage-collects below that point.
@@ -27,7 +28,7 @@
 //! | Anti-entropy | 10 s per request, plus 1 s per 4 MB | The peer releases its repair lock after 3 s of silence |
 //! | Handoff | 10 s per page, plus 1 s per 4 MB | It polls for returned home nodes every 200 ms |
 //! | Rebuilding | 95 s per page | A page may hold the largest possible collection |
-//! | Copying partitions | 95 s per page, 10 s per request | Four pages of 1 MiB are in flight |
+//! | Copying partitions | 95 s per page or check of old values | Four pages of 1 MiB are in flight |
 //! | Handing partitions over | 10 s per request | It retries after 0.2 to 5 s |
 //! | A collection in pieces | 95 s per piece | The sender releases a snapshot that is not read for 120 s |
 //!
@@ -41,6 +42,7 @@ pub mod reconcile;
 pub mod pieces;
 pub mod exchange;
 pub mod resumable_round;
+mod partition;
 pub mod rebuild;
 pub mod handoff;
 pub mod hint_limits;

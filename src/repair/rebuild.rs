@@ -9,32 +9,38 @@
 //!   an operator accepts the loss, this node copies whatever the others still have. A node that keeps its data in
 //!   memory needs no operator, because it is expected to start empty. Neither does a node that was restored from an old
 //!   copy of its directory, because an operator has chosen that state.
+//! - This node may have lost the write that superseded one of its values. Such [stale](super::partition::stale) values are
+//!   dropped once all home nodes have responded, and the partition stays incomplete until then. If no home node is
+//!   complete, nothing proves that a value was deleted, so everything that any of them holds is kept.
 //! - Nodes report completeness per partition: a node with one incomplete slot counts as incomplete for all of that
 //!   partition.
 //! - A page is requested by its partition number, which has the same meaning only on nodes that use the same ring. A
 //!   node neither sends such requests to a node with a different ring, nor serves them.
 
-mod copy;
 pub mod report;
 
-use crate::domain::causality::NodeId;
-use crate::domain::key::Partition;
+use crate::domain::causality::{Hlc, NodeId};
 use crate::domain::key::slot_set::{ALL_DATABASES, DatabaseMask, SlotSet, databases_in};
+use crate::domain::key::{DATABASES, Partition, StorageKey, Token};
 use crate::dynamo::completeness::{Source, Verdict, verdict};
 use crate::dynamo::message::rebuild::{Page, RebuildRequest};
 use crate::membership::Membership;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::peer::link::Link;
+use crate::repair::partition::copy::{Cursor, commit, copy, request_page};
+use crate::repair::partition::job::{Failed, Job, Purpose};
+use crate::repair::partition::stale::drop_collected;
 use crate::replica::Replica;
 use crate::runtime::env::{boxed, spawn_blocking};
 use crate::runtime::throttle::task::Task;
+use crate::storage::commit::batch::Batch;
 use crate::storage::data_dir::DataDir;
 use bytes::Bytes;
-use copy::{Given, Wanted};
 use report::Report;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -57,7 +63,10 @@ enum NotRebuilt {
     #[error("other home nodes are down or unreachable")]
     HomesDown,
     #[error("{0}")]
-    Copy(#[from] copy::Failed),
+    Copy(#[from] Failed),
+    /// A node that is down may still hold these keys.
+    #[error("{0} keys are stored here but on no other home node that answered, and one home node is down")]
+    Unconfirmed(usize),
     #[error("could not report the loss to the cluster: {0}")]
     Report(String),
 }
@@ -105,6 +114,8 @@ struct Survey {
     partition: Partition,
     /// Each home node's index in the view, and the state of its copy.
     sources: Vec<(u16, Source)>,
+    /// The highest GC watermark of the complete home nodes.
+    gc_watermark: Hlc,
 }
 
 impl Survey {
@@ -297,16 +308,26 @@ impl Rebuilder {
     async fn survey(&self, view: &View, partition: Partition) -> Survey {
         let widest = view.policies.iter().map(|policy| usize::from(policy.n)).max().unwrap_or(1);
         let (me, homes) = (view.me as u16, view.ring.homes(partition, widest));
-        let mut sources = Vec::new();
+        // The empty page after the partition's last token says whether a node's copy is complete.
+        let last_token = Token::first_of(view.ring.partitions().run(partition).last).0 | ((1 << Token::SLOT_SHIFT) - 1);
+        let last_key = StorageKey::from_bytes([&last_token.to_be_bytes()[..], &[DATABASES - 1, 0, 0]].concat().into());
+        let mut survey = Survey { partition, sources: Vec::new(), gc_watermark: Hlc(0) };
         for home in homes.iter().copied().filter(|home| *home != me && homes.contains(&me)) {
             let source = match self.link(view, home) {
                 _ if view.nodes[usize::from(home)].is_dead => Source::Incomplete,
-                Some(link) => copy::probe(link, view, partition).await,
+                Some(link) => match request_page(link, partition, last_key.clone()).await {
+                    Ok((page, _)) if page.rebuilding => Source::Incomplete,
+                    Ok((page, _)) => {
+                        survey.gc_watermark = survey.gc_watermark.max(page.gc_watermark);
+                        Source::Complete
+                    }
+                    Err(_) => Source::Down,
+                },
                 None => Source::Down,
             };
-            sources.push((home, source));
+            survey.sources.push((home, source));
         }
-        Survey { partition, sources }
+        survey
     }
 
     /// Copies a partition from its other home nodes, and returns the databases that are now rebuilt.
@@ -322,8 +343,13 @@ impl Rebuilder {
         let lost = incomplete.databases(view.ring.partitions().run(partition));
         let finishable = survey.finishable(view, lost, accepted);
         let orphaned = survey.orphaned(view, finishable);
-        let wanted = Wanted { view: view.clone(), partition, slots: incomplete.clone(), orphaned };
-        let mut given = Given::new(self.replica.gc_watermark());
+        let slots = incomplete.clone();
+        let is_wanted = Arc::new(move |key: &StorageKey| slots.contains(key));
+        let purpose = Purpose::Rebuild { orphaned };
+        let job = Job { replica: self.replica.clone(), view: view.clone(), partition, is_wanted, purpose };
+        // After the copy, the check has to ask about every key. Before it, there may be none.
+        let checked_up_to = survey.gc_watermark.max(self.replica.gc_watermark());
+        let mut is_checked = self.drop_stale(&job, &survey, finishable).await.is_ok();
         for (home, source) in &mut survey.sources {
             let node = &view.nodes[usize::from(*home)];
             // Even if the partition cannot be finished yet, copy once from each complete node, so that its data has a
@@ -332,22 +358,62 @@ impl Rebuilder {
             if !is_useful || node.is_dead || *source == Source::Down {
                 continue;
             }
+            let mut cursor = Cursor::default();
             *source = match self.link(view, *home) {
-                Some(link) => copy::copy(link, *home, &self.replica, &wanted, &mut given).await?,
+                Some(_) => match copy(&job, node, &mut cursor, &AtomicU64::new(0)).await {
+                    Ok(()) if cursor.was_incomplete => Source::Incomplete,
+                    Ok(()) => Source::Complete,
+                    Err(Failed::Source(_)) => Source::Down,
+                    Err(error) => return Err(error.into()),
+                },
                 None => Source::Down,
             };
-            if *source == Source::Complete && !salvaged.contains(&node.id) {
-                salvaged.push(node.id);
+            // An incomplete node may have sent stale values itself.
+            is_checked &= !cursor.was_incomplete;
+            if *source == Source::Complete {
+                survey.gc_watermark = survey.gc_watermark.max(cursor.gc_watermark);
+                salvaged.extend((!salvaged.contains(&node.id)).then_some(node.id));
             }
         }
         // A node may have failed, or lost data, since the survey.
         let finished = survey.finishable(view, finishable, accepted);
         let finished = finished & !(survey.orphaned(view, finished) & !orphaned);
+        if !is_checked || survey.gc_watermark > checked_up_to {
+            self.drop_stale(&job, &survey, finished).await?;
+        }
         if finished != 0 {
-            let all_answered = survey.sources.iter().all(|(_, source)| *source != Source::Down);
-            copy::drop_forgotten(&self.replica, wanted, finished, given, all_answered).await?;
+            // The record of the loss is deleted once the last partition is rebuilt.
+            commit(&self.replica, Batch::new(), true).await?;
         }
         Ok(finished)
+    }
+
+    /// Drops the values of these databases that the complete home nodes have garbage-collected.
+    async fn drop_stale(&self, job: &Job, survey: &Survey, databases: DatabaseMask) -> Result<(), NotRebuilt> {
+        // A value's absence proves something only on a complete home node, and some databases have a smaller N.
+        let (view, is_wanted) = (&job.view, job.is_wanted.clone());
+        let has_witness =
+            |database: &u8| survey.sources_of(view, *database).is_some_and(|all| all.contains(&Source::Complete));
+        let databases = mask_of(databases_in(databases).filter(has_witness));
+        if databases == 0 {
+            return Ok(());
+        }
+        let is_wanted = Arc::new(move |key: &StorageKey| databases & (1 << key.database()) != 0 && is_wanted(key));
+        let complete =
+            || survey.sources.iter().filter(|(_, source)| *source == Source::Complete).map(|(home, _)| *home);
+        let sources = Vec::from_iter(complete().map(|home| &view.nodes[usize::from(home)]));
+        // A node that has moved on to another ring may have handed the partition over.
+        let may_drop = || {
+            survey.sources.iter().all(|(_, source)| *source != Source::Down)
+                && complete().all(|home| self.link(view, home).is_some())
+        };
+        let (job, gc_watermark) =
+            (Job { is_wanted, ..job.clone() }, survey.gc_watermark.max(self.replica.gc_watermark()));
+        let checked = drop_collected(&job, &sources, gc_watermark, &may_drop).await?;
+        if let values @ 1.. = checked.dropped {
+            tracing::warn!(values, "dropped old values that all other home nodes had deleted or overwritten");
+        }
+        if checked.unconfirmed == 0 { Ok(()) } else { Err(NotRebuilt::Unconfirmed(checked.unconfirmed)) }
     }
 }
 

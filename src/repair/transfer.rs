@@ -18,7 +18,6 @@ mod ctx;
 
 mod copy;
 mod hand_over;
-mod stale;
 
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;

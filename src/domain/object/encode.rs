@@ -124,15 +124,6 @@ impl<V: Value> Object<V> {
     }
 }
 
-/// Passes the dot of each sibling in an encoded object to `see`. A collection is not decoded as a whole for this.
-pub fn for_each_dot(object: &Bytes, mut see: impl FnMut(&Dot)) -> Result<(), Damaged> {
-    if object.first() == Some(&VERSION_OF_MEMBERS) {
-        return Siblings::of(object)?.1.for_each(|sibling, _| see(&sibling.dot));
-    }
-    Object::<Bytes>::decode(object)?.siblings.iter().for_each(|sibling| see(&sibling.dot));
-    Ok(())
-}
-
 /// The siblings in the encoding of a collection, decoded one at a time.
 pub(super) struct Siblings<'a> {
     bytes: &'a Bytes,

@@ -1,23 +1,20 @@
 //! Copies partitions to this node, by driving [`crate::dynamo::transfer::Transfer`].
 
 use super::ctx::{AGAIN, Ctx, Pass};
-use super::stale;
-use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::ring_config::Phase;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::change::Progress;
-use crate::dynamo::message::data::Refusal;
-use crate::dynamo::message::rebuild::{Page, RebuildRequest};
 use crate::dynamo::transfer::{Effect, Placement, Settings, Share, Transfer, shares};
-use crate::membership::view::{Policies, View};
+use crate::membership::view::View;
 use crate::peer::link::Link;
 use crate::repair::exchange::compare;
 use crate::repair::exchange::peer::Direction;
-use crate::repair::pieces::fetch::Fetch;
-use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
-use crate::replica::Replica;
+use crate::repair::partition::copy::{Cursor, commit, copy};
+use crate::repair::partition::job::{Failed, Job, Purpose};
+use crate::repair::partition::stale::drop_collected;
 use crate::runtime::env::boxed;
 use crate::runtime::throttle::task::Task;
 use crate::storage::commit::batch::Batch;
@@ -25,7 +22,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -40,9 +36,6 @@ const REPORT_EVERY: Duration = Duration::from_millis(500);
 
 /// The minimum interval between log messages about blocked copying.
 const WARN_EVERY: Duration = Duration::from_secs(10);
-
-/// The reason reported while this node's disk refuses writes.
-const NO_SPACE: &str = "this node's disk is full or failing; free some space, and copying will resume automatically";
 
 /// The reason reported while an operator has paused the transfer.
 pub(super) const PAUSED: &str = "paused on this node; run DYN.BACKGROUND RESUME transfer to continue";
@@ -127,7 +120,7 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         return Box::pin(run(ctx, view, progress)).await;
     }
     while !(is_durable(ctx).await && has_adopted(ctx)) {
-        report_blocked(&mut progress, NO_SPACE.to_owned(), &mut warned);
+        report_blocked(&mut progress, Failed::NoSpace.to_string(), &mut warned);
         ctx.membership.report(progress.clone());
         tokio::time::sleep(AGAIN).await;
     }
@@ -215,21 +208,16 @@ fn has_adopted(ctx: &Ctx) -> bool {
 
 /// Fsyncs everything received so far, and returns whether that succeeded.
 async fn is_durable(ctx: &Ctx) -> bool {
-    if is_broken(Mutation::CompleteBeforeSync) {
-        return true;
-    }
-    let (sender, receiver) = oneshot::channel();
-    ctx.replica.submit(Batch::new(), true, move |result| drop(sender.send(result)));
-    matches!(receiver.await, Ok(Ok(committed)) if committed.durable)
+    is_broken(Mutation::CompleteBeforeSync) || commit(&ctx.replica, Batch::new(), true).await.is_ok()
 }
 
 async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<AtomicU64>) -> Ended {
     match effect {
         Effect::Stream { share, source, after } => {
-            let mut after = after;
-            match stream(&ctx, &all[share], source, &mut after, &bytes).await {
+            let mut cursor = Cursor { after, ..Cursor::default() };
+            match stream(&ctx, &all[share], source, &mut cursor, &bytes).await {
                 Ok(()) => Ended::Streamed(share),
-                Err(why) => Ended::BrokeOff(share, after, why),
+                Err(why) => Ended::BrokeOff(share, cursor.after, why),
             }
         }
         Effect::Compare { shares, source } => {
@@ -255,61 +243,38 @@ async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<Atomi
     }
 }
 
-/// Copies a share from `source`, starting after the key `after`, which is advanced with each page.
+/// Copies a share from `source`, from the cursor on.
 async fn stream(
     ctx: &Ctx,
     share: &Share,
     source: NodeTag,
-    after: &mut Option<StorageKey>,
+    cursor: &mut Cursor,
     bytes: &AtomicU64,
 ) -> Result<(), String> {
-    let view = ctx.view();
-    let node = view.index_of_tag(source).map(|at| &view.nodes[at]).ok_or("a node has left the cluster")?;
-    let link = node.link.as_ref().ok_or("there is no link to the other node")?;
-    if after.is_none() {
-        stale::drop_forgotten(ctx, share).await?;
+    let (view, databases) = (ctx.view(), share.databases);
+    let node_of = |tag: &NodeTag| view.index_of_tag(*tag).map(|at| &view.nodes[at]);
+    let node = node_of(&source).ok_or("a node has left the cluster")?;
+    let job = Job {
+        replica: ctx.replica.clone(),
+        view: view.clone(),
+        partition: share.partition,
+        is_wanted: Arc::new(move |key: &StorageKey| databases >> key.database() & 1 == 1),
+        purpose: Purpose::Transfer,
+    };
+    if cursor.after.is_none() {
+        if !is_broken(Mutation::StaleCopiesStay) {
+            let sources = Vec::from_iter(share.sources.iter().filter_map(node_of));
+            let checked = drop_collected(&job, &sources, ctx.replica.gc_watermark(), &|| true).await;
+            if let values @ 1.. = checked.map_err(|error| error.to_string())?.dropped {
+                tracing::info!(values, "dropped old copies that their home nodes had deleted or overwritten long ago");
+            }
+        }
+        let link = node.link.as_ref().ok_or("there is no link to the other node")?;
         if !is_mostly_missing(ctx, &view, share, link).await? {
             return Ok(());
         }
     }
-    loop {
-        ctx.replica.throttle.allowed(Task::Transfer).await;
-        if !ctx.replica.is_writable() {
-            return Err(NO_SPACE.to_owned());
-        }
-        let _epoch = ctx.replica.in_flight.enter();
-        for _ in 0..ASKED_MAX {
-            let page = RebuildRequest { partition: share.partition.0, after: after.clone() };
-            // Read the watermark before sending the request, so that the page is at least that recent.
-            let gc_watermark = ctx.replica.gc_watermark().max(Hlc(1));
-            let answer = link.ask_bulk(page.into_body(), COPIES_TIMEOUT).await;
-            let answer = answer.map_err(|error| format!("{}: {error}", node.address()))?;
-            ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
-            let mut page = Page::read(&answer).map_err(|error| format!("{}: {error}", node.address()))?;
-            if page.rebuilding {
-                return Err(format!("{} has lost copies itself and is rebuilding", node.address()));
-            }
-            let (last, more) = (page.objects.last().map(|(key, _)| key.clone()), page.more);
-            let answer_bytes = answer.len() as u64;
-            // Leave the page with the last reference to the buffer, so that the buffer is freed before the commit.
-            drop(answer);
-            let large = page.take_large();
-            if store(ctx, &view, share.databases, page, gc_watermark).await? {
-                bytes.fetch_add(answer_bytes, Ordering::Relaxed);
-                for key in large.iter().filter(|key| share.databases >> key.database() & 1 == 1) {
-                    let fetch =
-                        Fetch::new(&ctx.replica, link, key, view.policies[usize::from(key.database())].conflict);
-                    let fetched = Fetch { task: Some(Task::Transfer), moved: Some(bytes), ..fetch }.large().await;
-                    fetched.map_err(|error| format!("{}: {error}", node.address()))?;
-                }
-                if !more || last.is_none() {
-                    return Ok(());
-                }
-                *after = last;
-                break;
-            }
-        }
-    }
+    copy(&job, node, cursor, bytes).await.map_err(|error| error.to_string())
 }
 
 /// Whether most of a share is missing locally. Smaller differences are left to the comparison.
@@ -319,47 +284,4 @@ async fn is_mostly_missing(ctx: &Ctx, view: &View, share: &Share, link: &Link) -
     let counts = compare::counts(link, &ctx.replica, share.databases, run).await;
     let (mine, theirs) = counts.map_err(|error| error.to_string())?;
     Ok(mine < theirs / 2 || (mine == 0 && theirs > 0))
-}
-
-/// Stores a page. Returns false if the page must be requested again, because the GC watermark has risen and some copies
-/// may be too old.
-async fn store(ctx: &Ctx, view: &View, databases: u16, page: Page, gc_watermark: Hlc) -> Result<bool, String> {
-    ctx.replica.writable().await;
-    let (replica, policies) = (ctx.replica.clone(), view.policies);
-    let merging =
-        ctx.replica.throttle.work(Task::Transfer, move || merge(&replica, (databases, &policies), page, gc_watermark));
-    let Some(batch) = merging.await.map_err(|error| error.to_string())?? else { return Ok(false) };
-    let (sender, receiver) = oneshot::channel();
-    ctx.replica.submit(batch, false, move |result| drop(sender.send(result)));
-    match receiver.await {
-        Ok(Ok(_)) => Ok(true),
-        Ok(Err(_)) if !ctx.replica.is_writable() => Err(NO_SPACE.to_owned()),
-        Ok(Err(error)) => Err(format!("storing copies failed on this node: {error}")),
-        Err(_) => Err("this node is stopping".to_owned()),
-    }
-}
-
-/// Merges the copies that belong to the given databases. Returns `None` if the page must be requested again. This can
-/// be slow, because one copy may have a million members.
-fn merge(
-    replica: &Replica,
-    (databases, policies): (u16, &Policies),
-    page: Page,
-    gc_watermark: Hlc,
-) -> Result<Option<Batch>, String> {
-    let mut batch = Batch::new();
-    for (key, object) in page.objects {
-        if databases >> key.database() & 1 == 0 {
-            continue;
-        }
-        let conflict = policies[usize::from(key.database())].conflict;
-        match replica.merge_encoded(&mut batch, &key, &object, (gc_watermark, false), conflict, None) {
-            // Skip a damaged record. The comparison will fetch it from another home node.
-            Ok(()) | Err(Refusal::Malformed) => {}
-            Err(Refusal::Old) => return Ok(None),
-            Err(Refusal::Storage | Refusal::Unwritable) => return Err(NO_SPACE.to_owned()),
-            Err(refusal) => return Err(format!("this node refused a copy: {refusal:?}")),
-        }
-    }
-    Ok(Some(batch))
 }

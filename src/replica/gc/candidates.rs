@@ -34,6 +34,9 @@ const REVISIT_MS: u64 = 60_000;
 /// The maximum number of [steps](Indexed::collect_fields) that one pass spends on removing a hash's expired fields.
 const FIELD_STEPS_MAX: usize = 512;
 
+/// The maximum number of keys that one call of [`Replica::settled`] returns.
+const SETTLED_KEYS_MAX: usize = 256;
+
 /// The result of reaping some keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reaped {
@@ -102,23 +105,27 @@ impl Replica {
             .for_each(|from| self.reap_from(key, from));
     }
 
-    /// Returns the keys in a range that have a sibling to drop. Such a sibling is causally stable at `gc_watermark`,
-    /// and `may` returns true for it. Reads the disk.
+    /// Returns the first keys in a range that have a sibling to drop, and the start of the rest of the range, if any. Such
+    /// a sibling is causally stable at `gc_watermark`, and `may` returns true for it. Reads the disk.
     pub fn settled(
         &self,
         from: &[u8],
         to: Option<&[u8]>,
         gc_watermark: Hlc,
         may: &dyn Fn(&StorageKey, &Dot) -> bool,
-    ) -> Result<Vec<StorageKey>, StorageError> {
+    ) -> Result<(Vec<StorageKey>, Option<Bytes>), StorageError> {
         self.store.commit_barrier()?;
-        let mut keys = Vec::new();
+        let (mut keys, mut rest) = (Vec::new(), None);
         let has_settled = |key: &StorageKey, record: Bytes| {
             Record::decode(&record)
                 .is_ok_and(|mut record| record.object.drop_stable(gc_watermark, |dot| may(key, dot)) > 0)
         };
         let mut indexed = Vec::new();
         self.store.scan_objects(from, to, Skip::Indexed, &mut |key, value| {
+            if keys.len() + indexed.len() == SETTLED_KEYS_MAX {
+                rest = Some(Bytes::copy_from_slice(key));
+                return ControlFlow::Break(());
+            }
             match (StorageKey::from_bytes(Bytes::copy_from_slice(key)), value) {
                 (Some(key), None) => indexed.push(key),
                 (Some(key), Some(value)) if has_settled(&key, Bytes::copy_from_slice(value)) => keys.push(key),
@@ -134,7 +141,7 @@ impl Replica {
             };
             keys.extend(is_settled.then_some(key));
         }
-        Ok(keys)
+        Ok((keys, rest))
     }
 
     /// Removes the stable siblings that `may` selects, which every other home node has garbage-collected. A record is
@@ -173,7 +180,9 @@ impl Replica {
         // Dropping the batch submits it. Fsync, because nothing would remove these siblings if a crash restored them
         // after the rebuild.
         drop(batch);
-        self.store.sync()?;
+        if forgotten > 0 {
+            self.store.sync()?;
+        }
         Ok(forgotten)
     }
 

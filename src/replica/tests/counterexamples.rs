@@ -277,7 +277,7 @@ fn a_value_resurrected_by_data_loss_is_dropped_even_if_others_hold_the_key() {
     assert_eq!(values(&held(&a)), ["x", "y"], "nothing covers x any more");
     let given = held(&b);
     let may = |_: &StorageKey, dot: &Dot| !given.siblings.iter().any(|sibling| sibling.dot == *dot);
-    let keys = a.settled(&[], None, a.gc_watermark(), &may).unwrap();
+    let keys = a.settled(&[], None, a.gc_watermark(), &may).unwrap().0;
     assert_eq!(a.forget_stable(keys, a.gc_watermark(), &may).unwrap(), 1);
     assert_eq!(values(&held(&a)), ["y"]);
     // A is complete again: its copies are trusted.

@@ -330,12 +330,12 @@ fn only_stable_siblings_that_no_other_node_holds_are_dropped() {
     merge(&replica, &written([sibling(1, 90, Some("settled"))]), Hlc(0), None).unwrap_err();
     let young = written([sibling(1, WATERMARK.0 + 5, Some("young"))]);
     merge(&replica, &young, WATERMARK, None).unwrap();
-    let all = |gc_watermark| replica.settled(&[], None, gc_watermark, &|_, _| true).unwrap();
+    let all = |gc_watermark| replica.settled(&[], None, gc_watermark, &|_, _| true).unwrap().0;
     assert_eq!(all(WATERMARK), []);
     // Another home node's GC watermark may be higher than this node's.
     let higher = Hlc(WATERMARK.0 + 10);
     assert_eq!(all(higher), [key()]);
-    assert_eq!(replica.settled(&[], None, higher, &|_, _| false).unwrap(), [], "another home node has the sibling");
+    assert_eq!(replica.settled(&[], None, higher, &|_, _| false).unwrap().0, [], "another home node has the sibling");
     let forget = |gc_watermark| replica.forget_stable(vec![key()], gc_watermark, &|_, _| true).unwrap();
     assert_eq!(forget(WATERMARK), 0, "the sibling is above this watermark");
     assert!(is_stored(&replica));
