@@ -8,7 +8,8 @@
 //! - While garbage collection is stalled, the store is compacted before deleted values fill the disk. Nothing happens
 //!   while the disk has plenty of room.
 //! - Once deletions or a handover have ended, the memtables are flushed, and the store is compacted if an eighth of it is
-//!   still garbage. A quiet node would otherwise keep that space.
+//!   still garbage. A quiet node would otherwise keep that space. The count of freed bytes does not survive a restart, so a
+//!   node also flushes soon after its start, and then compacts if half of its store is garbage.
 //! - A node that refuses writes for lack of space compacts whenever its store has changed, for at most a tenth of the
 //!   time.
 
@@ -33,6 +34,9 @@ const FREE_BYTES_MIN: u64 = 8 << 20;
 const QUIET_TIME: Duration = Duration::from_secs(10);
 const QUIET_BYTES_MAX: u64 = 1 << 20;
 
+/// For this many periods after a flush, the store may still be estimating its garbage, or merging a part of it.
+const SETTLING_PERIODS: u32 = 12;
+
 /// Less garbage is not worth any work on a quiet node.
 const GARBAGE_BYTES_MIN: u64 = 16 << 20;
 
@@ -42,8 +46,11 @@ struct Aftermath {
     /// The bytes that were freed in this period, and in the earlier ones since the last flush.
     recent_bytes: u64,
     unflushed_bytes: u64,
-    /// Whether the last period ended with a flush, whose garbage the store has estimated since.
-    has_flushed: bool,
+    /// Whether the log may hold deletions from before the start.
+    has_inherited: bool,
+    /// After a flush, the garbage that justifies a compaction, and for how many more periods it does.
+    compacts_from: u64,
+    periods_left: u32,
 }
 
 #[derive(Debug, PartialEq)]
@@ -55,14 +62,21 @@ enum Cleanup {
 impl Aftermath {
     /// Ends a period of [`QUIET_TIME`].
     fn end_period(&mut self, disk_bytes: u64, reclaimable_bytes: u64) -> Option<Cleanup> {
-        let (recent_bytes, has_flushed) = (take(&mut self.recent_bytes), take(&mut self.has_flushed));
-        let matters = |bytes: u64| bytes >= GARBAGE_BYTES_MIN.max(disk_bytes / 8);
+        let (recent_bytes, periods_left) = (take(&mut self.recent_bytes), take(&mut self.periods_left));
+        let share = |parts: u64| GARBAGE_BYTES_MIN.max(disk_bytes / parts);
         self.unflushed_bytes += recent_bytes;
-        if recent_bytes < QUIET_BYTES_MAX && matters(self.unflushed_bytes) {
-            (self.unflushed_bytes, self.has_flushed) = (0, true);
+        let has_freed = self.unflushed_bytes >= share(8);
+        if recent_bytes < QUIET_BYTES_MAX && (take(&mut self.has_inherited) || has_freed) {
+            (self.compacts_from, self.unflushed_bytes) =
+                if has_freed { (share(8), 0) } else { (share(2), self.unflushed_bytes) };
+            self.periods_left = SETTLING_PERIODS;
             return Some(Cleanup::Flush);
         }
-        (has_flushed && matters(reclaimable_bytes)).then_some(Cleanup::Compact)
+        if periods_left > 0 && reclaimable_bytes >= self.compacts_from {
+            return Some(Cleanup::Compact);
+        }
+        self.periods_left = periods_left.saturating_sub(1);
+        None
     }
 }
 
@@ -70,7 +84,8 @@ impl Aftermath {
 pub async fn run(replica: Arc<Replica>, stability: Arc<StabilityDriver>) {
     let store = replica.store();
     let (mut deleted_bytes, mut compacted_bytes, mut rested_at) = (0, 0, Instant::now());
-    let (mut aftermath, mut period_began, mut tombstone_bytes) = (Aftermath::default(), Instant::now(), 0u64);
+    let mut aftermath = Aftermath { has_inherited: store.disk_bytes() >= GARBAGE_BYTES_MIN, ..Aftermath::default() };
+    let (mut period_began, mut tombstone_bytes) = (Instant::now(), 0u64);
     loop {
         ticks::pause(POLL_INTERVAL).await;
         let freed_bytes = replica.gc_candidates.take_freed_bytes();
@@ -127,6 +142,20 @@ mod tests {
             [None, Some(Cleanup::Flush), Some(Cleanup::Compact)]
         );
         assert_eq!(period(0, 100), None);
+        for (calm_periods, last) in [(SETTLING_PERIODS - 1, Some(Cleanup::Compact)), (SETTLING_PERIODS, None)] {
+            assert_eq!([period(100, 0), period(0, 0)], [None, Some(Cleanup::Flush)]);
+            assert!((0..calm_periods).all(|_| period(0, 99).is_none()));
+            assert_eq!(period(0, 100), last);
+        }
+    }
+
+    #[test]
+    fn a_node_that_starts_with_mostly_garbage_cleans_up_once() {
+        for (reclaimable_mib, second) in [(399, None), (400, Some(Cleanup::Compact))] {
+            let mut aftermath = Aftermath { has_inherited: true, ..Aftermath::default() };
+            let periods = [(); 3].map(|()| aftermath.end_period(800 << 20, reclaimable_mib << 20));
+            assert_eq!(periods, [Some(Cleanup::Flush), second, None]);
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use proptest::prelude::*;
 
+use super::version::Partition;
 use super::{Compactor, Settings, SsTables};
 use crate::domain::key::Slots;
 use crate::storage::damage::{Discard, slot_of};
@@ -209,6 +210,19 @@ fn a_few_small_entries_that_hide_many_bytes_cause_a_merge() {
         wait_until("it is freed", || tree.disk_bytes() < full * 6 / 10 && tree.background().reclaimable_bytes == 0);
         assert!(listing(&tree, &[], None).into_iter().eq(model));
     }
+}
+
+#[test]
+fn the_part_of_a_table_that_only_another_partition_keeps_is_reclaimable() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let tree = SsTables::create(folder.path(), Settings { table_bytes: 1 << 20, ..TINY }, &[]).unwrap();
+    ingest(&tree, &mut model, &BTreeMap::from([(b"a".to_vec(), Some(vec![1])), (b"z".to_vec(), Some(vec![2]))]));
+    let partition = |from: &'static [u8], runs| Partition { from: from.into(), runs };
+    let runs = tree.current().partitions[0].runs.clone();
+    tree.exchange(|now| now.with_partitions(0, [partition(b"", runs.clone()), partition(b"m", runs.clone())])).unwrap();
+    assert_eq!(tree.background().reclaimable_bytes, 0);
+    tree.exchange(|now| now.with_merged(b"m", &runs, None)).unwrap();
+    assert_eq!(tree.background().reclaimable_bytes, tree.disk_bytes() / 2);
 }
 
 #[test]

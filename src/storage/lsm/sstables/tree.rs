@@ -297,6 +297,7 @@ impl SsTables {
             let runs = policy::choose(&partition.from, &sizes).unwrap_or(0);
             sizes[..runs].iter().map(|size| size.bytes).sum::<u64>()
         };
+        let garbage_bytes: u64 = version.partitions.iter().map(|partition| self.garbage.lock().bytes(partition)).sum();
         Background {
             compactions: read(&self.counters.merges),
             compaction_failures: read(&self.counters.failures),
@@ -305,7 +306,7 @@ impl SsTables {
             runs_most: version.most_runs() as u64,
             is_compacting_all: sweep.is_some(),
             record_bytes: 0,
-            reclaimable_bytes: version.partitions.iter().map(|partition| self.garbage.lock().bytes(partition)).sum(),
+            reclaimable_bytes: garbage_bytes + version.pinned_bytes(),
             filter_bytes: self.folder.filter_bytes(),
             compaction_backlog_bytes: version.partitions.iter().map(due).sum(),
         }

@@ -135,6 +135,19 @@ impl Version {
         runs.flat_map(|run| run.tables.iter()).map(|table| (table.facts().id, table.clone())).collect()
     }
 
+    /// Estimates the bytes that partitions have merged away, but whose table stays because another partition lists it.
+    pub(super) fn pinned_bytes(&self) -> u64 {
+        let mut listed = HashMap::<u64, (&SsTable, usize)>::new();
+        for table in self.partitions.iter().flat_map(|partition| &partition.runs).flat_map(|run| run.tables.iter()) {
+            listed.entry(table.facts().id).or_insert((table, 0)).1 += 1;
+        }
+        let pinned = |(table, lists): (&SsTable, usize)| {
+            let spans = self.partition_of(table.last()) - self.partition_of(table.first()) + 1;
+            table.bytes() * spans.saturating_sub(lists) as u64 / spans as u64
+        };
+        listed.into_values().map(pinned).sum()
+    }
+
     /// Returns the maximum number of runs that a read may have to search.
     pub(super) fn most_runs(&self) -> usize {
         self.partitions.iter().map(|partition| partition.runs.len()).max().unwrap_or_default()
