@@ -204,6 +204,8 @@ pub enum Mutation {
     OwnClockTrusted,
     /// A node keeps using its old readings of the other clocks after its own has jumped ahead.
     JumpUnnoticed,
+    /// A node keeps using its old readings of the other clocks after all other nodes have closed their connections.
+    LostContactUnnoticed,
     /// A recovery applies writes whose home nodes have lost the state that they build on.
     RecoversForgottenWrites,
     /// A transaction that writes in place checks its locks only at its end.
@@ -257,7 +259,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 121] = [
+    pub const ALL: [Mutation; 122] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -355,6 +357,7 @@ impl Mutation {
         Mutation::OnePeerVouches,
         Mutation::OwnClockTrusted,
         Mutation::JumpUnnoticed,
+        Mutation::LostContactUnnoticed,
         Mutation::RecoversForgottenWrites,
         Mutation::WritesWithoutLocks,
         Mutation::RepeatsLostForward,

@@ -157,6 +157,8 @@ async fn start(
         let seeds = SeedClient { instead_of: None, ..seeds };
         restart_on_panic("looking for unreachable nodes", || seeds.find_unreachable_nodes()).await;
     });
+    let clock = driver.hooks.clock.clone();
+    driver.settings.peers.inbound.on_last_closed(Box::new(move || clock.time.lose_contact()));
     spawn(driver.run(queue));
     Ok(())
 }
@@ -221,7 +223,10 @@ impl Driver {
             Event::Ping => {
                 self.summarize_links();
                 self.peers.ping_suspects();
-                if self.hooks.clock.time.has_jumped() {
+                if self.hooks.clock.time.needs_new_readings() {
+                    if !self.peers.iter().any(|peer| peer.link.is_up()) {
+                        self.hooks.clock.time.accept_isolation();
+                    }
                     for peer in self.peers.iter().filter(|peer| peer.link.is_up()) {
                         spawn(clocks::read(peer.link.clone(), self.hooks.clock.clone()));
                     }

@@ -7,8 +7,8 @@ use super::outbox::Outbox;
 use crate::domain::causality::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 /// A younger connection may still turn out to be one for bulk reads.
 const BULK_MARK_MS: u64 = 2000;
@@ -34,6 +34,7 @@ pub struct InboundConnections {
     /// Keyed by node, start number and connection number.
     open: Mutex<BTreeMap<(NodeId, u64, u64), Inbound>>,
     contact_flags: Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>,
+    on_last_closed: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl InboundConnections {
@@ -55,7 +56,18 @@ impl InboundConnections {
     }
 
     pub(super) fn remove(&self, node: NodeId, start_number: u64, number: u64) {
-        self.open.lock().remove(&(node, start_number, number));
+        let mut open = self.open.lock();
+        open.remove(&(node, start_number, number));
+        let is_last = open.values().all(|inbound| inbound.is_bulk);
+        drop(open);
+        if is_last && let Some(callback) = self.on_last_closed.get() {
+            callback();
+        }
+    }
+
+    /// Sets what to call when only connections for bulk reads remain. Only the first call has an effect.
+    pub fn on_last_closed(&self, callback: Box<dyn Fn() + Send + Sync>) {
+        let _ = self.on_last_closed.set(callback);
     }
 
     /// Whether the node still has a connection from an incarnation before `start_number`.

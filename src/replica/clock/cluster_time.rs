@@ -11,6 +11,8 @@
 //!   the median.
 //! - A wall clock that jumps ahead beyond that bound may be right, because the monotonic clock stops while a machine is
 //!   suspended. The time is then [unchecked](ClusterTime::is_unchecked) until another node responds.
+//! - A suspension may stop both clocks. The other nodes give up their connections to this one meanwhile, so the time is also
+//!   unchecked when the last of those closes, for as long as some node can still be asked.
 //! - The log names a node when its clock is off by more than `max-clock-drift-ms`, and again when the clock is correct.
 //!
 //! # Non-goals
@@ -56,6 +58,8 @@ pub struct ClusterTime {
     own: AtomicI64,
     /// Whether the wall clock has jumped ahead since the last reading of another clock.
     has_jumped: AtomicBool,
+    /// Whether the other nodes have closed all their connections since the last reading of another clock.
+    was_cut_off: AtomicBool,
     jumps: Notify,
     is_certain: AtomicBool,
     drift_ms_max: AtomicU64,
@@ -83,6 +87,7 @@ impl ClusterTime {
             high: AtomicI64::new(i64::MAX),
             own: AtomicI64::new(i64::MAX),
             has_jumped: AtomicBool::new(false),
+            was_cut_off: AtomicBool::new(false),
             jumps: Notify::new(),
             is_certain: AtomicBool::new(true),
             drift_ms_max: AtomicU64::new(drift_ms_max),
@@ -130,7 +135,7 @@ impl ClusterTime {
         }
     }
 
-    /// Waits until a jump is noticed, after which the other clocks should be read at once.
+    /// Waits until a jump or a loss of contact is noticed, after which the other clocks should be read at once.
     pub async fn jumped(&self) {
         self.jumps.notified().await;
     }
@@ -140,6 +145,29 @@ impl ClusterTime {
         // Reading the time notices a jump.
         self.now_ms();
         self.has_jumped.load(Ordering::Relaxed)
+    }
+
+    /// Counts the time as unchecked, because no other node is connected any more. A dispute restricts more, and therefore stays.
+    pub fn lose_contact(&self) {
+        let state = self.state.lock();
+        if self.is_compared() && state.dispute.is_none() && !is_broken(Mutation::LostContactUnnoticed) {
+            self.was_cut_off.store(true, Ordering::Relaxed);
+            self.is_certain.store(false, Ordering::Relaxed);
+            self.jumps.notify_one();
+        }
+    }
+
+    /// Trusts the last readings again after a loss of contact, because no node can be asked for a new one.
+    pub fn accept_isolation(&self) {
+        let mut state = self.state.lock();
+        if self.was_cut_off.swap(false, Ordering::Relaxed) {
+            self.update_median(&mut state, wall_ms(), self.steady_ms());
+        }
+    }
+
+    /// Whether the readings of the other clocks may date from before a suspension.
+    pub fn needs_new_readings(&self) -> bool {
+        self.has_jumped() || self.was_cut_off.load(Ordering::Relaxed)
     }
 
     fn own_offset(&self) -> i64 {
@@ -152,9 +180,12 @@ impl ClusterTime {
         self.is_certain.load(Ordering::Relaxed)
     }
 
-    /// Whether there are other nodes, but none of their clocks has been read since the start or the last jump.
+    /// Whether there are other nodes, but none of their clocks has been read since the start, a jump or a loss of contact.
     pub fn is_unchecked(&self) -> bool {
-        !self.is_certain() && (!self.is_compared() || self.has_jumped.load(Ordering::Relaxed))
+        !self.is_certain()
+            && (!self.is_compared()
+                || self.has_jumped.load(Ordering::Relaxed)
+                || self.was_cut_off.load(Ordering::Relaxed))
     }
 
     /// While the time is disputed, the Unix milliseconds that have passed by some clocks but not by others.
@@ -227,13 +258,20 @@ impl ClusterTime {
     fn note(&self, member: NodeId, theirs: (u64, Option<u64>), took_ms: i64, wall_ms: u64, steady_ms: i64) {
         let (mut state, is_precise) = (self.state.lock(), took_ms <= READING_MS_MAX);
         let ours = offset(self.clamped(wall_ms, steady_ms), steady_ms);
-        if self.has_jumped.swap(false, Ordering::Relaxed) {
+        let was_cut_off = self.was_cut_off.swap(false, Ordering::Relaxed);
+        // If this machine has stood still, the time that the others have settled is ahead by as much.
+        let is_ahead = |settled_ms: u64| offset(settled_ms, steady_ms).saturating_sub(ours) > self.drift_ms_max();
+        let has_stood_still = was_cut_off && theirs.1.is_some_and(is_ahead);
+        if self.has_jumped.swap(false, Ordering::Relaxed) || has_stood_still {
             state.clocks.forget();
             self.own.store(offset(wall_ms, steady_ms), Ordering::Relaxed);
         }
         // An imprecise reading must still be able to end a dispute.
         let has_better = state.clocks.reading(member).is_some_and(|last| last.took_ms <= READING_MS_MAX);
         if !is_precise && has_better && state.dispute.is_none() {
+            if was_cut_off {
+                self.update_median(&mut state, wall_ms, steady_ms);
+            }
             return;
         }
         let estimate = |unix_ms: u64| match offset(unix_ms, steady_ms) {
@@ -260,7 +298,9 @@ impl ClusterTime {
         self.high.store(high, Ordering::Relaxed);
         self.own.store(own, Ordering::Relaxed);
         self.has_jumped.fetch_and(low != i64::MIN, Ordering::Relaxed);
-        let is_checked = agreement != Agreement::Unchecked && !self.has_jumped.load(Ordering::Relaxed);
+        self.was_cut_off.fetch_and(low != i64::MIN && dispute.is_none(), Ordering::Relaxed);
+        let is_outdated = self.has_jumped.load(Ordering::Relaxed) || self.was_cut_off.load(Ordering::Relaxed);
+        let is_checked = agreement != Agreement::Unchecked && !is_outdated;
         self.is_certain.store(dispute.is_none() && is_checked, Ordering::Relaxed);
         match (std::mem::replace(&mut state.dispute, dispute), dispute) {
             (None, Some(range)) => tracing::warn!(
