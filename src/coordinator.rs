@@ -84,6 +84,7 @@ use crate::membership::{Membership, NotDone};
 use crate::peer::handshake::Level;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::{Merging, Replica};
+use crate::runtime::blocking::ThreadLimit;
 use crate::runtime::env::boxed;
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::policy::Lane;
@@ -109,8 +110,7 @@ use request::last_coordinators::LastCoordinators;
 use request::overdue::Overdue;
 use request::read_budget::ReadBudget;
 use request::shared_batch::SharedBatches;
-use scan::local_keys::LocalKeys;
-use scan::local_scans::LocalScans;
+use scan::local_keys::{LOCAL_SCANS_MAX, LocalKeys};
 use snapshot::{Snapshot, Snapshots};
 use stats::CoordinatorStats;
 use std::collections::BTreeMap;
@@ -282,7 +282,7 @@ impl Coordinator {
             local_keys: LocalKeys {
                 replica: replica.clone(),
                 participant: participant.clone(),
-                scans: LocalScans::default(),
+                scans: ThreadLimit::new(LOCAL_SCANS_MAX),
             },
             executor,
             participant,

@@ -47,6 +47,7 @@ use crate::domain::object::Object;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::OperationKind;
+use crate::runtime::blocking::LargeWork;
 use crate::runtime::throttle::RepairThrottle;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::{Committed, Done, Store};
@@ -181,6 +182,7 @@ pub struct Replica {
     pub loans: loans::Loans,
     /// The rate limit for background work.
     pub throttle: RepairThrottle,
+    pub large_work: LargeWork,
     /// The requests and copies that this node has in flight.
     pub in_flight: InFlightEpochs,
     /// Counts the data that waits for garbage collection.
@@ -240,6 +242,7 @@ impl Replica {
             missed_keys: Default::default(),
             loans: loans::Loans::default(),
             throttle: RepairThrottle::default(),
+            large_work: LargeWork::default(),
             in_flight: InFlightEpochs::default(),
             gc_candidates: GcCandidates::default(),
             evaluator: OnceLock::new(),

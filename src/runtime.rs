@@ -7,4 +7,5 @@ pub mod ticks;
 pub mod background;
 pub mod tls;
 pub mod memory_budget;
+pub mod blocking;
 pub mod throttle;

@@ -22,7 +22,6 @@ use crate::dynamo::message::operation::Failure;
 use crate::membership::view::Node;
 use crate::replica::Replica;
 use crate::resp::reply::Reply;
-use crate::runtime::env::spawn_blocking;
 use crate::session::PortKind;
 use bytes::Bytes;
 use cluster_map::ClusterMap;
@@ -187,7 +186,7 @@ fn read_local(
             "NOREPLICAS this node is rebuilding that slot; nothing was changed; ask another home node",
         ));
     }
-    let read_local = move || read_local(&replica);
+    let reader = replica.clone();
     let unreadable = |why: &dyn std::fmt::Display| {
         let why = why.to_string().replace(char::is_control, " ");
         Reply::Error(format!(
@@ -195,7 +194,7 @@ fn read_local(
         ))
     };
     Step::Wait(Box::pin(async move {
-        match spawn_blocking(read_local).await {
+        match replica.large_work.run(0, move || read_local(&reader)).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(why)) => unreadable(&why),
             Err(why) => unreadable(&why),

@@ -15,10 +15,12 @@
 use super::Coordinator;
 use super::caller::CallerState;
 use super::request::placement::{first_reachable_home, homes};
+use crate::domain::causality::NodeTag;
 use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::value::Metadata;
+use crate::domain::ring_config::Phase;
 use crate::dynamo::expiry_events::{Expired, Expiry, ExpiryEvents, KEPT_MS, Published};
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::keys::State;
@@ -26,7 +28,7 @@ use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::membership::view::View;
 use crate::replica::summary::due_index::Consumer;
 use crate::runtime::ticks;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -57,16 +59,23 @@ impl Coordinator {
                 self.replica.rest(Consumer::Events).await;
                 continue;
             }
+            let now = Roles::of(&self.glance());
             let (events, known) = watching.get_or_insert_with(|| {
                 // Another node may have published for this one until its start.
                 let is_returning = started.elapsed() < Duration::from_millis(KEPT_MS) && !self.is_single_node();
-                (ExpiryEvents::new(self.replica.expired.from_ms()), (!is_returning).then(|| roles(&self.glance())))
+                (ExpiryEvents::new(self.replica.expired.from_ms()), (!is_returning).then(|| now.clone()))
             });
-            let now = Some(roles(&self.glance()));
-            if std::mem::replace(known, now) != now {
+            if known.as_ref() != Some(&now) {
+                // A node that has just started does not know what expired before then.
+                let arrived = known.iter().flat_map(|known| now.serving.difference(&known.serving));
+                let arrived = Vec::from_iter(arrived.copied());
+                if !arrived.is_empty() {
+                    self.look(events, &arrived, &on_expired).await;
+                }
+                *known = Some(now);
                 self.hand_over_events(events).await;
             }
-            self.look(events, self.now_ms(), &on_expired).await;
+            self.look(events, &[], &on_expired).await;
         }
     }
 
@@ -96,30 +105,32 @@ impl Coordinator {
         }
     }
 
-    async fn look(self: &Arc<Self>, events: &mut ExpiryEvents, now_ms: u64, on_expired: &OnExpired) {
+    /// Finds and publishes the expiries, as if the `absent` nodes were down.
+    async fn look(self: &Arc<Self>, events: &mut ExpiryEvents, absent: &[NodeTag], on_expired: &OnExpired) {
+        let now_ms = self.now_ms();
         // A recount reaches some keys long after their deadlines.
         let is_recounting = self.replica.is_backfilling();
         let mut has_more = self.replica.is_due(Consumer::Events, self.replica.expired_before(now_ms));
         while has_more {
             let (replica, began) = (self.replica.clone(), Instant::now());
             match self.local_keys.scans.run(move || replica.look_for_expired(now_ms)).await {
-                Some(Ok(is_cut)) => has_more = is_cut,
-                Some(Err(error)) => return tracing::warn!(%error, "could not search for expired keys; will retry"),
-                None => return,
+                Ok(Ok(is_cut)) => has_more = is_cut,
+                Ok(Err(error)) => return tracing::warn!(%error, "could not search for expired keys; will retry"),
+                Err(_) => return,
             }
             sleep(began.elapsed()).await;
             if self.replica.expired.waiting() >= WAITING_MAX {
-                self.publish(events, on_expired).await;
+                self.publish(events, absent, on_expired).await;
             }
         }
-        self.publish(events, on_expired).await;
+        self.publish(events, absent, on_expired).await;
         if !is_recounting && !self.replica.is_backfilling() {
             self.replica.expired.forget_before(events.looked(now_ms));
         }
     }
 
     /// Publishes the expiries that have been found, and for which this node is responsible.
-    async fn publish(self: &Arc<Self>, events: &mut ExpiryEvents, on_expired: &OnExpired) {
+    async fn publish(self: &Arc<Self>, events: &mut ExpiryEvents, absent: &[NodeTag], on_expired: &OnExpired) {
         let (found, has_overflowed) = self.replica.take_expired();
         if has_overflowed {
             self.interests.report(None, 0);
@@ -130,7 +141,7 @@ impl Coordinator {
             let view = self.glance();
             let is_first = |key: &StorageKey| {
                 let n = view.policies[usize::from(key.database())].n;
-                first_reachable_home(&view, key, n, &[]).is_some_and(|home| usize::from(home) == view.me)
+                first_reachable_home(&view, key, n, absent).is_some_and(|home| usize::from(home) == view.me)
             };
             events.due(|key| !self.membership().is_leaving() && is_first(key))
         };
@@ -177,9 +188,17 @@ impl Coordinator {
 }
 
 /// A value that changes whenever a key may get another first home node.
-fn roles(view: &View) -> (u64, u64) {
-    let serving = view.nodes.iter().filter(|node| node.is_reachable() && !node.is_leaving());
-    (view.version, serving.fold(view.phase as u64, |all, node| all ^ node.tag.0))
+#[derive(Clone, PartialEq)]
+struct Roles {
+    ring: (u64, Phase),
+    serving: BTreeSet<NodeTag>,
+}
+
+impl Roles {
+    fn of(view: &View) -> Roles {
+        let serving = view.nodes.iter().filter(|node| node.is_reachable() && !node.is_leaving());
+        Roles { ring: (view.version, view.phase), serving: serving.map(|node| node.tag).collect() }
+    }
 }
 
 /// The read that shows whether an expiry has really happened, or `None` if no read can.

@@ -102,7 +102,9 @@ impl Coordinator {
             return Ok(Object::default());
         }
         if usize::from(node) == view.me {
-            return self.replica.read(&key).map_err(|_| "its record is damaged".to_owned());
+            let (reader, bytes) = (self.replica.clone(), self.replica.decoded_bytes(&key));
+            let read = self.replica.large_work.run(bytes, move || reader.read(&key).ok()).await;
+            return read.ok().flatten().ok_or_else(|| "its record is damaged".to_owned());
         }
         copy_at(&view.nodes[usize::from(node)], &key, self.request_timeout()).await
     }

@@ -12,7 +12,6 @@
 
 pub mod count;
 pub mod all_keys;
-pub(super) mod local_scans;
 pub(super) mod local_keys;
 mod range_quorum;
 

@@ -108,6 +108,7 @@ impl Node {
         let newcomer = data_dir.read_checksummed(CLUSTER_FILE)?.is_none();
         let sizes = Sizes::of(&config);
         let memory = Memory::with_request_limit(sizes.large_value_bytes, sizes.request_bytes());
+        replica.large_work.charge_to(memory.clone());
         let peers = peer_settings(&config, &opened, memory.clone(), tls.clone())?;
         let peer_service = Arc::new(PeerService::default());
         let mut tasks = replica_tasks(&replica, &data_dir);

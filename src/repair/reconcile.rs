@@ -20,7 +20,6 @@ use crate::peer::link::{CallError, Link};
 use crate::replica::Replica;
 use crate::replica::write::difference::is_large_share;
 use crate::replica::write::piecewise::{Arrival, PiecewiseMerge};
-use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -121,6 +120,6 @@ async fn run_blocking<T: Send + 'static>(
     key: &StorageKey,
     work: impl FnOnce(&Arc<Replica>, &StorageKey) -> Option<T> + Send + 'static,
 ) -> Option<T> {
-    let (replica, key) = (replica.clone(), key.clone());
-    spawn_blocking(move || work(&replica, &key)).await.ok()?
+    let (worker, key) = (replica.clone(), key.clone());
+    replica.large_work.run(0, move || work(&worker, &key)).await.ok()?
 }

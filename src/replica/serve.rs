@@ -204,6 +204,15 @@ impl Replica {
         }
     }
 
+    /// The memory for the stored collection that a [slow](Replica::is_slow) request loads whole.
+    pub fn whole_bytes(&self, request: &Request) -> usize {
+        match request {
+            Request::Read { key, known } if !self.is_same_by_index(key, *known) => self.decoded_bytes(key),
+            Request::Write { key, .. } => self.decoded_bytes(key),
+            _ => 0,
+        }
+    }
+
     fn serve_one(&self, batch: &mut Batch, request: &Request, are_puts: bool, terms: Terms<'_>) -> Response {
         let policies = terms.policies;
         match request {

@@ -36,6 +36,8 @@ pub enum Fault {
     BrokenLink,
     /// The node runs only in short bursts, as under a CPU quota.
     Overload,
+    /// Like an overload, but for long enough that the node falls far behind.
+    Starvation,
     /// Every write to the node's file system blocks.
     HungDisk,
     /// The node has less free space than `free-space-min-bytes`.
@@ -43,7 +45,7 @@ pub enum Fault {
 }
 
 /// Each fault, with its name in `SWARM_FAULTS`.
-pub const FAULTS: [(&str, Fault); 17] = [
+pub const FAULTS: [(&str, Fault); 18] = [
     ("none", Fault::Nothing),
     ("kill", Fault::Kill),
     ("late-links", Fault::LateLinks),
@@ -61,6 +63,7 @@ pub const FAULTS: [(&str, Fault); 17] = [
     ("hung-disk", Fault::HungDisk),
     ("full-disk", Fault::FullDisk),
     ("power-cut", Fault::PowerCut),
+    ("starvation", Fault::Starvation),
 ];
 
 /// The disks that some faults need, if this machine can provide them.
@@ -155,6 +158,18 @@ impl Fault {
                     sleep_ms(50, 400);
                     cluster.nodes[victim].thaw();
                     sleep_ms(5, 40);
+                }
+            }
+            Fault::Starvation => {
+                for burst in 1..=12 {
+                    cluster.nodes[victim].freeze();
+                    if burst % 4 == 0 {
+                        sleep_ms(2000, 2600)
+                    } else {
+                        sleep_ms(150, 250)
+                    }
+                    cluster.nodes[victim].thaw();
+                    sleep_ms(100, 200);
                 }
             }
             Fault::HungDisk => {

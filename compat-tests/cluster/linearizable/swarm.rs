@@ -3,7 +3,8 @@
 //! Each seed draws a [`scenario`]: a cluster, some kinds of keys, some ways to send commands, and a few faults. The
 //! cluster suffers the faults in turn, each with new keys, and heals in between ([`run`]). A pair of keys is judged by
 //! the faults of its own home nodes, and [`stalls`] of healthy nodes count as faults too. [`routes`] shows which of the
-//! server's paths ran during the faults. A seed repeats the scenario, but not the timing or the placement of keys.
+//! server's paths ran during the faults. Each step also checks every node's peak memory.
+//! A seed repeats the scenario, but not the timing or the placement of keys.
 //!
 //! | variable | effect |
 //! |---|---|
@@ -55,7 +56,8 @@ fn fixed_seeds() {
 
 #[test]
 fn every_fault_has_a_fixed_seed() {
-    let steps: Vec<_> = FIXED_SEEDS.flat_map(|seed| Scenario::draw(seed).steps).collect();
+    let steps: Vec<_> =
+        FIXED_SEEDS.map(Scenario::draw).chain([Scenario::starved_node()]).flat_map(|scenario| scenario.steps).collect();
     for (name, fault) in &FAULTS[1..] {
         assert!(steps.iter().any(|step| step.fault == *fault), "no fixed seed has the fault {name}");
     }
@@ -64,6 +66,11 @@ fn every_fault_has_a_fixed_seed() {
 #[test]
 fn full_disk() {
     run_all(std::iter::once(Scenario::full_disk()));
+}
+
+#[test]
+fn starved_node() {
+    run_all(std::iter::once(Scenario::starved_node()));
 }
 
 #[test]

@@ -263,9 +263,10 @@ pub fn plan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
     let replica = context.server.coordinator.replica().clone();
     let copies = policy::in_force(context, database).n;
-    let work = move || plan_reply(&view, &desired_state, database, copies, &replica);
+    let reader = replica.clone();
+    let work = move || plan_reply(&view, &desired_state, database, copies, &reader);
     Step::Wait(Box::pin(async move {
-        crate::runtime::env::spawn_blocking(work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
+        replica.large_work.run(0, work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
     }))
 }
 

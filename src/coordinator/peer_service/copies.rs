@@ -10,7 +10,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::data;
 use crate::peer::listener::Responder;
 use crate::replica::serve::Terms;
-use crate::runtime::env::{boxed, spawn, spawn_blocking};
+use crate::runtime::env::{boxed, spawn};
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload::SLOW_COPY_BYTES;
@@ -171,9 +171,12 @@ fn replicate_except(
                 coordinator.replica.load_index(key).await;
             }
             let (respond, responded) = tokio::sync::oneshot::channel();
+            let replica = coordinator.replica.clone();
+            let slow = requests.iter().filter(|request| is_slow && replica.is_slow(request));
+            let whole_bytes = slow.map(|request| replica.whole_bytes(request)).sum();
             let serving = move || serve(&coordinator, requests, locked, are_puts, move |body| drop(respond.send(body)));
             if is_offloaded {
-                drop(spawn_blocking(serving).await)
+                drop(replica.large_work.run(whole_bytes, serving).await)
             } else {
                 serving()
             }

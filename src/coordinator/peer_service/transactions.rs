@@ -4,7 +4,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::calls::{frame_body, spawn_work};
 use crate::dynamo::message::transaction::{Request, Response, decode, encode};
 use crate::peer::listener::Responder;
-use crate::runtime::env::{spawn, spawn_blocking};
+use crate::runtime::env::spawn;
 use crate::runtime::offload;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 /// Serves an encoded request. A small one starts before this returns, and so before the link's next frame.
 pub(super) fn serve(coordinator: Arc<Coordinator>, body: Bytes, mut responder: Responder) {
-    let is_large = offload::is_large(0, body.len());
+    let if_large = offload::is_large(0, body.len()).then(|| coordinator.replica.clone());
     let (respond, mut responded) = oneshot::channel::<Response>();
     let start = move || {
         let Some(request) = decode(&body) else {
@@ -27,10 +27,9 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, body: Bytes, mut responder: R
             request => coordinator.participant.serve(request, Box::new(respond)),
         }
     };
-    if is_large {
-        drop(spawn_blocking(start))
-    } else {
-        start()
+    match if_large {
+        Some(replica) => drop(spawn(async move { replica.large_work.run(0, start).await })),
+        None => start(),
     }
     if let Ok(response) = responded.try_recv() {
         return send(responder, response);

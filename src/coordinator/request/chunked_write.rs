@@ -20,7 +20,6 @@ use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, 
 use crate::dynamo::message::operation::{Edit, Failure, NewExpiry, Operation, OperationKind, Outcome, Work};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
 use crate::replica::write::workspace::Size;
-use crate::runtime::env::spawn_blocking;
 use std::sync::Arc;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
@@ -144,7 +143,7 @@ async fn write_chunks(
     // in an index of scores or deadlines can be every leaf.
     let drafting = || caller.transaction().filter(|open| !open.is_in_place());
     let chunk_members = if drafting().is_some() { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
-    let cutting = spawn_blocking(move || {
+    let cutting = coordinator.replica.large_work.run(0, move || {
         let with_target =
             |operation: &mut Operation| cut(operation, chunk_members).map(|rest| (rest, operation.clone()));
         let rests: Vec<_> = operations.iter_mut().map(with_target).collect();

@@ -1,16 +1,18 @@
 //! Lists and counts this node's keys for the scans of any node, once it has applied the acknowledged transactions.
 
-use super::local_scans::LocalScans;
 use crate::coordinator::transaction::participant::Participant;
 use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest};
 use crate::replica::Replica;
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::blocking::ThreadLimit;
 use std::sync::Arc;
+
+/// The maximum number of concurrent scans.
+pub const LOCAL_SCANS_MAX: usize = 4;
 
 pub struct LocalKeys {
     pub replica: Arc<Replica>,
     pub participant: Arc<Participant>,
-    pub scans: LocalScans,
+    pub scans: ThreadLimit,
 }
 
 impl LocalKeys {
@@ -20,7 +22,7 @@ impl LocalKeys {
             return None;
         }
         let replica = self.replica.clone();
-        match self.scans.run(move || replica.keys(&request)).await? {
+        match self.scans.run(move || replica.keys(&request)).await.ok()? {
             Ok(page) => page,
             Err(error) => {
                 tracing::error!(%error, "could not list keys; asking other nodes instead; check this node's disk");
@@ -39,7 +41,7 @@ impl LocalKeys {
             return None;
         }
         let replica = self.replica.clone();
-        let counting = spawn_blocking(move || {
+        let counting = self.replica.large_work.run(0, move || {
             // A count that has to scan the keys sees only committed writes.
             replica.store().read_barrier();
             count.slots.iter().map(|run| replica.count(*run, count.database)).collect()

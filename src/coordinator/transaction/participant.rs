@@ -54,11 +54,8 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::Instant;
-
-/// The maximum number of large merges at a time.
-const LARGE_MERGES_MAX: usize = 2;
 
 /// How long a lock request waits before it reports that it is queued.
 pub const QUEUE_WAIT: Duration = Duration::from_millis(50);
@@ -87,7 +84,6 @@ pub struct Participant {
     settled: Notify,
     boot: Boot,
     pub(super) applying: Applying,
-    large_merges: Semaphore,
     /// Notified when an executor is barred.
     barred: Notify,
 }
@@ -119,7 +115,6 @@ impl Participant {
             settled: Notify::new(),
             boot: Boot::default(),
             applying: Applying::default(),
-            large_merges: Semaphore::new(LARGE_MERGES_MAX),
             barred: Notify::new(),
         })
     }

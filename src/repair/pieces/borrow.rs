@@ -69,8 +69,9 @@ pub async fn open_here(
     key: &StorageKey,
     is_whole: bool,
 ) -> Result<(Lent<Arc<Indexed>>, bool), Failed> {
+    let (large_work, whole_bytes) = (&replica.large_work, if is_whole { replica.decoded_bytes(key) } else { 0 });
     let (replica, key) = (replica.clone(), key.clone());
-    let opening = spawn_blocking(move || {
+    let opening = large_work.run(whole_bytes, move || {
         let was_complete = !replica.is_incomplete(&key);
         let lent = match replica.lend(&key).filter(|_| !is_whole) {
             Some(snapshot) => Lent::InPieces(Box::new(snapshot.head(&key)), Arc::new(snapshot)),

@@ -14,6 +14,7 @@ use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::disk::BadDisk;
 use crate::harness::feed::Findings;
 use crate::harness::random::Random;
+use crate::harness::resp::{Connection, request};
 use crate::harness::still_disk::StillDisk;
 use crate::harness::{node, wait};
 use std::collections::HashMap;
@@ -21,6 +22,7 @@ use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::UNIX_EPOCH;
 
@@ -29,6 +31,13 @@ const NODE_WITH_DISK: usize = 1;
 
 /// The node that can lose power. Its clock is never wrong, which would need another preloaded library.
 const NODE_WITH_POWER_CUTS: usize = 0;
+
+/// The limit on every node's peak memory.
+const MEMORY_MIB_MAX: u64 = 256;
+
+/// A busy stream starts with this many batches of entries, which makes it large to load whole.
+const STREAM_BATCHES: usize = 500;
+const BATCH_ENTRIES: usize = 200;
 
 /// Runs a scenario, and prints a line for each step. After a failure, it saves the histories and the nodes' logs.
 pub fn passes(scenario: &Scenario, routes: &mut Routes) -> bool {
@@ -89,6 +98,9 @@ impl<'a> Run<'a> {
         let (setup, threads) = (&scenario.setup, scenario.setup.io_threads.to_string());
         let mut cluster =
             Cluster::prepared_linked(setup.nodes, &[("io-threads", &threads), ("appendfsync", setup.appendfsync)]);
+        if setup.has_memory_limit {
+            cluster.nodes.iter_mut().for_each(|node| node.set("maxmemory", &format!("{MEMORY_MIB_MAX}mb")));
+        }
         let has = |fault| scenario.steps.iter().any(|step| step.fault == fault);
         let hanging =
             has(Fault::HungDisk).then(|| StillDisk::mount(&cluster.nodes[NODE_WITH_DISK].dir, 2048)).flatten();
@@ -170,6 +182,7 @@ impl<'a> Run<'a> {
                 terms.regions.configure(serving, node);
             }
         }
+        let mut busy_stream = (event == Some(Event::BusyStream)).then(|| long_stream(&self.cluster, victim));
         let (mut periods_ms, mut unisolated) = (Vec::new(), 0);
         let nodes = self.addresses_except(None);
         let find_tag = || self.cluster.key_where("feed", |homes| down.is_none_or(|node| !homes.contains(&node)));
@@ -188,6 +201,7 @@ impl<'a> Run<'a> {
             let mut suffer = || {
                 clients.run_steadily_during(|| {
                     let background = begin(event, cluster, peer);
+                    let appending = busy_stream.take().map(keep_appending);
                     if let Some(regions) = cut {
                         thread::sleep(random.milliseconds(100..600));
                         regions.set_cut(cluster, victim, true);
@@ -209,6 +223,7 @@ impl<'a> Run<'a> {
                         unisolated += healthy.map(|node| counted.of(&cluster.nodes[node], UNISOLATED)).sum::<u64>();
                         routes.add(&counted);
                     }
+                    drop(appending);
                     if let Some(thread) = background {
                         thread.join().expect("the event ends");
                     }
@@ -328,6 +343,10 @@ impl<'a> Run<'a> {
             (unisolated > 0)
                 .then(|| format!("{unisolated} transactions ran unisolated, although every key had a majority")),
         );
+        let running = self.cluster.nodes.iter().enumerate().filter(|(_, node)| node.runs());
+        let (peak_mib, largest) = running.map(|(at, node)| (node.peak_kib() >> 10, at)).max().expect("some node runs");
+        findings
+            .extend((peak_mib > MEMORY_MIB_MAX).then(|| format!("node {largest} has used {peak_mib} MiB of memory")));
         findings.extend(messages.repeated);
         findings.extend(crowd.wrong.into_iter().filter(|_| !may_be_split));
         if stalls.is_empty() {
@@ -337,7 +356,7 @@ impl<'a> Run<'a> {
             messages.disordered.iter().for_each(|finding| println!("excused by a stall: {finding}"));
         }
         let verdict = if findings.is_empty() { "passed" } else { "FAILED" };
-        let line = format!("{verdict} {title}: {report}");
+        let line = format!("{verdict} {title}: {report}; peak {peak_mib} MiB");
         println!("{line}");
         findings.iter().for_each(|finding| println!("    {finding}"));
         self.has_failed |= !findings.is_empty();
@@ -354,7 +373,7 @@ fn begin(event: Option<Event>, cluster: &mut Cluster, source: usize) -> Option<J
     match event? {
         Event::Join => cluster.nodes[last].start(),
         Event::Leave => drop(cluster.connect(last).done("DYN.LEAVE")),
-        Event::LostMajority | Event::RegionCut => {}
+        Event::LostMajority | Event::RegionCut | Event::BusyStream => {}
         Event::NewKind(kind) => {
             let node = cluster.nodes[source].address;
             return Some(thread::spawn(move || kind.apply(node)));
@@ -370,6 +389,28 @@ fn begin(event: Option<Event>, cluster: &mut Cluster, source: usize) -> Option<J
         }
     }
     None
+}
+
+/// Fills a stream that has `replica` as a later home node. Returns a connection to its first one, and a batch of entries.
+fn long_stream(cluster: &Cluster, replica: usize) -> (Connection, Vec<u8>) {
+    let key = cluster.key_where("events", |homes| homes[1..].contains(&replica));
+    let batch = request(&["XADD", &key, "*", "kind", "click"]).repeat(BATCH_ENTRIES);
+    let mut connection = cluster.connect(cluster.homes(0, 0, &key)[0]);
+    (0..STREAM_BATCHES).for_each(|_| append(&mut connection, &batch).expect("the stream is filled"));
+    (connection, batch)
+}
+
+fn append(connection: &mut Connection, batch: &[u8]) -> std::io::Result<()> {
+    connection.write(batch)?;
+    (0..BATCH_ENTRIES).try_for_each(|_| connection.receive().map(drop))
+}
+
+/// Appends to a stream until the result is dropped.
+fn keep_appending((mut connection, batch): (Connection, Vec<u8>)) -> Arc<()> {
+    let running = Arc::new(());
+    let watched = Arc::downgrade(&running);
+    thread::spawn(move || while watched.strong_count() > 0 && append(&mut connection, &batch).is_ok() {});
+    running
 }
 
 fn wait_until_healed(cluster: &mut Cluster, down: Option<usize>) {

@@ -10,7 +10,7 @@ use crate::harness::random::Random;
 use std::fmt;
 
 /// The first steps of consecutive seeds take the faults in turn, so that a few seeds cover them all. Power cuts
-/// come in the later steps.
+/// and starvation come in the later steps.
 const ROTATING_STEPS: usize = 3;
 
 /// The multiples of this number have regions. It shares no factor with the periods of the other dimensions.
@@ -44,6 +44,8 @@ pub enum Event {
     /// The last node leaves.
     Leave,
     Backup,
+    /// A client keeps appending to a long stream, of which the victim is a replica.
+    BusyStream,
     /// Some keys may have both the victim and the node that is down as home nodes.
     LostMajority,
     /// The victim's region is cut off from the others.
@@ -74,6 +76,8 @@ pub struct Setup {
     /// Whether keyspace events are enabled and have subscribers.
     pub subscribers: bool,
     pub regions: Option<Regions>,
+    /// Whether `maxmemory` has its smallest supported value. The data is so small that every node must stay below that anyway.
+    pub has_memory_limit: bool,
 }
 
 impl Setup {
@@ -88,6 +92,7 @@ impl Setup {
         fsync_ms: None,
         subscribers: false,
         regions: None,
+        has_memory_limit: false,
     };
 
     fn with_regions(self, regions: Regions) -> Setup {
@@ -129,6 +134,7 @@ impl Scenario {
             fsync_ms,
             subscribers: numbers("SWARM_SUBSCRIBERS").map_or(seed.is_multiple_of(4), |chosen| chosen[0] > 0),
             regions: None,
+            has_memory_limit: false,
         };
         let database_kinds = chosen("SWARM_REGIONS", &DatabaseKind::ALL, |kind| kind.name());
         if database_kinds.is_some() || seed.is_multiple_of(REGIONS_PERIOD) {
@@ -152,6 +158,13 @@ impl Scenario {
         let kinds = paged.into_iter().cycle().zip(others).flat_map(<[Kind; 2]>::from).collect();
         let steps = vec![Step { fault: Fault::FullDisk, event: None }; step_count(2)];
         Scenario { seed: 0, setup: Setup::FIXED, mix: Mix::default(), steps, kinds, costly: None }
+    }
+
+    /// A node with little memory falls behind a busy stream.
+    pub fn starved_node() -> Scenario {
+        let steps = vec![Step { fault: Fault::Starvation, event: Some(Event::BusyStream) }; step_count(1)];
+        let setup = Setup { nodes: 5, has_memory_limit: true, ..Setup::FIXED };
+        Scenario { seed: 0, setup, mix: Mix::default(), steps, kinds: kinds(), costly: None }
     }
 
     /// Two regions are cut apart under each kind of database, and the kind changes under load in between.
@@ -220,7 +233,7 @@ fn draw_kinds(random: &mut Random) -> (Vec<Kind>, Option<Kind>) {
 }
 
 fn draw_steps(seed: u64, setup: &Setup, random: &mut Random) -> Vec<Step> {
-    let (chosen, all) = (chosen("SWARM_FAULTS", &FAULTS, |(name, _)| name), &FAULTS[1..FAULTS.len() - 1]);
+    let (chosen, all) = (chosen("SWARM_FAULTS", &FAULTS, |(name, _)| name), &FAULTS[1..FAULTS.len() - 2]);
     let mut has_ring_changed = false;
     let draw = |step: usize| {
         let breaks_link = setup.down.is_some() && !random.one_in(3);
@@ -231,6 +244,7 @@ fn draw_steps(seed: u64, setup: &Setup, random: &mut Random) -> Vec<Step> {
             }
             // With a node down, a rebooted one would stay unsure, and so remain a fault in every later step.
             None if setup.down.is_none() && !seed.is_multiple_of(3) => Fault::PowerCut,
+            None if setup.down.is_none() && seed.is_multiple_of(2) => Fault::Starvation,
             // In these faults, two nodes are most likely to write a key at once.
             None if breaks_link => Fault::BrokenLink,
             None => Fault::ShortCut,

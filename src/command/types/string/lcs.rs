@@ -16,8 +16,10 @@ use crate::command::types::string::substrings::value_bytes_max;
 use crate::domain::allowance::Allowance;
 use crate::dynamo::message::operation::OperationKind;
 use crate::resp::reply::Reply;
+use crate::runtime::blocking::ThreadLimit;
 use bytes::Bytes;
 use chart::{Chart, Match};
+use std::sync::LazyLock;
 
 /// The largest table that is computed on the serving thread. It takes about a millisecond.
 pub const CELLS_AT_ONCE: u64 = 1 << 20;
@@ -85,6 +87,9 @@ fn read(reads: Operations, options: Options, limit: u64, allowance: Allowance) -
     Step::Ask(reads, Then::With(Box::new(then)))
 }
 
+/// A comparison can take minutes, so it must not occupy the threads that replication needs.
+static THREADS: LazyLock<ThreadLimit> = LazyLock::new(|| ThreadLimit::new(4));
+
 fn compare(a: Bytes, b: Bytes, options: Options, limit: u64, allowance: &Allowance) -> Result<Step, Reply> {
     let cells = (a.len() as u64 + 1).saturating_mul(b.len() as u64 + 1);
     if cells.saturating_mul(CELL_BYTES) > limit {
@@ -95,12 +100,12 @@ fn compare(a: Bytes, b: Bytes, options: Options, limit: u64, allowance: &Allowan
     if cells <= CELLS_AT_ONCE {
         return Ok(Step::Reply(answer(&a, &b, options)));
     }
-    let drawn = tokio::task::spawn_blocking(move || {
+    let work = move || {
         let _claim = claim;
         answer(&a, &b, options)
-    });
+    };
     Ok(Step::Wait(Box::pin(async move {
-        drawn.await.unwrap_or_else(|_| Reply::error("ERR this node is stopping; nothing was changed"))
+        THREADS.run(work).await.unwrap_or_else(|_| Reply::error("ERR this node is stopping; nothing was changed"))
     })))
 }
 

@@ -6,7 +6,7 @@ use crate::coordinator::request::waits::Cause;
 use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::peer::link::CallError;
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::env::spawn;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
@@ -65,12 +65,16 @@ impl InFlightBatch {
             let done = move |result: Result<Bytes, CallError>| {
                 let (timing, takes_long) =
                     (Timing { sent: now, took: now.elapsed(), reads }, in_flight.reads_long && result.is_ok());
+                let if_long = takes_long.then(|| in_flight.coordinator.replica.clone());
                 let answered = move || {
                     let _epoch = epoch;
                     in_flight.answered(node, &ops, result, timing);
                     in_flight.unanswered.fetch_sub(1, Ordering::Release);
                 };
-                if takes_long { drop(spawn_blocking(answered)) } else { answered() }
+                match if_long {
+                    Some(replica) => drop(spawn(async move { replica.large_work.run(0, answered).await })),
+                    None => answered(),
+                }
             };
             let kind = if self.holds_locks {
                 RequestKind::PutLocked

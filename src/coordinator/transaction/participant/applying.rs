@@ -4,8 +4,8 @@
 //! - Small commits are one record of the log, which survives a power failure completely or not at all.
 //! - Large ones are stored in slices, so neither a key's mutex nor the log is held for long. The group's locks hide the
 //!   intermediate states, and a recovery repeats the writes after a crash.
-//! - At most [two](super::LARGE_MERGES_MAX) merges run on other threads, and one that loads a whole collection counts against the
-//!   memory budget. A write that a catch-up has already brought costs only a look at the collection's summary.
+//! - Large merges run under the limits of [`crate::runtime::blocking`]. A write that a catch-up has already brought costs
+//!   only a look at the collection's summary.
 //! - If a large request is repeated while the original is still running, the repeat waits for the original's result.
 
 use super::Participant;
@@ -18,7 +18,6 @@ use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::transaction::{NewState, Response, Write, size_of_writes};
 use crate::membership::view::View;
 use crate::replica::Replica;
-use crate::runtime::env::spawn_blocking;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
@@ -150,11 +149,10 @@ impl Slices<'_> {
         if bytes <= inline_collection_bytes_max() {
             return merge(replica, &mut self.batch, write, conflict).is_ok();
         }
-        let _turn = self.participant.large_merges.acquire().await;
         let whole_bytes = if reads_whole { replica.decoded_bytes(&write.key) } else { 0 };
-        let _memory = self.participant.memory.holder(Lane::Replica).take(whole_bytes as u64);
-        let (replica, write, mut batch) = (replica.clone(), write.clone(), std::mem::take(&mut self.batch));
-        let merged = spawn_blocking(move || (merge(&replica, &mut batch, &write, conflict).is_ok(), batch)).await;
+        let (merger, write, mut batch) = (replica.clone(), write.clone(), std::mem::take(&mut self.batch));
+        let merging = move || (merge(&merger, &mut batch, &write, conflict).is_ok(), batch);
+        let merged = replica.large_work.run(whole_bytes, merging).await;
         self.has_failed = merged.is_err();
         let (is_merged, batch) = merged.unwrap_or_default();
         self.batch = batch;
