@@ -39,6 +39,7 @@ mod cluster {
     mod detection;
     mod exchange;
     mod expiry;
+    mod expiry_churn;
     mod faults;
     mod field_expiry;
     mod flush;
