@@ -5,7 +5,8 @@
 //! `COMPAT_ORACLE=host:port` is set, the commands that Redis supports are also sent to that Redis server, which is
 //! emptied each time. [`topics`] compares the commands that Redis 7.0 lacks with Redis 8 and Valkey.
 //!
-//! `DYNAMIS_BATCHES_SECONDS` sets how long the test runs, and `DYNAMIS_BATCHES_SEED` selects the first sequence.
+//! `DYNAMIS_BATCHES_SECONDS` sets how long the test runs, `DYNAMIS_BATCHES_SEED` selects the first sequence, and
+//! `DYNAMIS_BATCHES_NODES` one cluster size.
 
 mod collections;
 mod commands;
@@ -98,10 +99,14 @@ fn pipelines_and_transactions_match_commands_sent_one_by_one() {
         .ok()
         .map(|address| Server { address: address.parse().expect("COMPAT_ORACLE is host:port"), is_redis: true });
     let mut complaints = Vec::new();
-    for nodes in [1, 3, 5] {
+    let sizes = match variable("DYNAMIS_BATCHES_NODES", 0) {
+        0 => vec![1, 3, 5],
+        nodes => vec![nodes as usize],
+    };
+    for &nodes in &sizes {
         let settings = [("storage-engine", "memory"), ("enable-debug-command", "yes"), ("request-timeout-ms", "10000")];
         let cluster = Cluster::start(nodes, &settings);
-        let (first, until) = (seed, Instant::now() + time / 3);
+        let (first, until) = (seed, Instant::now() + time / sizes.len() as u32);
         while Instant::now() < until && complaints.len() < COMPLAINTS_MAX {
             let at = seed as usize % nodes;
             let server = Server { address: cluster.nodes[at].address, is_redis: false };
