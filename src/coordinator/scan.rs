@@ -5,7 +5,8 @@
 //!   covered. The first step estimates from the local key density how many partitions it needs, so an empty database is
 //!   scanned in one step. After a step that finds little, the next queries twice as many partitions; after pages that
 //!   end early, it queries fewer.
-//! - A key on which the replicas disagree is read at R before it is returned.
+//! - A key on which the replicas disagree is read at R before it is returned. That read does not wait for the locks of
+//!   the scan's own transaction.
 //! - In a step, home nodes skip the slots in which they have no key, so other databases and deleted keys cost little.
 //! - A step is bounded: its pages limit its keys and bytes, and `request-timeout-ms` limits the listing and,
 //!   separately, the reads.
@@ -15,10 +16,12 @@ pub mod all_keys;
 pub(super) mod local_keys;
 mod range_quorum;
 
+use super::caller::CallerState;
 use super::request::read_budget::ReadBudget;
 use super::snapshot::{Snapshot, flush_digest};
+use super::transaction::open::Open;
 use super::{Caller, Coordinator};
-use crate::domain::key::{SLOTS, StorageKey};
+use crate::domain::key::{SLOTS, StorageKey, Token};
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::scan::Position;
@@ -29,6 +32,7 @@ use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges, joined};
 use crate::membership::view::View;
 use crate::runtime::memory_budget::policy::Lane;
 use range_quorum::{policy, slots, survey};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout};
 
@@ -49,6 +53,7 @@ pub struct Scan {
     /// Roughly how many partitions to query next. With `None`, this is estimated from the local keys.
     window: Option<usize>,
     snapshot: Option<Arc<Snapshot>>,
+    transaction: Option<Arc<Open>>,
 }
 
 /// The result of one step of a scan.
@@ -64,7 +69,13 @@ impl Scan {
     /// Creates a scan of the slots in `cover`, starting at the token `from`. `r` overrides the database's R.
     pub fn new(coordinator: &Arc<Coordinator>, database: u8, r: Option<u8>, cover: SlotRanges, from: u64) -> Scan {
         let coordinator = coordinator.clone();
-        Scan { coordinator, database, r, cover, at: Some(Position::token(from)), window: None, snapshot: None }
+        let at = Some(Position::token(from));
+        Scan { coordinator, database, r, cover, at, window: None, snapshot: None, transaction: None }
+    }
+
+    /// Makes the scan part of the connection's open transaction, if it has one.
+    pub fn of_caller(self, caller: &CallerState) -> Scan {
+        Scan { transaction: caller.transaction(), ..self }
     }
 
     /// Sets the number of partitions that the first step queries.
@@ -171,12 +182,20 @@ impl Scan {
             keys.push(Some(key));
         }
         let read_budget = ReadBudget::new(self.coordinator.memory.holder(Lane::Client));
-        while !unsure.is_empty() {
-            let read = unsure.split_off(unsure.len().saturating_sub(READS_MAX));
+        let locked: BTreeSet<Token> = match self.transaction.as_ref().filter(|_| !unsure.is_empty()) {
+            Some(open) => open.written_keys().await.iter().map(StorageKey::token).collect(),
+            None => BTreeSet::new(),
+        };
+        unsure.sort_by_key(|(_, key)| locked.contains(&key.token()));
+        while let Some((_, last)) = unsure.last() {
+            let holds_locks = locked.contains(&last.token());
+            let alike =
+                unsure.iter().rev().take(READS_MAX).take_while(|(_, key)| locked.contains(&key.token()) == holds_locks);
+            let read = unsure.split_off(unsure.len() - alike.count());
             let operation =
                 |key: &StorageKey| Operation { r: self.r, ..Operation::new(key.clone(), OperationKind::Probe) };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
-            let caller = Caller { read_budget: Some(&read_budget), ..Caller::default() };
+            let caller = Caller { read_budget: Some(&read_budget), holds_locks, ..Caller::default() };
             let (outcomes, _) = self.coordinator.run_part(operations, caller).await;
             let (now_ms, asked, left) = (self.coordinator.now_ms(), read.len(), unsure.len());
             for ((place, key), outcome) in read.into_iter().zip(outcomes) {
@@ -243,6 +262,9 @@ impl Scan {
 
     /// A new scan of the same database.
     fn over(&self, cover: SlotRanges, from: u64) -> Scan {
-        Scan::new(&self.coordinator, self.database, self.r, cover, from)
+        Scan {
+            transaction: self.transaction.clone(),
+            ..Scan::new(&self.coordinator, self.database, self.r, cover, from)
+        }
     }
 }

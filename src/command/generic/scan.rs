@@ -109,6 +109,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 pub fn walk_from(context: &CommandContext, from: Cursor) -> Scan {
     let session = &context.session;
     Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start())
+        .of_caller(&session.caller)
 }
 
 /// A filter for keys of one type.
@@ -198,6 +199,7 @@ fn answer<T>(found: Result<T, Failure>, reply: impl FnOnce(T) -> Reply) -> Reply
 
 fn whole_scan(context: &CommandContext) -> Scan {
     Scan::new(&context.server.coordinator, context.session.stored(), context.session.r, cover(context), 0)
+        .of_caller(&context.session.caller)
 }
 
 /// `KEYS pattern`
