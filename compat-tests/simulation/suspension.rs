@@ -102,9 +102,10 @@ impl Drop for Placeholder {
     }
 }
 
-/// The machine's wall clock is right when it resumes, but its monotonic clock has missed more than a lock's lifetime.
+/// The machine's wall clock is right when it resumes, but its monotonic clock has missed more than a lock's lifetime. The
+/// suspension is so short that its connections stay open.
 fn a_machine_resumes_and_grants_locks() -> Result<(), String> {
-    locks_are_granted_once(6_000, |run| {
+    locks_are_granted_once(3_500, |run| {
         run.machines[0].processor.missed_ms.set(0);
         Ok(())
     })
@@ -128,7 +129,7 @@ fn locks_are_granted_once(suspended_ms: u64, after_resuming: fn(&mut Run) -> Res
     after_resuming(&mut run)?;
     let mut granted = 0;
     for lock in (0..10).map(|number| format!("lock{number}")) {
-        let acquire = ["SET", &lock, "held", "NX", "EX", "5"];
+        let acquire = ["SET", &lock, "held", "NX", "EX", "2"];
         if matches!(run.attempt(0, &acquire, 5_000)?, Some(Value::Simple(_))) {
             granted += 1;
             if run.ask(1, &acquire)? != Value::Nil {
