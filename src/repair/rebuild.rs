@@ -381,7 +381,7 @@ impl Rebuilder {
         if !is_checked || survey.gc_watermark > checked_up_to {
             self.drop_stale(&job, &survey, finished).await?;
         }
-        if finished != 0 {
+        if finished != 0 && !survey.sources.is_empty() {
             // The record of the loss is deleted once the last partition is rebuilt.
             commit(&self.replica, Batch::new(), true).await?;
         }
