@@ -262,7 +262,9 @@ fn a_script_that_moves_to_a_script_thread_takes_effect_once() {
 /// the jobs are absent, and is rolled back after it has written at other nodes.
 #[test]
 fn a_script_within_a_watched_exec_locks_its_undeclared_keys_in_batches() {
-    let cluster = Cluster::start_linked(5, &[], 20);
+    // Only the optimized build has this feature. Five unoptimized nodes need seconds to commit 3,000 keys on two cores.
+    let settings: &[_] = if cfg!(feature = "simulation") { &[] } else { &[("request-timeout-ms", "10000")] };
+    let cluster = Cluster::start_linked(5, settings, 20);
     let mut connection = cluster.connect(0);
     connection.socket().set_read_timeout(Some(Duration::from_secs(150))).unwrap();
     let add = "local sum = 0 for i = 1, 8 do redis.call('RPUSH', 'log:' .. i, 'script') end \
