@@ -17,43 +17,139 @@ static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 mod allocator {
     use mimalloc::MiMalloc;
     use std::alloc::{GlobalAlloc, Layout, System};
+    use std::cell::Cell;
+    use std::ptr::null_mut;
 
     /// From this size on, glibc always uses a separate `mmap`, regardless of its dynamic threshold.
     const HUGE_BYTES: usize = (32 << 20) + 1;
 
+    /// The largest block that a thread caches, and the most bytes that it caches of each size.
+    const CACHED_BYTES: usize = 8 << 10;
+    const CLASSES: usize = class_of(CACHED_BYTES).0 + 1;
+
+    /// The index and the block size of a size class. These are mimalloc's own classes, so rounding up wastes nothing.
+    #[inline(always)]
+    const fn class_of(bytes: usize) -> (usize, usize) {
+        let last = bytes - 1;
+        let shift = (last | 64).ilog2() as usize - 2;
+        (4 * (shift - 4) + (last >> shift), ((last >> shift) + 1) << shift)
+    }
+
+    /// The freed blocks of one size class. The first word of each points to the next.
+    struct FreeList {
+        first: Cell<*mut u8>,
+        /// How many more bytes the list may take. It is zero unless the thread has [enabled](cache_blocks) its cache.
+        room: Cell<usize>,
+    }
+
+    /// Empties the cache when its thread exits. The cache itself has no destructor, because registering one may allocate.
+    struct Owner;
+
+    impl Drop for Owner {
+        fn drop(&mut self) {
+            empty_cache();
+            CACHE.with(|cache| cache.iter().for_each(|list| list.room.set(0)));
+        }
+    }
+
+    thread_local! {
+        static CACHE: [FreeList; CLASSES] = const {
+            [const { FreeList { first: Cell::new(null_mut()), room: Cell::new(0) } }; CLASSES]
+        };
+        static OWNER: Owner = const { Owner };
+    }
+
+    /// Lets this thread reuse the blocks that it has freed last. mimalloc hands out all other free blocks of a page first,
+    /// so the short-lived data of each command would otherwise miss the CPU's cache.
+    pub fn cache_blocks() {
+        empty_cache();
+        OWNER.with(|_| CACHE.with(|cache| cache.iter().for_each(|list| list.room.set(CACHED_BYTES))));
+    }
+
+    /// Returns this thread's cached blocks to mimalloc.
+    #[expect(unsafe_code, reason = "the allocator is not written in Rust")]
+    pub fn empty_cache() {
+        let mut bytes = 1;
+        while bytes <= CACHED_BYTES {
+            let class = class_of(bytes);
+            while let Some(block) = take_cached(class) {
+                // SAFETY: the block came from mimalloc, and only the cache referred to it.
+                unsafe { libmimalloc_sys::mi_free(block.cast()) }
+            }
+            bytes = class.1 + 1;
+        }
+    }
+
+    #[inline(always)]
+    #[expect(unsafe_code, reason = "a free list is linked through its blocks")]
+    fn take_cached((index, bytes): (usize, usize)) -> Option<*mut u8> {
+        CACHE.with(|cache| {
+            let FreeList { first, room } = &cache[index];
+            let block = Some(first.get()).filter(|block| !block.is_null())?;
+            // SAFETY: `dealloc` has written the link, and nothing else uses a cached block.
+            first.set(unsafe { block.cast::<*mut u8>().read() });
+            room.set(room.get() + bytes);
+            Some(block)
+        })
+    }
+
+    /// The size class of a block that may be cached. mimalloc's blocks are always word-aligned.
+    #[inline(always)]
+    fn cached_class(layout: Layout) -> Option<(usize, usize)> {
+        (layout.size() <= CACHED_BYTES && layout.align() <= align_of::<usize>()).then(|| class_of(layout.size()))
+    }
+
     pub struct Allocator;
 
     #[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
-    // SAFETY: a block's size determines its allocator, so each block is freed by the one that allocated it. The two
-    // allocators uphold the rest of the contract.
+    // SAFETY: a block's layout determines its allocator, so each block is freed by the one that allocated it. A block that
+    // may be cached has the full size of its class, which holds a link. The two allocators uphold the rest of the contract.
     unsafe impl GlobalAlloc for Allocator {
+        #[inline]
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-            match (layout.size() < HUGE_BYTES, layout.align() <= align_of::<usize>()) {
-                // mimalloc's blocks are always word-aligned, and its aligned entry point takes twice as long.
-                (true, true) => unsafe { libmimalloc_sys::mi_malloc(layout.size()).cast() },
-                (true, false) => unsafe { MiMalloc.alloc(layout) },
-                (false, _) => unsafe { System.alloc(layout) },
+            match cached_class(layout) {
+                Some(class) => {
+                    take_cached(class).unwrap_or_else(|| unsafe { libmimalloc_sys::mi_malloc(class.1).cast() })
+                }
+                None if layout.size() < HUGE_BYTES => unsafe { MiMalloc.alloc(layout) },
+                None => unsafe { System.alloc(layout) },
             }
         }
 
         unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-            unsafe {
-                if layout.size() < HUGE_BYTES { MiMalloc.alloc_zeroed(layout) } else { System.alloc_zeroed(layout) }
+            match cached_class(layout) {
+                Some((_, bytes)) => unsafe { libmimalloc_sys::mi_zalloc(bytes).cast() },
+                None if layout.size() < HUGE_BYTES => unsafe { MiMalloc.alloc_zeroed(layout) },
+                None => unsafe { System.alloc_zeroed(layout) },
             }
         }
 
+        #[inline]
         unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-            unsafe {
-                if layout.size() < HUGE_BYTES { MiMalloc.dealloc(block, layout) } else { System.dealloc(block, layout) }
+            let keep = |(index, bytes): (usize, usize)| {
+                CACHE.with(|cache| {
+                    let FreeList { first, room } = &cache[index];
+                    let Some(left) = room.get().checked_sub(bytes) else { return false };
+                    unsafe { block.cast::<*mut u8>().write(first.replace(block)) };
+                    room.set(left);
+                    true
+                })
+            };
+            match cached_class(layout).is_some_and(keep) {
+                true => {}
+                false if layout.size() < HUGE_BYTES => unsafe { MiMalloc.dealloc(block, layout) },
+                false => unsafe { System.dealloc(block, layout) },
             }
         }
 
         unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-            match (layout.size() < HUGE_BYTES, bytes < HUGE_BYTES) {
-                (true, true) => unsafe { MiMalloc.realloc(block, layout, bytes) },
-                (false, false) => unsafe { System.realloc(block, layout, bytes) },
+            let new = unsafe { Layout::from_size_align_unchecked(bytes, layout.align()) };
+            match ((cached_class(layout), cached_class(new)), layout.size() < HUGE_BYTES, bytes < HUGE_BYTES) {
+                ((Some(old), Some(new)), ..) if old == new => block,
+                ((None, None), true, true) => unsafe { MiMalloc.realloc(block, layout, bytes) },
+                (_, false, false) => unsafe { System.realloc(block, layout, bytes) },
                 _ => unsafe {
-                    let moved = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
+                    let moved = self.alloc(new);
                     if !moved.is_null() {
                         moved.copy_from_nonoverlapping(block, layout.size().min(bytes));
                         self.dealloc(block, layout);
@@ -65,12 +161,19 @@ mod allocator {
     }
 }
 
+#[cfg(feature = "mimalloc")]
+use allocator::cache_blocks;
+
+#[cfg(not(feature = "mimalloc"))]
+fn cache_blocks() {}
+
 /// Abandons this thread's heap, so that other threads can reuse its blocks as they are freed. Otherwise the blocks
 /// would stay idle until this thread allocates again, and a cache that two threads fill in turn would use twice the
 /// memory.
 #[cfg(feature = "mimalloc")]
 #[expect(unsafe_code, reason = "the allocator is not written in Rust")]
 fn leave_memory() {
+    allocator::empty_cache();
     // SAFETY: mimalloc makes the same call when a thread exits. A thread that continues gets a new heap with its next
     // allocation.
     unsafe { libmimalloc_sys::mi_thread_done() }
@@ -112,5 +215,5 @@ fn set_freed_memory(_: FreedMemory) {}
 
 fn main() -> ExitCode {
     set_freed_memory(FreedMemory::Keep);
-    dynamis::program::run(leave_memory, set_freed_memory)
+    dynamis::program::run(cache_blocks, leave_memory, set_freed_memory)
 }

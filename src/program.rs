@@ -42,9 +42,9 @@ pub enum FreedMemory {
 /// Below this memory limit, the freed memory that the allocator keeps could push a busy node over the limit.
 const KEEPS_FREED_MEMORY_FROM_BYTES: u64 = 1 << 30;
 
-/// Runs the program. `leave_memory` is called by a thread that is about to go idle, so that others can reuse its
-/// memory. `set_freed_memory` changes the allocator's policy.
-pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
+/// Runs the program. A serving thread calls `prepare_thread` when it starts, and `leave_memory` before it goes idle, so
+/// that others can reuse its memory. `set_freed_memory` changes the allocator's policy.
+pub fn run(prepare_thread: fn(), leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     if let Some(status) = cli::run(&std::env::args_os().collect::<Vec<_>>()) {
         return status;
     }
@@ -72,7 +72,11 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     if has_little_memory {
         set_freed_memory(FreedMemory::Return);
     }
-    heap::set_policy(heap::Policy { release: leave_memory, after_every_job: has_little_memory });
+    heap::set_policy(heap::Policy {
+        prepare: prepare_thread,
+        release: leave_memory,
+        after_every_job: has_little_memory,
+    });
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
     let prepared = default_dir::apply(&mut loaded).and_then(|()| {
         if loaded.dev_cluster.is_none() {

@@ -57,8 +57,8 @@ pub use place::Keys;
 pub use row::Command;
 use std::sync::LazyLock;
 
-/// The maximum length of a command name, in bytes.
-const NAME_BYTES_MAX: usize = 32;
+/// A name in lower case, padded with zeros, with its length in the last byte. The fixed size makes it cheap to compare.
+type Key = [u8; 32];
 
 /// A command with its place in the table.
 #[derive(Debug)]
@@ -69,6 +69,8 @@ pub struct Entry {
     pub number: u16,
     /// Its full name: `get`, `client|id`.
     pub name: String,
+    /// The name in the form in which it is looked up.
+    key: Key,
     /// The half-open range of its subcommands' numbers.
     subcommands: (u16, u16),
 }
@@ -167,16 +169,22 @@ impl Table {
             let at = entries.len() as u16;
             let first = at + 1;
             let subcommands = (first, first + command.subcommands.len() as u16);
-            entries.push(Entry { command, number: at, name: command.name.to_string(), subcommands });
+            entries.push(Entry {
+                command,
+                number: at,
+                name: command.name.to_string(),
+                key: key(command.name.as_bytes()).expect("the name is short"),
+                subcommands,
+            });
             containers.push(at);
             for (number, subcommand) in (first..).zip(command.subcommands) {
                 let name = format!("{}|{}", command.name, subcommand.name);
-                entries.push(Entry { command: subcommand, number, name, subcommands: (0, 0) });
+                entries.push(Entry { command: subcommand, number, name, key: Key::default(), subcommands: (0, 0) });
             }
         }
         let mut places = vec![0; (containers.len() * 4).next_power_of_two()];
         for number in containers {
-            let mut place = hash(entries[usize::from(number)].name.as_bytes()) & (places.len() - 1);
+            let mut place = hash(&entries[usize::from(number)].key) & (places.len() - 1);
             while places[place] != 0 {
                 place = (place + 1) & (places.len() - 1);
             }
@@ -187,14 +195,11 @@ impl Table {
 
     /// The command of that name.
     pub fn named(&'static self, name: &[u8]) -> Option<&'static Entry> {
-        let mut lower = [0; NAME_BYTES_MAX];
-        let lower = lower.get_mut(..name.len())?;
-        lower.copy_from_slice(name);
-        lower.make_ascii_lowercase();
-        let mut place = hash(lower) & (self.places.len() - 1);
+        let key = key(name)?;
+        let mut place = hash(&key) & (self.places.len() - 1);
         while self.places[place] != 0 {
             let entry = &self.entries[usize::from(self.places[place] - 1)];
-            if entry.name.as_bytes() == lower {
+            if entry.key == key {
                 return Some(entry);
             }
             place = (place + 1) & (self.places.len() - 1);
@@ -226,9 +231,18 @@ impl Table {
     }
 }
 
-/// A small hash of a short lower-case name (FNV-1a).
-fn hash(name: &[u8]) -> usize {
-    name.iter().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)) as usize
+#[inline]
+fn key(name: &[u8]) -> Option<Key> {
+    let mut key = Key::default();
+    let (length, padded) = key.split_last_mut()?;
+    padded.get_mut(..name.len())?.copy_from_slice(name);
+    *length = name.len() as u8;
+    Some(key.map(|byte| byte.to_ascii_lowercase()))
+}
+
+fn hash(key: &Key) -> usize {
+    let words = key.as_chunks::<8>().0.iter().fold(0, |sum: u64, word| sum.rotate_left(5) ^ u64::from_le_bytes(*word));
+    (words.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as usize
 }
 
 #[cfg(test)]

@@ -2,11 +2,11 @@
 
 mod stale_copy;
 mod copies;
-mod drafts;
 mod transactions;
 
 use super::Coordinator;
 use super::ledger::Ticket;
+use super::request::voted::voter::{self, Trailer};
 use crate::domain::causality::NodeId;
 use crate::domain::key::Token;
 use crate::dynamo::message::control::{Control, Refusal};
@@ -30,7 +30,6 @@ use crate::runtime::env::{boxed, spawn};
 use crate::util::codec::Damaged;
 use bytes::Bytes;
 use copies::{read_without_waiting, replicate, replicate_when_unlocked};
-use drafts::Trailer;
 use std::sync::{Arc, OnceLock};
 use tokio::time::timeout;
 
@@ -123,7 +122,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
             }
         }
         Some(RequestKind::Draft) => {
-            let count = read_requests(&rest).map_or(0, |requests| drafts::keys(&requests).count());
+            let count = read_requests(&rest).map_or(0, |requests| voter::keys(&requests).count());
             answer.send(refusals(count));
         }
         Some(RequestKind::ForwardLockedAt) if take_trailer::<u64>(&mut rest).is_err() => {}
@@ -180,7 +179,7 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         node.write_gate.note_writer(from.tag());
     }
     match kind {
-        Kind::Draft => drafts::serve(node, from.tag(), read_requests(&body)?, trailer, answer),
+        Kind::Draft => voter::serve(node, from.tag(), read_requests(&body)?, trailer, answer),
         Kind::Failover => serve_failover(node, from, read(&body)?, answer),
         Kind::Put | Kind::ReadOnly => {
             replicate_when_unlocked(node, from.tag(), read_requests(&body)?, kind == Kind::ReadOnly, answer)
@@ -287,7 +286,7 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
             node.write_gate.note_writer(from.tag());
             send_later(
                 answer,
-                async move { Some(encode(&drafts::vote_again(&node, from.tag(), *offer, cutoff_ms).await)) },
+                async move { Some(encode(&voter::vote_again(&node, from.tag(), *offer, cutoff_ms).await)) },
             );
         }
     }

@@ -1,12 +1,13 @@
-//! Compares the fast paths with the general path. The same batches run on a node with fast paths and on one without,
-//! and must produce the same replies, stored objects and counters.
+//! Compares the single pass with the scheduler. The same batches run on a node that uses each, and must produce the same
+//! replies, stored objects and counters.
 
 use super::*;
 use crate::command::run::batch::{ClientReply, Presence, run};
 use crate::command::table::table;
 use crate::config::Config;
-use crate::coordinator::request::fast_path_switch;
+use crate::coordinator::request::direct::switch;
 use crate::coordinator::request::read_budget::ReadBudget;
+use crate::domain::collection::{Held, Kind};
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -36,7 +37,7 @@ impl Presence for TestClient {
 struct Side {
     node: Node,
     session: Session,
-    takes_fast_paths: bool,
+    runs_at_once: bool,
     _dir: tempfile::TempDir,
 }
 
@@ -48,7 +49,7 @@ fn free_port() -> u16 {
 }
 
 impl Side {
-    async fn start(takes_fast_paths: bool) -> Side {
+    async fn start(runs_at_once: bool) -> Side {
         let dir = tempfile::tempdir().unwrap();
         let mut config = Config::default();
         let (port, path) = (free_port().to_string(), dir.path().to_str().unwrap().to_owned());
@@ -64,12 +65,12 @@ impl Side {
         let node = Node::start(config, None, &BTreeSet::new(), None).await.unwrap();
         let client = node.server.clients.enter(1, "a:1".into(), "b:2".into(), 3).unwrap();
         let session = Session::new(client, true);
-        Side { node, session, takes_fast_paths, _dir: dir }
+        Side { node, session, runs_at_once, _dir: dir }
     }
 
     /// Runs a batch and returns its replies.
     async fn replies(&mut self, lines: &[Vec<Bytes>]) -> Vec<Reply> {
-        fast_path_switch::set_open(self.takes_fast_paths);
+        switch::set_open(self.runs_at_once);
         // Renew the budget, as a connection does after each write. A value that exceeded it would be read twice.
         self.session.read_budget = ReadBudget::unlimited();
         let mut requests: Vec<Request> =
@@ -82,7 +83,7 @@ impl Side {
             answers.extend(batched.answers);
             assert!(batched.is_here);
         }
-        fast_path_switch::set_open(true);
+        switch::set_open(true);
         answers.into_iter().map(|answer| answer.reply).collect()
     }
 
@@ -91,7 +92,15 @@ impl Side {
         let now_ms = self.node.coordinator.now_ms();
         let stored = |key: &String| {
             let object = self.node.coordinator.local(&StorageKey::any(0, &Bytes::from(key.clone()))).unwrap();
-            format!("{key}: {} {:?}", object.shown_values(now_ms).count(), object.held(now_ms))
+            // A list's positions and a stream's delivery times differ from node to node.
+            let shown = match object.held(now_ms) {
+                Held::Collection(list) if list.kind == Kind::List => {
+                    format!("{:?}", Vec::from_iter(list.members.iter().map(|member| &member.value)))
+                }
+                Held::Collection(stream) if stream.kind == Kind::Stream => stream.members.len().to_string(),
+                held => format!("{held:?}"),
+            };
+            format!("{key}: {} {shown}", object.shown_values(now_ms).count())
         };
         keys().iter().map(stored).collect()
     }
@@ -123,7 +132,7 @@ impl Side {
 }
 
 fn keys() -> Vec<String> {
-    ["a", "b", "c", "hash"].map(str::to_owned).to_vec()
+    ["a", "b", "c", "d"].map(str::to_owned).to_vec()
 }
 
 /// Splits a command line into arguments.
@@ -131,52 +140,47 @@ fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-/// Generates typical pipelines: only `GET`, only `HGETALL`, only `SET`, only one collection command, or a mixture.
+/// Commands whose `$` stands for any key, and `#` for a small number. A key that expired within its batch would make
+/// the result depend on timing, so these expiries are far away.
+const COMMANDS: &str = "GET $, SET $ #, SET $ x NX, SET $ # PXAT 9000000000000, GETDEL $, APPEND $ #, INCR $, STRLEN $, \
+    MGET $ $, MSET $ # $ #, DEL $, DEL $ $, EXISTS $ $, TYPE $, PEXPIREAT $ 900000000000#, PEXPIRETIME $, PERSIST $, \
+    HSET $ # #, HSET $ #, HDEL $ #, HINCRBY $ # #, HGET $ #, HGETALL $, SADD $ # #, SREM $ #, SISMEMBER $ #, \
+    ZADD $ # #, ZPOPMIN $, ZRANGE $ 0 -1, LPUSH $ # #, RPUSH $ #, LPOP $, RPOP $ #, LRANGE $ # -#, LTRIM $ 0 #, \
+    LLEN $, XADD $ #-* f #, XGROUP CREATE $ g 0, XREADGROUP GROUP g c COUNT # STREAMS $ >, XACK $ g #-0, XLEN $, \
+    RENAME $ $, GET, PING";
+
+/// Generates pipelines that repeat one command, or mix several on the same keys.
 fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
-    let too_long = "k".repeat(KEY_BYTES_MAX + 1);
-    let key = || prop_oneof![8 => proptest::sample::select(keys()), 1 => Just("missing".to_owned())];
-    let get = (key(), Just(too_long)).prop_flat_map(
-        |(key, too_long)| prop_oneof![20 => Just(format!("GET {key}")), 1 => Just(format!("get {too_long}"))],
-    );
-    let set = (key(), 0..3_usize).prop_map(|(key, size)| format!("SET {key} {}", "v".repeat([1, 100, 70_000][size])));
-    let other = prop_oneof![
-        key().prop_map(|key| format!("DEL {key}")),
-        // A key that expired within its batch would make the result depend on timing.
-        key().prop_map(|key| format!("PEXPIRE {key} 1000000")),
-        key().prop_map(|key| format!("APPEND {key} x")),
-        key().prop_map(|key| format!("HSET {key} f v")),
-        Just("GET".to_owned()),
-        Just("PING".to_owned()),
+    let key = || proptest::sample::select(keys());
+    let rare = [format!("SET $ {}", "v".repeat(70_000)), format!("get {}", "k".repeat(KEY_BYTES_MAX + 1))];
+    let command = proptest::sample::select(Vec::from_iter(COMMANDS.split(", ").map(str::to_owned).chain(rare)));
+    let commands = prop_oneof![
+        8 => proptest::collection::vec(command.clone(), 1..10),
+        3 => (command, 2..6_usize).prop_map(|(command, count)| vec![command; count]),
+        1 => Just(vec!["PEXPIRE $ 1".to_owned()]),
     ];
-    let any = prop_oneof![get.clone(), set.clone(), other];
-    let several = 1..6_usize;
-    let expires = key().prop_map(|key| vec![format!("PEXPIRE {key} 1")]);
-    let edits = proptest::sample::select(&["HSET", "HDEL", "HINCRBY", "SADD", "ZADD"][..]);
-    let edits = (edits, proptest::collection::vec((key(), " [12x]( [12x]){0,2}"), several.clone()))
-        .prop_map(|(name, rests)| rests.iter().map(|(key, rest)| format!("{name} {key}{rest}")).collect());
-    let lines = prop_oneof![
-        3 => edits,
-        2 => proptest::collection::vec(key().prop_map(|key| format!("HGETALL {key}")), several.clone()),
-        1 => key().prop_map(|key| vec![format!("DEL {key}"), format!("HSET {key} f v g w")]),
-        1 => expires,
-        3 => proptest::collection::vec(get, several.clone()),
-        3 => proptest::collection::vec(set, several.clone()),
-        2 => proptest::collection::vec(any, several),
-    ];
-    lines.prop_map(|lines| lines.iter().map(|line| words(line)).collect())
+    (commands, proptest::collection::vec((key(), 1..4_u8), 40)).prop_map(|(commands, choices)| {
+        let mut choices = choices.into_iter();
+        let mut fill = |letter: char| match letter {
+            '$' => choices.next().unwrap().0,
+            '#' => choices.next().unwrap().1.to_string(),
+            _ => letter.to_string(),
+        };
+        commands.iter().map(|line| words(&String::from_iter(line.chars().map(&mut fill)))).collect()
+    })
 }
 
 #[test]
-fn fast_paths_match_the_general_path() {
+fn the_single_pass_matches_the_scheduler() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut sides = runtime.block_on(async { [Side::start(true).await, Side::start(false).await] });
-    let mut runner = TestRunner::new(Cases { cases: 300, failure_persistence: None, ..Cases::default() });
-    let taken_before = fast_path_switch::taken();
+    let mut runner = TestRunner::new(Cases { cases: 1000, failure_persistence: None, ..Cases::default() });
+    let taken_before = switch::taken();
     let sides_cell = std::cell::RefCell::new(&mut sides);
     let compared = runner.run(&batch(), |lines| {
         let mut sides = sides_cell.borrow_mut();
         let [fast, general] = &mut **sides;
-        let is_plain = lines.iter().all(|words| matches!(&words[0][..], b"GET" | b"SET"));
+        let is_plain = lines.iter().all(|words| matches!((&words[0][..], words.len()), (b"GET", _) | (b"SET", 3)));
         runtime.block_on(async {
             let before = [fast.coordinated(), general.coordinated()];
             let encoded = |replies: Vec<Reply>| Reply::Array(replies).encoded(Protocol::Resp2);
@@ -192,7 +196,7 @@ fn fast_paths_match_the_general_path() {
         })
     });
     compared.unwrap_or_else(|error| panic!("{error}"));
-    assert!(fast_path_switch::taken() > taken_before + 100, "the fast paths were taken");
+    assert!(switch::taken() > taken_before + 500, "commands ran to completion");
     runtime.block_on(async {
         for side in sides {
             side.node.stop().await;

@@ -82,7 +82,7 @@ impl Threads {
     /// Starts the runtime. `io_threads` must be at least 1. A thread calls `before_standby` whenever it enters standby.
     pub fn start(io_threads: usize, before_standby: fn()) -> io::Result<Threads> {
         let mut builder = Builder::new_multi_thread();
-        builder.enable_all().thread_keep_alive(IDLE_THREAD_LIFETIME);
+        builder.enable_all().thread_keep_alive(IDLE_THREAD_LIFETIME).on_thread_start(crate::runtime::heap::prepare);
         if io_threads > 1 {
             return Ok(Threads { _open: None, runtime: builder.worker_threads(io_threads).build()? });
         }

@@ -13,7 +13,10 @@ mod ring_change;
 use super::Replica;
 use super::clock::{NodeClock, wall_ms};
 use super::serve::Terms;
-use super::write::NotStored;
+use super::write::apply::OtherCopies;
+use super::write::edit::Change;
+use super::write::increment::Addition;
+use super::write::{NotStored, Stored};
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::Object;
@@ -24,7 +27,7 @@ use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::{
     ONE_OF_SEVERAL, Refusal, Request, Response, SEND_ONCE_BYTES_MIN, looking, read_responses, responses_body,
 };
-use crate::dynamo::message::operation::{Basis, Failure, Put};
+use crate::dynamo::message::operation::{Basis, Failure, Operation, OperationKind, Put};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::{Store, StoreSettings};
 use crate::storage::data_dir::commit_id::CommitId;
@@ -324,4 +327,46 @@ fn a_record_stores_the_actor_epoch_of_its_node() {
     put(&replica, &value("a", Basis::Local)).unwrap();
     let bytes = replica.store().get(key().as_bytes()).unwrap().unwrap();
     assert!(Record::decode(&bytes).unwrap().actor_epoch.is_some());
+}
+
+/// Shorthands for [`Replica::apply`].
+impl Replica {
+    pub(crate) fn put(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        put: &Put,
+        conflict: Conflict,
+        home: Option<NodeTag>,
+        now_ms: u64,
+    ) -> Result<Stored, NotStored> {
+        let operation = Operation::new(key.clone(), OperationKind::Put(put.clone()));
+        self.apply(batch, &operation, OtherCopies::Unread, (conflict, home), now_ms)
+    }
+
+    pub(crate) fn edit(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        Change { edit, reading }: Change<'_>,
+        conflict: Conflict,
+        home: Option<NodeTag>,
+        now_ms: u64,
+    ) -> Result<Stored, NotStored> {
+        let operation = Operation::new(key.clone(), OperationKind::Edit(Box::new(edit.clone())));
+        self.apply(batch, &operation, OtherCopies::Read(reading), (conflict, home), now_ms)
+    }
+
+    pub(crate) fn increment(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        Addition { amounts, reading }: Addition<'_>,
+        conflict: Conflict,
+        home: Option<NodeTag>,
+        now_ms: u64,
+    ) -> Result<Stored, NotStored> {
+        let operation = Operation::new(key.clone(), OperationKind::Increment(amounts.into()));
+        self.apply(batch, &operation, OtherCopies::Read(reading), (conflict, home), now_ms)
+    }
 }

@@ -1,5 +1,5 @@
-//! Local writes: a put creates a new dot. See [`increment`] for increments, and
-//! [`merge`] for copies that arrive from other replicas.
+//! Local writes. [`apply`] evaluates those of clients, each of which creates new dots, and [`merge`] stores the copies
+//! that arrive from other replicas.
 
 pub mod apply;
 mod draft;
@@ -11,7 +11,7 @@ mod merging;
 pub mod edit;
 pub mod indexed;
 pub mod difference;
-mod fast_path;
+mod packed;
 pub(super) mod merge;
 pub mod piecewise;
 mod overwrite;
@@ -39,6 +39,17 @@ use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
+
+/// The circumstances in which a write is evaluated.
+#[derive(Clone, Copy)]
+struct WriteTerms {
+    conflict: Conflict,
+    /// Whether the record is that of a home node.
+    at_home: bool,
+    /// The epoch of the actor to write under, unless it is the record's own.
+    epoch: Option<Hlc>,
+    now_ms: u64,
+}
 
 /// A write that was stored here and goes to the other replicas.
 #[derive(Clone, Debug, Default)]
@@ -121,47 +132,6 @@ impl From<NotStored> for Outcome {
 }
 
 impl Replica {
-    /// Stores a value or a tombstone under a new dot. On a fallback node, `home` is the home node for which the copy is
-    /// kept.
-    pub fn put(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        put: &Put,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-        now_ms: u64,
-    ) -> Result<Stored, NotStored> {
-        batch.removing(put.value.is_none());
-        if self.has_index(key)
-            && home.is_none()
-            && let Some(stored) = self.put_indexed(batch, key, put, conflict, now_ms)
-        {
-            return stored;
-        }
-        self.rewrite(batch, key, (home, now_ms), |old| {
-            self.put_packed(key, old.as_ref(), put, now_ms)
-                .unwrap_or_else(|| self.put_decoded(key, old, put, conflict, now_ms))
-        })
-    }
-
-    fn put_decoded(&self, key: &StorageKey, old: Option<Bytes>, put: &Put, conflict: Conflict, now_ms: u64) -> Written {
-        let mut sole_write = None;
-        let (mut stored, new) = self.change_decoded(key, old, |record| {
-            let new = self.apply_put(record, key, put, conflict, now_ms)?;
-            sole_write = new.as_ref().and_then(|new| new.object.sole_write());
-            Ok(new)
-        });
-        // A node of release 0.7 would pass the entry on to its client.
-        if let (Ok(stored), Some(entry)) = (&mut stored, sole_write)
-            && !matches!(put.basis, Basis::Local | Basis::Covering(_))
-            && self.is_v8_confirmed()
-        {
-            stored.context.add(entry);
-        }
-        (stored, new)
-    }
-
     /// Adds the metadata to a write of a large object, so that its values need not be sent.
     fn with_head(&self, key: &StorageKey, stored: Stored) -> Stored {
         let head = stored.object.is_none().then(|| self.peek(key).ok()).flatten().map(|copy| {
@@ -233,7 +203,7 @@ impl Replica {
         }
     }
 
-    /// Changes a record. If `home` is set, as for [`Replica::put`], it also records a hint.
+    /// Changes a record. If `home` is set, as for [`Replica::apply`], it also records a hint.
     pub(super) fn change(
         &self,
         batch: &mut Batch,

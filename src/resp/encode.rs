@@ -40,6 +40,8 @@ impl Reply {
             Reply::Integer(0) => return Bytes::from_static(b":0\r\n"),
             Reply::Integer(1) => return Bytes::from_static(b":1\r\n"),
             Reply::Bulk(value) if value.len() < blob_bytes_min() => value.len(),
+            // This is a guess, which spares most small replies from growing several times.
+            Reply::Array(items) | Reply::Set(items) => items.len().min(READ_AT_ONCE) * FRAMING_BYTES,
             _ => 0,
         };
         let mut out = Body::from(Vec::with_capacity(bytes + FRAMING_BYTES));
@@ -317,7 +319,7 @@ pub fn double(number: f64) -> String {
         return if number.is_sign_negative() { "-0" } else { "0" }.to_owned();
     }
     if number.fract() == 0.0 && number.abs() <= INTEGER_LIMIT {
-        return (number as i64).to_string();
+        return itoa::Buffer::new().format(number as i64).to_owned();
     }
     let scientific = format!("{number:e}");
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));

@@ -312,14 +312,21 @@ impl RequestParser {
     }
 
     /// Reads `$length`.
+    #[inline(always)]
     fn bulk_header(&mut self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
-        let Some(end) = self.line_end(buffer, ProtocolError::TooBigBulkCount)? else {
-            return Ok(None);
+        let digit = |byte: u8| i64::from(byte - b'0');
+        // Nearly every argument is shorter than 100 bytes.
+        let (end, announced) = match buffer[self.cursor..] {
+            [b'$', ones @ b'0'..=b'9', b'\r', _, ..] => (self.cursor + 2, digit(ones)),
+            [b'$', tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, ..] => {
+                (self.cursor + 3, 10 * digit(tens) + digit(ones))
+            }
+            _ => match self.line_end(buffer, ProtocolError::TooBigBulkCount)? {
+                None => return Ok(None),
+                Some(_) if buffer[self.cursor] != b'$' => return Err(ProtocolError::ExpectedBulk(buffer[self.cursor])),
+                Some(end) => (end, number(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidBulkLength)?),
+            },
         };
-        if buffer[self.cursor] != b'$' {
-            return Err(ProtocolError::ExpectedBulk(buffer[self.cursor]));
-        }
-        let announced = number(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidBulkLength)?;
         let length = usize::try_from(announced).map_err(|_| ProtocolError::InvalidBulkLength)?;
         if length > self.limits.bulk_bytes {
             return Err(ProtocolError::InvalidBulkLength);

@@ -9,6 +9,8 @@ use std::sync::OnceLock;
 /// How and when threads give up their heaps.
 #[derive(Clone, Copy)]
 pub struct Policy {
+    /// The allocator's function that prepares a thread for many short-lived allocations.
+    pub prepare: fn(),
     /// The allocator's function that gives up the calling thread's heap.
     pub release: fn(),
     /// Whether a thread calls it after every job. That costs CPU time, so it is only for a node with little memory.
@@ -20,6 +22,13 @@ static POLICY: OnceLock<Policy> = OnceLock::new();
 /// Sets the policy of the process. Until then, no heap is released.
 pub fn set_policy(policy: Policy) {
     POLICY.get_or_init(|| policy);
+}
+
+/// Call it once on each thread that may serve requests.
+pub fn prepare() {
+    if let Some(policy) = POLICY.get() {
+        (policy.prepare)();
+    }
 }
 
 /// Lets other threads reuse this thread's blocks as they are freed. Call it after a job that has used megabytes.

@@ -2,23 +2,47 @@
 
 use std::fmt::{Debug, Formatter};
 
+use crate::domain::object::record;
+use crate::util::codec::diff::Copies;
 use bytes::Bytes;
+use std::sync::Arc;
 
 use crate::util::codec::small_bytes::share;
 
 /// A key and its value; or a key that is removed.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct KeyValue {
     pub(super) whole: Bytes,
     pub(super) key_bytes: u32,
     pub(super) has_value: bool,
+    /// The value that this one is an edit of, and the ranges that they share. Only the log uses it.
+    pub(super) splice: Option<Arc<(Bytes, Copies)>>,
 }
+
+/// A smaller string or collection takes less time to log whole than to compare with its previous value.
+pub(super) const DIFFED_RECORD_BYTES_MIN: usize = 2 << 10;
+
+impl PartialEq for KeyValue {
+    fn eq(&self, other: &KeyValue) -> bool {
+        (self.key(), self.value()) == (other.key(), other.value())
+    }
+}
+
+impl Eq for KeyValue {}
 
 impl KeyValue {
     /// Wraps a buffer whose first `key_bytes` are the key. Panics if the buffer is shorter, or the key reaches 4 GiB.
     pub fn new(whole: Bytes, key_bytes: usize) -> KeyValue {
         assert!(key_bytes <= whole.len() && key_bytes <= u32::MAX as usize, "the key length is out of range");
-        KeyValue { whole, key_bytes: key_bytes as u32, has_value: true }
+        KeyValue { whole, key_bytes: key_bytes as u32, has_value: true, splice: None }
+    }
+
+    /// Records which ranges of its object a record has copied from `old`, so that the log need not search for them.
+    pub fn spliced_from(mut self, old: &Bytes, copies: &Copies) -> KeyValue {
+        let is_diffed =
+            self.value().is_some_and(|new| new.len() >= DIFFED_RECORD_BYTES_MIN && copies.bytes() > new.len() / 2);
+        self.splice = is_diffed.then(|| Arc::new((old.clone(), copies.shifted(record::HEADER_BYTES))));
+        self
     }
 
     /// A copy of a key and its value.

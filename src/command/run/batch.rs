@@ -1,8 +1,9 @@
 //! Runs a *batch*, the requests of one read buffer, and produces their replies.
 //!
 //! # Contract
-//! - [`run`] starts each request as the command table specifies, in the order and rounds that [`super::scheduler`]
-//!   chooses. Unknown commands, wrong arity and missing authentication cause Redis's errors.
+//! - [`run`] starts each request as the command table specifies. Ordinary commands take a [single pass](single_pass), and
+//!   any others the rounds that [`super::scheduler`] chooses. Unknown commands, wrong arity and missing authentication
+//!   cause Redis's errors.
 //! - It returns one [`ClientReply`] for each request that needs a reply, in request order, together with the protocol
 //!   in which to encode it. Requests after `QUIT` are not started.
 //! - While the node is looking for its cluster, it refuses the commands that Redis refuses while loading.
@@ -24,7 +25,7 @@ mod boundaries;
 mod permission;
 mod count;
 mod forwarding;
-mod direct;
+mod script_call;
 mod event_order;
 mod isolation;
 mod message;
@@ -32,7 +33,7 @@ pub mod proxy;
 mod segment;
 mod retry;
 mod lookups;
-mod fast_path;
+mod single_pass;
 mod early_replies;
 mod pending_reply;
 mod presence;
@@ -103,22 +104,16 @@ pub async fn run<P: Presence + Sync>(
 ) -> Batched {
     let timings = Timings::start();
     session.client.heard(timings.started());
-    if session.tracking.is_none()
-        && server.coordinator.replica().clock.time.is_certain()
-        && let Some(repeated) = fast_path::only(server, session, requests)
-    {
-        let mut claim = Claim::default();
-        let answers = fast_path::run(server, session, requests, repeated, timings.started(), &mut claim).await;
-        // Requests that were deferred for lack of memory run in the next batch.
+    let mut claim = Claim::default();
+    let answers = single_pass::run(server, session, requests, timings.started(), &mut claim).await;
+    if !answers.is_empty() {
         requests.drain(..answers.len());
-        if !answers.is_empty() {
-            return Batched { answers, is_here: true, claim, is_blocked: false, delivery: None };
-        }
+        return Batched { answers, is_here: true, claim, is_blocked: false, delivery: None };
     }
     offload::scope(std::pin::pin!(run_in_rounds(server, session, requests, presence, timings))).await
 }
 
-/// Runs a batch that has no fast path.
+/// Runs a batch that needs more than a [single pass](single_pass).
 async fn run_in_rounds<P: Presence + Sync>(
     server: &Arc<Server>,
     session: &mut Session,
@@ -167,7 +162,7 @@ async fn run_in_rounds<P: Presence + Sync>(
 }
 
 /// The functions with which scripts run commands.
-pub const SCRIPT_COMMANDS: ScriptCommands = ScriptCommands { run: run_for_script, run_directly: direct::run };
+pub const SCRIPT_COMMANDS: ScriptCommands = ScriptCommands { run: run_for_script, run_directly: script_call::run };
 
 /// Runs one command of a script. Returns `None` if the client was killed meanwhile.
 fn run_for_script<'a>(

@@ -15,7 +15,7 @@ use crate::command::arguments::target::{Target, got, or_reply, reply_or_error};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;
-use crate::command::table::{Command, Entry, Found, Group, Keys, find, flag};
+use crate::command::table::{Command, Entry, Found, Group, find, flag};
 use crate::command::types::held::members;
 use crate::command::types::listed::listed;
 use crate::command::types::{Call, Effect, Evaluate, FurtherKeys};
@@ -170,7 +170,7 @@ fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
 pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protocol: Protocol) -> Request {
     Request {
         resp3: protocol == Protocol::Resp3,
-        seed: random_u64(),
+        seed: if entry.command.draws() { random_u64() } else { 0 },
         merges: !entry.command.is(flag::WRITE) || entry.command.merges(arguments),
         frees_space: entry.command.runs_on_full_disk(arguments),
         writes_stream: entry.command.writes_stream(),
@@ -192,22 +192,16 @@ pub fn configured_request(
     request
 }
 
-/// Whether a command always runs as an edit of the key in `arguments[1]`, whatever its other arguments are.
-pub fn edits_one_key(entry: &Entry) -> bool {
-    let Command { keys, .. } = entry.command;
-    entry.command.is(flag::WRITE)
-        && entry.command.evaluate.is_some()
-        && Keys::range(keys) == (1, 1, 1)
-        && !keys.iter().flatten().any(Keys::move_about)
-}
-
 fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (entry, evaluate) = evaluated(arguments).ok_or_else(failure::out_of_step)?;
     let command = entry.command;
     let further_keys = command.further_keys;
     let writes = command.is(flag::WRITE);
     let mut places = SmallVec::<[usize; 2]>::new();
-    command.key_places(arguments).for_each(|place| places.push(place));
+    match command.has_only_first_key() {
+        true => places.push(1),
+        false => command.key_places(arguments).for_each(|place| places.push(place)),
+    }
     let needs = if places.len() == 1 || command.multi_key.reads_excerpts() {
         (command.needs)(arguments)
     } else {

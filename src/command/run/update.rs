@@ -6,7 +6,6 @@ use crate::command::arguments::target::{acknowledged, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Command, Found, Group, find, flag};
 use crate::command::types::string::comparison::Comparison;
-use crate::command::types::string::updates::SetOptions;
 use crate::command::{CommandContext, failure, storable};
 use crate::domain::update::{KeyState, Request, Update};
 use crate::dynamo::message::operation::{Edit, Outcome, Work};
@@ -116,17 +115,6 @@ pub fn evaluate(request: &Request, state: &KeyState, now_ms: u64) -> Result<(Byt
 /// Whether a request that is evaluated on the node that stores its key sets a deadline.
 pub fn sets_deadline(arguments: &[Bytes]) -> bool {
     !arguments.is_empty() && matches!(find(arguments), Found::Command(entry) if entry.command.sets_deadline(arguments))
-}
-
-/// Whether a request is an update of one key that never needs the key's value, and so never waits for memory.
-pub fn is_small(command: &Command, arguments: &[Bytes]) -> bool {
-    let is_update = || command.name != "set" || SetOptions::read(&arguments[3..]).is_ok_and(|set| set.depends_on_key());
-    command.update.is_some()
-        && command.takes(arguments.len())
-        && ignores_value(command, arguments)
-        && is_update()
-        && !command.has_several_keys(arguments)
-        && !returns_value(command, arguments)
 }
 
 fn ignores_value(command: &Command, arguments: &[Bytes]) -> bool {

@@ -2,7 +2,7 @@
 
 use super::argument::Argument;
 use super::event::{Emits, Event};
-use super::execution::{FastPath, MultiKey};
+use super::execution::MultiKey;
 use super::lookups::{self, FindLookups};
 use super::place::{Find, Options};
 use super::row::RequestTest;
@@ -52,7 +52,6 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         without_members: 0..0,
         streams: None,
         in_place: None,
-        fast_path: None,
         blocks: None,
         lookups: if flags & flag::READONLY == 0 { lookups::none } else { lookups::all },
         emits: Emits::Nothing,
@@ -140,13 +139,6 @@ impl Command {
     /// Lets the reply be built directly from the pages of a large list.
     pub const fn answers_in_place(mut self, answer: InPlace) -> Command {
         self.in_place = Some(answer);
-        self
-    }
-
-    /// Sets the fast path for a batch that repeats the command. Collection writes with one key take [`FastPath::Edit`]
-    /// by default.
-    pub const fn fast_path(mut self, fast_path: FastPath) -> Command {
-        self.fast_path = Some(fast_path);
         self
     }
 

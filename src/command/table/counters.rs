@@ -3,7 +3,6 @@
 use super::argument::{Argument, double, integer, key, one_of, string, token};
 use super::build::command;
 use super::event::{Emits, Event};
-use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, WRITE};
 use super::strings::EXPIRATION_OR_PERSIST;
 use super::{Command, Group};
@@ -18,22 +17,18 @@ const fn counter(name: &'static str, arguments: i8) -> Command {
 
 pub(super) const COMMANDS: &[Command] = &[
     counter("incr", 2)
-        .fast_path(FastPath::Increment { sign: 1 })
         .emits(b'$', "incrby")
         .help("1.0.0", "Increments the integer value of a key by one.")
         .takes_arguments(&[KEY]),
     counter("decr", 2)
-        .fast_path(FastPath::Increment { sign: -1 })
         .emits(b'$', "incrby")
         .help("1.0.0", "Decrements the integer value of a key by one.")
         .takes_arguments(&[KEY]),
     counter("incrby", 3)
-        .fast_path(FastPath::Increment { sign: 1 })
         .emits(b'$', "incrby")
         .help("1.0.0", "Increments the integer value of a key by a number.")
         .takes_arguments(&[KEY, integer("increment")]),
     counter("decrby", 3)
-        .fast_path(FastPath::Increment { sign: -1 })
         .emits(b'$', "incrby")
         .help("1.0.0", "Decrements the integer value of a key by a number.")
         .takes_arguments(&[KEY, integer("decrement")]),

@@ -29,25 +29,3 @@ impl MultiKey {
         matches!(self, MultiKey::PopsFirst | MultiKey::MovesElement | MultiKey::MovesMember)
     }
 }
-
-/// How a batch that repeats one command runs on the fast path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FastPath {
-    /// Returns a string.
-    GetString,
-    /// Returns all fields of a hash.
-    GetHash,
-    /// Overwrites a key with a string. Requests with options take the general path.
-    SetString,
-    /// Adds the amount that follows the key, or 1, to a counter.
-    Increment {
-        /// 1 to add the amount, or -1 to subtract it.
-        sign: i64,
-    },
-    /// Runs the command's evaluator on a node that stores its only key.
-    Edit,
-    /// Runs an update that does not need the value of its only key, such as `SET NX` or `EXPIRE`, on a single node.
-    Update,
-    /// Runs a lone script on a single node.
-    Script,
-}

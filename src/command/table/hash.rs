@@ -2,7 +2,6 @@
 
 use super::argument::{Argument, block, double, integer, key, pattern, string, token};
 use super::build::command;
-use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
 use crate::command::types::{hash, in_place, needs, random};
@@ -58,7 +57,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::each)
         .streams(Shape::Map)
         .answers_in_place(in_place::hgetall)
-        .fast_path(FastPath::GetHash)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL)

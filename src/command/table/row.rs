@@ -2,7 +2,7 @@
 
 use super::argument::Argument;
 use super::event::Emits;
-use super::execution::{FastPath, MultiKey};
+use super::execution::MultiKey;
 use super::flag;
 use super::group::Group;
 use super::lookups::FindLookups;
@@ -79,8 +79,6 @@ pub struct Command {
     pub streams: Option<Shape>,
     /// Builds its reply from the elements of a large list without copying them first.
     pub in_place: Option<InPlace>,
-    /// How a batch that repeats the command runs on the fast path.
-    pub fast_path: Option<FastPath>,
     /// How the command waits if it finds nothing.
     pub blocks: Option<FindBlock>,
     /// The keys that the command reads for the client.
@@ -129,9 +127,14 @@ impl Command {
             || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx")
             || (self.multi_key == MultiKey::OneRound && self.has_condition(arguments))
             || (self.name == "restore" && !has_option(arguments, 4, "REPLACE"));
+        // An `XREADGROUP` of one stream is a single edit, unless it may wait.
+        let may_pop =
+            || self.group != Group::Stream || has_option(arguments, 1, "BLOCK") || self.has_several_keys(arguments);
         if self.needs_majority() && !is_single_node() {
             Some(TransactionKind::StrictCommands)
-        } else if has_steps || (writes && self.blocks.is_some()) || (self.has_condition(arguments) && !is_single_node())
+        } else if has_steps
+            || (writes && self.blocks.is_some() && may_pop())
+            || (self.has_condition(arguments) && !is_single_node())
         {
             Some(TransactionKind::Commands)
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
@@ -154,8 +157,18 @@ impl Command {
     /// Whether a request names more than one key.
     #[inline]
     pub fn has_several_keys(&self, arguments: &[Bytes]) -> bool {
-        let is_single = matches!(self.keys, [Some(Keys { first: 1, find: Find::Range { last: 1, .. }, .. }), None, _]);
-        !is_single && self.key_places(arguments).nth(1).is_some()
+        !self.has_only_first_key() && self.key_places(arguments).nth(1).is_some()
+    }
+
+    /// Whether the first argument is always its only key.
+    #[inline]
+    pub fn has_only_first_key(&self) -> bool {
+        matches!(self.keys, [Some(Keys { first: 1, find: Find::Range { last: 1, .. }, .. }), None, _])
+    }
+
+    /// Whether its evaluator needs random numbers.
+    pub fn draws(&self) -> bool {
+        self.group == Group::Bloom || matches!(self.name, "spop" | "srandmember" | "hrandfield" | "zrandmember")
     }
 
     /// Whether it only reads several collections, as `SINTER` does. That takes one round unless one of them is paged.

@@ -2,7 +2,6 @@
 
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::{command, container};
-use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group, cost};
 use crate::command::types::blocking;
@@ -31,7 +30,6 @@ const VARIES: &[&str] = &["nondeterministic_output"];
 pub(super) const COMMANDS: &[Command] = &[
     command("xadd", -5, WRITE | DENYOOM | FAST, Group::Stream)
         .evaluates_stream(entries::xadd)
-        .fast_path(FastPath::Edit)
         .one_key(&["RW", "update"])
         .note("UPDATE instead of INSERT because of the optional trimming feature")
         .tips(VARIES)

@@ -2,7 +2,6 @@
 
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::command;
-use super::execution::FastPath;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
@@ -36,14 +35,12 @@ pub(super) const EXPIRATION_OR_PERSIST: Argument =
 
 pub(super) const COMMANDS: &[Command] = &[
     command("get", 2, READONLY | FAST, Group::String)
-        .fast_path(FastPath::GetString)
         .one_key(&["RO", "access"])
         .help("1.0.0", "Returns the value of a key, or the newest value if the key has siblings.")
         .takes_arguments(&[KEY]),
     command("set", -3, WRITE | DENYOOM, Group::String)
         .conditional_if(|arguments| has_option(arguments, 3, "NX") || Comparison::is_among(&arguments[3..]))
         .updates(updates::set)
-        .fast_path(FastPath::SetString)
         .looks_up(looks_up_with_get)
         .emits(b'$', "set")
         .one_key(&["RW", "access", "update", "variable_flags"])

@@ -24,6 +24,7 @@ pub struct BatchWrites<'a> {
 struct Write {
     position: usize,
     key: StorageKey,
+    has_changed: bool,
     /// Whether every read will see the write once it has finished.
     is_settled: bool,
 }
@@ -44,6 +45,7 @@ impl<'a> BatchWrites<'a> {
             let write = |(position, operation): (usize, &Operation)| Write {
                 position,
                 key: operation.key.clone(),
+                has_changed: true,
                 is_settled: global_policy(&view, operation).quorums_overlap(),
             };
             writes.map(write).collect()
@@ -54,16 +56,38 @@ impl<'a> BatchWrites<'a> {
     /// Leaves out the writes that have changed nothing, and reports the others.
     #[inline]
     pub fn end(mut self, outcomes: &[Outcome]) {
+        if self.writes.is_some() {
+            outcomes.iter().enumerate().for_each(|(position, outcome)| self.note(position, outcome));
+        }
+    }
+
+    /// Records the outcome of the operation at a position.
+    #[inline]
+    pub fn note(&mut self, position: usize, outcome: &Outcome) {
         let Some(writes) = &mut self.writes else { return };
-        writes.retain_mut(|write| match outcomes.get(write.position) {
-            Some(Outcome::Raced | Outcome::Failed(Failure::WrongType | Failure::NoReplicas { .. })) => false,
-            Some(Outcome::Edited(edited)) => may_have_changed(edited),
-            Some(Outcome::Failed(_)) => {
-                write.is_settled = false;
-                true
+        let Ok(at) = writes.binary_search_by_key(&position, |write| write.position) else { return };
+        match outcome {
+            Outcome::Raced | Outcome::Failed(Failure::WrongType | Failure::NoReplicas { .. }) => {
+                writes[at].has_changed = false
             }
-            _ => true,
-        });
+            Outcome::Edited(edited) => writes[at].has_changed = may_have_changed(edited),
+            Outcome::Failed(_) => writes[at].is_settled = false,
+            _ => {}
+        }
+    }
+
+    /// Leaves out the operations after the first `count`, which have not run.
+    pub fn keep_first(&mut self, count: usize) {
+        match &mut self.writes {
+            Some(writes) => writes.retain(|write| write.position < count),
+            None if count == 0 => self.writes = Some(Vec::new()),
+            None => {}
+        }
+    }
+
+    /// Records that the commit of all writes has failed.
+    pub fn unsettle(&mut self) {
+        self.writes.iter_mut().flatten().for_each(|write| write.is_settled = false);
     }
 }
 
@@ -71,7 +95,8 @@ impl Drop for BatchWrites<'_> {
     #[inline]
     fn drop(&mut self) {
         let mut changes = Changes { is_incomplete: self.writes.is_none(), ..Changes::default() };
-        for Write { key, is_settled, .. } in self.writes.take().into_iter().flatten() {
+        for Write { key, is_settled, .. } in self.writes.take().into_iter().flatten().filter(|write| write.has_changed)
+        {
             changes.unsettled.extend((!is_settled).then(|| key.clone()));
             changes.keys.push(key);
         }

@@ -1,15 +1,15 @@
 //! Dispatches a batch: runs this node's own reads and writes in order, and builds the frames for the other nodes.
 
 use super::ctx::Ctx;
-use super::fast_path_switch;
+use super::direct::switch;
 use super::last_coordinators::ShortTag;
+use super::locked::ordered_write;
 use super::op::{Ended, Op, OpState};
-use super::ordered_write;
 use super::outbound::{Behind, Next, Outbound, Ready, UNPLACED};
 use super::placement::{
     Forwarding, candidates, has_full_link, homes, policy, read_quorum, readable, typical_us, wanted,
 };
-use super::plan::{KeyFacts, Plan, Readers, is_unconditional_write, plan};
+use super::plan::{Commit, KeyFacts, Plan, Readers, Source, is_unconditional_write, plan};
 use super::read_op::{Purpose, ReadOp, ReadValue};
 use super::route::may_be_isolated;
 use crate::replica::write::offer::Offered;
@@ -86,6 +86,8 @@ pub struct Dispatch<'a> {
     pub stored_bytes_max: usize,
     /// The routes that the batch's writes may take.
     pub routes: Routes,
+    /// The keys that get no draft, because one of their operations in the batch does not fit one.
+    pub undrafted: foldhash::HashSet<Token>,
     /// The keys with a write that runs as a transaction. Later operations on them join it, or wait for it.
     isolated: foldhash::HashSet<Token>,
     /// The keys with a write that was postponed because of an open draft. Later operations on them are postponed too,
@@ -148,6 +150,7 @@ impl<'a> Dispatch<'a> {
             is_unchecked: false,
             stored_bytes_max: 0,
             routes: Routes::default(),
+            undrafted: Default::default(),
             isolated: Default::default(),
             blocked: Default::default(),
         }
@@ -184,7 +187,10 @@ impl<'a> Dispatch<'a> {
         // While a paged collection has an open draft, a quorum read would find the other replicas ahead.
         let joins_draft =
             || operation.kind.is_read() && replica.has_index(key) && coordinator.locks.drafts.is_open(key.token());
-        let uses_draft = self.routes.may_draft && !has_failed && (first_home.is_some() || joins_draft());
+        let uses_draft = self.routes.may_draft
+            && !has_failed
+            && !self.undrafted.contains(&key.token())
+            && (first_home.is_some() || joins_draft());
         let needs_record = self.routes.needs_records && !operation.kind.is_read();
         // The common routes do not need the facts about the majority, which take locks.
         let may_isolate =
@@ -204,7 +210,7 @@ impl<'a> Dispatch<'a> {
             uses_index,
             is_quiet: uses_index && operation.kind.is_read() && replica.is_quiet(key, self.now_ms),
             is_unable: has_failed || replica.is_incomplete(key) || !replica.takes(&operation.kind),
-            local_read_failed: !fast_path_switch::is_open(),
+            local_read_failed: !switch::is_open(),
         };
         let mut planned = plan(&operation, facts, view, forwarding, avoid);
         if planned == Plan::ReadLocal {
@@ -219,7 +225,7 @@ impl<'a> Dispatch<'a> {
         {
             return Op::over(operation.key, Outcome::Deferred);
         }
-        if matches!(planned, Plan::Read(_) | Plan::ReadThenWrite(_))
+        if matches!(planned, Plan::Read(_) | Plan::Commit(Commit::Direct(_, Source::Quorum)))
             && coordinator.needs_comparison(view, key, policy, !operation.kind.is_read())
         {
             return self.block(Op::needing(operation, Need::Comparison));
@@ -235,18 +241,18 @@ impl<'a> Dispatch<'a> {
                 _ => coordinator.last_coordinators.forget(key.token(), self.now_ms),
             }
         }
-        self.may_leave = is_clients && !has_failed && matches!(planned, Plan::Write(_));
+        self.may_leave = is_clients && !has_failed && matches!(planned, Plan::Commit(Commit::Direct(_, Source::Own)));
         match planned {
             Plan::ReadLocal => unreachable!("a failed local read is not planned again"),
-            Plan::Draft => {
+            Plan::Commit(Commit::Voted) => {
                 let op =
                     Op::new(key.clone(), OpState::Drafting { w: if operation.kind.is_read() { 0 } else { policy.w } });
                 self.outbound.drafts.push((at, operation));
                 op
             }
-            Plan::Transaction => self.isolate(operation),
+            Plan::Commit(Commit::Locked) => self.isolate(operation),
             Plan::Claim => self.block(Op::needing(operation, Need::Claim)),
-            Plan::ReadThenWrite(_) if matches!(operation.kind, OperationKind::Sequence(_)) => {
+            Plan::Commit(Commit::Direct(_, Source::Quorum)) if matches!(operation.kind, OperationKind::Sequence(_)) => {
                 Op::over(operation.key, Outcome::Raced)
             }
             Plan::Read(readers) if operation.local.needs_only_length && self.ctx.may_be_large_string(key) => {
@@ -254,9 +260,15 @@ impl<'a> Dispatch<'a> {
                 self.resume_if_ready(at, op)
             }
             Plan::Read(readers) => self.begin_read(at, operation.key, operation.kind, policy, readers),
-            Plan::Write(candidates) => self.begin_put(at, operation, OtherCopies::Unread, policy, candidates),
-            Plan::WriteAlone(candidates) => self.begin_put(at, operation, OtherCopies::None, policy, candidates),
-            Plan::ReadThenWrite(candidates) => self.read_first(at, operation, policy, candidates),
+            Plan::Commit(Commit::Direct(candidates, Source::Own)) => {
+                self.begin_put(at, operation, OtherCopies::Unread, policy, candidates)
+            }
+            Plan::Commit(Commit::Direct(candidates, Source::Only)) => {
+                self.begin_put(at, operation, OtherCopies::None, policy, candidates)
+            }
+            Plan::Commit(Commit::Direct(candidates, Source::Quorum)) => {
+                self.read_first(at, operation, policy, candidates)
+            }
             Plan::Forward(node) => {
                 // A read of a paged collection is not hedged. Any other node lacks the changes that are in transit, and
                 // would need the whole collection.
@@ -588,6 +600,7 @@ impl<'a> Dispatch<'a> {
         policy: Policy,
         mut candidates: Candidates,
     ) -> Op {
+        assert!(!operation.kind.is_read(), "only writes are stored");
         let (coordinator, token) = (self.ctx.coordinator, operation.key.token());
         let writing = coordinator.locks.drafts.try_write(token);
         if (writing.is_none() || self.blocked.contains(&token)) && !is_broken(Mutation::WriteIgnoresDraft) {

@@ -17,6 +17,7 @@ use super::dispatch::{Dispatch, Followers, Routes};
 use super::op::{Ended, Op, OpState};
 use super::outbound::{Outbound, UNPLACED};
 use super::placement::Forwarding;
+use super::plan::fits_draft;
 use super::read_budget::ReadBudget;
 use super::remote_writes::RemoteWrites;
 use super::waits::{Cause, WaitLog, Waits};
@@ -153,6 +154,10 @@ impl InFlightBatch {
             frozen_ms: caller.frozen_ms,
         });
         dispatch.routes = routes;
+        if routes.may_draft {
+            let unfit = operations.iter().filter(|operation| !fits_draft(&view, operation));
+            dispatch.undrafted.extend(unfit.map(|operation| operation.key.token()));
+        }
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
         let (mut ops, mut followers) = (Vec::with_capacity(count), Followers::default());
         for (at, operation) in operations.into_iter().enumerate() {

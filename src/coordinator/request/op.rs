@@ -78,7 +78,7 @@ pub enum OpState {
     GetMetadata(Box<ReadOp<Length>>),
     /// A read whose write is another operation of the batch.
     Continued(u32),
-    /// Waiting for the outcome of a [draft](super::drafting).
+    /// Waiting for the outcome of a [draft](super::voted).
     Drafting {
         /// W; zero for a read.
         w: u8,
@@ -462,7 +462,7 @@ mod tests {
             let (mut machine, _) = put::Put::start(0, alone, wanted).unwrap();
             machine.failed(0, error.is_in_doubt());
             let failure = put_failure(&machine, Some(&error.to_string()));
-            assert_eq!(lone_failure(&error), failure, "the fast path reports the same failure");
+            assert_eq!(lone_failure(&error), failure, "a local write reports the same failure");
             failure
         };
         let unsure = Failure::WriteUnsure { acknowledged: 0, needed: 1 };

@@ -8,16 +8,13 @@
 //! | any other write | here, or at the fastest home node if this node is not a home node or cannot write |
 //! | a read | here, unless too few home nodes are reachable |
 //!
-//! A write that runs here takes the first route that applies. Its size matters only to the first row.
+//! A write that runs here takes the first [commit](Commit) that applies. The other keys of its batch do not matter.
 //!
-//! | Route | The write |
+//! | Commit | The write |
 //! |---|---|
-//! | [`Plan::Draft`] | [fits a draft](fits_draft), and none has been refused |
-//! | [`Plan::Transaction`] | is a Redis write with majority quorums, apart from the [exceptions](needs_transaction) |
-//! | [`Plan::Claim`] | was forwarded, and its origin expects a record |
-//! | [`Plan::Write`] | stores a string without having to read |
-//! | [`Plan::WriteAlone`] | changes the only copy |
-//! | [`Plan::ReadThenWrite`] | is any other |
+//! | [`Commit::Voted`] | [fits a draft](fits_draft), as do all operations of the batch on its key, and none has been refused |
+//! | [`Commit::Locked`] | is a Redis write with majority quorums, apart from the [exceptions](needs_transaction) |
+//! | [`Commit::Direct`] | is any other. If it was forwarded and its origin expects a record, it is [claimed](Plan::Claim) first |
 
 use super::placement::{
     Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, is_switching, policy, reaches,
@@ -76,20 +73,34 @@ pub enum Plan {
     ReadLocal,
     /// Read from R replicas.
     Read(Readers),
-    /// Run on a [draft](super::drafting), which reads and writes in one round trip.
-    Draft,
-    /// Run as a [transaction](super::ordered_write).
-    Transaction,
+    /// Evaluate and commit the operation here.
+    Commit(Commit),
     /// Ask the origin for permission to write without a record, and plan again.
     Claim,
-    /// Write to W replicas.
-    Write(Candidates),
-    /// Change this node's copy, which is the only one.
-    WriteAlone(Candidates),
-    /// Read from R replicas, change the result, and write it to W replicas.
-    ReadThenWrite(Candidates),
     /// Send the operation to another coordinator.
     Forward(u16),
+}
+
+/// The three ways in which a write takes effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Commit {
+    /// [Store it here, and then replicate it](super::direct).
+    Direct(Candidates, Source),
+    /// [Store it once another home node has accepted it](super::voted). This reads and writes in one round trip.
+    Voted,
+    /// [Run it as a transaction](super::locked).
+    Locked,
+}
+
+/// The state on which a direct write is evaluated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// This node's copy, because the write stores a string without having to read.
+    Own,
+    /// This node's copy, which is the only one.
+    Only,
+    /// The merge of R replicas.
+    Quorum,
 }
 
 /// The replicas that a read asks.
@@ -113,11 +124,11 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     let is_read = operation.kind.is_read();
     let first = facts.first_home;
     match first.or(facts.followed).filter(|node| *node != me) {
-        None if facts.uses_draft => return Plan::Draft,
+        None if facts.uses_draft => return Plan::Commit(Commit::Voted),
         Some(node) if !facts.needs_record => return Plan::Forward(node),
         // A transaction is safe on any node, so a request with a record needs no second forward.
         _ if facts.majority.is_some_and(|majority| needs_transaction(operation, policy, majority)) => {
-            return Plan::Transaction;
+            return Plan::Commit(Commit::Locked);
         }
         _ if facts.needs_record => return Plan::Claim,
         _ => {}
@@ -161,11 +172,13 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
         // Timestamps cannot order a `SET` after acknowledged writes that this node has missed, so the `SET` first reads
         // a quorum to find them.
         kind if kind.overwrites() && first.is_some() && policy.r > 1 && !facts.is_current => {
-            Plan::ReadThenWrite(candidates)
+            Plan::Commit(Commit::Direct(candidates, Source::Quorum))
         }
-        OperationKind::Put(_) => Plan::Write(candidates),
-        _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => Plan::WriteAlone(candidates),
-        _ => Plan::ReadThenWrite(candidates),
+        OperationKind::Put(_) => Plan::Commit(Commit::Direct(candidates, Source::Own)),
+        _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => {
+            Plan::Commit(Commit::Direct(candidates, Source::Only))
+        }
+        _ => Plan::Commit(Commit::Direct(candidates, Source::Quorum)),
     }
 }
 
@@ -210,7 +223,7 @@ pub fn reads_locally(operation: &Operation, view: &View) -> bool {
 }
 
 /// Whether the operation is an increment or an edit that needs no read, because this node has the only copy.
-pub fn changes_alone(operation: &Operation, view: &View) -> bool {
+fn changes_alone(operation: &Operation, view: &View) -> bool {
     let changes = match &operation.kind {
         OperationKind::Edit(edit) => edit.uses_index(),
         kind => matches!(kind, OperationKind::Increment(_)),
@@ -250,12 +263,12 @@ mod tests {
             Plan::ReadLocal => "local".to_owned(),
             Plan::Read(Readers { if_behind: Some(first), .. }) => format!("read or to {}", place(first)),
             Plan::Read(_) => "read".to_owned(),
-            Plan::Write(_) => "write".to_owned(),
-            Plan::Draft => "draft".to_owned(),
-            Plan::Transaction => "transaction".to_owned(),
+            Plan::Commit(Commit::Direct(_, Source::Own)) => "write".to_owned(),
+            Plan::Commit(Commit::Voted) => "draft".to_owned(),
+            Plan::Commit(Commit::Locked) => "transaction".to_owned(),
             Plan::Claim => "claim".to_owned(),
-            Plan::WriteAlone(_) => "alone".to_owned(),
-            Plan::ReadThenWrite(_) => "read, write".to_owned(),
+            Plan::Commit(Commit::Direct(_, Source::Only)) => "alone".to_owned(),
+            Plan::Commit(Commit::Direct(_, Source::Quorum)) => "read, write".to_owned(),
             Plan::Forward(node) => format!("to {}", place(node)),
         }
     }

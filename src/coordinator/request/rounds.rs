@@ -2,15 +2,15 @@
 //! [`Attempts`] decides about the further ones.
 
 use super::dispatch::Routes;
-use super::fast_path::{self, Written};
 use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
+use super::locked::ordered_write;
 use super::op::Ended;
-use super::ordered_write;
 use super::placement::{Forwarding, fastest_other_home, policy, reaches};
 use super::waits::Waits;
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::peers::RETRY_PAUSE;
+use crate::coordinator::transaction::locks::Pass;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
@@ -19,11 +19,14 @@ use foldhash::HashSet;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
+/// The outcomes in order, the operations to try again with their positions and stages, and the time spent waiting.
+pub type Written = (Vec<Outcome>, Vec<(usize, Operation, Stage)>, Waits);
+
 /// The state that the rounds of a batch share.
 pub struct Rounds<'a> {
     coordinator: &'a Arc<Coordinator>,
     caller: Caller<'a>,
-    /// Whether to try the [fast path](fast_path).
+    /// Whether this node may be able to decide the operations [alone](super::direct::local).
     is_local: bool,
     forwarding: Forwarding,
     attempts: Attempts<Instant>,
@@ -56,9 +59,7 @@ impl<'a> Rounds<'a> {
         }
         if self.is_local {
             let written = match coordinator.admit(&operations, caller).await {
-                Ok(_pass) if only_reads => fast_path::read(coordinator, &operations, caller)
-                    .map(|outcomes| (outcomes, Vec::new(), Waits::default())),
-                Ok(pass) => fast_path::write(coordinator, &operations, caller, pass).await,
+                Ok(pass) => self.run_locally(&operations, pass).await,
                 Err(failure) => Some(refused(&operations, failure)),
             };
             if let Some(written) = written {
@@ -118,7 +119,7 @@ impl<'a> Rounds<'a> {
         let may_draft = self.attempts.may_draft()
             && !caller.holds_locks
             && (first_homes.turn.is_some() || !coordinator.locks.drafts.is_empty())
-            && coordinator.can_draft(&operations);
+            && coordinator.can_draft(&[]);
         let is_claimed =
             !self.attempts.is_first_round() && self.attempts.is_claimed(Instant::now(), coordinator.peers.limits());
         let routes = Routes {
@@ -147,6 +148,30 @@ impl<'a> Rounds<'a> {
             }
         };
         self.collect(all_ended, waits)
+    }
+
+    /// Runs a round without other nodes, up to the first operation that has to be repeated. Returns `None` if none has run.
+    async fn run_locally(&self, operations: &[Operation], pass: Pass<'_>) -> Option<Written> {
+        let mut outcomes = Vec::with_capacity(operations.len());
+        let uncommitted = self.coordinator.run_locally(operations, self.caller, &mut |outcome| {
+            let has_run = match outcome {
+                Outcome::Raced => !operations[outcomes.len()].kind.is_read(),
+                _ => !matches!(outcome, Outcome::Failed(Failure::ClockSpent)),
+            };
+            has_run.then(|| outcomes.push(outcome)).is_some()
+        });
+        drop(pass);
+        let waits = uncommitted.filter(|_| !outcomes.is_empty())?.commit(self.coordinator, self.caller).await;
+        if let Err(failure) = &waits {
+            for (_, outcome) in operations.iter().zip(&mut outcomes).filter(|(one, _)| !one.kind.is_read()) {
+                if matches!(outcome, Outcome::Written(_) | Outcome::Counted(_) | Outcome::Edited(_)) {
+                    *outcome = Outcome::Failed(failure.clone());
+                }
+            }
+        }
+        let left = (outcomes.len()..operations.len()).map(|at| (at, operations[at].clone(), Stage::Leasing)).collect();
+        outcomes.resize(operations.len(), Outcome::Failed(Failure::ClockSpent));
+        Some((outcomes, left, waits.unwrap_or_default()))
     }
 
     /// A stalled disk keeps this node from ending the transactions that it has voted on, so the other home nodes answer

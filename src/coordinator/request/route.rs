@@ -14,7 +14,7 @@
 //! The first four only split a batch into simpler ones. They do not apply to a forwarded batch, which its sender has
 //! already split.
 
-use super::chunked_write::needs_chunks;
+use super::locked::chunked_write::needs_chunks;
 use super::placement::policy;
 use super::plan::reads_locally;
 use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE};
@@ -41,17 +41,17 @@ pub struct Facts {
 pub enum Route {
     /// Its backup reads go to the caller's snapshot.
     BackupRead,
-    /// Its keys are [read twice](super::validated_read).
+    /// Its keys are [read twice](super::locked::validated_read).
     ValidatedRead,
     /// It runs one [slice](first_slice) at a time.
     Sliced,
-    /// Its collection is written [in chunks](super::chunked_write).
+    /// Its collection is written [in chunks](super::locked::chunked_write).
     Chunked,
     /// It runs in the transaction's workspace, or [directly](direct) if the transaction writes in place.
     InTransaction,
-    /// It runs in [its own transaction](super::heavy), or [directly](direct) if there is no majority.
+    /// It runs in [its own transaction](super::locked::heavy), or [directly](direct) if there is no majority.
     AsTransaction,
-    /// It tries the [fast path](super::fast_path), which checks each operation, before it uses quorums.
+    /// It runs [without quorums](super::direct::local), if that is possible for each of its operations.
     Local,
     /// Each operation runs as its [plan](super::plan) says.
     Quorum,
@@ -117,7 +117,7 @@ pub fn may_be_isolated(operation: &Operation) -> bool {
 mod tests {
     use super::Route::*;
     use super::*;
-    use crate::coordinator::request::chunked_write::WHOLE_MEMBERS_MAX;
+    use crate::coordinator::request::locked::chunked_write::WHOLE_MEMBERS_MAX;
     use crate::domain::collection::{Collection, Held, Kind, Member, Write};
     use crate::domain::key::StorageKey;
     use crate::dynamo::message::operation::{Basis, Edit, Put, Work};

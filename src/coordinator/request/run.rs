@@ -1,13 +1,14 @@
 //! The entry points for batches. Each batch gets a [route](super::route), reserves what it needs, loads its keys, and
 //! runs.
 
+use super::locked::{chunked_write, heavy, validated_read};
 use super::placement::Forwarding;
 use super::read_budget::{ReadBudget, set_allowances};
 use super::reservation::{Reservation, reserved_bytes};
 use super::rounds::Rounds;
 use super::route::{Facts, Route, direct, first_slice, route};
 use super::waits::{Times, Waits};
-use super::{chunked_write, combine, heavy, large_write_limiter, oversized, uncertain_time, validated_read};
+use super::{combine, large_write_limiter, oversized, uncertain_time};
 use crate::coordinator::caller::CallerState;
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::ledger::Ticket;

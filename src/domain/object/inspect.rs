@@ -53,7 +53,8 @@ impl<V: Value> Object<V> {
     /// The live sibling with the greatest (HLC, actor), which is the same on every node. It determines the key's type
     /// and, for a string, the value that `GET` returns.
     pub fn shown(&self, now_ms: u64) -> Option<&Sibling<V>> {
-        self.live(now_ms).last()
+        let deadlines = self.deadlines();
+        self.siblings.iter().rfind(|sibling| deadlines.is_live(sibling, now_ms))
     }
 
     /// The highest HLC in the object. A new timestamp must be above it.

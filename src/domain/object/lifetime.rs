@@ -135,7 +135,7 @@ impl<V: Value> Object<V> {
     /// has set since.
     pub(super) fn begin(&mut self, now_ms: u64) -> Register {
         let deadlines = self.deadlines();
-        let live = self.live(now_ms).filter(|sibling| sibling.name.is_some());
+        let live = self.siblings.iter().filter(|sibling| sibling.name.is_some() && deadlines.is_live(sibling, now_ms));
         let shared = live.map(|member| deadlines.register(member)).max();
         let register = match shared {
             Some(shared) => shared,

@@ -75,8 +75,9 @@ impl<V: Value> Object<V> {
         if matches!(kind.siblings(), Siblings::Merged(_)) {
             return Collection::new(kind, self.all_members(kind, now_ms));
         }
+        let of_key = self.deadlines();
         let mut newest = Vec::with_capacity(self.siblings.len());
-        newest.extend(self.live(now_ms).filter(|sibling| is_wanted(sibling)));
+        newest.extend(self.siblings.iter().filter(|sibling| is_wanted(sibling) && of_key.is_live(sibling, now_ms)));
         let count = newest.len();
         keep_last_of_each_name(&mut newest);
         let counters = (newest.len() < count).then(|| Counters::of(self.live(now_ms).filter(|own| is_wanted(own))));
@@ -186,6 +187,9 @@ fn deadlines_of<V>(fields: &[&Sibling<V>]) -> FieldDeadlines {
 
 /// Keeps only the last sibling with each name, preserving their order.
 fn keep_last_of_each_name<V>(siblings: &mut Vec<&Sibling<V>>) {
+    if siblings.len() < 2 {
+        return;
+    }
     // Names are nearly always distinct, which comparing their hashes proves cheaply.
     let hash = |sibling: &&Sibling<V>| sibling.name.as_ref().map_or(0, |name| xxh3_64(&name.name));
     let mut hashes: SmallVec<[u64; 2 * FEW]> = siblings.iter().map(hash).collect();

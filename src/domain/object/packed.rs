@@ -339,14 +339,20 @@ impl<B: AsRef<[u8]>> Packed<B> {
 
     fn digests(&self) -> u128 {
         *self.digests.get_or_init(|| {
-            let (entries, register) = (self.encoded_entries(), self.register);
-            let digest = |slot: &Slot| match slot.flags & (VALUE | INCREMENTS) == VALUE && !slot.has(FIELD_EXPIRY) {
-                true => {
-                    of_sibling(Dot { hlc: slot.hlc, actor: entry(&entries[usize::from(slot.actor)]).0 }, register, &[])
+            let is_plain = |slot: &Slot| slot.flags & (VALUE | INCREMENTS) == VALUE && !slot.has(FIELD_EXPIRY);
+            let (mut rest, mut sum, register) = (&self.slots[..], 0u128, self.register);
+            while let [first, others @ ..] = rest {
+                (rest, sum) = (others, sum.wrapping_add(self.digest_of(first)));
+                // Half of the hash depends only on the actor and the register, and is computed once for such a run.
+                let actor = self.dot(first).actor;
+                while let [next, others @ ..] = rest
+                    && next.actor == first.actor
+                    && is_plain(next)
+                {
+                    (rest, sum) = (others, sum.wrapping_add(of_sibling(Dot { hlc: next.hlc, actor }, register, &[])));
                 }
-                false => self.digest_of(slot),
-            };
-            self.slots.iter().map(digest).fold(0, u128::wrapping_add)
+            }
+            sum
         })
     }
 

@@ -27,7 +27,8 @@ const HEAD: u8 = 2;
 /// The first byte of a [root record](super::indexed::root).
 pub(super) const ROOT: u8 = 4;
 const ROOT_BYTES_MIN: usize = 128;
-const HEADER_BYTES: usize = 9;
+/// The offset of the object.
+pub const HEADER_BYTES: usize = 9;
 const SEAL_BYTES: usize = 4;
 
 /// A key's record on this node.
@@ -120,8 +121,15 @@ pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<&[u8]>)> {
     if is_large_collection(record) {
         return None;
     }
+    // A scan of the members would wait for each cache line in turn, whereas the checksum reads ahead.
+    let is_collection = !is_string(record);
+    if is_collection {
+        codec::unseal(record).ok()?;
+    }
     let object = packed_unchecked(record)?;
-    codec::unseal(record).ok()?;
+    if !is_collection {
+        codec::unseal(record).ok()?;
+    }
     Some((Some(Hlc(u64::from_le_bytes(*actor_epoch))).filter(|actor_epoch| *actor_epoch != Hlc::default()), object))
 }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub(super) const PAGE_ENTRIES: usize = 256;
 
 /// The memory of an entry in addition to its key.
-const ENTRY_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 72;
 
 /// The first byte of each queue's keys in the tables.
 const ENDS: u8 = 16;
@@ -60,13 +60,25 @@ impl Consumer {
 pub(super) struct Entry {
     queue: u8,
     pub time: u64,
+    /// The first bytes of the key. They decide nearly every comparison, which then need not load the key.
+    head: u64,
     key: Box<[u8]>,
 }
 
 impl Entry {
+    fn new(queue: u8, time: u64, key: &[u8]) -> Entry {
+        let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or(0));
+        Entry {
+            queue,
+            time,
+            head: u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded)),
+            key: key.into(),
+        }
+    }
+
     /// The position before all entries of this queue that have the given time.
     pub fn at(&self, time: u64) -> Entry {
-        Entry { queue: self.queue, time, key: Box::default() }
+        Entry::new(self.queue, time, &[])
     }
 
     pub fn key(&self) -> Option<StorageKey> {
@@ -80,7 +92,7 @@ impl Entry {
     pub fn decode(bytes: &[u8]) -> Option<Entry> {
         let (queue, rest) = bytes.split_first()?;
         let (time, key) = rest.split_first_chunk()?;
-        Some(Entry { queue: *queue, time: u64::from_be_bytes(*time), key: key.into() })
+        Some(Entry::new(*queue, u64::from_be_bytes(*time), key))
     }
 }
 
@@ -141,7 +153,7 @@ pub(super) struct DueIndex {
 impl Default for DueIndex {
     fn default() -> DueIndex {
         let queues = [ENDS; 2].into_iter().chain(Consumer::ALL.into_iter().flat_map(Consumer::queues));
-        let cursor = |queue| Cursor { next: Entry { queue, time: 0, key: Box::default() }, stored_from: NEVER };
+        let cursor = |queue| Cursor { next: Entry::new(queue, 0, &[]), stored_from: NEVER };
         let (active, bytes, frozen, is_stored, ends, passed) = Default::default();
         DueIndex { active, bytes, frozen, is_stored, cursors: queues.map(cursor).collect(), ends, passed }
     }
@@ -160,7 +172,7 @@ impl DueIndex {
         let expired = self.passed[EXPIRED][database].count;
         for (at, queue) in Consumer::Reaper.queues().into_iter().enumerate() {
             let (before, after) = (change.before.times[at], change.after.times[at]);
-            let entry = |time| Entry { queue, time, key: change.key.into() };
+            let entry = |time| Entry::new(queue, time, change.key);
             if before != NEVER && before != after {
                 let old = entry(before);
                 self.count(database, &old, -1);
@@ -207,7 +219,7 @@ impl DueIndex {
             *next = next.at(time);
         }
         if time != NEVER {
-            self.add(Entry { queue: consumer.queues()[2], time, key: key.into() });
+            self.add(Entry::new(consumer.queues()[2], time, key));
         }
     }
 

@@ -8,15 +8,13 @@
 //! - A draft is merged into the store like another replica's copy, so repair, garbage collection and compaction may
 //!   change the stored copy in the meantime.
 
-mod in_place;
 mod paged;
 pub mod size;
 
-use super::NotStored;
-use super::edit::Change;
-use super::fast_path::PackedChange;
-use super::increment::{Addition, Reading};
+use super::increment::Reading;
+use super::packed::PackedChange;
 use super::update::{unchanged, work_for};
+use super::{NotStored, WriteTerms, keyed};
 use crate::domain::causality::{Context, Hlc};
 use crate::domain::collection::{AccessPattern, EncodedReply, Request};
 use crate::domain::key::StorageKey;
@@ -24,14 +22,14 @@ use crate::domain::object::changes::encode_changes;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
-use crate::domain::object::record::Record;
+use crate::domain::object::record::{Record, is_whole, object_bytes};
 use crate::domain::object::request::replacing_epoch;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Evaluated};
-use crate::dynamo::message::operation::{Counted, Edit, EditResult, Edited, Failure, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, EditResult, Edited, Failure, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::NewState;
 use crate::replica::Replica;
 use crate::replica::patch::encode_for_replicas;
@@ -52,6 +50,8 @@ const DECODED_REQUESTS_MAX: usize = 64;
 pub(super) struct Draft {
     form: Form,
     conflict: Conflict,
+    /// The epoch of the actor to write under, unless it is the record's own.
+    epoch: Option<Hlc>,
     /// Whether a write may have changed the key.
     pub is_changed: bool,
 }
@@ -60,7 +60,7 @@ pub(super) struct Draft {
 enum Form {
     /// The stored record, if there is one. No command has changed or decoded it.
     Untouched(Option<Bytes>),
-    /// The new record, which the fast paths have built, and the ranges that its object shares with the stored one.
+    /// The new record, which was built without decoding, and the ranges that its object shares with the stored one.
     Packed(KeyValue, PackedChange, Copies),
     Decoded(Record),
     Paged(Box<Paged>),
@@ -69,7 +69,7 @@ enum Form {
 impl Draft {
     /// Starts from a stored record.
     pub fn of_record(record: Option<Bytes>, conflict: Conflict) -> Draft {
-        Draft { form: Form::Untouched(record), conflict, is_changed: false }
+        Draft { form: Form::Untouched(record), conflict, epoch: None, is_changed: false }
     }
 
     /// Starts from another node's copy.
@@ -77,6 +77,7 @@ impl Draft {
         Draft {
             form: Form::Decoded(Record { actor_epoch: None, object: object.into_held() }),
             conflict,
+            epoch: None,
             is_changed: false,
         }
     }
@@ -99,7 +100,7 @@ impl Draft {
             deltas_size: Size::default(),
             pages_read,
         };
-        Some((Draft { form: Form::Paged(Box::new(paged)), conflict, is_changed: false }, digest))
+        Some((Draft { form: Form::Paged(Box::new(paged)), conflict, epoch: None, is_changed: false }, digest))
     }
 
     /// Prepares the draft for a command: decodes its record, or brings its index up to date.
@@ -115,7 +116,7 @@ impl Draft {
     /// A decoded copy of the whole draft.
     fn record(&self, replica: &Replica, key: &StorageKey) -> Result<Record, Failure> {
         let decoded = match &self.form {
-            Form::Untouched(None) => return Ok(Record::default()),
+            Form::Untouched(None) => Ok(Record::default()),
             Form::Untouched(Some(record)) => Record::decode(record),
             Form::Packed(record, ..) => Record::decode(&record.shared_value().unwrap_or_default()),
             Form::Decoded(record) => return Ok(record.clone()),
@@ -126,6 +127,7 @@ impl Draft {
             Failure::Damaged
         })?;
         replica.drop_flushed_siblings(key.database(), &mut record.object);
+        record.actor_epoch = self.epoch.or(record.actor_epoch);
         Ok(record)
     }
 
@@ -149,7 +151,12 @@ impl Draft {
         if let Form::Decoded(record) = &self.form { Some(&record.object) } else { None }
     }
 
-    /// Takes the new record out of the draft, if only the fast paths have run.
+    /// Whether the key has no record, and no write has changed that.
+    pub fn is_absent(&self) -> bool {
+        !self.is_changed && (matches!(self.form, Form::Untouched(None)) || self.object().is_some_and(Object::is_empty))
+    }
+
+    /// Takes the new record out of the draft, if it has not been decoded.
     pub fn take_packed(&mut self) -> Option<(KeyValue, PackedChange, Copies)> {
         match std::mem::replace(&mut self.form, Form::Untouched(None)) {
             Form::Packed(record, change, copies) => Some((record, change, copies)),
@@ -160,12 +167,12 @@ impl Draft {
         }
     }
 
-    /// Sets the epoch of the actor under which a [decoded](Draft::decode) draft is written.
+    /// Sets the epoch of the actor under which the draft is written.
     pub fn set_actor_epoch(&mut self, epoch: Hlc) {
         match &mut self.form {
             Form::Decoded(record) => record.actor_epoch = Some(epoch),
             Form::Paged(paged) => paged.indexed.set_actor_epoch(Some(epoch)),
-            Form::Untouched(_) | Form::Packed(..) => unreachable!("the draft has been decoded"),
+            Form::Untouched(_) | Form::Packed(..) => self.epoch = Some(epoch),
         }
     }
 
@@ -213,7 +220,7 @@ impl Draft {
 
     /// Evaluates a read-only command without copying the collection. Returns `None` if it needs all members.
     fn answer(&self, replica: &Replica, key: &StorageKey, request: &Request, now_ms: u64) -> Option<EncodedReply> {
-        let Form::Paged(paged) = &self.form else { return in_place::read(replica, self.object()?, request, now_ms) };
+        let Form::Paged(paged) = &self.form else { return None };
         if matches!(request.needs, AccessPattern::All | AccessPattern::Each) || paged.indexed.is_over(now_ms) {
             return None;
         }
@@ -232,7 +239,7 @@ impl Draft {
         written.unwrap_or_else(Outcome::from)
     }
 
-    /// Runs a transaction's write on a decoded draft. Each command uses the one of the [two actors](replacing_epoch) with
+    /// Runs a transaction's write. Each command uses the one of the [two actors](replacing_epoch) with
     /// this epoch that suits it.
     pub fn write_under(
         &mut self,
@@ -260,7 +267,7 @@ impl Draft {
         Outcome::Edited(Box::new(Edited { result: EditResult::Replies(replies), context, entry }))
     }
 
-    /// Like [`Draft::change`], but does not decode the draft. Returns `None` if no fast path applies.
+    /// Like [`Draft::change`], but does not decode the draft. Returns `None` if that is necessary.
     fn change_packed(
         &mut self,
         replica: &Replica,
@@ -269,26 +276,18 @@ impl Draft {
         now_ms: u64,
     ) -> Option<Result<Outcome, NotStored>> {
         let (old, earlier) = match &self.form {
+            _ if kind.parts() > DECODED_REQUESTS_MAX => return None,
             Form::Untouched(record) => (record, None),
             Form::Packed(record, change, _) => (&record.shared_value(), Some(*change)),
             Form::Decoded(_) | Form::Paged(_) => return None,
         };
         let (mut change, mut copies) = (None, Copies::default());
-        let mut note = |mut made: PackedChange| {
+        let note = |mut made: PackedChange, kept| {
             made.before = earlier.map_or(made.before, |earlier| earlier.before);
-            change = Some(made);
+            (change, copies) = (Some(made), kept);
         };
-        let (result, record) = match kind {
-            OperationKind::Put(put) => replica.build_put(key, old.as_ref(), put, now_ms, note)?,
-            OperationKind::Edit(edit) if kind.parts() <= DECODED_REQUESTS_MAX => {
-                let reading = Reading::own(replica.gc_watermark());
-                replica.edit_part(key, old.as_ref()?, &Change { edit, reading }, now_ms, |made, kept| {
-                    note(made);
-                    copies = kept;
-                })?
-            }
-            _ => return None,
-        };
+        let context = (&Reading::own(replica.gc_watermark()), self.terms(now_ms));
+        let (result, record) = replica.write_packed((key, old.as_ref()), kind, context, note)?;
         if let Some((record, change)) = record.zip(change) {
             if let Form::Packed(.., earlier) = &self.form {
                 copies = earlier.then(&copies);
@@ -330,22 +329,25 @@ impl Draft {
         {
             return self.run_in_pieces(replica, key, requests, now_ms);
         }
-        if let (Form::Decoded(record), OperationKind::Edit(edit)) = (&mut self.form, kind)
-            && let Work::Run(requests) = &edit.work
-            && let [request] = &requests[..]
-            && !replica.is_incomplete(key)
-            && let Some(result) = in_place::write(replica, record, (key.database(), request), now_ms)
-        {
-            return result;
-        }
         let before = match &self.form {
             Form::Decoded(record) => record,
             Form::Paged(paged) => &paged.part_for(kind, now_ms)?,
             Form::Untouched(_) | Form::Packed(..) => unreachable!("the draft has been decoded"),
         };
-        let (record, outcome) = write_record(replica, (key, before), kind, self.conflict, now_ms)?;
-        self.form = Form::Decoded(record);
-        Ok(outcome)
+        let unconditional = match kind {
+            OperationKind::Edit(edit) if edit.seen.is_some() => {
+                &OperationKind::Edit(Box::new(Edit { seen: None, ..Edit::clone(edit) }))
+            }
+            kind => kind,
+        };
+        let reading = Reading::own(replica.gc_watermark());
+        let (new, mut stored) = replica.write_decoded((key, before), unconditional, reading, self.terms(now_ms))?;
+        self.form = Form::Decoded(new.unwrap_or_else(|| before.clone()));
+        Ok(stored.take_outcome())
+    }
+
+    fn terms(&self, now_ms: u64) -> WriteTerms {
+        WriteTerms { conflict: self.conflict, at_home: true, epoch: self.epoch, now_ms }
     }
 
     /// Runs many commands, all or none of them. A collection that grows large meanwhile gets an index for the remaining
@@ -464,6 +466,9 @@ impl Draft {
         {
             return Some(NewState::Changes(encode_changes(&before, &deltas)));
         }
+        if let (Form::Packed(record, ..), None) = (&self.form, base) {
+            return Some(NewState::Object(object_bytes(&record.shared_value()?)));
+        }
         let (conflict, record) = (self.conflict, self.into_record(replica, key).ok()?);
         if let Some(base) = base
             && let Some(delta) = Delta::between(base, &record.object)
@@ -491,7 +496,7 @@ impl Draft {
         self.clone().into_state(replica, key, None)
     }
 
-    /// Like [`Draft::store`], but does not decode a draft that is still packed.
+    /// Like [`Draft::store`], but merges nothing if the stored record is still the base.
     pub fn store_over(
         mut self,
         base: &Base,
@@ -500,8 +505,19 @@ impl Draft {
         key: &StorageKey,
         now_ms: u64,
     ) -> Result<(), Failure> {
-        let Some((new, change, _)) = self.take_packed() else { return self.store(replica, batch, key, now_ms) };
-        base.replace(replica, batch, (key, &new, self.conflict), now_ms, || replica.note_packed(key, change))
+        if let Some((new, change, _)) = self.take_packed() {
+            return base
+                .replace(replica, batch, (key, &new, self.conflict), now_ms, || replica.note_packed(key, change));
+        }
+        // A reference to a blob file may be outdated, and a merge would keep the stored one.
+        if let (Form::Decoded(after), true) = (&self.form, self.is_changed)
+            && base.record.as_deref().is_none_or(is_whole)
+            && let Some(before) = base.object(replica, key)
+        {
+            let note = || replica.note_change(key, &before, &after.object);
+            return base.replace(replica, batch, (key, &keyed(key, after), self.conflict), now_ms, note);
+        }
+        self.store(replica, batch, key, now_ms)
     }
 
     /// Makes the draft visible, and adds it to a batch.
@@ -540,6 +556,13 @@ pub(super) struct Base {
 }
 
 impl Base {
+    /// The record's object, unless something in it may have been flushed.
+    pub fn object(&self, replica: &Replica, key: &StorageKey) -> Option<Object<Held>> {
+        let mut object = self.record.as_ref().map(Record::decode).transpose().ok()?.unwrap_or_default().object;
+        let is_intact = replica.flushes.drop_flushed_keeping(key.database(), &mut object).is_none();
+        (is_intact && replica.flushes.version() == self.flushed).then_some(object)
+    }
+
     /// Stores a draft's record as it is and calls `note`, or merges it if the stored copy has changed meanwhile.
     pub fn replace(
         &self,
@@ -571,37 +594,4 @@ fn with_values(replica: &Replica, key: &StorageKey, mut object: Object<Held>, co
         object = replica.read(key).ok()?.into_held().merged(object, conflict);
     }
     object.with(|value| value.shared().ok_or(())).ok()
-}
-
-/// Runs a write on a decoded record, and returns the new one.
-fn write_record(
-    replica: &Replica,
-    (key, record): (&StorageKey, &Record),
-    kind: &OperationKind,
-    conflict: Conflict,
-    now_ms: u64,
-) -> Result<(Record, Outcome), NotStored> {
-    let reading = Reading::own(replica.gc_watermark());
-    match kind {
-        OperationKind::Put(put) => {
-            let new = replica.apply_put(record, key, put, conflict, now_ms)?;
-            let record = new.unwrap_or_else(|| record.clone());
-            let context = record.object.context.clone();
-            Ok((record, Outcome::Written(context)))
-        }
-        OperationKind::Increment(amounts) => {
-            let addition = Addition { amounts, reading };
-            let (record, (numbers, entry)) = replica.add((key, record), addition, conflict, true, now_ms)?;
-            let context = record.object.context.clone();
-            Ok((record, Outcome::Counted(Box::new(Counted { numbers, context, entry }))))
-        }
-        OperationKind::Edit(edit) => {
-            let unconditional = edit.seen.as_ref().map(|_| Edit { seen: None, ..Edit::clone(edit) });
-            let change = Change { edit: unconditional.as_ref().unwrap_or(edit), reading };
-            let (record, made) = replica.apply_edit((key, record.clone(), None), change, conflict, true, now_ms)?;
-            let edited = Edited { result: made.result, context: record.object.context.clone(), entry: made.entry };
-            Ok((record, Outcome::Edited(Box::new(edited))))
-        }
-        _ => unreachable!("reads are answered by Draft::read"),
-    }
 }

@@ -12,8 +12,8 @@
 use super::increment::Reading;
 use super::merging::increments_string;
 use super::update::{unchanged, work_for};
-use super::{NotStored, Stored, Written};
-use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use super::{NotStored, Stored};
+use crate::domain::causality::{Actor, Context, Dot, Hlc};
 use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Query, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::changes::encode_changes;
@@ -21,7 +21,7 @@ use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::edit::{Edited, Editor, Effect, NotEdited, Settlement};
 use crate::domain::object::packed::part::Untouched;
-use crate::domain::object::patch::{is_worth_patching, patched_bytes_min};
+use crate::domain::object::patch::patched_bytes_min;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
@@ -30,7 +30,6 @@ use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Evaluated, Update};
 use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
 use crate::replica::Replica;
-use crate::storage::commit::batch::Batch;
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 
@@ -84,7 +83,7 @@ struct RecordEdit<'a> {
     replica: &'a Replica,
     key: &'a StorageKey,
     /// The whole object, or the part of it that is not in `rest`.
-    object: Object<Held>,
+    object: &'a mut Object<Held>,
     rest: Option<&'a mut Untouched>,
     actor: Actor,
     now_ms: u64,
@@ -112,58 +111,6 @@ impl Replica {
         }
     }
 
-    /// Merges the result of the quorum read, and then edits the key. See [`Replica::put`](Replica::put) for `home`.
-    pub fn edit(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        change: Change<'_>,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-        now_ms: u64,
-    ) -> Result<Stored, NotStored> {
-        batch.removing(change.edit.frees_space());
-        self.rewrite(batch, key, (home, now_ms), |old| {
-            let note = |change, _| self.note_packed(key, change);
-            let own = old.as_ref().filter(|_| home.is_none());
-            let packed = own.and_then(|old| self.edit_part(key, old, &change, now_ms, note));
-            let packed = packed.or_else(|| self.update_packed(key, old.as_ref(), &change, now_ms));
-            let base = old.as_ref().filter(|old| is_worth_patching(old)).cloned();
-            let mut written =
-                packed.unwrap_or_else(|| self.edit_decoded(key, old, change, (conflict, home.is_none()), now_ms));
-            if let Ok(stored) = &mut written.0 {
-                stored.base = base;
-            }
-            written
-        })
-    }
-
-    /// The general path of [`Replica::edit`]. The caller holds the key's lock.
-    pub(super) fn edit_decoded(
-        &self,
-        key: &StorageKey,
-        old: Option<Bytes>,
-        mut change: Change<'_>,
-        (conflict, at_home): (Conflict, bool),
-        now_ms: u64,
-    ) -> Written {
-        // A complete home node can skip merging its record with itself. A fallback or incomplete node must still decode
-        // the record, to learn which siblings the home nodes have returned.
-        let adds_nothing = |read: &Bytes| Some(read) == old.as_ref() && at_home && !self.is_incomplete(key);
-        if let Some(read) = change.reading.record.take().filter(|read| !adds_nothing(read)) {
-            let Ok(object) = Record::decode_whole(&read) else { return (Err(Failure::Damaged.into()), None) };
-            change.reading.object = object;
-        }
-        self.drop_flushed_siblings(key.database(), &mut change.reading.object);
-        let mut made = None;
-        let (stored, new) = self.change_decoded(key, old, |record| {
-            let (record, what) = self.apply_edit((key, record.clone(), None), change, conflict, at_home, now_ms)?;
-            made = Some(what);
-            Ok(Some(record))
-        });
-        (stored.map(|stored| made.into_iter().fold(stored, |stored, made| made.add_to(stored))), new)
-    }
-
     /// Checks that a [`Work::Resolve`] may run on a copy with this context.
     pub(super) fn check_settlement(
         &self,
@@ -179,37 +126,39 @@ impl Replica {
         if settlement.effect == Effect::Replicate && !own.descends(seen) { Err(NotStored::Raced) } else { Ok(()) }
     }
 
-    /// Edits a decoded record, or its part if there is a `rest`, and returns the result.
+    /// Edits a decoded record, or its part if there is a `rest`. After an error, the record must be discarded.
     pub(super) fn apply_edit(
         &self,
-        (key, record, rest): (&StorageKey, Record, Option<&mut Untouched>),
+        (key, Record { actor_epoch, object }, rest): (&StorageKey, &mut Record, Option<&mut Untouched>),
         Change { edit, mut reading }: Change<'_>,
         conflict: Conflict,
         at_home: bool,
         now_ms: u64,
-    ) -> Result<(Record, Made), NotStored> {
+    ) -> Result<Made, NotStored> {
         if at_home {
-            reading.object.drop_forgotten_past(self.gc_watermark(), &record.object, now_ms);
-            if self.may_be_forgotten(&reading, &record.object) {
+            reading.object.drop_forgotten_past(self.gc_watermark(), object, now_ms);
+            if self.may_be_forgotten(&reading, object) {
                 return Err(NotStored::Raced);
             }
         }
         let doubts = self.doubts(key, &reading, at_home);
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
-        let object = record.object.merge(reading.object.into_held(), conflict);
-        if edit.seen.as_ref().is_some_and(|seen| seen.is_touched(key, &object, now_ms)) {
+        if rest.is_none() {
+            *object = std::mem::take(object).merge(reading.object.into_held(), conflict);
+        }
+        if edit.seen.as_ref().is_some_and(|seen| seen.is_touched(key, object, now_ms)) {
             return Err(NotStored::Raced);
         }
         let (replies, decided) = match &edit.work {
             Work::Update(requests) if !self.counts_updates(key.database(), requests) => {
-                let Evaluated { replies, update } = self.evaluate_updates((key, &object), requests, now_ms)?;
+                let Evaluated { replies, update } = self.evaluate_updates((key, object), requests, now_ms)?;
                 let Some(work) = work_for(update) else { return Err(unchanged(replies)) };
                 (Some(replies), Some(work))
             }
             _ => (None, None),
         };
         let work = decided.as_ref().unwrap_or(&edit.work);
-        let actor = self.actor(record.actor_epoch, now_ms, object.highest().max(highest_in(&rest)))?;
+        let actor = self.actor(*actor_epoch, now_ms, object.highest().max(highest_in(&rest)))?;
         if !object.has_members() && object.value_bytes() >= patched_bytes_min() && !work.deletes() && !work.clears() {
             self.store.expect_edit(key.as_bytes());
         }
@@ -248,12 +197,12 @@ impl Replica {
         if !is_changed {
             return Err(NotStored::Unchanged(Box::new(operation::Edited {
                 result,
-                context: object.context,
+                context: object.context.clone(),
                 entry: None,
             })));
         }
         let changes = before.and_then(|before| {
-            let delta = Delta::between(&before, &object)?;
+            let delta = Delta::between(&before, object)?;
             Some(encode_changes(&Summary::of(&before, key), &[delta]))
         });
         // A string has a single new timestamp, like that of a put.
@@ -263,8 +212,8 @@ impl Replica {
             object.clone().into_metadata().encode(&mut head);
             Bytes::from(head)
         });
-        let made = Made { result, entry, first, changes, head };
-        Ok((Record { actor_epoch: Some(actor.actor_epoch), object }, made))
+        *actor_epoch = Some(actor.actor_epoch);
+        Ok(Made { result, entry, first, changes, head })
     }
 }
 
@@ -287,9 +236,9 @@ fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool
 
 /// The result of an edit.
 pub(super) struct Made {
-    pub(super) result: EditResult,
+    result: EditResult,
     /// The counter entry that was incremented last.
-    pub(super) entry: Option<Entry>,
+    entry: Option<Entry>,
     /// The edit's first timestamp.
     first: Hlc,
     /// See [`Stored::changes`].
@@ -300,10 +249,10 @@ pub(super) struct Made {
 
 impl Made {
     /// Completes the write that has stored the edit.
-    pub(super) fn add_to(self, stored: Stored) -> Stored {
+    pub(super) fn add_to(self, stored: &mut Stored) {
         let Made { result, entry, first, changes, head } = self;
-        let edited = Some(Box::new(operation::Edited { result, context: stored.context.clone(), entry }));
-        Stored { edited, first, changes, head, ..stored }
+        stored.edited = Some(Box::new(operation::Edited { result, context: stored.context.clone(), entry }));
+        (stored.first, stored.changes, stored.head) = (first, changes, head);
     }
 }
 
@@ -327,10 +276,10 @@ impl RecordEdit<'_> {
             }
             // The key's type has changed since the command read it. An index cannot hold members alongside another
             // type.
-            Work::Write { writes, .. } if adds_other_kind(writes, &self.object, self.now_ms) => {
+            Work::Write { writes, .. } if adds_other_kind(writes, self.object, self.now_ms) => {
                 return Err(Failure::WrongType.into());
             }
-            Work::Write { .. } if work.deletes() && self.replica.may_be_revived(&self.object, self.now_ms) => {
+            Work::Write { .. } if work.deletes() && self.replica.may_be_revived(self.object, self.now_ms) => {
                 self.write(&Work::tombstone(), None)?.map_err(Full::failure)?
             }
             Work::Write { writes, expiry, .. } => {
@@ -358,7 +307,7 @@ impl RecordEdit<'_> {
         let mut all_replies = Vec::with_capacity(requests.len());
         for run in requests.chunk_by(|one, next| increments_string(one) == increments_string(next)) {
             let Evaluated { replies, update } =
-                self.replica.evaluate_updates((self.key, &self.object), run, self.now_ms)?;
+                self.replica.evaluate_updates((self.key, self.object), run, self.now_ms)?;
             all_replies.extend(replies);
             let rest = match update {
                 Update::Put(ref value, expiry) if increments_string(&run[0]) && self.count_to(value)? => {
@@ -399,12 +348,12 @@ impl RecordEdit<'_> {
     /// Evaluates a command on the current object, and applies its writes.
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
         let selection = match &mut self.rest {
-            Some(rest) => rest.select(&mut self.object, request, self.now_ms),
+            Some(rest) => rest.select(self.object, request, self.now_ms),
             None => self.object.select(request, self.now_ms),
         };
         let Evaluation { reply, mut writes } = (evaluator.evaluate)(request, &selection, self.now_ms);
         if request.frees_space && reply.is_ok() {
-            writes.extend(self.replica.expired_removals(&self.object, request, self.now_ms));
+            writes.extend(self.replica.expired_removals(self.object, request, self.now_ms));
         }
         self.replica.make_mergeable(self.key.database(), request, &mut writes);
         Ok(match self.write(&writes, None)? {
@@ -432,7 +381,7 @@ impl RecordEdit<'_> {
         if writes.is_empty() {
             return Ok(Ok(()));
         }
-        self.rest.iter_mut().for_each(|rest| rest.prepare(&mut self.object, writes, self.now_ms));
+        self.rest.iter_mut().for_each(|rest| rest.prepare(self.object, writes, self.now_ms));
         self.change(writes.iter().map(Write::bytes).sum(), inserts(writes), |object, editor| {
             object.edit_all(writes, expiry, editor)
         })
@@ -446,7 +395,8 @@ impl RecordEdit<'_> {
         may_fail: bool,
         change: impl FnOnce(&mut Object<Held>, &mut Editor<'_, Held>) -> Result<Edited, NotEdited>,
     ) -> Result<Result<(), Full>, Failure> {
-        let before = Size::of(&self.object);
+        // A part belongs to a small collection, which is far below the limits.
+        let before = if self.rest.is_some() { Size::default() } else { Size::of(self.object) };
         let may_exceed = !before.has_room(added);
         let old = (may_exceed || may_fail).then(|| self.object.clone());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
@@ -468,7 +418,7 @@ impl RecordEdit<'_> {
         if is_new {
             self.object.lifetime.0 = self.collected_up_to;
         }
-        let changed = change(&mut self.object, &mut editor);
+        let changed = change(self.object, &mut editor);
         if is_new && !self.object.has_members() {
             self.object.lifetime = Register::default();
         }
@@ -477,7 +427,7 @@ impl RecordEdit<'_> {
             Err(NotEdited::SiblingsFull(count)) => return Err(Failure::SiblingsFull { count }),
             Err(NotEdited::PositionFull) => Full::Position,
             Ok(edited) => {
-                if !may_exceed || !self.object.has_members() || !Size::of(&self.object).outgrows(before) {
+                if !may_exceed || !self.object.has_members() || !Size::of(self.object).outgrows(before) {
                     self.is_changed |= edited.is_changed;
                     self.entry = edited.entry.or(self.entry);
                     return Ok(Ok(()));
@@ -485,7 +435,7 @@ impl RecordEdit<'_> {
                 Full::Collection
             }
         };
-        self.object = old.unwrap_or_default();
+        *self.object = old.unwrap_or_default();
         Ok(Err(full))
     }
 }

@@ -9,8 +9,8 @@
 //!   acknowledged and then dropped with that sibling. A complete home node holds only live siblings. Any other node
 //!   adds to a sibling at or below the GC watermark only if a home node has just returned that sibling.
 
-use super::{NotStored, Stored};
-use crate::domain::causality::{Dot, Hlc, NodeTag};
+use super::NotStored;
+use crate::domain::causality::{Dot, Hlc};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::counter::{Entry, Increment, NotAdded, Numbers};
@@ -19,9 +19,8 @@ use crate::domain::object::request::actor_of;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
-use crate::dynamo::message::operation::{Counted, Failure};
+use crate::dynamo::message::operation::Failure;
 use crate::replica::Replica;
-use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
@@ -55,30 +54,7 @@ pub struct Addition<'a> {
 }
 
 impl Replica {
-    /// Merges the result of the quorum read, and then adds the amounts to the number that GET would return. See
-    /// [`Replica::put`](Replica::put) for `home`.
-    pub fn increment(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        mut addition: Addition<'_>,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-        now_ms: u64,
-    ) -> Result<Stored, NotStored> {
-        self.drop_flushed_siblings(key.database(), &mut addition.reading.object);
-        let mut added = None;
-        let stored = self.change(batch, key, (home, now_ms), |replica, record| {
-            let (record, what) = replica.add((key, record), addition, conflict, home.is_none(), now_ms)?;
-            added = Some(what);
-            Ok(Some(record))
-        })?;
-        let context = stored.context.clone();
-        let counted = added.map(|(numbers, entry)| Box::new(Counted { numbers, context, entry }));
-        Ok(Stored { counted, ..stored })
-    }
-
-    /// Adds amounts to a decoded record, and returns the new one.
+    /// Merges the result of the quorum read, and then adds the amounts to the number that GET would return.
     pub(super) fn add(
         &self,
         (key, record): (&StorageKey, &Record),

@@ -2,7 +2,7 @@
 //! command needs.
 //!
 //! # Contract
-//! - The outcome, timestamps, Merkle trees and key counters are the same as with [`Replica::edit`], which handles every
+//! - The outcome, timestamps, Merkle trees and key counters are the same as on the decoded record, which serves every
 //!   command that needs the whole collection.
 //! - A command that deletes or replaces the key [overwrites](super::overwrite) it.
 //! - The other home nodes receive only the changes, not the collection. A node that has missed an earlier change, or
@@ -104,7 +104,7 @@ struct Made {
 }
 
 impl Replica {
-    /// Like [`Replica::edit`], on a home node that has found no other replica to be ahead. Returns `None` if the whole
+    /// Applies an edit on a home node that has found no other replica to be ahead. Returns `None` if the whole
     /// collection is needed, and nothing was changed. The changes are encoded for other nodes only if `is_replicated`.
     pub fn edit_indexed(
         &self,

@@ -4,7 +4,7 @@
 //! - Commands are evaluated in the same way in every database, so their replies do not depend on this module.
 //! - Where [regions write concurrently](Replica::merges_regions), the result of a float increment or of `INCREX` is
 //!   stored as an [increment](crate::domain::object::sum). Elsewhere a majority orders these commands, and they replace
-//!   the value, which keeps the key on the fast paths.
+//!   the value, which keeps the record packed.
 //! - There, a value that `SET NX` or a related command creates is the base of a [shared counter](crate::domain::object::counter).
 
 use crate::domain::collection::{Change, Request, Write};

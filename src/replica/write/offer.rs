@@ -5,8 +5,8 @@
 //! changes many members, or finds damage, gets none and runs as a transaction.
 
 use super::draft::{Base, Draft};
-use super::fast_path::PackedChange;
 use super::keyed;
+use super::packed::PackedChange;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;

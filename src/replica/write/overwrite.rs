@@ -28,7 +28,7 @@ use crate::storage::key_value::KeyValue;
 use crate::util::simulated::is_simulated;
 
 impl Replica {
-    /// Like [`Replica::put`], for a paged collection on a home node.
+    /// Applies a put to a paged collection on a home node.
     #[cold]
     pub(super) fn put_indexed(
         &self,

@@ -10,9 +10,8 @@ use super::draft::{Base, Draft};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::domain::object::record::is_large_collection;
+use crate::domain::object::record::{is_large_collection, is_string};
 use crate::domain::object::request::transaction_epoch;
-use crate::domain::object::value::Held;
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
@@ -24,7 +23,6 @@ use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
 use indexmap::IndexMap;
 use indexmap::map::Entry;
-use std::sync::Arc;
 
 /// The drafts of one transaction.
 pub struct Workspace {
@@ -58,9 +56,7 @@ struct UndoLog {
 #[derive(Clone)]
 struct Slot {
     draft: Draft,
-    /// The stored state of a small collection, if the home nodes are to receive only its changes.
-    base: Option<Arc<Object<Held>>>,
-    /// The stored record, if the draft has started without decoding it.
+    /// The stored record, if the draft has started from it.
     stored: Option<Base>,
     /// Whether reads use the draft even while it is unchanged.
     is_pinned: bool,
@@ -69,34 +65,23 @@ struct Slot {
 }
 
 impl Slot {
-    /// Starts a draft from the borrowed or stored copy of a key. In a cluster, it is decoded.
+    /// Starts a draft from the borrowed or stored copy of a key.
     fn load(
         replica: &Replica,
         (key, borrowed): (&StorageKey, Option<&Bytes>),
         conflict: Conflict,
         is_replicated: bool,
     ) -> Result<Slot, Failure> {
-        let mut draft = if let Some(copy) = borrowed {
-            Draft::of_object(decode_borrowed(replica, key, copy)?, conflict)
+        let (draft, stored) = if let Some(copy) = borrowed {
+            (Draft::of_object(decode_borrowed(replica, key, copy)?, conflict), None)
         } else if let Some((draft, _)) = Draft::of_index(replica, key, conflict, is_replicated) {
-            draft
+            (draft, None)
         } else {
             let flushed = replica.flushes.version();
             let record = replica.store.get(key.as_bytes()).map_err(|error| Failure::Storage(error.to_string()))?;
-            let draft = Draft::of_record(record.clone(), conflict);
-            if !is_replicated && !record.as_deref().is_some_and(is_large_collection) {
-                let stored = Some(Base { record, flushed });
-                return Ok(Slot { draft, base: None, stored, is_pinned: false, size: Size::default() });
-            }
-            draft
+            (Draft::of_record(record.clone(), conflict), Some(Base { record, flushed }))
         };
-        draft.decode(replica, key)?;
-        // Below these sizes, a delta is no cheaper than the whole collection.
-        let sizes = paged_bytes_min() / 4..2 * paged_bytes_min();
-        let base = draft.object().filter(|object| {
-            is_replicated && borrowed.is_none() && object.has_members() && sizes.contains(&object.encoded_bytes())
-        });
-        Ok(Slot { base: base.cloned().map(Arc::new), stored: None, draft, is_pinned: false, size: Size::default() })
+        Ok(Slot { draft, stored, is_pinned: false, size: Size::default() })
     }
 }
 
@@ -181,12 +166,13 @@ impl Workspace {
 
     /// The writes of a group. Returns `None` if a stored value cannot be read.
     pub fn into_writes(self, replica: &Replica) -> Option<Vec<Write>> {
-        let write = |(key, Slot { draft, base, .. }): (StorageKey, Slot)| {
-            Some(Write {
-                state: draft.into_state(replica, &key, base.as_deref())?,
-                key,
-                gc_watermark: self.gc_watermark,
-            })
+        // Below these sizes, a delta is no cheaper than the whole collection.
+        let sizes = paged_bytes_min() / 4..2 * paged_bytes_min();
+        let is_collection = |record: &Bytes| sizes.contains(&record.len()) && !is_string(record);
+        let write = |(key, Slot { draft, stored, .. }): (StorageKey, Slot)| {
+            let stored = stored.filter(|stored| stored.record.as_ref().is_some_and(is_collection));
+            let base = stored.and_then(|stored| stored.object(replica, &key)).filter(Object::has_members);
+            Some(Write { state: draft.into_state(replica, &key, base.as_ref())?, key, gc_watermark: self.gc_watermark })
         };
         self.drafts.into_iter().filter(|(_, slot)| slot.draft.is_changed).map(write).collect()
     }
@@ -216,7 +202,8 @@ impl Workspace {
     pub fn pin(&mut self, replica: &Replica, key: &StorageKey, conflict: Conflict) {
         if !self.has_draft(key)
             && !self.is_borrowed(key)
-            && let Ok(slot) = Slot::load(replica, (key, None), conflict, true)
+            && let Ok(mut slot) = Slot::load(replica, (key, None), conflict, true)
+            && slot.draft.decode(replica, key).is_ok()
         {
             let size = Size { memory: size_of::<Slot>() + slot.draft.size().memory, encoded: 0 };
             self.size = self.size.plus(size);
@@ -285,7 +272,7 @@ impl Workspace {
             draft.set_actor_epoch(transaction_epoch(key, region));
             draft.write(replica, key, kind, now_ms)
         };
-        if is_new && !draft.is_changed && draft.object().is_some_and(Object::is_empty) {
+        if is_new && draft.is_absent() {
             // The key is still absent, so there is nothing to commit or to wait for.
             self.drafts.pop();
         } else {
@@ -311,7 +298,7 @@ impl Workspace {
             let (mut result, mut has_changed) = (Ok(()), false);
             for (key, Slot { draft, stored, .. }) in self.drafts {
                 let is_changed = draft.is_changed;
-                let stored = match stored {
+                let stored = match stored.filter(|base| !base.record.as_deref().is_some_and(is_large_collection)) {
                     Some(base) => draft.store_over(&base, replica, batch, &key, now_ms),
                     None => draft.store(replica, batch, &key, now_ms),
                 };

@@ -317,15 +317,19 @@ impl Memtable {
         Page { entries: found.into_iter().map(|(_, entry)| entry).collect(), next: next.map(least_key) }
     }
 
-    /// Iterates over the entries of `table` and older tables in key order. Keys that change meanwhile may be omitted.
-    pub(super) fn of_table(&self, table: u32) -> impl Iterator<Item = KeyValue> {
-        let mut from = Some(Bytes::new());
-        let pages = std::iter::from_fn(move || {
-            let page = self.page(&from.take()?, None, table);
-            from = page.next;
-            Some(page.entries)
-        });
-        pages.flatten()
+    /// Iterates over the entries of `table` and older tables in key order, in `count` consecutive parts with equally many
+    /// shards. Keys that change meanwhile may be omitted.
+    pub(super) fn of_table(&self, table: u32, count: usize) -> impl Iterator<Item = impl Iterator<Item = KeyValue>> {
+        let start = move |part: usize| least_key((((part << SHARD_BITS) / count) as u64) << (64 - SHARD_BITS));
+        (0..count).map(move |part| {
+            let (mut from, to) = (Some(start(part)), (part + 1 < count).then(|| start(part + 1)));
+            let pages = std::iter::from_fn(move || {
+                let page = self.page(&from.take()?, to.as_deref(), table);
+                from = page.next;
+                Some(page.entries)
+            });
+            pages.flatten()
+        })
     }
 
     /// Marks the entries of `table` and all older tables as clean.
@@ -481,7 +485,7 @@ mod tests {
         let entries = Memtable::new(1 << 20, 1 << 10);
         let change_token = entries.look(b"key").unwrap_err();
         entries.remember(b"key", None, change_token);
-        assert_eq!((entries.look(b"key"), entries.of_table(u32::MAX).count()), (Ok(None), 0));
+        assert_eq!((entries.look(b"key"), entries.of_table(u32::MAX, 1).flatten().count()), (Ok(None), 0));
         apply(&entries, b"key", Some(b"record"));
         entries.remember(b"key", None, change_token);
         assert_eq!(entries.look(b"key"), Ok(Some(Bytes::from_static(b"record"))));
@@ -563,7 +567,7 @@ mod tests {
                         prop_assert_eq!(entries.active_bytes(), 0);
                     }
                     Step::File => {
-                        let written: Vec<_> = entries.of_table(full).map(|entry| pair(&entry)).collect();
+                        let written: Vec<_> = entries.of_table(full, 3).flatten().map(|entry| pair(&entry)).collect();
                         prop_assert!(written.is_sorted());
                         for (key, record) in written {
                             prop_assert!(changed[&key] <= full, "the key belongs to a later table");

@@ -116,7 +116,12 @@ impl MemtableEntry {
     }
 
     pub(super) fn keyed(&self) -> KeyValue {
-        KeyValue { whole: self.whole.clone(), key_bytes: self.key_bytes.into(), has_value: self.has_record() }
+        KeyValue {
+            whole: self.whole.clone(),
+            key_bytes: self.key_bytes.into(),
+            has_value: self.has_record(),
+            splice: None,
+        }
     }
 
     pub(super) fn place(&self) -> Place<'_> {

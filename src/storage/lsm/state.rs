@@ -37,7 +37,7 @@ use crate::storage::checkpoint::Checkpoint;
 use crate::storage::derived::is_journal;
 use crate::storage::engine::{Keyspace, Pending, Visit, Write};
 use crate::storage::error::StorageError;
-use crate::storage::key_value::KeyValue;
+use crate::storage::key_value::{DIFFED_RECORD_BYTES_MIN, KeyValue};
 pub(super) use flush::Flusher;
 
 /// The allocator keeps megabytes for each thread that has read a record of this size.
@@ -48,9 +48,6 @@ const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The maximum number of records queued for moving their values to blob files. A later scan finds the others.
 const MISPLACED_MAX: usize = 1024;
-
-/// A smaller string or collection takes less time to log whole than to compare with its previous value.
-const DIFFED_RECORD_BYTES_MIN: usize = 2 << 10;
 
 /// The engine's state, except for the log. It is shared with the background threads.
 pub(super) struct EngineState {
@@ -240,7 +237,7 @@ impl EngineState {
 
     /// Iterates over the unflushed objects in key order.
     pub(super) fn unflushed(&self) -> impl Iterator<Item = KeyValue> {
-        self.memtable.of_table(u32::MAX)
+        self.memtable.of_table(u32::MAX, 1).flatten()
     }
 
     /// Looks up a hint or metadata key in the memtables. Returns `Some(None)` for a tombstone.

@@ -34,6 +34,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::value_files::ValueRef;
 use crate::storage::engine::{Keyspace, Write};
+use crate::storage::key_value::KeyValue;
 use crate::util::codec::diff;
 
 /// The size of a record's header.
@@ -88,7 +89,7 @@ pub(super) fn encode<'a>(
         } else if is_blob(value) {
             apart.push((record.len(), value));
             blob_bytes += value.len();
-        } else if let Some(bytes) = base(write).and_then(|old| put_diff(&old, value, record)) {
+        } else if let Some(bytes) = base(write).and_then(|old| put_diff(&old, &write.keyed, record)) {
             record[head_at] |= DIFF;
             record[head_at + 3..head_at + WRITE_HEAD_BYTES].copy_from_slice(&bytes.to_be_bytes());
         } else {
@@ -109,10 +110,14 @@ pub(super) fn encode<'a>(
 }
 
 /// Appends a diff and returns its length, unless it would save little.
-fn put_diff(old: &[u8], new: &[u8], record: &mut Vec<u8>) -> Option<u32> {
-    let start = record.len();
+fn put_diff(old: &[u8], keyed: &KeyValue, record: &mut Vec<u8>) -> Option<u32> {
+    let (start, new) = (record.len(), keyed.value()?);
     record.put_u64(xxh3_64(new));
-    if !diff::encode(old, new, record) {
+    // The splice keeps its base alive, so the same address means the same bytes.
+    if let Some((_, copies)) = keyed.splice.as_deref().filter(|(base, _)| std::ptr::eq(&base[..], old)) {
+        copies.encode(old, new, record);
+        debug_assert_eq!(apply_diff(old, &record[start..]).as_deref(), Some(new), "a splice reproduces its record");
+    } else if !diff::encode(old, new, record) {
         record.truncate(start);
         return None;
     }

@@ -17,6 +17,7 @@
 
 use super::varint;
 use memchr::memmem;
+use smallvec::SmallVec;
 use std::ops::Range;
 
 /// The minimum length of a match.
@@ -54,7 +55,7 @@ impl Match {
 /// The ranges that an edit has copied from the old string, in their order in the new one. They yield a diff without a
 /// search.
 #[derive(Clone, Default)]
-pub struct Copies(Vec<Match>);
+pub struct Copies(SmallVec<[Match; 2]>);
 
 impl Copies {
     /// Records that a range of the old string was copied to the offset `new`.
@@ -75,6 +76,11 @@ impl Copies {
             }
         }
         both
+    }
+
+    /// The same ranges, in strings that both have this many more bytes in front.
+    pub fn shifted(&self, by: usize) -> Copies {
+        Copies(self.0.iter().map(|copy| Match { old: copy.old + by, new: copy.new + by, ..*copy }).collect())
     }
 
     /// The total length of the ranges.

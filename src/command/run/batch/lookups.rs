@@ -37,14 +37,12 @@ impl Lookups {
             Outcome::Edited(_) if entry.command.is(flag::READONLY) => Some(true),
             _ => None,
         });
-        let mut found = found.peekable();
-        if found.peek().is_none() {
-            return;
-        }
-        let lookups = (entry.command.lookups)(arguments);
-        for is_found in found.take(lookups.end).skip(lookups.start) {
-            self.hits += u64::from(is_found);
-            self.misses += u64::from(!is_found);
+        let mut lookups = None;
+        for (at, is_found) in found.enumerate() {
+            if lookups.get_or_insert_with(|| (entry.command.lookups)(arguments)).contains(&at) {
+                self.hits += u64::from(is_found);
+                self.misses += u64::from(!is_found);
+            }
         }
     }
 

@@ -16,24 +16,30 @@ use crate::domain::object::Object;
 use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use foldhash::{HashMap, HashMapExt};
 use smallvec::smallvec;
-use std::collections::HashMap;
 
 /// `GET key`: the value, or nil.
 pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let read = context.operation(&arguments[1], OperationKind::GetString).map(|mut read| {
-        read.local.takes_packed = true;
-        read
-    });
-    ask(read, |mut outcomes, now_ms| outcomes.pop().map_or_else(failure::out_of_step, |read| value_in(read, || now_ms)))
+    ask(read_string(context, &arguments[1]), |mut outcomes, now_ms| {
+        outcomes.pop().map_or_else(failure::out_of_step, |read| reply_or_error(value_in(read, now_ms, value_or_null)))
+    })
 }
 
-/// The reply to `GET`, given the outcome of its read.
-pub fn value_in(outcome: Outcome, now_ms: impl Fn() -> u64) -> Reply {
-    if let Outcome::Packed(string) = outcome {
-        return if string.register.1.is_none_or(|at| at > now_ms()) { Reply::Bulk(string.value) } else { Reply::Null };
+fn read_string(context: &CommandContext, key: &Bytes) -> Result<Operation, Reply> {
+    let mut read = context.operation(key, OperationKind::GetString)?;
+    read.local.takes_packed = true;
+    Ok(read)
+}
+
+/// The reply for the outcome of [`read_string`]. `decoded` gives the reply for an object that is not a plain string.
+#[inline]
+fn value_in(outcome: Outcome, now_ms: u64, decoded: fn(&Object, u64) -> Reply) -> Result<Reply, Reply> {
+    match outcome {
+        Outcome::Packed(string) if string.register.1.is_none_or(|at| at > now_ms) => Ok(Reply::Bulk(string.value)),
+        Outcome::Packed(_) => Ok(Reply::Null),
+        outcome => got(outcome).map(|object| decoded(&object, now_ms)),
     }
-    reply_or_error(got(outcome).map(|object| value_or_null(&object, now_ms())))
 }
 
 /// `STRLEN key`: the value's length in bytes; 0 if the key is missing.
@@ -66,18 +72,17 @@ pub fn digest(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// `MGET key [key …]`: each value or nil, in order. The command fails if any key cannot be read, because a partial
 /// reply would look like missing keys.
 pub fn mget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let operations: Result<Operations, Reply> =
-        arguments[1..].iter().map(|key| context.operation(key, OperationKind::GetString)).collect();
-    match operations {
-        Ok(operations) => Step::Ask(operations, Then::Plain(mget_answer)),
-        Err(reply) => Step::Reply(reply),
-    }
+    let mut reads = Operations::with_capacity(arguments.len() - 1);
+    let named = arguments[1..].iter().try_for_each(|key| read_string(context, key).map(|read| reads.push(read)));
+    or_reply(named.map(|()| Step::Ask(reads, Then::Plain(mget_answer))))
 }
 
 fn mget_answer(outcomes: Outcomes, now_ms: u64) -> Reply {
-    let values: Result<Vec<Reply>, Reply> =
-        outcomes.into_iter().map(|outcome| got(outcome).map(|object| string_or_null(&object, now_ms))).collect();
-    reply_or_error(values.map(Reply::Array))
+    let mut values = Vec::with_capacity(outcomes.len());
+    let read = outcomes
+        .into_iter()
+        .try_for_each(|read| value_in(read, now_ms, string_or_null).map(|value| values.push(value)));
+    reply_or_error(read.map(|()| Reply::Array(values)))
 }
 
 /// `SET key value [NX|XX|IFEQ v|IFNE v|IFDEQ d|IFDNE d] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`.
@@ -114,13 +119,11 @@ pub fn mset(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if arguments.len().is_multiple_of(2) {
         return Step::Reply(wrong_number_of_arguments("mset"));
     }
-    let puts = last_values(&arguments[1..])
-        .into_iter()
-        .map(|(key, value)| context.operation(key, put(Some(value.clone()), None, Basis::Local)));
-    match puts.collect::<Result<Operations, Reply>>() {
-        Ok(puts) => Step::Ask(puts, Then::Plain(mset_answer)),
-        Err(reply) => Step::Reply(reply),
-    }
+    let mut puts = Operations::with_capacity(arguments.len() / 2);
+    let named = last_values(&arguments[1..]).into_iter().try_for_each(|(key, value)| {
+        context.operation(key, put(Some(value.clone()), None, Basis::Local)).map(|put| puts.push(put))
+    });
+    or_reply(named.map(|()| Step::Ask(puts, Then::Plain(mset_answer))))
 }
 
 /// `MSETNX key value [key value …]`: writes all keys and returns 1 if none of them exists. Otherwise it writes nothing

@@ -1,4 +1,4 @@
-//! Connects batches with [drafts](crate::coordinator::request::drafting): takes their outcomes, and completes their
+//! Connects batches with [drafts](crate::coordinator::request::voted): takes their outcomes, and completes their
 //! replication.
 
 use super::{InFlightBatch, MEMBERS_COST, State};

@@ -2,8 +2,8 @@
 
 use super::{Alone, MANY_KEYS, Open, State, lock_bytes};
 use crate::coordinator::Coordinator;
-use crate::coordinator::request::chunked_write::draft_overhead;
 use crate::coordinator::request::large_write_limiter::written_bytes;
+use crate::coordinator::request::locked::chunked_write::draft_overhead;
 use crate::coordinator::request::placement::{global_policy, homes};
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::transaction::executor::group::RunningGroup;

@@ -1,11 +1,13 @@
 //! Selects the members of a packed collection that a command needs, without decoding the others.
 
 use super::{Packed, Slot};
+use crate::domain::causality::Hlc;
 use crate::domain::collection::{
     Collection, Elements, EncodedReply, Evaluator, FieldDeadlines, Held, Kind, Member, Request, Selection, score,
     score_order, sort_integer_set,
 };
 use crate::domain::kind::Siblings;
+use crate::domain::object::edit::MIDDLE;
 use crate::domain::object::encode::INCREMENTS;
 use crate::domain::object::ranked::Ranked;
 use crate::domain::object::sum::Total;
@@ -49,10 +51,24 @@ impl<B: AsRef<[u8]>> Packed<B> {
             }
             named.sort_unstable_by_key(|slot| slot.start);
             named.dedup_by_key(|slot| slot.start);
-        } else if self.has_rivals() {
-            return None;
+            return Some(Shown { packed: self, owner, kind, named, pushed_left: None });
         }
-        Some(Shown { packed: self, owner, kind, named })
+        let pushed_left = (kind == Kind::List).then(|| self.pushed_left()).flatten();
+        (pushed_left.is_some() || !self.has_rivals()).then_some(Shown { packed: self, owner, kind, named, pushed_left })
+    }
+
+    /// How many elements of a list were pushed at its head, if every element is where its own push has put it. The
+    /// timestamps then prove that the positions differ, and give their order.
+    fn pushed_left(&self) -> Option<usize> {
+        let (mut left, mut last) = (0, Hlc(0));
+        for slot in self.members() {
+            let moment = u64::from_be_bytes(*self.name(slot).first_chunk()?);
+            if moment.abs_diff(MIDDLE) != slot.hlc.0 || slot.hlc <= last {
+                return None;
+            }
+            (left, last) = (left + usize::from(moment < MIDDLE), slot.hlc);
+        }
+        Some(left)
     }
 
     /// Whether any name has several siblings.
@@ -78,6 +94,8 @@ struct Shown<'a, B> {
     kind: Kind,
     /// The members that the request names, if it [has few names](has_few_names).
     named: SmallVec<[&'a Slot; 4]>,
+    /// See [`Packed::pushed_left`].
+    pushed_left: Option<usize>,
 }
 
 impl<'a, B: AsRef<[u8]>> Shown<'a, B> {
@@ -131,9 +149,39 @@ impl<'a, B: AsRef<[u8]>> Shown<'a, B> {
         u64::from_be_bytes(name.first_chunk().copied().unwrap_or_else(padded))
     }
 
+    /// Like [`Shown::sorted`], for a list whose first `left` elements were pushed at its head. It searches from the
+    /// nearer end of the slots, so that a pop visits few of them.
+    fn pushed(&self, left: usize, ranks: Range<usize>) -> Vec<(u64, &'a Slot)> {
+        let mut found = Vec::with_capacity(ranks.len());
+        for (is_head, count) in [(true, left), (false, self.packed.count - left)] {
+            // The places of the wanted elements among those of this end, oldest first.
+            let Range { start, end } = match is_head {
+                true => left.saturating_sub(ranks.end)..left.saturating_sub(ranks.start),
+                false => ranks.start.saturating_sub(left)..ranks.end.saturating_sub(left),
+            };
+            if start >= end {
+                continue;
+            }
+            let all = self.packed.members().iter().map(|slot| (self.order(slot), slot));
+            let (own, first) = (all.filter(|(moment, _)| (*moment < MIDDLE) == is_head), found.len());
+            let is_newest_first = start > count - end;
+            match is_newest_first {
+                true => found.extend(own.rev().skip(count - end).take(end - start)),
+                false => found.extend(own.skip(start).take(end - start)),
+            }
+            if is_newest_first != is_head {
+                found[first..].reverse();
+            }
+        }
+        found
+    }
+
     /// The members in a range of ranks, each with its [order](Shown::order).
     fn sorted(&self, ranks: Range<usize>) -> Vec<(u64, &'a Slot)> {
         let packed = self.packed;
+        if let Some(left) = self.pushed_left {
+            return self.pushed(left, ranks.start..ranks.end.min(packed.count));
+        }
         let all = packed.members().iter().map(|slot| (self.order(slot), slot));
         let by_name = |one: &(u64, &Slot), other: &(u64, &Slot)| packed.name(one.1).cmp(packed.name(other.1));
         let end = |side: Ordering| {

@@ -151,18 +151,13 @@ impl<'a> Encoder<'a> {
         Encoder { dictionaries, chosen: *dictionaries.chosen.lock(), sample: Vec::new(), skip_bytes: 0 }
     }
 
-    /// Compresses a value if it is plain and shrinks.
-    pub(super) fn compress(&mut self, value: Stored) -> Stored {
-        let Stored::Plain(value) = value else { return value };
-        self.sample(&value);
-        let dictionary = self.chosen.and_then(|number| Some((number, self.dictionaries.get(number)?)));
-        match dictionary.map(|(number, dictionary)| (number, dictionary.compress(&value))) {
-            Some((number, mut codes)) if codes.len() + 1 < value.len() => {
-                codes.insert(0, number);
-                Stored::Compressed(codes[..].into())
-            }
-            _ => Stored::Plain(value),
-        }
+    /// Compresses a value, unless it would not shrink.
+    pub(super) fn compressed(&mut self, value: &[u8]) -> Option<Stored> {
+        self.sample(value);
+        let number = self.chosen?;
+        let mut codes = self.dictionaries.get(number)?.compress(value);
+        codes.insert(0, number);
+        (codes.len() < value.len()).then(|| Stored::Compressed(codes[..].into()))
     }
 
     fn sample(&mut self, value: &[u8]) {
@@ -213,11 +208,11 @@ mod tests {
             before.encode(&mut saved);
             after.read(&mut Reader::new(&saved)).unwrap();
             let longest = values.iter().max_by_key(|value| value.len()).unwrap();
-            let stored = Encoder::new(&after).compress(Stored::Plain(longest[..].into()));
+            let stored = Encoder::new(&after).compressed(longest).unwrap_or(Stored::Plain(longest[..].into()));
             prop_assert!(matches!(stored, Stored::Compressed(_)));
             for value in &values {
                 for writer in [&before, &after] {
-                    prop_assert_eq!(&after.decompress(Encoder::new(writer).compress(Stored::Plain(value[..].into()))).unwrap()[..], &value[..]);
+                    prop_assert_eq!(&after.decompress(Encoder::new(writer).compressed(value).unwrap_or(Stored::Plain(value[..].into()))).unwrap()[..], &value[..]);
                 }
             }
         }

@@ -37,6 +37,10 @@ fn reopen(folder: &Path) -> Arc<SsTables> {
 
 fn ingest(tree: &SsTables, model: &mut Model, batch: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) {
     tree.ingest(batch.iter(), |(key, value)| (key, value.as_deref())).unwrap();
+    apply(model, batch);
+}
+
+fn apply(model: &mut Model, batch: &BTreeMap<Vec<u8>, Option<Vec<u8>>>) {
     for (key, value) in batch {
         match value {
             Some(value) => drop(model.insert(key.clone(), value.clone())),
@@ -74,7 +78,7 @@ fn batch() -> impl Strategy<Value = BTreeMap<Vec<u8>, Option<Vec<u8>>>> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
-    /// Covers concurrent merges and splits, and reopening.
+    /// Covers parallel flushes, concurrent merges and splits, and reopening.
     #[test]
     fn the_tree_behaves_like_a_sorted_map(
         batches in proptest::collection::vec(batch(), 1..60),
@@ -85,7 +89,10 @@ proptest! {
         let (mut tree, mut model) = (create(folder.path()), Model::new());
         let mut compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
         for (number, batch) in batches.iter().enumerate() {
-            ingest(&tree, &mut model, batch);
+            let entries = Vec::from_iter(batch);
+            let parts = entries.chunks(15 + number).map(|part| part.iter().copied());
+            tree.ingest_in_parallel(parts, |(key, value)| (key, value.as_deref()), number % 2 == 0).unwrap();
+            apply(&mut model, batch);
             let key = batch.keys().next().unwrap();
             prop_assert_eq!(tree.get(key).unwrap().map(|value| value.to_vec()), model.get(key).cloned());
             if number == again_after {

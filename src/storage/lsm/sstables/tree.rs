@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::ScopedJoinHandle;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -169,9 +170,49 @@ impl SsTables {
         entries: impl Iterator<Item = E>,
         read: impl Fn(&E) -> (&[u8], Option<&[u8]>),
     ) -> Result<(), StorageError> {
+        let seen = self.begin_ingestion();
+        self.add_run(&seen, vec![self.write_part(&seen, entries, &read, true)?])
+    }
+
+    /// Like [`SsTables::ingest`], for consecutive ranges of keys, each of which gets a thread. Unless it
+    /// `compresses` the values, compaction does that later.
+    pub(in crate::storage) fn ingest_in_parallel<E>(
+        &self,
+        mut parts: impl Iterator<Item = impl Iterator<Item = E> + Send>,
+        read: impl Fn(&E) -> (&[u8], Option<&[u8]>) + Sync,
+        compresses: bool,
+    ) -> Result<(), StorageError> {
+        let (seen, first) = (self.begin_ingestion(), parts.next());
+        let write = |entries| self.write_part(&seen, entries, &read, compresses);
+        let parts = std::thread::scope(|scope| {
+            let spawn =
+                |entries| std::thread::Builder::new().name("flush".into()).spawn_scoped(scope, || write(entries));
+            let threads: Vec<_> = parts.map(spawn).collect();
+            let join = |thread: std::io::Result<ScopedJoinHandle<'_, _>>| {
+                thread.map_err(write_error)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            };
+            Vec::from_iter(first.map(write).into_iter().chain(threads.into_iter().map(join)))
+        });
+        if let Some(error) = parts.iter().find_map(|part| part.as_ref().err().cloned()) {
+            parts.into_iter().flatten().for_each(|part| self.forget(part.tables));
+            return Err(error);
+        }
+        self.add_run(&seen, parts.into_iter().flatten().collect())
+    }
+
+    /// Returns the current version. If its partitions are split meanwhile, a new run's sizes in them are only estimates.
+    fn begin_ingestion(&self) -> Arc<Version> {
         self.counters.read_since_ingestion.store(0, Ordering::Relaxed);
-        // If partitions are split meanwhile, these sizes are only estimates. Reads are not affected.
-        let seen = self.current();
+        self.current()
+    }
+
+    fn write_part<E>(
+        &self,
+        seen: &Version,
+        entries: impl Iterator<Item = E>,
+        read: &impl Fn(&E) -> (&[u8], Option<&[u8]>),
+        compresses: bool,
+    ) -> Result<RunPart, StorageError> {
         let mut shares = vec![RunSize::default(); seen.partitions.len()];
         let (mut writer, mut at) = (RunWriter::new(self, self.settings.table_bytes, Tier::Small), 0);
         for entry in entries {
@@ -179,16 +220,29 @@ impl SsTables {
             while seen.end_of(at).is_some_and(|end| key >= end) {
                 at += 1;
             }
-            let bytes = writer.add(key.into(), value.map(|value| Stored::Plain(value.into()))).map_err(write_error)?;
-            shares[at].add(bytes, value.is_none());
+            let stored = value.map(|value| {
+                compresses
+                    .then(|| writer.encoder.compressed(value))
+                    .flatten()
+                    .unwrap_or_else(|| Stored::Plain(value.into()))
+            });
+            shares[at].add(writer.append(key.into(), stored).map_err(write_error)?, value.is_none());
         }
-        let tables = writer.finish().map_err(write_error)?;
+        Ok(RunPart { tables: writer.finish().map_err(write_error)?, shares })
+    }
+
+    fn add_run(&self, seen: &Version, parts: Vec<RunPart>) -> Result<(), StorageError> {
+        let (mut tables, mut shares) = (Vec::new(), vec![RunSize::default(); seen.partitions.len()]);
+        for part in parts {
+            tables.extend(part.tables);
+            shares.iter_mut().zip(part.shares).for_each(|(sum, share)| *sum = sum.plus(share));
+        }
         if tables.is_empty() {
             return Ok(());
         }
         let bytes = shares.iter().map(|share| share.bytes).sum();
         let added = self.exchange(|now| {
-            let shares = if now.partitions.len() == shares.len() { shares } else { shares_in(now, &seen, &shares) };
+            let shares = if now.partitions.len() == shares.len() { shares } else { shares_in(now, seen, &shares) };
             now.with_run(&tables, &shares)
         });
         added.inspect_err(|_| self.doubt(tables))?;
@@ -357,6 +411,12 @@ impl TableSnapshot {
     }
 }
 
+/// Consecutive tables of a new run, and their size in each partition.
+struct RunPart {
+    tables: Vec<Arc<SsTable>>,
+    shares: Vec<RunSize>,
+}
+
 /// Writes a run, table by table.
 pub(super) struct RunWriter<'a> {
     tree: &'a SsTables,
@@ -381,7 +441,14 @@ impl<'a> RunWriter<'a> {
 
     /// Adds an entry and returns its stored size. Keys must be in ascending order.
     pub(super) fn add(&mut self, key: UserKey, value: Option<Stored>) -> Result<usize, lsm_tree::Error> {
-        let value = value.map(|value| self.encoder.compress(value));
+        let value = value.map(|value| match &value {
+            Stored::Plain(plain) => self.encoder.compressed(plain).unwrap_or(value),
+            Stored::Compressed(_) => value,
+        });
+        self.append(key, value)
+    }
+
+    fn append(&mut self, key: UserKey, value: Option<Stored>) -> Result<usize, lsm_tree::Error> {
         let bytes = key.len() + value.as_ref().map_or(0, |value| value.bytes().len());
         if self.writing.as_ref().is_some_and(|writing| writing.bytes() >= self.table_bytes) {
             self.end_table()?;

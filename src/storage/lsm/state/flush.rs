@@ -1,4 +1,4 @@
-//! Flushes full memtables to SSTables, one at a time, on a dedicated thread.
+//! Flushes full memtables to SSTables, one at a time, on a dedicated thread. A large one is split among several.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -19,6 +19,15 @@ const CHECKPOINT_PAUSE: Duration = Duration::from_millis(10);
 
 /// How often to check whether compaction has caught up.
 const RUNS_PAUSE: Duration = Duration::from_millis(20);
+
+/// A flush gets a thread for each this many bytes, up to [`THREADS_MAX`] and half of the cores.
+const BYTES_PER_THREAD: u64 = 8 << 20;
+const THREADS_MAX: usize = 4;
+
+fn threads_for(bytes: u64) -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (cores / 2).min((bytes / BYTES_PER_THREAD) as usize).clamp(1, THREADS_MAX)
+}
 
 /// Owns the thread that flushes memtables.
 pub struct Flusher {
@@ -143,8 +152,11 @@ impl EngineState {
             self.sync_log_after(None).map_err(|error| error.to_string())?;
         }
         let write_objects = || {
-            self.tables
-                .ingest(Keyspace::Objects, self.memtable.of_table(full.number), |entry| (entry.key(), entry.value()))
+            let parts =
+                self.memtable.of_table(full.number, threads_for(self.memtable.bytes().min(self.memtable_bytes)));
+            // Compression takes two thirds of a flush, so one that has fallen behind leaves it to compaction.
+            let compresses = self.memory.read().full.len() == 1;
+            self.tables.objects().ingest_in_parallel(parts, |entry| (entry.key(), entry.value()), compresses)
         };
         if !self.save_checkpoint(full)
             || !self.keep_trying(|| self.derived.spill(&notes))

@@ -3,8 +3,8 @@
 //! This is a *double collect*. The keys are read, and then their versions are read again. If none has changed, all the
 //! values were current at the moment between the two rounds. Only after a conflict are the keys locked and read again.
 
-use super::placement::{global_policy, voter_count};
-use super::waits::Times;
+use crate::coordinator::request::placement::{global_policy, voter_count};
+use crate::coordinator::request::waits::Times;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
@@ -20,6 +20,8 @@ pub async fn run(
     mut operations: Vec<Operation>,
     caller: Caller<'_>,
 ) -> (Vec<Outcome>, Times) {
+    // A packed string has no version to compare.
+    operations.iter_mut().for_each(|operation| operation.local.takes_packed &= operation.local.joint.is_none());
     let reads = operations.iter().enumerate().filter(|(_, operation)| operation.kind.is_read());
     let reads: Vec<(usize, Operation)> = reads.map(|(at, operation)| (at, operation.clone())).collect();
     operations.iter_mut().for_each(|operation| operation.local.joint = None);

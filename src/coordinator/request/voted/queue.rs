@@ -1,23 +1,11 @@
-//! Runs plain writes in one round trip, by combining the quorum read with the write.
-//!
-//! The first home runs the commands of a key on a private [draft](crate::replica::write::offer), and offers the result
-//! to the other home nodes. [A state machine](crate::dynamo::plain_write::draft) decides what becomes of the draft.
-//!
-//! # Contract
-//! - The operations that reach this node together share one [round](round), whichever connections they come from. Each
-//!   key is decided separately. A large value gets its own round, so that it delays no other key.
-//! - A key has one open draft at a time. The operations that arrive meanwhile share the next one, in arrival order. The
-//!   queue holds only the operations of batches whose callers are waiting.
-//! - An operation that is *declined* has had no effect, or may be repeated. Its batch then runs it as a transaction,
-//!   which also waits for other transactions and repairs stale replicas.
+//! Queues the operations that wait for a draft, and starts their rounds.
 
-mod proposal;
-mod round;
-
-use super::in_flight_batch::InFlightBatch;
-use super::plan::fits_draft;
+use super::proposal::{KeyQueue, Queued, Replies};
+use super::round::Round;
 use crate::coordinator::Coordinator;
-use crate::coordinator::draft_gate::NotOpened;
+use crate::coordinator::request::in_flight_batch::InFlightBatch;
+use crate::coordinator::request::plan::fits_draft;
+use crate::coordinator::request::voted::gate::NotOpened;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::Token;
 use crate::domain::object::record::inline_collection_bytes_max;
@@ -27,25 +15,23 @@ use crate::runtime::offload::{self, SLOW_COPY_BYTES};
 use crate::runtime::ticks;
 use foldhash::{HashMap, HashMapExt};
 use parking_lot::Mutex;
-use proposal::{KeyQueue, Queued, Replies};
-use round::Round;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The operations that wait for a draft.
 #[derive(Default)]
-pub struct DraftQueue(Mutex<State>);
+pub struct DraftQueue(pub(super) Mutex<State>);
 
 #[derive(Default)]
-struct State {
+pub(super) struct State {
     waiting: Vec<Queued>,
     /// Whether a task is about to start a round.
     is_scheduled: bool,
     /// Held while a very large value is evaluated. The copies that this takes are not counted against the budget.
     evaluating: Arc<tokio::sync::Mutex<()>>,
     /// The last round that began to write to the draft log.
-    logging: Weak<Round>,
+    pub logging: Weak<Round>,
 }
 
 impl DraftQueue {
@@ -68,7 +54,11 @@ impl Coordinator {
     }
 
     /// Queues operations of a batch, each with its position.
-    pub(super) fn queue_for_drafts(self: &Arc<Self>, batch: &Arc<InFlightBatch>, operations: Vec<(u32, Operation)>) {
+    pub(in crate::coordinator::request) fn queue_for_drafts(
+        self: &Arc<Self>,
+        batch: &Arc<InFlightBatch>,
+        operations: Vec<(u32, Operation)>,
+    ) {
         let queued = operations.into_iter().map(|(at, operation)| Queued {
             batch: Arc::downgrade(batch),
             generation: batch.generation(),
@@ -83,14 +73,15 @@ impl Coordinator {
     }
 
     /// Waits for the open drafts that have kept these operations from running.
-    pub(super) async fn wait_for_drafts(&self, operations: &[Operation]) {
-        let can_draft = self.can_draft(operations);
+    pub(in crate::coordinator::request) async fn wait_for_drafts(&self, operations: &[Operation]) {
         for operation in operations {
             let key = operation.key.token();
-            if !can_draft && self.locks.drafts.is_open(key) {
+            if !self.can_draft(std::slice::from_ref(operation)) && self.locks.drafts.is_open(key) {
                 self.suspend_drafts(key);
             }
-            self.locks.drafts.closed(key).await;
+        }
+        for operation in operations {
+            self.locks.drafts.closed(operation.key.token()).await;
         }
     }
 
@@ -102,12 +93,12 @@ impl Coordinator {
         }
     }
 
-    fn suspend_drafts(&self, key: Token) {
+    pub(super) fn suspend_drafts(&self, key: Token) {
         self.locks.drafts.suspend(key, self.peers.round_trip());
     }
 
     /// Starts a round soon, if any operation is waiting.
-    fn schedule_drafts(self: &Arc<Self>) {
+    pub(super) fn schedule_drafts(self: &Arc<Self>) {
         let mut state = self.draft_queue.0.lock();
         if state.waiting.is_empty() || std::mem::replace(&mut state.is_scheduled, true) {
             return;
@@ -131,7 +122,7 @@ impl Coordinator {
     }
 
     /// Starts the round of a key whose value has about this many bytes.
-    fn start_large_round(self: &Arc<Self>, queue: KeyQueue, bytes: usize) {
+    pub(super) fn start_large_round(self: &Arc<Self>, queue: KeyQueue, bytes: usize) {
         let bytes = queue.operations.iter().map(|queued| queued.operation.kind.written_bytes()).fold(bytes, usize::max);
         let (coordinator, evaluating) = (self.clone(), self.draft_queue.0.lock().evaluating.clone());
         spawn(async move {

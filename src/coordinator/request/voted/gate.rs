@@ -1,4 +1,4 @@
-//! Tracks the keys that have an open [draft](super::request::drafting) at this node.
+//! Tracks the keys that have an open [draft](crate::coordinator::request::voted) at this node.
 //!
 //! Other nodes may store a draft before this one does. While the draft is open, a transaction on this node would miss
 //! its writes, and another write under this node's actor would supersede its dots without having seen them.
@@ -10,7 +10,7 @@
 //! - A key with a [lost vote](crate::dynamo::plain_write::lost_vote) gets neither a draft nor a vote. Each lost vote
 //!   keeps its place in the log, which limits their number.
 
-use super::draft_log::{DraftLog, Logged};
+use crate::coordinator::request::voted::log::{DraftLog, Logged};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::transaction::Withdrawal;

@@ -1,8 +1,8 @@
-//! Holds back the offers of a round until this node has [logged](crate::coordinator::draft_log) its votes.
+//! Holds back the offers of a round until this node has [logged](crate::coordinator::request::voted::log) its votes.
 
 use super::Round;
-use crate::coordinator::draft_log::Records;
 use crate::coordinator::peers::RETRY_PAUSE;
+use crate::coordinator::request::voted::log::Records;
 use crate::dynamo::plain_write::draft::{Event, Stage};
 use crate::runtime::env::boxed;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Round {
     }
 
     /// Declines the drafts if they have waited too long for the log. Returns whether that time has passed.
-    pub(in crate::coordinator::request::drafting) fn give_up_if_overdue(self: &Arc<Self>) -> bool {
+    pub(in crate::coordinator::request::voted) fn give_up_if_overdue(self: &Arc<Self>) -> bool {
         let is_overdue = self.sent.elapsed() >= LOG_WAIT_MAX;
         if is_overdue {
             self.step_all(Event::NotLogged);

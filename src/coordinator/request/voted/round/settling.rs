@@ -1,11 +1,11 @@
 //! Settles a draft that is [in doubt](crate::dynamo::quorum::draft), by offering it again to the nodes that respond.
 
 use super::{Round, contact, missing_vote};
-use crate::coordinator::draft_log::Records;
 use crate::coordinator::peers::RETRY_PAUSE;
-use crate::coordinator::request::drafting::proposal::Proposal;
 use crate::coordinator::request::evidence::Evidence;
 use crate::coordinator::request::placement::{has_lost_majority, homes, voter_count};
+use crate::coordinator::request::voted::log::Records;
+use crate::coordinator::request::voted::proposal::Proposal;
 use crate::coordinator::request::waits::Cause;
 use crate::coordinator::transaction::locks::Lock;
 use crate::domain::causality::Dot;

@@ -12,7 +12,7 @@
 //! - A chunk with an unknown outcome is not retried, because it could take effect after the command, and after a later
 //!   removal of its members.
 
-use super::waits::Times;
+use crate::coordinator::request::waits::Times;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
 use crate::domain::causality::Context;
@@ -117,7 +117,7 @@ impl Iterator for Rest {
 }
 
 /// Runs a batch in which an operation [needs chunks](needs_chunks).
-pub(super) async fn run(
+pub async fn run(
     coordinator: &Arc<Coordinator>,
     mut operations: Vec<Operation>,
     caller: Caller<'_>,

@@ -1,26 +1,14 @@
-//! The replica's fast paths: a home node's most common reads and writes, performed on
-//! [packed](crate::domain::object::packed) objects without decoding them.
-//!
-//! | Path | Handles |
-//! |---|---|
-//! | [`Replica::read_packed`] | a read of a small record |
-//! | [`Replica::put_packed`] | a plain `SET` of a key that is absent or holds one string |
-//! | [`Replica::update_packed`] | `SET NX` and similar commands on such a key |
-//! | [`Replica::answer_packed`] | a command that reads a small collection |
-//! | [`Replica::edit_part`] | an edit of a small collection, which the general editor makes on a part of it |
-//! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
-//! | [`Replica::accept_packed`] | a draft whose base is the local copy, which is checked and stored with one lookup |
-//! | [`Replica::merge_deletion`] | an incoming tombstone that has seen all of the local copy |
+//! A home node's reads, writes and merges of [packed](crate::domain::object::packed) records, which are not decoded.
 //!
 //! # Contract
-//! Records, outcomes, Merkle trees and key counters are the same as on the general path; the tests run both. If
-//! anything has expired, was flushed or may be garbage-collected, a fast path changes nothing and falls back to the
-//! general path.
+//! Records, outcomes, Merkle trees and key counters are the same as after decoding; the tests run both. If
+//! anything has expired, was flushed or may be garbage-collected, these functions change nothing, and the record is
+//! decoded.
 
 use super::edit::Change;
 use super::increment::Reading;
 use super::update::unchanged;
-use super::{Stored, Written};
+use super::{Stored, WriteTerms, Written};
 use crate::domain::causality::{Actor, Dot, Hlc};
 use crate::domain::collection::{EncodedReply, Kind, Query, Request};
 use crate::domain::key::StorageKey;
@@ -31,9 +19,8 @@ use crate::domain::object::record::{self, Record, whole_behind};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held as StoredValue;
 use crate::domain::object::{Object, Sibling, paged_bytes_min, patch};
-use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Content, Evaluated, Update};
-use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
+use crate::dynamo::message::operation::{Basis, Edit, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::share::Share;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
@@ -85,20 +72,15 @@ impl Replica {
         Some((Some(record), found))
     }
 
-    /// The fast path of [`Replica::put`]. The caller holds the key's lock.
-    pub(super) fn put_packed(&self, key: &StorageKey, old: Option<&Bytes>, put: &Put, now_ms: u64) -> Option<Written> {
-        self.build_put(key, old, put, now_ms, |change| self.note_packed(key, change))
-    }
-
-    /// Builds the record of a put, and passes it to `note`.
+    /// Evaluates a plain `SET` of a key that is absent or holds one string.
     #[inline]
-    pub(super) fn build_put(
+    pub(super) fn put_string(
         &self,
         key: &StorageKey,
         old: Option<&Bytes>,
         put: &Put,
         now_ms: u64,
-        note: impl FnOnce(PackedChange),
+        note: impl FnOnce(PackedChange, Copies),
     ) -> Option<Written> {
         let Put { value: Some(value), expiry, basis: Basis::Local, id: None } = put else { return None };
         let held = match old {
@@ -117,18 +99,18 @@ impl Replica {
             totals = put_string(key, (dot, value, *expiry), &context, out);
         });
         let new = KeyValue::new(new, key.as_bytes().len());
-        note(PackedChange::new(share(key, held), &totals));
+        note(PackedChange::new(share(key, held), &totals), Copies::default());
         Some((Ok(Stored::whole(&new, context)), Some(new)))
     }
 
-    /// The fast path of [`Replica::edit`] for conditional puts, if no other copy was read. The caller holds the key's
-    /// lock.
-    pub(super) fn update_packed(
+    /// Evaluates `SET NX` and similar commands on such a key, if no other copy was read.
+    pub(super) fn update_string(
         &self,
-        key: &StorageKey,
-        old: Option<&Bytes>,
-        Change { edit, reading, .. }: &Change<'_>,
+        (key, old): (&StorageKey, Option<&Bytes>),
+        edit: &Edit,
+        reading: &Reading,
         now_ms: u64,
+        note: impl FnOnce(PackedChange, Copies),
     ) -> Option<Written> {
         let (Work::Update(requests), None, None) = (&edit.work, &edit.seen, &reading.record) else { return None };
         if requests.iter().any(|request| request.needs_value || request.frees_space)
@@ -148,7 +130,7 @@ impl Replica {
             Update::Put(value, expiry) => Put { value: Some(value), expiry, basis: Basis::Local, id: None },
             _ => return None,
         };
-        let mut written = self.put_packed(key, old, &put, now_ms)?;
+        let mut written = self.put_string(key, old, &put, now_ms, note)?;
         if let Ok(stored) = &mut written.0 {
             let result = EditResult::Replies(replies);
             stored.edited = Some(Box::new(Edited { result, context: stored.context.clone(), entry: None }));
@@ -157,13 +139,12 @@ impl Replica {
     }
 
     /// Runs an edit on the [part](crate::domain::object::packed::part) of a packed collection that it needs, if the
-    /// quorum read has found only this record. `note` receives the change, and the ranges of the object that it has kept.
+    /// quorum read has found only this record.
     pub(super) fn edit_part(
         &self,
-        key: &StorageKey,
-        old: &Bytes,
-        Change { edit, reading }: &Change<'_>,
-        now_ms: u64,
+        (key, old): (&StorageKey, &Bytes),
+        edit: &Edit,
+        (reading, WriteTerms { conflict, at_home, epoch, now_ms }): (&Reading, WriteTerms),
         note: impl FnOnce(PackedChange, Copies),
     ) -> Option<Written> {
         let is_read = reading.object.is_empty()
@@ -171,7 +152,7 @@ impl Replica {
         // The limits on collections are checked on the part alone, so the result has to stay far below them.
         let needs_all =
             edit.seen.is_some() || matches!(edit.work, Work::Resolve { .. }) || edit.bytes() >= paged_bytes_min();
-        if !is_read || needs_all || record::is_string(old) || self.is_incomplete(key) {
+        if !is_read || needs_all || !at_home || self.is_incomplete(key) {
             return None;
         }
         let (actor_epoch, held) = self.current(key, old, now_ms)?;
@@ -179,15 +160,13 @@ impl Replica {
         let before = share(key, Some(&held));
         let (object, mut rest) = held.split(old);
         let reading = Reading { gc_watermark: reading.gc_watermark, of_home: reading.of_home, ..Reading::default() };
-        let (part, change) = (Record { actor_epoch, object }, Change { edit, reading });
-        // Nothing is merged, so the conflict rule does not matter.
-        let (part, made) = match self.apply_edit((key, part, Some(&mut rest)), change, Conflict::Siblings, true, now_ms)
-        {
+        let (mut part, change) = (Record { actor_epoch: epoch.or(actor_epoch), object }, Change { edit, reading });
+        let made = match self.apply_edit((key, &mut part, Some(&mut rest)), change, conflict, true, now_ms) {
             Ok(edited) => edited,
             Err(refused) => return Some((Err(refused), None)),
         };
         let Spliced { keyed, totals, copies } = rest.splice(key, &part);
-        let new = KeyValue::new(keyed, key.as_bytes().len());
+        let new = KeyValue::new(keyed, key.as_bytes().len()).spliced_from(old, &copies);
         let change = match totals {
             Some(totals) => PackedChange::new(before, &totals),
             None => {
@@ -197,7 +176,9 @@ impl Replica {
             }
         };
         note(change, copies);
-        Some((Ok(made.add_to(Stored::whole(&new, part.object.context))), Some(new)))
+        let mut stored = Stored::whole(&new, part.object.context);
+        made.add_to(&mut stored);
+        Some((Ok(stored), Some(new)))
     }
 
     /// Evaluates a read-only command on a packed collection, as of `at_ms`. Returns `None` if the record has to be decoded.
@@ -213,7 +194,7 @@ impl Replica {
             .then(|| held.answer(record, request, self.evaluator.get()?, at_ms))?
     }
 
-    /// The fast path of [`Replica::merge_put`] on a home node. Returns whether it has stored the copy.
+    /// Like [`Replica::merge_put`], for a copy that has seen all of a home node's own. Returns whether it has stored it.
     pub(in crate::replica) fn merge_packed(
         &self,
         batch: &mut Batch,

@@ -1,11 +1,11 @@
-//! Runs the plain writes that get no [draft](super::drafting) as transactions, so that a majority decides their order.
+//! Runs the plain writes that get no [draft](crate::coordinator::request::voted) as transactions, so that a majority decides their order.
 //!
 //! A write that is stored directly reaches its coordinator's disk first. If that node then fails, no other node can know
 //! whether the write will turn up later. That route is therefore left to weak quorums, regional databases and network
 //! partitions.
 
-use super::placement::{homes, policy, voter_count};
-use super::plan::MajorityFacts;
+use crate::coordinator::request::placement::{homes, policy, voter_count};
+use crate::coordinator::request::plan::{MajorityFacts, is_unconditional_write};
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::scope::homes_of;
 use crate::coordinator::{Caller, Coordinator};
@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 
-/// Gathers the facts from which the [plan](super::plan) decides whether a write runs as a transaction.
+/// Gathers the facts from which the [plan](crate::coordinator::request::plan) decides whether a write runs as a transaction.
 pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operation, policy: Policy) -> MajorityFacts {
     let (key, is_regional) = (&operation.key, policy.n < voter_count(view, operation.key.database()));
     let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.contact(view, node) == Contact::Skipped;
@@ -47,6 +47,11 @@ pub async fn run(
     // Keys with other home nodes get their own transaction, so that they do not fail together.
     let (view, mut parts) = (coordinator.view(), BTreeMap::<_, (Vec<usize>, Vec<Operation>)>::new());
     for (at, operation) in operations {
+        assert!(!caller.holds_locks, "a transaction starts no other");
+        assert!(
+            operation.kind.is_read() || is_unconditional_write(&operation.kind),
+            "a transaction checks no condition"
+        );
         let mut nodes = homes_of(&view, &operation.key).read;
         nodes.sort_unstable();
         parts.entry((operation.key.database(), nodes)).or_default().extend([(at, operation)]);

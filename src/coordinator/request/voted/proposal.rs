@@ -1,13 +1,13 @@
 //! One key's draft, from running its operations until every home node has the result.
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::draft_gate::OpenKey;
-use crate::coordinator::draft_log::Logged;
 use crate::coordinator::ledger::{Ticket, record};
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::placement::{keeps_its_homes, policy};
+use crate::coordinator::request::voted::gate::OpenKey;
+use crate::coordinator::request::voted::log::Logged;
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -16,7 +16,7 @@ use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::Record;
-use crate::dynamo::plain_write::draft::{Draft, Effects, Event};
+use crate::dynamo::plain_write::draft::{Draft, Effects, Event, Stage};
 use crate::dynamo::plain_write::lost_vote::LostVote;
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use crate::membership::view::View;
@@ -324,6 +324,7 @@ impl Proposal {
         if self.draft.effect == Effect::None {
             return true;
         }
+        assert!(self.draft.stage() == Stage::Storing, "only a committed draft is stored");
         let is_stored = self.offer.store(replica, &mut actions.batch, &self.key, now_ms);
         if is_stored {
             actions.committing.push(at);

@@ -4,8 +4,8 @@
 //! transaction works on a private draft on another thread, and its commit is applied in slices. Only the commands on
 //! its own keys wait for it. Without a majority of home nodes, the batch runs as plain operations after all.
 
-use super::waits::Waits;
 use crate::coordinator::caller::CallerState;
+use crate::coordinator::request::waits::Waits;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};

@@ -77,7 +77,7 @@ impl DraftLog {
     }
 
     /// Erases the released votes, forever.
-    pub(super) async fn keep_erasing(&self) {
+    pub async fn keep_erasing(&self) {
         loop {
             ticks::pause(ERASE_INTERVAL).await;
             if let Some(file) = self.0.get().filter(|file| file.has_released()).cloned() {

@@ -3,9 +3,7 @@
 mod offering;
 mod settling;
 
-use super::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
 use crate::coordinator::Coordinator;
-use crate::coordinator::draft_log::{Logged, Records};
 use crate::coordinator::first_homes::TakeoverGuard;
 use crate::coordinator::request::dispatch::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
@@ -13,6 +11,8 @@ use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::outbound::{Frame, Outbound};
 use crate::coordinator::request::placement::{has_full_link, homes, policy};
 use crate::coordinator::request::plan::fits_draft;
+use crate::coordinator::request::voted::log::{Logged, Records};
+use crate::coordinator::request::voted::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
 use crate::dynamo::first_home::Contact;

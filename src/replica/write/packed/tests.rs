@@ -1,13 +1,14 @@
-//! Compares each fast path with the general path, on objects produced by random histories of three home nodes.
+//! Compares the packed and the decoded form of each write and merge, on objects produced by random histories of three home nodes.
 
 use super::*;
 use crate::domain::causality::NodeTag;
 use crate::domain::collection::{self, AccessPattern, Evaluation, Evaluator, Held, Member, Selection, Write};
 use crate::domain::object::flush::{FlushVector, FlushVectors};
+use crate::domain::object::request::transaction_epoch;
 use crate::domain::object::test_support::{self, Home};
 use crate::domain::policy::Conflict::Siblings;
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::operation::{Edit, NewExpiry};
+use crate::dynamo::message::operation::{NewExpiry, OperationKind};
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{replica_behind, value};
 use crate::replica::write::keyed;
@@ -82,7 +83,7 @@ fn request(line: &'static str) -> Request {
     Request::new(arguments, needs)
 }
 
-/// Two replicas with the same data: one for the fast path, and one for the general path.
+/// Two replicas with the same data: one keeps its records packed, and the other decodes them.
 struct Twins {
     fast: Arc<Replica>,
     general: Arc<Replica>,
@@ -103,9 +104,39 @@ impl Twins {
         key
     }
 
+    /// Evaluates a write on the encoded and on the decoded record, compares the results, and stores them. Returns the
+    /// new record, or `None` if the write needs decoding.
+    fn write_both(
+        &self,
+        key: &StorageKey,
+        old: Option<Bytes>,
+        kind: &OperationKind,
+        epoch: Option<Hlc>,
+    ) -> Option<Option<Bytes>> {
+        let (reading, terms) = (Reading::own(Hlc(1)), WriteTerms { epoch, ..terms(wall_ms()) });
+        // The decoded form may use a timestamp even if it changes nothing.
+        self.fast.clock.raise(self.general.clock.last());
+        let note = |change, _| self.fast.note_packed(key, change);
+        let fast = self.fast.write_packed((key, old.as_ref()), kind, (&reading, terms), note)?;
+        let under_epoch = |old: Bytes| {
+            let record = Record::decode(&old).unwrap();
+            Record { actor_epoch: epoch.or(record.actor_epoch), ..record }.encode()
+        };
+        let general = self.general.rewrite_decoded((key, old.map(under_epoch)), kind, reading, terms);
+        assert_eq!(format!("{fast:?}"), format!("{general:?}"));
+        for replica in [&self.fast, &self.general] {
+            replica.store.update(&mut Batch::new(), key.as_bytes(), |_| ((), fast.1.clone())).unwrap();
+        }
+        Some(fast.1.and_then(|new| new.shared_value()))
+    }
+
     fn record(&self, key: &StorageKey) -> Option<Bytes> {
         self.fast.store.get(key.as_bytes()).unwrap()
     }
+}
+
+fn terms(now_ms: u64) -> WriteTerms {
+    WriteTerms { conflict: Siblings, at_home: true, epoch: None, now_ms }
 }
 
 /// The counters and Merkle sums that a replica derives from its records.
@@ -114,7 +145,7 @@ fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug {
     (replica.keyspace(0), replica.trees.sums(0, &[Run { bits: 0, index: 0 }]), garbage, replica.seen_saver()(0))
 }
 
-/// Runs `compare` on random histories. `compare` must return how often the fast path was taken.
+/// Runs `compare` on random histories. `compare` must return how often the record stayed packed.
 fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     let (taken, moment) = (Cell::new(0), || prop_oneof![2 => Just(0), 1 => 1..10u64].prop_map(Hlc::from_ms));
     proptest!(ProptestConfig::with_cases(200), |(states in states(), settled in moment(), flushed in moment())| {
@@ -128,7 +159,7 @@ fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
         taken.set(taken.get() + compare(&mut twins, &states));
         prop_assert_eq!(sums(&twins.fast), sums(&twins.general));
     });
-    assert!(taken.get() > 200, "the fast path was taken only {} times", taken.get());
+    assert!(taken.get() > 200, "the record stayed packed only {} times", taken.get());
 }
 
 fn encoded(object: &Object) -> Vec<u8> {
@@ -153,22 +184,18 @@ fn the_packed_digest_equals_the_decoded_digest() {
 }
 
 #[test]
-fn a_fast_path_put_writes_the_same_bytes_as_the_general_path() {
+fn a_packed_put_writes_the_same_bytes_as_a_decoded_one() {
     on_histories(|twins, states| {
         let compare = |(state, expiry)| {
-            let (key, put, now_ms) = (twins.holding(state), Put { expiry, ..value("v", Basis::Local) }, wall_ms());
-            let fast = twins.fast.put_packed(&key, twins.record(&key).as_ref(), &put, now_ms)?;
-            let apply = |record: &Record| twins.general.apply_put(record, &key, &put, Siblings, now_ms);
-            let general = twins.general.change_decoded(&key, twins.record(&key), apply);
-            assert_eq!(format!("{fast:?}"), format!("{general:?}"));
-            Some(())
+            let (key, put) = (twins.holding(state), OperationKind::Put(Put { expiry, ..value("v", Basis::Local) }));
+            twins.write_both(&key, twins.record(&key), &put, None)
         };
         states.iter().flat_map(|state| [(state, None), (state, Some(FUTURE_MS))]).filter_map(compare).count()
     });
 }
 
 #[test]
-fn a_fast_path_edit_writes_the_same_bytes_as_the_general_path() {
+fn a_packed_edit_writes_the_same_bytes_as_a_decoded_one() {
     let batches = [
         &["set k a 2"][..],
         &["add k b 3"],
@@ -182,30 +209,14 @@ fn a_fast_path_edit_writes_the_same_bytes_as_the_general_path() {
     let runs = batches.map(|lines| Work::Run(lines.iter().copied().map(request).collect()));
     let others = [Work::Expire(NewExpiry::At(FUTURE_MS + 3)), Work::Expire(NewExpiry::Never), Work::deletion()];
     let works = Vec::from_iter(runs.into_iter().chain(others));
-    let edit_packed = |replica: &Replica, key: &StorageKey, old: &Bytes, change: &Change<'_>, now_ms| {
-        replica.edit_part(key, old, change, now_ms, |change, _| replica.note_packed(key, change))
-    };
     on_histories(|twins, states| {
         let compare = |(state, work): (_, &Work)| {
-            let (key, now_ms) = (twins.holding(state), wall_ms());
-            let edit = &Edit { work: work.clone(), seen: None, is_atomic: false };
-            let change = Change { edit, reading: Reading::own(Hlc(1)) };
-            // The general path may use a timestamp even if it changes nothing.
-            twins.fast.clock.raise(twins.general.clock.last());
-            let fast = edit_packed(&twins.fast, &key, &twins.record(&key)?, &change, now_ms)?;
-            let general = twins.general.edit_decoded(&key, twins.record(&key), change, (Siblings, true), now_ms);
-            assert_eq!(format!("{fast:?}"), format!("{general:?}"));
-            // The second edit adds no actor, so it copies most members without encoding them again.
-            if let Some(record) = fast.1.and_then(|new| new.shared_value()) {
-                for replica in [&twins.fast, &twins.general] {
-                    let stored = keyed(&key, &Record::decode(&record).unwrap());
-                    replica.store.update(&mut Batch::new(), key.as_bytes(), |_| ((), Some(stored))).unwrap();
-                }
-                let change = Change { edit, reading: Reading::own(Hlc(1)) };
-                twins.fast.clock.raise(twins.general.clock.last());
-                let fast = edit_packed(&twins.fast, &key, &record, &change, now_ms)?;
-                let general = twins.general.edit_decoded(&key, Some(record), change, (Siblings, true), now_ms);
-                assert_eq!(format!("{fast:?}"), format!("{general:?}"));
+            let (key, edit) = (twins.holding(state), Edit::kind(work.clone()));
+            let mut record = twins.record(&key).filter(|record| !record::is_string(record))?;
+            // The later edits add no actor or that of a transaction, and copy most members without encoding them again.
+            for epoch in [None, None, Some(transaction_epoch(&key, None))] {
+                let Some(new) = twins.write_both(&key, Some(record), &edit, epoch)? else { break };
+                record = new;
             }
             Some(())
         };
@@ -262,8 +273,8 @@ fn a_draft_is_accepted_only_on_its_base_and_has_the_result_of_a_merge() {
             home.edit(&[], &Write::Change(Kind::Hash, vec![collection::Change::Put(field)]), 20);
             let (key, mut copies, now_ms) = (twins.holding(&home.object), Copies::default(), wall_ms());
             let edit = &Edit { work: Work::Run(vec![request(line)]), seen: None, is_atomic: false };
-            let (old, change) = (twins.record(&key)?, Change { edit, reading: Reading::own(Hlc(1)) });
-            let new = writer.edit_part(&key, &old, &change, now_ms, |_, kept| copies = kept)?.0.ok()?.object?;
+            let (old, context) = (twins.record(&key)?, (&Reading::own(Hlc(1)), terms(now_ms)));
+            let new = writer.edit_part((&key, &old), edit, context, |_, kept| copies = kept)?.0.ok()?.object?;
             let (patch, base) = (patch::of_edit(&record::object_bytes(&old), &new, &copies), home.object.digest(&key));
             let draft = (&patch.as_ref().unwrap_or(&new)[..], Hlc(1));
             let accept = |base, admit: &dyn Fn() -> bool| {

@@ -6,13 +6,11 @@
 use super::lookups::Lookups;
 use super::{accesses, permission, upgrade};
 use crate::command::handlers::handler;
-use crate::command::run::collection;
 use crate::command::step::{Outcomes, Step};
 use crate::command::table::{Entry, flag};
 use crate::command::{CommandContext, DirectCall};
-use crate::coordinator::request::fast_path_switch;
-use crate::domain::collection::AccessPattern;
-use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
+use crate::coordinator::request::direct::switch;
+use crate::dynamo::message::operation::Operation;
 use crate::resp::reply::Reply;
 use crate::runtime::offload;
 use bytes::Bytes;
@@ -25,11 +23,7 @@ pub fn run(context: &mut CommandContext, call: DirectCall<'_>) -> Option<Reply> 
         return None;
     }
     let mut lookups = Lookups::default();
-    let reply = match reads_named_members(entry, arguments) {
-        true => read_members(context, &call, &mut lookups)?,
-        false if collection::edits_one_key(entry) => edit_members(context, &call)?,
-        false => run_steps(context, &call, &mut lookups)?,
-    };
+    let reply = run_steps(context, &call, &mut lookups)?;
     accesses::record(context.server, context.session, entry, [arguments]);
     call.tally.hits += lookups.hits;
     call.tally.misses += lookups.misses;
@@ -43,7 +37,7 @@ fn is_direct(
     arguments: &[Bytes],
 ) -> bool {
     let command = entry.command;
-    fast_path_switch::is_open()
+    switch::is_open()
         && (command.keys[0].is_some() || matches!(command.name, "time" | "publish" | "select" | "ping" | "echo"))
         && session.tracking.is_none()
         && !server.clients.is_watched()
@@ -90,40 +84,4 @@ fn may_take_long(context: &CommandContext, Entry { command, .. }: &Entry, operat
     let is_large =
         |Operation { key, .. }: &Operation| replica.has_index(key) && offload::is_large(0, replica.paged_bytes(key));
     !is_short && operations.iter().any(is_large)
-}
-
-/// Runs a command such as `HSET`, which needs none of the decisions that its handler makes.
-fn edit_members(context: &CommandContext, call: &DirectCall<'_>) -> Option<Reply> {
-    let (entry, arguments, session) = (call.entry, call.arguments, &*context.session);
-    let request = collection::configured_request(context, entry, arguments, (entry.command.needs)(arguments));
-    let mut operations = [context.operation(&arguments[1], Edit::kind(Work::Run(vec![request]))).ok()?];
-    if call.is_inline && may_take_long(context, entry, &operations) {
-        return None;
-    }
-    match call.transaction.try_run(&context.server.coordinator, &mut operations, &session.read_budget)?.pop()? {
-        Outcome::Edited(edited) => Some(edited.result.into_replies().pop()?.map_or_else(Reply::Error, Reply::Encoded)),
-        _ => None,
-    }
-}
-
-fn reads_named_members(Entry { command, .. }: &Entry, arguments: &[Bytes]) -> bool {
-    command.is(flag::READONLY)
-        && command.evaluate.is_some()
-        && !command.has_several_keys(arguments)
-        && (command.needs)(arguments) == AccessPattern::Named
-}
-
-/// Runs a command such as `HGET`. Its handler would copy all members of a small collection out of the workspace.
-fn read_members(context: &CommandContext, call: &DirectCall<'_>, lookups: &mut Lookups) -> Option<Reply> {
-    let request = collection::request(call.entry, call.arguments, AccessPattern::Named, context.session.protocol);
-    let mut operations = [context.operation(&call.arguments[1], OperationKind::Query(Box::new(request))).ok()?];
-    let encoded = match run_operations(context, call, &mut operations, lookups)?.pop()? {
-        Outcome::Edited(edited) => edited.result.into_replies().pop()?,
-        Outcome::Got(object) => {
-            let request = operations[0].kind.requests().first()?;
-            collection::evaluate_request(request, &object.select(request, context.now_ms), context.now_ms).reply
-        }
-        _ => return None,
-    };
-    (!context.session.read_budget.is_over()).then(|| encoded.map_or_else(Reply::Error, Reply::Encoded))
 }

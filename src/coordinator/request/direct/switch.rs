@@ -1,12 +1,12 @@
-//! Lets tests turn all fast paths off, to compare them with the general path.
+//! Lets tests make every command wait for the scheduler and a quorum machine, which must not change its result.
 
-/// Whether fast paths may be taken.
+/// Whether commands may run to completion.
 #[cfg(not(test))]
 pub const fn is_open() -> bool {
     true
 }
 
-/// Records that a fast path was taken.
+/// Records that commands have run to completion.
 #[cfg(not(test))]
 pub const fn note_taken() {}
 
@@ -23,22 +23,22 @@ mod test_support {
         static TAKEN: Cell<usize> = const { Cell::new(0) };
     }
 
-    /// Enables or disables all fast paths on this thread.
+    /// Opens or closes the switch of this thread.
     pub fn set_open(is_open: bool) {
         IS_CLOSED.set(!is_open);
     }
 
-    /// Whether fast paths may be taken.
+    /// Whether commands may run to completion.
     pub fn is_open() -> bool {
         !IS_CLOSED.get()
     }
 
-    /// Records that a fast path was taken.
+    /// Records that commands have run to completion.
     pub fn note_taken() {
         TAKEN.set(TAKEN.get() + 1);
     }
 
-    /// How often a fast path was taken on this thread.
+    /// How often commands have run to completion on this thread.
     pub fn taken() -> usize {
         TAKEN.get()
     }

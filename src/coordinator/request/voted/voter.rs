@@ -1,4 +1,4 @@
-//! Votes on the [drafts](crate::coordinator::request::drafting) of a first home, by the
+//! Votes on the [drafts](crate::coordinator::request::voted) of a first home, by the
 //! [voting rules](crate::dynamo::plain_write::voting).
 //!
 //! Each draft is a read that names the digest of its base, followed by a write unless it changes nothing. It gets one
@@ -36,14 +36,14 @@ const FENCE_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// The lists that follow the drafts of a frame. Each is empty, or has an entry for each draft.
 #[derive(Default, serde::Deserialize)]
-pub(super) struct Trailer {
+pub struct Trailer {
     pub records: Vec<Vec<Record>>,
     /// The Unix millisecond from which a [renewal](crate::replica::write::renewal) is refused.
     pub cutoffs: Vec<Option<u64>>,
 }
 
 /// Loads the keys of a frame, and then votes.
-pub(super) fn serve(
+pub fn serve(
     coordinator: Arc<Coordinator>,
     from: NodeTag,
     requests: Vec<Request>,
@@ -84,7 +84,7 @@ pub(super) fn serve(
 }
 
 /// The key of each draft in a frame.
-pub(super) fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + Send {
+pub fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + Send {
     requests.iter().filter_map(|request| if let Request::Read { key, .. } = request { Some(key) } else { None })
 }
 
@@ -157,7 +157,7 @@ fn vote(coordinator: &Coordinator, from: NodeTag, mut requests: Vec<Request>, tr
 
 /// Votes on a draft that is in doubt. Unlike the first vote, this one queues for the key's lock, and catches up with the
 /// draft's base.
-pub(super) async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: Reoffer, cutoff_ms: u64) -> Vote {
+pub async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: Reoffer, cutoff_ms: u64) -> Vote {
     let (Reoffer { write, base, mark, is_traceable, records, sync }, participant) = (offer, &coordinator.participant);
     let (_epoch, time) = (coordinator.replica.in_flight.enter(), coordinator.lock_wait_max() * 3 / 4);
     if participant.is_unsure() || coordinator.replica.is_stalled() {
