@@ -131,6 +131,7 @@ impl Replica {
 
     /// Encodes the current local object for other nodes. Returns `None` if it cannot be read.
     pub fn object_now(&self, key: &StorageKey) -> Option<Bytes> {
+        let _memory = self.large_work.charge(self.decoded_bytes(key));
         let object = self.read(key).ok()?;
         let mut bytes = Vec::with_capacity(object.encoded_bytes());
         object.encode(&mut bytes);

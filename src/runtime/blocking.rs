@@ -8,7 +8,7 @@
 
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::memory_budget::policy::Lane;
-use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Memory};
+use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Memory, Share};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
@@ -57,6 +57,12 @@ impl LargeWork {
     /// Sets the budget against which the work counts. Only the first call has an effect.
     pub fn charge_to(&self, memory: Arc<Memory>) {
         let _ = self.memory.set(memory);
+    }
+
+    /// Counts memory against the budget until the result is dropped, for work that already has its thread.
+    pub fn charge(&self, bytes: usize) -> Option<Share> {
+        let memory = self.memory.get().filter(|_| bytes >= BUDGETED_BYTES_MIN)?;
+        Some(memory.holder(Lane::Replica).take(bytes as u64))
     }
 
     /// Like [`ThreadLimit::run`]. `bytes` is the memory that the work will hold, and that nothing else has reserved.

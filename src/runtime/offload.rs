@@ -3,13 +3,17 @@
 //! The thread that does such work first hands its other tasks to a new thread. Unlike with
 //! [`spawn_blocking`](super::env::spawn_blocking), the work may borrow its data. The handover takes tens of
 //! microseconds, so it is only for work that [is large](is_large).
+//!
+//! # Waits
+//! Each such computation takes a thread and its memory, so it waits for its [turn](Turns).
 
 use crate::runtime::env::yield_to_ready;
 use crate::runtime::heap;
-use parking_lot::{Mutex, MutexGuard};
-use std::cell::Cell;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -25,7 +29,50 @@ pub const SLOW_COPY_BYTES: usize = 4 << 20;
 /// A thread that has waited this long for a lock hands its other tasks to another thread.
 pub const LOCK_PATIENCE: Duration = Duration::from_millis(2);
 
+/// The number of threads that may do one kind of offloaded work.
+const TURNS_MAX: usize = 32;
+
+/// After this wait, work starts without a turn. The disk may hang, and the thread's other tasks must still run.
+const TURN_WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// The offloaded computations in progress in this process.
+static COMPUTING: Turns = Turns::new();
+
+/// Limits one kind of offloaded work to [`TURNS_MAX`] threads. A thread waits before it hands over its other tasks,
+/// which keeps those from starting more.
+pub struct Turns {
+    taken: Mutex<usize>,
+    ended: Condvar,
+}
+
+/// Counts one thread until it is dropped.
+pub struct Turn<'a>(&'a Turns);
+
+impl Turns {
+    #[expect(clippy::new_without_default, reason = "only statics use it")]
+    pub const fn new() -> Turns {
+        Turns { taken: Mutex::new(0), ended: Condvar::new() }
+    }
+
+    /// Blocks for at most [`TURN_WAIT_MAX`].
+    pub fn take(&self) -> Turn<'_> {
+        let mut taken = self.taken.lock();
+        self.ended.wait_while_for(&mut taken, |taken| *taken >= TURNS_MAX, TURN_WAIT_MAX);
+        *taken += 1;
+        Turn(self)
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        *self.0.taken.lock() -= 1;
+        self.0.ended.notify_one();
+    }
+}
+
 thread_local! {
+    /// The turn of the outermost computation on this thread.
+    static TURN: RefCell<Weak<Turn<'static>>> = const { RefCell::new(Weak::new()) };
     /// Whether the [`scope`] that this thread is polling is offloaded; `None` outside a scope.
     static IS_OFFLOADED: Cell<Option<bool>> = const { Cell::new(None) };
 }
@@ -38,12 +85,21 @@ pub fn is_large(items: usize, bytes: usize) -> bool {
 /// Runs a function, and offloads it if it is large. A runtime with a single thread cannot offload.
 #[inline]
 pub fn run_if<T>(is_large: bool, work: impl FnOnce() -> T) -> T {
-    wait_if(is_large, || {
+    let turn = (is_large && can_offload()).then(take_turn);
+    wait_if(turn.is_some(), || {
         let result = work();
-        if is_large && can_offload() {
+        if turn.is_some() {
             heap::end_job();
         }
         result
+    })
+}
+
+fn take_turn() -> Rc<Turn<'static>> {
+    TURN.with_borrow_mut(|own| {
+        let turn = own.upgrade().unwrap_or_else(|| Rc::new(COMPUTING.take()));
+        *own = Rc::downgrade(&turn);
+        turn
     })
 }
 
@@ -94,7 +150,29 @@ pub async fn begin_if(is_large: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
+    use std::time::Instant;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn many_computations_share_a_limited_number_of_threads() {
+        let (running, deadline) = (std::sync::Arc::new(Mutex::new((0, 0))), Instant::now() + TURN_WAIT_MAX * 4);
+        let compute = |_| {
+            let running = running.clone();
+            let count = move || {
+                let mut counts = running.lock();
+                *counts = (counts.0 + 1, counts.1.max(counts.0 + 1));
+                MutexGuard::unlocked(&mut counts, || {
+                    std::thread::sleep(deadline.saturating_duration_since(Instant::now()))
+                });
+                counts.0 -= 1;
+            };
+            tokio::spawn(async move { run_if(true, || run_if(true, count)) })
+        };
+        for task in Vec::from_iter((0..10 * TURNS_MAX).map(compute)) {
+            task.await.unwrap();
+        }
+        let most = running.lock().1;
+        assert!(most < 2 * TURNS_MAX, "{most} computations ran at once");
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_an_offloaded_scope_blocks_the_only_worker() {

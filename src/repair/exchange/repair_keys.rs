@@ -44,6 +44,7 @@ impl Outgoing {
         if replica.moves_in_pieces(key) {
             return Some(Outgoing::InPieces);
         }
+        let _memory = replica.large_work.charge(replica.decoded_bytes(key));
         let object = replica.read(key).ok().filter(|object| !object.is_empty())?;
         let mut bytes = Vec::with_capacity(object.encoded_bytes());
         object.encode(&mut bytes);
@@ -116,7 +117,8 @@ async fn repair_differing(peer: &Peer<'_>, differing: Vec<Differing>) -> Result<
     }
     peer.replica.writable().await;
     let (replica, conflict) = (peer.replica.clone(), peer.conflict);
-    let merged = spawn_blocking(move || merge(&replica, differing, conflict)).await??;
+    let bytes = differing.iter().map(|one| replica.decoded_bytes(&one.key)).max().unwrap_or(0);
+    let merged = peer.replica.large_work.run(bytes, move || merge(&replica, differing, conflict)).await??;
     let (sender, receiver) = oneshot::channel();
     peer.replica.submit(merged.batch, false, move |result| drop(sender.send(result)));
     receiver.await.map_err(|_| crate::storage::error::StorageError::Stopped)??;

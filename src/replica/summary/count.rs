@@ -85,7 +85,10 @@ impl Replica {
             Some(value) => Record::decode(&Bytes::copy_from_slice(value)).ok()?.object.into_metadata(),
             None => match self.store.read_indexed(key.as_bytes(), part).ok()?.flatten() {
                 Some(part) => part.into_metadata(),
-                None => self.peek(&key).ok()?.into_metadata(),
+                None => {
+                    let _memory = self.large_work.charge(self.decoded_bytes(&key));
+                    self.peek(&key).ok()?.into_metadata()
+                }
             },
         };
         self.flushes.drop_flushed(database, &mut head);

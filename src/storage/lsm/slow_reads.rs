@@ -4,42 +4,15 @@
 //! and blobs it needs, so its thread [hands over](offload) its other tasks before it reads one.
 //!
 //! # Waits
-//! Each such read takes a thread and its memory, so at most [`READING_MAX`] run at a time. Another one waits up to
-//! [`TURN_WAIT_MAX`] for its turn before it hands over, which keeps its thread from starting more.
+//! Each such read takes a thread and its memory, so it waits for its [turn](Turns).
 
-use crate::runtime::offload;
-use parking_lot::{Condvar, Mutex};
+use crate::runtime::offload::{self, Turns};
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-const READING_MAX: usize = 32;
-
-/// The limit does not hold on a disk that hangs, because the other tasks must still run.
-const TURN_WAIT_MAX: Duration = Duration::from_millis(50);
-
-/// The number of slow reads in progress in this process.
-static READING: Mutex<usize> = Mutex::new(0);
-static READ_ENDED: Condvar = Condvar::new();
-
-/// Counts one slow read until it is dropped.
-struct Turn;
-
-impl Turn {
-    fn take() -> Turn {
-        let mut reading = READING.lock();
-        READ_ENDED.wait_while_for(&mut reading, |reading| *reading >= READING_MAX, TURN_WAIT_MAX);
-        *reading += 1;
-        Turn
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        *READING.lock() -= 1;
-        READ_ENDED.notify_one();
-    }
-}
+/// The slow reads in progress in this process.
+static READING: Turns = Turns::new();
 
 /// One read that takes this long costs as much as a hundred handovers, whatever its cause.
 const VERY_SLOW: Duration = Duration::from_millis(20);
@@ -92,7 +65,7 @@ pub(super) struct SlowReads(AtomicU32);
 impl SlowReads {
     /// Runs and counts a read of any thread.
     pub(super) fn run<T>(&self, read: impl FnOnce() -> T) -> T {
-        let turn = self.are_common().then(Turn::take);
+        let turn = self.are_common().then(|| READING.take());
         offload::wait_if(turn.is_some(), || self.count(read))
     }
 
