@@ -27,7 +27,7 @@ mod allocator {
     const CACHED_BYTES: usize = 8 << 10;
     const CLASSES: usize = class_of(CACHED_BYTES).0 + 1;
 
-    /// The index and the block size of a size class. These are mimalloc's own classes, so rounding up wastes nothing.
+    /// The index and the block size of a size class. They follow mimalloc's classes, so rounding up wastes little.
     #[inline(always)]
     const fn class_of(bytes: usize) -> (usize, usize) {
         let last = bytes - 1;
