@@ -75,6 +75,7 @@ use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::key::databases::Databases;
 use crate::domain::object::Object;
+use crate::dynamo::expiry_events::ExpiryEvents;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
@@ -181,6 +182,7 @@ pub struct Coordinator {
     last_coordinators: LastCoordinators,
     /// For each peer, an upper bound on the timestamps that this node has exchanged with it.
     last_contacts: Mutex<BTreeMap<NodeTag, Hlc>>,
+    expiry_events: Mutex<ExpiryEvents>,
     /// Chooses the node for each write that depends on the state of its key.
     pub first_homes: Arc<FirstHomes>,
     /// The requests that this node has forwarded.
@@ -294,6 +296,7 @@ impl Coordinator {
             catch_ups,
             last_coordinators: LastCoordinators::default(),
             last_contacts: Mutex::default(),
+            expiry_events: Mutex::default(),
             edits_in_order: ReentrantMutex::default(),
             memory,
             stats,

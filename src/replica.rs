@@ -69,7 +69,7 @@ use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use summary::backfill::state::Backfill;
-use summary::expired::buffer::ExpiredKeys;
+use summary::expired::filter::ExpiryFilter;
 use summary::merkle_trees::state::Trees;
 use summary::slot_counter::SlotCounters;
 use summary::tally::Summaries;
@@ -191,7 +191,7 @@ pub struct Replica {
     merging: OnceLock<MergingOf>,
     on_late_copy: OnceLock<OnLateCopy>,
     /// The keys that have expired, recorded while expiry is being watched.
-    pub expired: ExpiredKeys,
+    pub expired: ExpiryFilter,
     /// Counters for INFO.
     pub stats: ReplicaStats,
 }
@@ -248,7 +248,7 @@ impl Replica {
             evaluator: OnceLock::new(),
             merging: OnceLock::new(),
             on_late_copy: OnceLock::new(),
-            expired: ExpiredKeys::default(),
+            expired: ExpiryFilter::default(),
             stats: ReplicaStats::default(),
         }
     }

@@ -8,7 +8,7 @@
 //!   was extended, the others are found again when the extension arrives here.
 //! - After the ring or the set of serving nodes has changed, a node [pauses](Coordinator::hand_over_events), so that its
 //!   view and that of the former publisher agree. A stopping node publishes nothing.
-//! - If an expiry is dropped before it is published, all client-side caches are flushed.
+//! - Expiries wait only in the due index. If a recount loses any, all client-side caches are flushed.
 //! - The task runs only while these events or [reports](super::interest) are wanted, and after each step of a search it
 //!   sleeps for as long as that step took.
 
@@ -30,6 +30,7 @@ use crate::replica::summary::due_index::Consumer;
 use crate::runtime::ticks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -39,11 +40,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of keys whose expiry is confirmed in one batch.
 const ASKED: usize = 1_000;
 
+/// The pages of the due index in one step of a search.
+const PAGES: usize = 3;
+
 /// After a change, a node waits this long before it repeats what has been published, and twice as long before it continues.
 const HANDOVER_PAUSE: Duration = Duration::from_millis(200);
-
-/// A long search stops to publish whenever it has found this many expiries.
-const WAITING_MAX: usize = 16_384;
 
 /// Called for each key that has expired or has lost fields to expiry.
 pub type OnExpired = Box<dyn Fn(&Expiry) + Send + Sync>;
@@ -56,34 +57,44 @@ impl Coordinator {
             ticks::pause(PAUSE).await;
             if !self.replica.expired.is_watched() {
                 watching = None;
+                *self.expiry_events.lock() = ExpiryEvents::default();
+                self.search(self.now_ms()).await;
                 self.replica.rest(Consumer::Events).await;
                 continue;
             }
             let now = Roles::of(&self.glance());
-            let (events, known) = watching.get_or_insert_with(|| {
+            let known = watching.get_or_insert_with(|| {
+                self.expiry_events.lock().forget_before(self.replica.expired.from_ms());
                 // Another node may have published for this one until its start.
                 let is_returning = started.elapsed() < Duration::from_millis(KEPT_MS) && !self.is_single_node();
-                (ExpiryEvents::new(self.replica.expired.from_ms()), (!is_returning).then(|| now.clone()))
+                (!is_returning).then(|| now.clone())
             });
             if known.as_ref() != Some(&now) {
                 // A node that has just started does not know what expired before then.
                 let arrived = known.iter().flat_map(|known| now.serving.difference(&known.serving));
                 let arrived = Vec::from_iter(arrived.copied());
                 if !arrived.is_empty() {
-                    self.look(events, &arrived, &on_expired).await;
+                    self.look(&arrived, &on_expired).await;
                 }
                 *known = Some(now);
-                self.hand_over_events(events).await;
+                self.hand_over_events().await;
             }
-            self.look(events, &[], &on_expired).await;
+            self.look(&[], &on_expired).await;
         }
     }
 
     /// Tells each key's home nodes, which may be new, what has been published, and waits for them to do the same.
-    async fn hand_over_events(&self, events: &ExpiryEvents) {
+    async fn hand_over_events(&self) {
         sleep(HANDOVER_PAUSE).await;
-        Vec::from_iter(events.announced()).chunks(ASKED).for_each(|published| self.tell_homes(published));
+        let announced = Vec::from_iter(self.expiry_events.lock().announced());
+        announced.chunks(ASKED).for_each(|published| self.tell_homes(published));
         sleep(2 * HANDOVER_PAUSE).await;
+    }
+
+    /// Records the events that another home node has published.
+    pub(super) fn note_published(&self, published: Vec<Published>) {
+        let mut events = self.expiry_events.lock();
+        published.into_iter().for_each(|event| events.mark_announced(event));
     }
 
     fn tell_homes(&self, published: &[Published]) {
@@ -106,57 +117,68 @@ impl Coordinator {
     }
 
     /// Finds and publishes the expiries, as if the `absent` nodes were down.
-    async fn look(self: &Arc<Self>, events: &mut ExpiryEvents, absent: &[NodeTag], on_expired: &OnExpired) {
-        let now_ms = self.now_ms();
+    async fn look(self: &Arc<Self>, absent: &[NodeTag], on_expired: &OnExpired) {
+        let (now_ms, filter) = (self.now_ms(), &self.replica.expired);
         // A recount reaches some keys long after their deadlines.
         let is_recounting = self.replica.is_backfilling();
-        let mut has_more = self.replica.is_due(Consumer::Events, self.replica.expired_before(now_ms));
-        while has_more {
-            let (replica, began) = (self.replica.clone(), Instant::now());
-            match self.local_keys.scans.run(move || replica.look_for_expired(now_ms)).await {
-                Ok(Ok(is_cut)) => has_more = is_cut,
-                Ok(Err(error)) => return tracing::warn!(%error, "could not search for expired keys; will retry"),
-                Err(_) => return,
-            }
-            sleep(began.elapsed()).await;
-            if self.replica.expired.waiting() >= WAITING_MAX {
-                self.publish(events, absent, on_expired).await;
-            }
-        }
-        self.publish(events, absent, on_expired).await;
-        if !is_recounting && !self.replica.is_backfilling() {
-            self.replica.expired.forget_before(events.looked(now_ms));
-        }
-    }
-
-    /// Publishes the expiries that have been found, and for which this node is responsible.
-    async fn publish(self: &Arc<Self>, events: &mut ExpiryEvents, absent: &[NodeTag], on_expired: &OnExpired) {
-        let (found, has_overflowed) = self.replica.take_expired();
-        if has_overflowed {
+        if filter.has_lost.swap(false, Relaxed) {
             self.interests.report(None, 0);
         }
-        self.replica.expired.take_published().into_iter().for_each(|published| events.mark_announced(published));
-        found.into_iter().for_each(|expiry| events.notice(expiry));
-        let due = {
+        loop {
+            let (found, has_more) = self.search(now_ms).await;
+            for expiry in self.publish(found, absent, on_expired).await {
+                self.replica.queue_expiry(now_ms + 1, &expiry);
+            }
+            match has_more {
+                Some(true) => {}
+                Some(false) if !is_recounting && !self.replica.is_backfilling() => break,
+                _ => return,
+            }
+        }
+        filter.forget_before(self.expiry_events.lock().looked(now_ms));
+    }
+
+    /// Takes a few pages of expiries from the due index. Also returns whether there are more, unless the search has failed.
+    async fn search(&self, now_ms: u64) -> (Vec<Expiry>, Option<bool>) {
+        if !self.replica.has_expiries(now_ms) {
+            return (Vec::new(), Some(false));
+        }
+        let (replica, began) = (self.replica.clone(), Instant::now());
+        let searching = self.local_keys.scans.run(move || {
+            let mut found = Vec::new();
+            let has_more =
+                (0..PAGES).map(|_| replica.take_expiries(now_ms, &mut found)).find(|more| !matches!(more, Ok(true)));
+            let warn = |error| tracing::warn!(%error, "could not search for expired keys; will retry");
+            (found, has_more.unwrap_or(Ok(true)).map_err(warn).ok())
+        });
+        let searched = searching.await.unwrap_or_default();
+        sleep(began.elapsed()).await;
+        searched
+    }
+
+    /// Publishes the expiries for which this node is responsible. Returns those that have to be examined again.
+    async fn publish(self: &Arc<Self>, found: Vec<Expiry>, absent: &[NodeTag], on_expired: &OnExpired) -> Vec<Expiry> {
+        let events = &self.expiry_events;
+        let (due, mut kept) = {
             let view = self.glance();
             let is_first = |key: &StorageKey| {
                 let n = view.policies[usize::from(key.database())].n;
                 first_reachable_home(&view, key, n, absent).is_some_and(|home| usize::from(home) == view.me)
             };
-            events.due(|key| !self.membership().is_leaving() && is_first(key))
+            events.lock().split(found, |key| !self.membership().is_leaving() && is_first(key))
         };
         for due in due.chunks(ASKED) {
             let mut published = Vec::new();
             for (expiry, has_expired) in due.iter().zip(self.have_expired(due).await) {
                 match has_expired {
-                    _ if events.is_announced(expiry) => continue,
+                    _ if events.lock().is_announced(expiry) => continue,
                     Some(true) => {
                         on_expired(expiry);
-                        events.mark_announced(expiry.published());
+                        events.lock().mark_announced(expiry.published());
                         published.push(expiry.published());
                     }
                     Some(false) => {}
-                    None => events.notice(expiry.clone()),
+                    None => kept.push(expiry.clone()),
                 }
                 // Other fields may have expired even if this one has not, and a needless invalidation is harmless.
                 if has_expired != Some(false) || expiry.what == Expired::Fields {
@@ -165,6 +187,7 @@ impl Coordinator {
             }
             self.tell_homes(&published);
         }
+        kept
     }
 
     /// Confirms each expiry with R home nodes. An entry is `None` if its read has failed.

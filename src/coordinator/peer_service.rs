@@ -74,7 +74,7 @@ impl Service for PeerService {
                 decode(rest).into_iter().for_each(|wake_up| coordinator.interests.take_wake_up(wake_up));
             }
             [DATA, kind, rest @ ..] if *kind == RequestKind::Expired as u8 => {
-                decode(rest).into_iter().for_each(|published| coordinator.replica.expired.note_published(published));
+                decode(rest).into_iter().for_each(|published| coordinator.note_published(published));
             }
             [DATA, kind, rest @ ..] if *kind == RequestKind::Interest as u8 => {
                 decode(rest).into_iter().for_each(|report| coordinator.interests.take_report(from, &report));

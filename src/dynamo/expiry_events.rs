@@ -1,14 +1,14 @@
 //! Expiry notifications: decides which home node of a key publishes its `expired` event, and when.
 //!
 //! Every home node notices the same expiry, but subscribers should see it once. The first reachable home node publishes
-//! it and tells the others, which remember it until then in case that node goes down.
+//! it and tells the others, which keep it in their due index until then in case that node goes down.
 //!
 //! # Contract
 //! - While all home nodes can reach each other, each expiry that they notice is published once, by one of them.
 //! - If a home node goes down before it publishes an event, the next home node publishes it instead, provided that it
 //!   learns of the failure within [`KEPT_MS`]. An event is repeated only if that node was not told of it.
 //! - Keys that expired before this node started watching produce no event.
-//! - Memory is bounded: at most [`NOTICED_MAX`] expiries are remembered for other nodes, and the latest ones are dropped.
+//! - Memory is bounded: at most [`ANNOUNCED_MAX`] published events are remembered. A successor may repeat the others.
 
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How long a home node remembers an expiry that another should publish. This exceeds the time to detect a failed node.
 pub const KEPT_MS: u64 = 10_000;
 
-/// The maximum number of expiries that are remembered.
-pub const NOTICED_MAX: usize = 1 << 18;
+/// The maximum number of published events that are remembered.
+const ANNOUNCED_MAX: usize = 1 << 18;
 
 /// The part of a key that has expired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum Expired {
     /// Some fields of a hash that still exists.
     Fields,
@@ -34,7 +34,7 @@ pub enum Expired {
 }
 
 /// The expiry of a key or of hash fields.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Expiry {
     /// The key.
     pub key: StorageKey,
@@ -71,53 +71,37 @@ impl Expiry {
     }
 }
 
-/// The expiries that one home node has noticed and published.
-#[derive(Debug)]
+/// The events that one home node knows to be published.
+#[derive(Debug, Default)]
 pub struct ExpiryEvents {
     /// Expiries before this time are not published.
     from_ms: u64,
-    /// Fields with the same deadline are kept apart, because only some of them may have been extended.
-    noticed: BTreeMap<(u64, StorageKey, Option<Bytes>), (Expired, bool)>,
     announced: BTreeSet<(u64, StorageKey)>,
     /// The latest field deadline that was published for each hash. Its event covers all earlier deadlines too.
     announced_fields: BTreeMap<StorageKey, u64>,
 }
 
 impl ExpiryEvents {
-    /// Starts watching for expiries at `now_ms`.
-    pub fn new(now_ms: u64) -> ExpiryEvents {
-        ExpiryEvents {
-            from_ms: now_ms,
-            noticed: BTreeMap::new(),
-            announced: BTreeSet::new(),
-            announced_fields: BTreeMap::new(),
-        }
-    }
-
     /// Records that all expiries up to `at_ms` have been noticed, and drops those more than [`KEPT_MS`] older. Returns
     /// the earliest expiry time that can still be published.
     pub fn looked(&mut self, at_ms: u64) -> u64 {
-        self.from_ms = self.from_ms.max(at_ms.saturating_sub(KEPT_MS));
-        let is_kept = |at_ms: u64| at_ms >= self.from_ms;
-        while self.noticed.first_key_value().is_some_and(|((at_ms, ..), _)| !is_kept(*at_ms)) {
-            self.noticed.pop_first();
-        }
-        while self.announced.first().is_some_and(|(at_ms, _)| !is_kept(*at_ms)) {
-            if let Some((at_ms, key)) = self.announced.pop_first()
-                && self.announced_fields.get(&key) == Some(&at_ms)
-            {
-                self.announced_fields.remove(&key);
-            }
-        }
+        self.forget_before(at_ms.saturating_sub(KEPT_MS));
         self.from_ms
     }
 
-    /// Records that a local copy has expired. Repeated calls are harmless.
-    pub fn notice(&mut self, expiry: Expiry) {
-        if expiry.at_ms >= self.from_ms && !self.is_announced(&expiry) {
-            let Expiry { key, at_ms, what, field, is_replaced } = expiry;
-            let noticed = self.noticed.entry((at_ms, key, field)).or_insert((what, is_replaced));
-            *noticed = (what, is_replaced).max(*noticed);
+    /// Publishes no earlier expiries from now on.
+    pub fn forget_before(&mut self, from_ms: u64) {
+        self.from_ms = self.from_ms.max(from_ms);
+        while self.announced.first().is_some_and(|(at_ms, _)| *at_ms < self.from_ms) {
+            self.forget_oldest();
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        if let Some((at_ms, key)) = self.announced.pop_first()
+            && self.announced_fields.get(&key) == Some(&at_ms)
+        {
+            self.announced_fields.remove(&key);
         }
     }
 
@@ -127,36 +111,22 @@ impl ExpiryEvents {
             || self.announced.contains(&(*at_ms, key.clone()))
     }
 
-    /// Takes the expiries that this node should publish now. `is_first` returns whether it is a key's first reachable
-    /// home node.
-    pub fn due(&mut self, is_first: impl Fn(&StorageKey) -> bool) -> Vec<Expiry> {
-        let mut due = Vec::new();
-        self.noticed.retain(|(at_ms, key, field), (what, is_replaced)| {
-            let is_due = is_first(key);
-            if is_due {
-                due.push(Expiry {
-                    key: key.clone(),
-                    at_ms: *at_ms,
-                    what: *what,
-                    field: field.clone(),
-                    is_replaced: *is_replaced,
-                });
-            }
-            !is_due
-        });
-        while self.noticed.len() > NOTICED_MAX {
-            self.noticed.pop_last();
-        }
+    /// Splits the expiries that a search has found into those that this node publishes now, and those that it keeps for
+    /// another home node. `is_first` returns whether it is a key's first reachable home node.
+    pub fn split(&self, mut found: Vec<Expiry>, is_first: impl Fn(&StorageKey) -> bool) -> (Vec<Expiry>, Vec<Expiry>) {
+        found.retain(|expiry| expiry.at_ms >= self.from_ms && !self.is_announced(expiry));
         // The end of a whole key comes first, because its event covers the fields that expire with it.
-        due.sort_by_key(|expiry| (expiry.at_ms, std::cmp::Reverse(expiry.what)));
-        due
+        found.sort_by_key(|expiry| (expiry.at_ms, std::cmp::Reverse(expiry.what)));
+        found.into_iter().partition(|expiry| is_first(&expiry.key))
     }
 
     /// Records that this node or another one has published an expiry. A due expiry that is not recorded here can be
     /// noticed again.
     pub fn mark_announced(&mut self, Published { key, at_ms, is_of_fields }: Published) {
-        self.noticed.remove(&(at_ms, key.clone(), None));
-        if self.announced.len() < NOTICED_MAX && at_ms >= self.from_ms {
+        if at_ms >= self.from_ms {
+            if self.announced.len() == ANNOUNCED_MAX {
+                self.forget_oldest();
+            }
             self.announced.insert((at_ms, key.clone()));
             if is_of_fields {
                 let last = self.announced_fields.entry(key).or_default();
@@ -183,64 +153,45 @@ mod tests {
         Expiry { key: StorageKey::new(0, &[key]).unwrap(), at_ms, what: Expired::Key, field: None, is_replaced: false }
     }
 
-    /// Publishes all due expiries and returns their number.
-    fn publish(home: &mut ExpiryEvents, is_first: bool) -> usize {
-        let due = home.due(|_| is_first);
+    /// Publishes an expiry at its first home node, and returns the number of events.
+    fn publish(home: &mut ExpiryEvents, expiry: Expiry) -> usize {
+        let (due, _) = home.split(vec![expiry], |_| true);
         due.iter().for_each(|expiry| home.mark_announced(expiry.published()));
         due.len()
     }
 
     #[test]
     fn expiry_is_published_once_but_a_key_can_expire_again() {
-        let mut home = ExpiryEvents::new(100);
-        home.notice(expiry(1, 99));
-        assert_eq!(publish(&mut home, true), 0, "it expired before watching started");
-        for _ in 0..2 {
-            home.notice(expiry(1, 150));
-        }
-        assert_eq!(publish(&mut home, true), 1);
+        let mut home = ExpiryEvents::default();
+        home.forget_before(100);
+        assert_eq!(publish(&mut home, expiry(1, 99)), 0, "it expired before watching started");
+        assert_eq!(publish(&mut home, expiry(1, 150)), 1);
         home.looked(200);
-        home.notice(expiry(1, 150));
-        assert_eq!(publish(&mut home, true), 0);
-        home.notice(expiry(1, 160));
-        assert_eq!(publish(&mut home, true), 1);
+        assert_eq!(publish(&mut home, expiry(1, 150)), 0);
+        assert_eq!(publish(&mut home, expiry(1, 160)), 1);
     }
 
     #[test]
-    fn other_home_nodes_remember_an_expiry_for_a_limited_time() {
-        let mut home = ExpiryEvents::new(0);
-        home.notice(expiry(1, 50));
-        home.notice(Expiry { is_replaced: true, ..expiry(2, 5_000) });
-        assert_eq!(publish(&mut home, false), 0);
+    fn other_home_nodes_keep_an_expiry_for_a_limited_time() {
+        let (mut home, found) = (ExpiryEvents::default(), vec![expiry(1, 50), expiry(2, 5_000)]);
+        assert_eq!(home.split(found.clone(), |_| false), (Vec::new(), found.clone()));
         home.looked(50 + KEPT_MS + 1);
-        assert_eq!(home.due(|_| true), [Expiry { is_replaced: true, ..expiry(2, 5_000) }]);
+        assert_eq!(home.split(found, |_| false).1, [expiry(2, 5_000)]);
     }
 
     #[test]
-    fn pending_expiries_are_bounded() {
-        let mut home = ExpiryEvents::new(0);
-        for at_ms in 0..NOTICED_MAX as u64 + 9 {
-            home.notice(expiry(1, at_ms));
-        }
-        assert_eq!(publish(&mut home, false), 0);
-        assert_eq!(publish(&mut home, true), NOTICED_MAX);
-    }
-
-    #[test]
-    fn a_successor_skips_what_it_was_told_of_before_or_after_noticing_it() {
-        let (mut first, mut successor) = (ExpiryEvents::new(0), ExpiryEvents::new(0));
+    fn a_successor_skips_what_it_was_told_of() {
+        let (mut first, mut successor) = (ExpiryEvents::default(), ExpiryEvents::default());
         [1, 2].into_iter().for_each(|key| first.mark_announced(expiry(key, 5).published()));
-        successor.notice(expiry(1, 5));
         first.announced().for_each(|published| successor.mark_announced(published));
-        [2, 3].into_iter().for_each(|key| successor.notice(expiry(key, 5)));
-        assert_eq!(successor.due(|_| true), [expiry(3, 5)]);
+        assert_eq!(successor.split([1, 2, 3].map(|key| expiry(key, 5)).into(), |_| true).0, [expiry(3, 5)]);
     }
 
     #[test]
-    fn the_first_home_node_publishes_any_number_of_expiries() {
-        let mut home = ExpiryEvents::new(0);
-        (0..=NOTICED_MAX as u64).for_each(|at_ms| home.notice(expiry(1, at_ms)));
-        assert_eq!(publish(&mut home, true), NOTICED_MAX + 1);
+    fn any_number_of_expiries_is_published_with_bounded_memory() {
+        let (mut home, last_ms) = (ExpiryEvents::default(), ANNOUNCED_MAX as u64);
+        assert!((0..=last_ms).all(|at_ms| publish(&mut home, expiry(1, at_ms)) == 1));
+        assert_eq!((home.announced().count(), publish(&mut home, expiry(1, last_ms))), (ANNOUNCED_MAX, 0));
     }
 
     /// An event among three home nodes: a key expires, a node polls, or a node dies and the others detect it.
@@ -263,14 +214,13 @@ mod tests {
         /// Each expiry is published at least once, with at most one duplicate for each node that dies.
         #[test]
         fn each_expiry_is_published_by_one_home_node(events in prop::collection::vec(event(), 1..80), may_die: bool) {
-            let mut homes: Vec<ExpiryEvents> = (0..3).map(|_| ExpiryEvents::new(0)).collect();
+            let mut homes: Vec<ExpiryEvents> = (0..3).map(|_| ExpiryEvents::default()).collect();
             let (mut alive, mut expired) = ([true; 3], Vec::new());
             let mut announced: BTreeMap<(u64, StorageKey), usize> = BTreeMap::new();
             let mut poll = |homes: &mut [ExpiryEvents], at: usize, alive: [bool; 3], expired: &[Expiry], now_ms: u64| {
                 // A node finds the expired keys again on every poll.
-                expired.iter().for_each(|expiry| homes[at].notice(expiry.clone()));
                 let first = alive.iter().position(|is_alive| *is_alive);
-                for expiry in homes[at].due(|_| first == Some(at)) {
+                for expiry in homes[at].split(expired.to_vec(), |_| first == Some(at)).0 {
                     homes[at].mark_announced(expiry.published());
                     *announced.entry((expiry.at_ms, expiry.key)).or_default() += 1;
                 }

@@ -376,8 +376,11 @@ impl Replica {
         (before, share): (&Object<Held>, Share),
         (after, new_digest): (&Object<Held>, Option<Digest>),
     ) {
-        if share.state.lapses() && self.expired.is_watched() {
-            self.expired.note(key, before, after, self.clock.now_ms());
+        if share.state.lapses()
+            && self.expired.is_watched()
+            && let Some(expiry) = self.expired.of_change(key, before, after, self.clock.now_ms())
+        {
+            self.queue_expiry(expiry.at_ms, &expiry);
         }
         self.update_summaries(key, &share, &Share::with(after, new_digest.unwrap_or_else(|| after.digest(key))));
         if !after.has_value() {

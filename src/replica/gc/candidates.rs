@@ -190,7 +190,7 @@ impl Replica {
     /// any.
     fn collect_fields(&self, batch: &mut Batch, key: &StorageKey, below: &GcBounds<'_>) -> Result<bool, StorageError> {
         let step = |indexed: &mut Indexed| {
-            self.expired.note_index(key, indexed, self.clock.now_ms());
+            self.queue_expired_fields(key, indexed, self.clock.now_ms());
             let before = Share::of_index(key, indexed);
             let deltas = vec![indexed.collect_fields(below)?];
             self.note_changes(key, (&before, indexed), &deltas)?;

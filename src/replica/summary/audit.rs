@@ -83,7 +83,7 @@ impl Replica {
     /// and whether there are more.
     pub fn audit_index(&self) -> Result<(u64, bool), StorageError> {
         let _reading = self.summaries.layers.read();
-        let (keys, has_more) = self.step(AUDITED, NEVER)?;
+        let (entries, has_more) = self.step(AUDITED, NEVER)?;
         if !has_more {
             let mut tally = self.summaries.tally.lock();
             let (is_right, is_stored) = (tally.due.passed[AUDITED] == tally.due.ends, tally.due.is_stored);
@@ -94,7 +94,7 @@ impl Replica {
                 self.derived(DerivedRequest::Scan(&[STAMP], &[SLOT + 1], &mut |_, _| ControlFlow::Continue(())))?;
             }
         }
-        Ok((keys.iter().map(|key| key.as_bytes().len() as u64).sum(), has_more))
+        Ok((entries.iter().map(|entry| entry.key.len() as u64).sum(), has_more))
     }
 
     /// The keys that end, in that order, and the sum of their times. Only tests call this.
@@ -104,7 +104,7 @@ impl Replica {
         while has_more {
             let page;
             (page, has_more) = self.step(AUDITED, NEVER).expect("the index can be read");
-            keys.extend(page);
+            keys.extend(page.iter().filter_map(|entry| entry.key()));
         }
         let tally = self.summaries.tally.lock();
         (keys, [tally.due.passed[AUDITED], tally.due.ends].map(|all| all.iter().map(|ends| ends.sum_ms).sum::<i128>()))

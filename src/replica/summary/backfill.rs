@@ -166,7 +166,9 @@ impl Replica {
             let _moving = self.summaries.layers.write();
             let mut tally = self.summaries.tally.lock();
             self.backfill.stale.store(false, Ordering::Release);
-            *tally = Tally { last_note: tally.last_note, ..Tally::default() };
+            let (due, has_lost_expiries) = tally.due.for_recount();
+            self.expired.has_lost.fetch_or(has_lost_expiries, Ordering::Relaxed);
+            *tally = Tally { last_note: tally.last_note, due, ..Tally::default() };
             self.counts.clear();
             self.trees.clear();
             self.gc_candidates.set_tombstones(0);

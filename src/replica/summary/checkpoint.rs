@@ -14,6 +14,7 @@
 //! | 2 | the [`Header`] |
 //! | 3, database, slot | the numbers of keys and of expiring keys (u32 each), and the slot's Merkle leaves |
 //! | 16 to 20, time, storage key | nothing; see the [due index](super::due_index) |
+//! | 21, time, deadline, expiry | nothing; see [`expired`](super::expired) |
 
 use super::due_index::Mark;
 use super::share::Change;

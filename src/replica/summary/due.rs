@@ -69,7 +69,7 @@ impl Replica {
         for (cursor, to) in consumer.cursors().into_iter().zip(before) {
             let (page, is_cut) =
                 self.step(cursor, to).inspect_err(|_| keys.iter().for_each(|key| self.remind(consumer, 0, key)))?;
-            keys.extend(page);
+            keys.extend(page.iter().filter_map(Entry::key));
             has_more |= is_cut;
         }
         if !keys.is_empty() {
@@ -114,15 +114,15 @@ impl Replica {
     }
 
     /// Moves a cursor by one page. The caller holds the lock on the layers.
-    pub(super) fn step(&self, cursor: usize, to: u64) -> Result<(Vec<StorageKey>, bool), StorageError> {
+    pub(super) fn step(&self, cursor: usize, to: u64) -> Result<(BTreeSet<Entry>, bool), StorageError> {
         let from = self.summaries.tally.lock().due.wanted(cursor, to);
         let stored = from.map(|from| self.stored_page(&from, to)).transpose()?;
         let mut tally = self.summaries.tally.lock();
-        let (keys, has_more) = tally.due.step(cursor, to, stored);
-        if cursor == EXPIRED {
-            keys.iter().for_each(|key| self.counts.made(key.database(), key.token().slot()).add(0, 0, 1));
+        let (entries, has_more) = tally.due.step(cursor, to, stored);
+        for key in entries.iter().take_while(|_| cursor == EXPIRED).filter_map(Entry::key) {
+            self.counts.made(key.database(), key.token().slot()).add(0, 0, 1);
         }
-        Ok((keys, has_more))
+        Ok((entries, has_more))
     }
 
     fn stored_page(&self, from: &Entry, to: u64) -> Result<StoredPage, StorageError> {

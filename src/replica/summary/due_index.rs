@@ -8,6 +8,8 @@
 //! - Two queues mirror the records: one has the time at which each key ends, and one the first deadline of each hash.
 //! - Each [`Consumer`] passes over those once, and also empties a queue of its own *reminders*. A write behind its cursor
 //!   leaves it a reminder, so it misses nothing. A needless reminder costs one read.
+//! - One more queue holds the [expiries](super::expired) that wait for their events. Its entries describe themselves,
+//!   because their records may be gone.
 //! - A cursor reads the tables only if they may have an entry for it.
 
 use super::share::{Change, NEVER};
@@ -26,11 +28,15 @@ const ENTRY_BYTES: usize = 72;
 const ENDS: u8 = 16;
 const FIELDS: u8 = 17;
 const REMINDERS: u8 = 18;
+const EXPIRIES: u8 = 21;
 
 /// The cursors that add up the ends behind them: those of the expired keys, and those that the scrub has seen. Three
 /// cursors for each consumer follow.
 pub(super) const EXPIRED: usize = 0;
 pub(super) const AUDITED: usize = 1;
+
+/// The last cursor, which empties the queue of expiries.
+pub(super) const UNPUBLISHED: usize = 2 + 3 * Consumer::ALL.len();
 
 /// A task that visits the keys that are due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +68,7 @@ pub(super) struct Entry {
     pub time: u64,
     /// The first bytes of the key. They decide nearly every comparison, which then need not load the key.
     head: u64,
-    key: Box<[u8]>,
+    pub key: Box<[u8]>,
 }
 
 impl Entry {
@@ -152,7 +158,8 @@ pub(super) struct DueIndex {
 
 impl Default for DueIndex {
     fn default() -> DueIndex {
-        let queues = [ENDS; 2].into_iter().chain(Consumer::ALL.into_iter().flat_map(Consumer::queues));
+        let queues =
+            [ENDS; 2].into_iter().chain(Consumer::ALL.into_iter().flat_map(Consumer::queues)).chain([EXPIRIES]);
         let cursor = |queue| Cursor { next: Entry::new(queue, 0, &[]), stored_from: NEVER };
         let (active, bytes, frozen, is_stored, ends, passed) = Default::default();
         DueIndex { active, bytes, frozen, is_stored, cursors: queues.map(cursor).collect(), ends, passed }
@@ -214,13 +221,29 @@ impl DueIndex {
 
     /// Has a consumer visit a key at the given time.
     pub fn remind(&mut self, consumer: Consumer, time: u64, key: &[u8]) {
-        let next = &mut self.cursors[consumer.cursors()[2]].next;
+        self.enqueue(consumer.cursors()[2], time, key);
+    }
+
+    /// Adds an entry to the queue that a cursor empties.
+    pub fn enqueue(&mut self, cursor: usize, time: u64, key: &[u8]) {
+        let next = &mut self.cursors[cursor].next;
         if time <= next.time {
             *next = next.at(time);
         }
         if time != NEVER {
-            self.add(Entry::new(consumer.queues()[2], time, key));
+            let entry = Entry::new(next.queue, time, key);
+            self.add(entry);
         }
+    }
+
+    /// The index from which a recount starts. It keeps the expiries that are in memory, because no record shows them.
+    /// Also returns whether the tables may have had others.
+    pub fn for_recount(&self) -> (DueIndex, bool) {
+        let (mut new, Cursor { next, stored_from }) = (DueIndex::default(), &self.cursors[UNPUBLISHED]);
+        for (entry, mark) in self.frozen.range(next..).chain(self.active.range(next..)) {
+            if *mark == Mark::Removed { new.remove(entry.clone()) } else { new.add(entry.clone()) }
+        }
+        (new, *stored_from != NEVER)
     }
 
     fn add(&mut self, entry: Entry) {
@@ -278,12 +301,12 @@ impl DueIndex {
         (next.time < to && *stored_from < to).then(|| next.clone())
     }
 
-    /// Moves a cursor one page towards the time `to`. Returns the keys that it has passed, and whether it has further to go.
-    pub fn step(&mut self, cursor: usize, to: u64, stored: Option<StoredPage>) -> (Vec<StorageKey>, bool) {
+    /// Moves a cursor one page towards the time `to`. Returns the entries that it has passed, and whether there are more.
+    pub fn step(&mut self, cursor: usize, to: u64, stored: Option<StoredPage>) -> (BTreeSet<Entry>, bool) {
         let Cursor { next, stored_from } = &mut self.cursors[cursor];
         // A reminder may have moved the cursor back since the caller decided not to read.
         if next.time >= to || (stored.is_none() && *stored_from < to) {
-            return (Vec::new(), next.time < to);
+            return (BTreeSet::new(), next.time < to);
         }
         let StoredPage { mut entries, next: following } =
             stored.unwrap_or_else(|| StoredPage { entries: BTreeSet::new(), next: next.at(*stored_from) });
@@ -299,18 +322,18 @@ impl DueIndex {
                 entries.insert(entry.clone())
             };
         }
-        let (mut keys, has_more) = (Vec::with_capacity(entries.len()), end.time < to);
+        let has_more = end.time < to;
         *next = end;
-        for entry in entries {
-            let Some(key) = entry.key() else { continue };
-            if let Some(passed) = self.passed.get_mut(cursor) {
+        for entry in &entries {
+            if entry.queue >= REMINDERS {
+                self.remove(entry.clone());
+            } else if let Some(passed) = self.passed.get_mut(cursor)
+                && let Some(key) = entry.key()
+            {
                 passed[usize::from(key.database())].add(entry.time, 1);
-            } else if entry.queue >= REMINDERS {
-                self.remove(entry);
             }
-            keys.push(key);
         }
-        (keys, has_more)
+        (entries, has_more)
     }
 
     /// Sets the changes so far aside for a checkpoint.

@@ -87,6 +87,39 @@ fn records_that_change_while_they_are_counted_are_counted_once() {
 }
 
 #[test]
+fn expiries_of_overwritten_keys_wait_in_the_due_index_through_checkpoints_and_recounts() {
+    let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    replica.expired.watch(Some(0));
+    let overwrite_expired = |numbers: std::ops::Range<u32>| {
+        for number in numbers {
+            let put = Put { expiry: Some(1 + u64::from(number)), ..value("gone", Basis::Local) };
+            replica.put(&mut Batch::new(), &key(number), &put, Conflict::Siblings, None, wall_ms()).unwrap();
+            change(&replica, &key(number), 2);
+        }
+    };
+    let take = || {
+        let mut found = Vec::new();
+        while replica.take_expiries(wall_ms(), &mut found).unwrap() {}
+        Vec::from_iter(found.into_iter().map(|expiry| expiry.key))
+    };
+    let recount = || {
+        replica.begin_backfill();
+        while replica.backfill_page().unwrap().is_some() {}
+        replica.expired.has_lost.load(Ordering::Relaxed)
+    };
+    overwrite_expired(0..700);
+    replica.checkpoint(1).unwrap();
+    assert_eq!(replica.unsaved_bytes().1, 0, "the expiries have left the memory");
+    overwrite_expired(700..1000);
+    assert_eq!(take(), Vec::from_iter((0..1000).map(key)));
+    overwrite_expired(1000..1001);
+    assert_eq!((recount(), take()), (false, vec![key(1000)]));
+    overwrite_expired(1001..1002);
+    replica.checkpoint(1).unwrap();
+    assert!(recount(), "a recount discards the tables, so the caches have to be flushed");
+}
+
+#[test]
 fn counting_scans_the_slots_that_the_backfill_has_not_reached() {
     let engine = Arc::new(MemoryEngine::new());
     let first = replica_over(engine.clone(), Hlc(0));

@@ -134,7 +134,7 @@ impl Replica {
                 stop = Stop::Raced;
                 return None;
             }
-            self.expired.note_index(key, indexed, now_ms);
+            self.queue_expired_fields(key, indexed, now_ms);
             let (before, share) = (indexed.summary(key), Share::of_index(key, indexed));
             let IndexChanges { replies, deltas, first, entry, .. } =
                 self.edit_index((key, indexed), &edit.work, false, now_ms).map_err(|why| stop = why).ok()?;
@@ -260,7 +260,7 @@ impl Replica {
             if !self.is_current(key, indexed, now_ms) {
                 return None;
             }
-            self.expired.note_index(key, indexed, now_ms);
+            self.queue_expired_fields(key, indexed, now_ms);
             let (own, share) = (indexed.summary(key), Share::of_index(key, indexed));
             let before = if is_broken(Mutation::ChangesAppliedUnseen) { own.clone() } else { before };
             let deltas = resolve(deltas, indexed.context(), &|name| indexed.base(name))?;

@@ -154,7 +154,7 @@ impl Paged {
             if !replica.is_current(key, stored, now_ms) {
                 return None;
             }
-            replica.expired.note_index(key, stored, now_ms);
+            replica.queue_expired_fields(key, stored, now_ms);
             let share = Share::of_index(key, stored);
             let (own, mut applied, draft) = (stored.summary(key), Vec::new(), kept.as_mut()?);
             let (before, deltas) = if draft.is_only_planned_on(&own) {
