@@ -102,9 +102,9 @@ use pubsub::PubSub;
 use request::acks::AckLog;
 use request::catch_up::CatchUps;
 use request::combine::BusyKeys;
+use request::forward::last_coordinators::LastCoordinators;
 use request::hedge_timer::HedgeTimer;
 use request::large_write_limiter::LargeWriteLimiter;
-use request::last_coordinators::LastCoordinators;
 use request::overdue::Overdue;
 use request::read_budget::ReadBudget;
 use request::shared_batch::SharedBatches;
@@ -228,8 +228,7 @@ impl Coordinator {
         registers: Arc<SharedRegisters>,
     ) -> Arc<Coordinator> {
         let cluster = Arc::downgrade(&membership);
-        replica
-            .set_has_peers(Box::new(move || cluster.upgrade().is_some_and(|cluster| cluster.glance().nodes.len() > 1)));
+        replica.set_has_peers(Box::new(move || cluster.upgrade().is_some_and(|cluster| !cluster.is_alone())));
         let cluster = Arc::downgrade(&membership);
         replica.set_is_v8_confirmed(Box::new(move || {
             cluster.upgrade().is_some_and(|cluster| cluster.all_support(Level::V8))

@@ -187,6 +187,8 @@ type Collected = Result<Vec<(NodeTag, Reached)>, String>;
 /// A node's handle to its cluster membership. The module documentation gives the contract.
 pub struct Membership {
     view: ArcSwap<View>,
+    /// Whether the view has only this node. It is cleared before a larger view appears.
+    is_alone: AtomicBool,
     /// A copy of the view's database mapping, for callers that do not need the whole view.
     databases: Shown,
     commands: mpsc::Sender<Command>,
@@ -280,6 +282,19 @@ impl Membership {
     /// Borrows the current view. Hold the guard only briefly.
     pub fn glance(&self) -> Guard<Arc<View>> {
         self.view.load()
+    }
+
+    /// Whether this node is the whole cluster. This is cheaper than a glance at the view.
+    #[inline]
+    pub fn is_alone(&self) -> bool {
+        self.is_alone.load(Ordering::SeqCst)
+    }
+
+    fn show(&self, view: View) {
+        let is_alone = view.nodes.len() == 1;
+        self.is_alone.fetch_and(is_alone, Ordering::SeqCst);
+        self.view.store(Arc::new(view));
+        self.is_alone.store(is_alone, Ordering::SeqCst);
     }
 
     /// Whether the node is in a cluster.

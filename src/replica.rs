@@ -258,8 +258,9 @@ impl Replica {
     /// evicted before their use.
     #[must_use]
     pub fn fetch_ahead<'a>(&self, keys: impl Iterator<Item = &'a StorageKey>) -> Option<Pending> {
-        let first = keys.take(KEYS_AHEAD_MAX).map(StorageKey::as_bytes);
-        self.store.fetch_ahead(&first.collect::<SmallVec<[_; 16]>>())
+        let mut first = SmallVec::<[_; 16]>::new();
+        keys.take(KEYS_AHEAD_MAX).for_each(|key| first.push(key.as_bytes()));
+        self.store.fetch_ahead(&first)
     }
 
     /// Reads this node's copy of a key, without flushed siblings. A missing key yields an empty object.

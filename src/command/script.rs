@@ -41,6 +41,7 @@ use bytes::Bytes;
 use invocation::{FIRST_KEY, Invocation};
 use run::Supervisor;
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// `EVAL script numkeys [key …] [arg …]`, `EVALSHA sha1 numkeys …`, `FCALL function numkeys …` and their `_RO` forms.
 pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -133,7 +134,13 @@ async fn invocation(
         None if is_by_digest => cache::find(&server.scripts, &server.coordinator, source)
             .await
             .ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
-        None => Box::pin(compiled(server, source)).await?,
+        None => {
+            let known = server.scripts.digests.get(&xxh3_64(source)).and_then(|sha| server.scripts.cache.get(&sha));
+            match known.filter(|script| script.body == source) {
+                Some(script) => script,
+                None => Box::pin(compiled(server, source)).await?,
+            }
+        }
     };
     let function = function.map(|function| function.declaration);
     let flags = function.as_ref().map_or(script.flags, |function| {
@@ -155,6 +162,7 @@ async fn invocation(
 /// The cached script with this source. A new one is checked for syntax errors first.
 async fn compiled(server: &Arc<Server>, source: &Bytes) -> Result<Arc<Script>, String> {
     let script = Script::parse(source.clone())?;
+    server.scripts.digests.insert(xxh3_64(source), script.sha);
     if let Some(cached) = server.scripts.cache.get(&script.sha) {
         return Ok(cached);
     }

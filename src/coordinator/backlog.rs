@@ -27,7 +27,7 @@ impl Coordinator {
     /// is called only while a link has a backlog.
     pub async fn writable(&self, what: Size, uses: impl Fn(&View, u16) -> bool) {
         self.replica.writable().await;
-        if self.glance().nodes.iter().all(|node| node.link.as_ref().is_none_or(|link| link.is_writable(what))) {
+        if self.are_links_writable(what) {
             return;
         }
         let view = self.view();
@@ -42,5 +42,16 @@ impl Coordinator {
                 while is_awaited(node) && timeout(HANGING_CHECK, link.writable(what)).await.is_err() {}
             }
         }
+    }
+
+    /// Whether [`Coordinator::writable`] may have to wait.
+    #[inline]
+    pub fn has_backlog(&self, what: Size) -> bool {
+        !self.replica.store().has_capacity() || !self.are_links_writable(what)
+    }
+
+    fn are_links_writable(&self, what: Size) -> bool {
+        self.is_single_node()
+            || self.glance().nodes.iter().flat_map(|node| &node.link).all(|link| link.is_writable(what))
     }
 }

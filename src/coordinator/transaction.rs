@@ -291,7 +291,7 @@ impl Coordinator {
 
     /// Whether this node is the whole cluster.
     pub fn is_single_node(&self) -> bool {
-        self.glance().nodes.len() == 1
+        self.peers.membership.is_alone()
     }
 
     /// Locks the keys on a single node. Returns `None` in a cluster.

@@ -65,11 +65,17 @@ impl WriteGate {
 
     /// Waits until a commit may start.
     pub async fn commit(&self) -> CommitGuard {
-        self.enter(|| {
-            self.commits.fetch_add(1, SeqCst);
-            CommitGuard(self.commits.clone())
-        })
-        .await
+        self.enter(|| self.commit_guard()).await
+    }
+
+    /// Admits a commit, unless writes are paused.
+    pub fn try_commit(&self) -> Option<CommitGuard> {
+        self.admit(self.commit_guard())
+    }
+
+    fn commit_guard(&self) -> CommitGuard {
+        self.commits.fetch_add(1, SeqCst);
+        CommitGuard(self.commits.clone())
     }
 
     /// Returns the guard unless the gate is closed. The guard is created before this check, so a pause that begins just

@@ -7,9 +7,9 @@ use super::state::State;
 use super::{number, to_lua};
 use crate::resp::encode::double;
 use crate::resp::reply::Reply;
+use crate::util::codec::small_bytes::in_size_class;
 use bytes::Bytes;
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
-use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::rc::Rc;
 
@@ -29,10 +29,6 @@ const CONSTANTS: [(&str, i64); 11] = [
 
 /// Longer messages of `redis.log` are truncated.
 const LOG_BYTES_MAX: usize = 16 << 10;
-
-/// The size of the allocation that the first arguments of a command share. It is small, because a draft that keeps one
-/// of them keeps all of it without being charged for that.
-const SHARED_BYTES_MAX: usize = 128;
 
 const WRONG_ARGUMENTS: &[u8] = b"ERR wrong number or type of arguments";
 
@@ -81,28 +77,20 @@ fn collect<'a>(call: &Call, count: usize, value_at: &dyn Fn(usize) -> Result<Cow
     if count == 0 {
         return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
     }
-    let (mut shared, mut lengths) = (Vec::<u8>::with_capacity(SHARED_BYTES_MAX), SmallVec::<[usize; 16]>::new());
-    let (mut others, mut bytes) = (Vec::<Bytes>::new(), 0_usize);
-    let mut add = |argument: &[u8]| {
-        bytes += argument.len();
-        if bytes <= SHARED_BYTES_MAX {
-            shared.extend_from_slice(argument);
-            lengths.push(argument.len());
-        } else {
-            others.push(Bytes::copy_from_slice(argument));
-        }
-        call.state.check_size(bytes)
-    };
+    let (mut arguments, mut bytes) = (Vec::with_capacity(count), 0_usize);
     for at in 1..=count {
-        let value = value_at(at)?;
-        match (&*value, number::of(&value)) {
-            (Value::String(text), _) => add(&text.as_bytes()[..])?,
-            (_, Some(number)) => add(double(number).as_bytes())?,
-            _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
-        }
+        let argument = match &*value_at(at)? {
+            Value::String(text) => in_size_class(&text.as_bytes()),
+            other => match number::of(other) {
+                Some(number) => in_size_class(double(number).as_bytes()),
+                None => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
+            },
+        };
+        bytes += argument.len();
+        call.state.check_size(bytes)?;
+        arguments.push(argument);
     }
-    let mut shared = Bytes::from(shared);
-    Ok(Ok(lengths.into_iter().map(|length| shared.split_to(length)).chain(others).collect()))
+    Ok(Ok(arguments))
 }
 
 /// `redis.call` and `redis.pcall` for very many arguments. Takes a table of them, their count, and whether to raise

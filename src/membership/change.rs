@@ -209,7 +209,7 @@ impl Driver {
             && let Some((state, rings)) = self.state.as_ref().zip(self.rings.as_ref().and_then(Rings::switched))
         {
             let way = |id: &NodeId| self.peers.way(id).map(|peer| (peer.link.clone(), peer.health.clone()));
-            View::of(state, self.me.id, &rings, way).into_iter().for_each(|view| membership.view.store(Arc::new(view)));
+            View::of(state, self.me.id, &rings, way).into_iter().for_each(|view| membership.show(view));
         }
         let is_changed = |known: &mut Arc<ChangeStatus>| {
             let is_changed = **known != status;

@@ -84,6 +84,7 @@ impl Membership {
         let (commands, queue) = mpsc::channel(QUEUE);
         let membership = Arc::new(Membership {
             view: ArcSwap::from_pointee(View::alone(&settings.me, settings.partitions, &settings.policies)),
+            is_alone: true.into(),
             databases: Shown::default(),
             commands,
             formed: watch::Sender::new(false),
@@ -533,7 +534,7 @@ impl Driver {
         if let (Some(membership), Some(view)) = (self.membership.upgrade(), view) {
             let version = view.version;
             membership.databases.set(view.places.databases());
-            membership.view.store(Arc::new(view));
+            membership.show(view);
             membership.versions.send_if_modified(|known| std::mem::replace(known, version) != version);
         }
         let present: Vec<NodeId> = state.present().map(|member| member.id).collect();

@@ -5,8 +5,8 @@ use super::*;
 use crate::command::run::batch::{ClientReply, Presence, run};
 use crate::command::table::table;
 use crate::config::Config;
-use crate::coordinator::request::direct::switch;
 use crate::coordinator::request::read_budget::ReadBudget;
+use crate::coordinator::request::switch;
 use crate::domain::collection::{Held, Kind};
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::resp::encode::Protocol;
@@ -156,6 +156,10 @@ fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
     let command = proptest::sample::select(Vec::from_iter(COMMANDS.split(", ").map(str::to_owned).chain(rare)));
     let commands = prop_oneof![
         8 => proptest::collection::vec(command.clone(), 1..10),
+            4 => proptest::collection::vec((proptest::collection::vec(command.clone(), 0..4), any::<bool>()), 1..4).prop_map(|runs| {
+                let queued = |run| [vec!["MULTI".to_owned()], run, vec!["EXEC".to_owned()]].concat();
+                runs.into_iter().flat_map(|(run, is_queued)| if is_queued || run.is_empty() { queued(run) } else { run }).collect()
+            }),
         3 => (command, 2..6_usize).prop_map(|(command, count)| vec![command; count]),
         1 => Just(vec!["PEXPIRE $ 1".to_owned()]),
     ];

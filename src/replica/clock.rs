@@ -105,16 +105,21 @@ impl NodeClock {
 
     /// If the lease is exhausted, waits until a renewal ends or the disk stalls. Returns how long it has waited.
     pub async fn leased(&self) -> Duration {
-        let must_wait = || self.needs_lease.load(Ordering::Acquire) && !self.is_stalled.load(Ordering::Acquire);
-        if !must_wait() {
+        if !self.awaits_lease() {
             return Duration::ZERO;
         }
         let (renewed, since) = (self.renewed.notified(), Instant::now());
-        if must_wait() {
+        if self.awaits_lease() {
             // Without a lease, the write itself fails and reports the reason.
             drop(timeout(LEASE_WAIT_MAX, renewed).await);
         }
         since.elapsed()
+    }
+
+    /// Whether writers have to wait for a renewal.
+    #[inline]
+    pub fn awaits_lease(&self) -> bool {
+        self.needs_lease.load(Ordering::Acquire) && !self.is_stalled.load(Ordering::Acquire)
     }
 
     /// Wakes the writers that are waiting for a renewal that has failed.

@@ -125,7 +125,7 @@ pub struct RequestParser {
     /// There is no line ending between `cursor` and this offset.
     searched: usize,
     /// The complete arguments of the unfinished request.
-    spans: SmallVec<[Span; 4]>,
+    spans: Vec<Span>,
     /// The number of arguments that are still missing; 0 between requests.
     arguments_left: usize,
     /// The declared length of the argument at `cursor`, once its header has been parsed.
@@ -145,7 +145,7 @@ impl RequestParser {
             authenticated: false,
             cursor: 0,
             searched: 0,
-            spans: SmallVec::new(),
+            spans: Vec::new(),
             arguments_left: 0,
             bulk: None,
             wanted: 0,
@@ -203,6 +203,7 @@ impl RequestParser {
     }
 
     /// Removes the next request from the front of `buffer`, or returns `None` if it is incomplete.
+    #[inline]
     pub fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
         if let Some(error) = self.broken {
             return Err(error);
@@ -250,10 +251,13 @@ impl RequestParser {
 
     /// Parses `*count`, and treats a negative count as 0.
     fn array_header(&mut self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
-        let Some(end) = self.line_end(buffer, ProtocolError::TooBigMultibulkCount)? else {
-            return Ok(None);
+        let (end, count) = match buffer[self.cursor..] {
+            [_, ones @ b'0'..=b'9', b'\r', _, ..] => (self.cursor + 2, i64::from(ones - b'0')),
+            _ => {
+                let Some(end) = self.line_end(buffer, ProtocolError::TooBigMultibulkCount)? else { return Ok(None) };
+                (end, number(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidMultibulkLength)?)
+            }
         };
-        let count = number(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidMultibulkLength)?;
         let arguments = usize::try_from(count).unwrap_or(0);
         if arguments > self.limits.request_arguments {
             return Err(ProtocolError::InvalidMultibulkLength);
@@ -315,11 +319,14 @@ impl RequestParser {
     #[inline(always)]
     fn bulk_header(&mut self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
         let digit = |byte: u8| i64::from(byte - b'0');
-        // Nearly every argument is shorter than 100 bytes.
+        // Nearly every argument is shorter than 1,000 bytes.
         let (end, announced) = match buffer[self.cursor..] {
             [b'$', ones @ b'0'..=b'9', b'\r', _, ..] => (self.cursor + 2, digit(ones)),
             [b'$', tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', _, ..] => {
                 (self.cursor + 3, 10 * digit(tens) + digit(ones))
+            }
+            [b'$', hundreds @ b'1'..=b'9', tens @ b'0'..=b'9', ones @ b'0'..=b'9', b'\r', _, ..] => {
+                (self.cursor + 4, 100 * digit(hundreds) + 10 * digit(tens) + digit(ones))
             }
             _ => match self.line_end(buffer, ProtocolError::TooBigBulkCount)? {
                 None => return Ok(None),
@@ -386,15 +393,16 @@ impl RequestParser {
     fn cut(&mut self, buffer: &mut BytesMut, request: &mut Request) {
         let length = self.cursor;
         let mut rest = buffer.split_to(length).freeze();
-        let mut passed = 0;
-        request.arguments.reserve(self.spans.len());
-        for (start, end) in self.spans.drain(..) {
-            rest.advance(start - passed);
-            request.arguments.push(rest.split_to(end - start));
-            passed = end;
-        }
+        let (start, end) = self.spans.pop().expect("a request has an argument");
+        request.arguments.reserve(self.spans.len() + 1);
+        self.spans.iter().for_each(|(start, end)| request.arguments.push(rest.slice(start..end)));
+        self.spans.clear();
+        // The last argument takes over the reference, which saves two atomic operations.
+        rest.truncate(end);
+        rest.advance(start);
+        request.arguments.push(rest);
         if self.spans.capacity() > KEPT_SPANS {
-            self.spans = SmallVec::new();
+            self.spans = Vec::new();
         }
         self.advance_to(0);
         // Copying no more than was cut off keeps the work linear.

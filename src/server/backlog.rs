@@ -15,6 +15,11 @@ pub(super) async fn cleared(server: &Server, session: &Session, requests: &[Requ
     server.coordinator.writable(Size::Short, uses).await;
 }
 
+/// Whether [`cleared`] may have to wait.
+pub(super) fn exists(server: &Server) -> bool {
+    server.coordinator.has_backlog(Size::Short)
+}
+
 /// Whether a request may send a write or a message to a node. A write without declared keys may reach any node.
 fn uses_link(server: &Server, session: &Session, request: &Request, view: &View, node: u16) -> bool {
     let (arguments, coordinator) = (&request.arguments, &server.coordinator);

@@ -37,8 +37,11 @@ use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
 use crate::session::transaction::Transaction;
 use bytes::{BufMut, BytesMut};
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Mutex, watch};
@@ -233,6 +236,9 @@ impl Connection {
         let most = if is_logged_in { self.batch_limit.requests() } else { 1 };
         let mut bytes = 0;
         while self.requests.len() < most && bytes < BATCH_BYTES_MAX {
+            if self.input.is_empty() && !self.requests.is_empty() {
+                return Ok(false);
+            }
             let Some(request) = self.parser.next(&mut self.input).map_err(Ended::Broken)? else { return Ok(false) };
             let Some(name) = request.arguments.first() else {
                 self.has_skipped_request = true;
@@ -258,10 +264,12 @@ impl Connection {
         if self.dismissal.refuses(&self.session, &self.requests) {
             return Err(Ended::CutOff);
         }
-        tokio::select! {
-            biased;
-            () = backlog::cleared(&self.server, &self.session, &self.requests) => {}
-            () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
+        if backlog::exists(&self.server) {
+            tokio::select! {
+                biased;
+                () = backlog::cleared(&self.server, &self.session, &self.requests) => {}
+                () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
+            }
         }
         let eviction = &self.server.coordinator.eviction;
         if eviction.is_behind() && self.requests.iter().any(|request| batch::may_write(&self.session, request)) {
@@ -294,16 +302,21 @@ impl Connection {
             let holder = self.session.read_budget.holder.clone();
             let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
             let (count, scope) = (self.requests.len(), self.session.scope());
-            // A batch cannot be cancelled, so it runs to its end after the client has been disconnected.
-            let dismiss = async {
-                self.dismissal.quorum_lost(scope).await;
-                presence.hang_up().await;
-                std::future::pending().await
-            };
-            let ran = tokio::select! {
-                biased;
-                ran = batch::run(&self.server, &mut self.session, &mut self.requests, &presence) => ran,
-                never = dismiss => never,
+            let mut has_waited = false;
+            let ran = {
+                let mut running = pin!(batch::run(&self.server, &mut self.session, &mut self.requests, &presence));
+                // A batch cannot be cancelled, so it runs to its end after the client has been disconnected.
+                let mut dismissing = pin!(async {
+                    has_waited = true;
+                    self.dismissal.quorum_lost(scope).await;
+                    presence.hang_up().await;
+                    std::future::pending().await
+                });
+                poll_fn(|context| match running.as_mut().poll(context) {
+                    Poll::Pending => dismissing.as_mut().poll(context),
+                    ran => ran,
+                })
+                .await
             };
             drop(permit);
             if let Some(ended) = presence.ended() {
@@ -327,6 +340,7 @@ impl Connection {
                     () = std::future::ready(()) => {}
                 }
             }
+            self.writer.is_in_step = has_waited;
             let bytes = self.writer.write(ran.answers, self.session.closing).await?;
             ran.delivery.into_iter().for_each(Delivery::settle);
             drop(ran.claim);
@@ -409,7 +423,7 @@ impl Connection {
     }
 
     /// Reserves memory for a large request that is arriving. If the wait times out, the request is skipped.
-    async fn make_room(&mut self) -> Result<(), Ended> {
+    async fn reserve_memory(&mut self) -> Result<(), Ended> {
         let arguments = self.parser.complete_words();
         let overhead = arguments.saturating_sub(UNCOUNTED_ARGUMENTS) * ARGUMENT_BYTES;
         // The total is doubled below, but queued commands are already in memory and should count only once.
@@ -435,7 +449,6 @@ impl Connection {
                 }
             }
         }
-        self.parser.make_room(&mut self.input);
         Ok(())
     }
 
@@ -461,16 +474,11 @@ impl Connection {
         };
         if !self.input.is_empty() {
             self.awaits_since.get_or_insert_with(Instant::now);
+            self.reserve_memory().await?;
         }
-        self.make_room().await?;
-        let idle = async {
-            match timeout_s {
-                // Subscribers and monitors are exempt from the idle timeout.
-                _ if self.session.is_listening() => std::future::pending().await,
-                0 => std::future::pending().await,
-                seconds => tokio::time::sleep(Duration::from_secs(seconds)).await,
-            }
-        };
+        self.parser.make_room(&mut self.input);
+        // Subscribers and monitors are exempt from the idle timeout.
+        let may_time_out = timeout_s > 0 && !self.session.is_listening();
         if self.session.client.is_killed() {
             return Err(Ended::Asked);
         }
@@ -479,19 +487,30 @@ impl Connection {
         }
         let client = &self.session.client;
         let mut input = (&mut self.input).limit(READ_BYTES_MAX);
-        let read = tokio::select! {
-            biased;
-            // Reads take priority, so that a flood of pushed messages cannot keep a client from leaving. Those messages
-            // are also written after each batch.
-            read = self.writer.stream.read_buf(&mut input) => read?,
-            () = self.progress.stalled(), if self.incoming.is_some() => return Err(Ended::InTheWay),
-            () = client.called() => return match () {
-                () if client.is_killed() => Err(Ended::Asked),
-                () if client.is_draining() => Err(Ended::Stopping),
-                () => Ok(Event::Pushed),
-            },
-            () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
-            () = idle => return Err(Ended::Idle),
+        let (is_large, scope) = (self.incoming.is_some(), self.session.scope());
+        let mut limits = (is_large || may_time_out || self.dismissal.is_watching()).then(|| {
+            Box::pin(async {
+                let idle = async { tokio::time::sleep(Duration::from_secs(timeout_s)).await };
+                tokio::select! {
+                    biased;
+                    () = self.progress.stalled(), if is_large => Ended::InTheWay,
+                    () = self.dismissal.quorum_lost(scope) => Ended::CutOff,
+                    () = idle, if may_time_out => Ended::Idle,
+                }
+            })
+        });
+        // Reads take priority, so that a flood of pushed messages cannot keep a client from leaving. Those messages are
+        // also written after each batch.
+        let read = poll_fn(|context| match pin!(self.writer.stream.read_buf(&mut input)).poll(context) {
+            Poll::Ready(read) => Poll::Ready(read.map(Some).map_err(Ended::from)),
+            Poll::Pending if pin!(client.called()).poll(context).is_ready() => Poll::Ready(Ok(None)),
+            Poll::Pending => limits.as_mut().map_or(Poll::Pending, |limits| limits.as_mut().poll(context).map(Err)),
+        });
+        let read = match read.await? {
+            Some(read) => read,
+            None if client.is_killed() => return Err(Ended::Asked),
+            None if client.is_draining() => return Err(Ended::Stopping),
+            None => return Ok(Event::Pushed),
         };
         if read == 0 {
             return Err(Ended::Closed);

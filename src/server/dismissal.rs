@@ -36,6 +36,11 @@ impl Dismissal {
         Dismissal { membership, cut_off }
     }
 
+    /// Whether [`Dismissal::quorum_lost`] can ever return.
+    pub(super) fn is_watching(&self) -> bool {
+        self.cut_off.is_some()
+    }
+
     /// Waits until the node is cut off and cannot meet the quorums of a connection with this scope. This method is
     /// cancel safe.
     pub(super) async fn quorum_lost(&mut self, scope: Scope) {

@@ -14,8 +14,11 @@ use crate::runtime::env::yield_to_ready;
 use crate::runtime::tls::stream::Stream;
 use crate::session::client::Client;
 use crate::util::codec::body::Body;
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
@@ -51,6 +54,8 @@ pub(super) struct ReplyWriter {
     /// many connections wakes only once. It is off with several I/O threads, where each yield would wake another
     /// thread.
     yields_before_write: bool,
+    /// Whether the last batch was woken together with others, by a commit or a peer, which makes that yield needless.
+    pub is_in_step: bool,
     /// Whether the current reply is only partly encoded, and so holds more memory than `output`.
     is_unfinished: bool,
     /// Tracks how fast the client reads large replies.
@@ -65,6 +70,7 @@ impl ReplyWriter {
             output: Body::default(),
             taken: 0,
             is_unfinished: false,
+            is_in_step: false,
             yields_before_write: server.config.load().io_threads <= 1,
             progress: Progress::new(server.coordinator.memory.clone()),
             server,
@@ -95,7 +101,7 @@ impl ReplyWriter {
         if self.client.has_pushed() && !closing {
             self.hand_over_all().await?;
         }
-        if self.yields_before_write && !self.output.is_empty() {
+        if self.yields_before_write && !self.is_in_step && !self.output.is_empty() {
             yield_to_ready().await;
         }
         self.flush().await?;
@@ -156,14 +162,19 @@ impl ReplyWriter {
         if is_large {
             self.progress.begin();
         }
-        let written = tokio::select! {
-            biased;
-            written = write_all(&mut self.stream, &self.output, &self.progress) => written,
-            () = self.client.killed() => return Err(Ended::Asked),
-            () = overdue(&self.client, &self.server, &self.progress, self.taken > 0) => return Err(Ended::Overdue),
-            () = self.progress.stalled(), if is_large => return Err(Ended::InTheWay),
-        };
-        written?;
+        {
+            let mut writing = pin!(write_all(&mut self.stream, &self.output, &self.progress));
+            match poll_fn(|context| Poll::Ready(writing.as_mut().poll(context))).await {
+                Poll::Ready(written) => written?,
+                Poll::Pending => tokio::select! {
+                    biased;
+                    written = writing => written?,
+                    () = self.client.killed() => return Err(Ended::Asked),
+                    () = overdue(&self.client, &self.server, &self.progress, self.taken > 0) => return Err(Ended::Overdue),
+                    () = self.progress.stalled(), if is_large => return Err(Ended::InTheWay),
+                },
+            }
+        }
         if self.taken > 0 {
             self.client.push_queue.written(std::mem::take(&mut self.taken));
         }

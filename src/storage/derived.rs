@@ -24,11 +24,12 @@ pub(super) type Notes = SmallVec<[u8; 32]>;
 /// Encodes a note whose body has less than 64 KiB.
 #[inline]
 pub(super) fn note(number: u64, body: &[u8]) -> Notes {
-    let mut note = Notes::with_capacity(10 + body.len());
-    note.extend_from_slice(&number.to_le_bytes());
-    note.extend_from_slice(&u16::try_from(body.len()).expect("a note is short").to_le_bytes());
-    note.extend_from_slice(body);
-    note
+    let (mut short, length) = ([0; 32], u16::try_from(body.len()).expect("a note is short"));
+    short[..8].copy_from_slice(&number.to_le_bytes());
+    short[8..10].copy_from_slice(&length.to_le_bytes());
+    let Some(rest) = short.get_mut(10..10 + body.len()) else { return [&short[..10], body].concat().into() };
+    rest.copy_from_slice(body);
+    Notes::from_buf_and_len(short, 10 + body.len())
 }
 
 /// The number and body of each note.

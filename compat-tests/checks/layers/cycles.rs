@@ -233,6 +233,18 @@ fn no_files_import_each_other_in_a_cycle() {
 }
 
 #[test]
+fn the_request_path_imports_only_modules_listed_earlier() {
+    let (files, request) = (files_of("coordinator"), path("coordinator::request"));
+    let rank = |module: &Path| files[&request].find(&format!("mod {};", module.strip_prefix(&request[..])?.first()?));
+    let mut faults = Vec::new();
+    for (from, named) in imports(&files).iter().filter(|(from, _)| rank(from).is_some()) {
+        let later = named.iter().filter(|to| rank(to) > rank(from));
+        faults.extend(later.map(|to| format!("{} imports {}", from.join("::"), to.join("::"))));
+    }
+    assert!(faults.is_empty(), "src/coordinator/request.rs lists these in the other order:\n{}", faults.join("\n"));
+}
+
+#[test]
 fn cycles_are_found_through_re_exports_without_false_positives() {
     let prepared = |code: &str| flatten_inline_modules(&without_tests(&without_comments(code)).0);
     let files =

@@ -587,8 +587,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
     }
 
     fn is_signal(&self, number: usize) -> bool {
-        !self.isolation.is_open()
-            && self.pending[self.order[number]].found.is_some_and(|entry| entry.command.is_signal())
+        !self.isolation.is_open() && self.pending[self.order[number]].found.is_some_and(|entry| entry.command.is_signal)
     }
 
     fn can_join_round(&self) -> bool {

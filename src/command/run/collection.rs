@@ -170,7 +170,7 @@ fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
 pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protocol: Protocol) -> Request {
     Request {
         resp3: protocol == Protocol::Resp3,
-        seed: if entry.command.draws() { random_u64() } else { 0 },
+        seed: if entry.command.is_random { random_u64() } else { 0 },
         merges: !entry.command.is(flag::WRITE) || entry.command.merges(arguments),
         frees_space: entry.command.runs_on_full_disk(arguments),
         writes_stream: entry.command.writes_stream(),

@@ -53,13 +53,15 @@ pub struct LongRun {
     heir: Weak<CallerState>,
 }
 
-/// How many broadcasts of scripts a node remembers.
-const BROADCASTS_MAX: usize = 1024;
+/// How many broadcasts and digests of scripts a node remembers.
+const REMEMBERED_MAX: usize = 1024;
 
 /// The scripts of one node.
 pub struct Scripts {
     /// The sources, by their digests.
     pub cache: Cache<[u8; 40], Arc<Script>, BySize>,
+    /// The digests of recent `EVAL` sources, by a much faster hash.
+    pub(in crate::command) digests: Cache<u64, [u8; 40]>,
     /// The membership fingerprint under which this node has last sent each script to the others.
     pub(in crate::command) broadcast: Cache<[u8; 40], u64>,
     pub(in crate::command) threads: Arc<Threads>,
@@ -98,7 +100,8 @@ impl Scripts {
             killable: Mutex::default(),
             last_kill: Mutex::default(),
             catalog: Mutex::default(),
-            broadcast: Cache::new(BROADCASTS_MAX),
+            broadcast: Cache::new(REMEMBERED_MAX),
+            digests: Cache::new(REMEMBERED_MAX),
             may_debug: AtomicBool::new(false),
         }
     }

@@ -30,6 +30,7 @@ const PER_BYTE: &str = "O(N) in the size of the chunk";
 macro_rules! row {
     ($name:literal, $arity:expr, $flags:expr, $evaluate:path) => {
         command($name, $arity, $flags, Group::Bloom)
+            .random()
             .evaluates(|call, keys| members(keys, 0, Kind::Bloom).and_then(|members| $evaluate(call, &members)))
             .evaluates_index($evaluate)
             .needs(|_| AccessPattern::Lookups(Kind::Bloom))
@@ -44,18 +45,21 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Creates an empty Bloom filter.")
         .takes_arguments(&[KEY, double("error_rate"), integer("capacity"), EXPANSION, NONSCALING]),
     row!("bf.add", 3, WRITE | DENYOOM | FAST, commands::add)
+        .blind()
         .emits(b'd', "bf.add")
         .one_key(ADDS)
         .costs(PER_ITEM)
         .help("1.0.0", "Adds an item to a Bloom filter, and creates the filter if necessary.")
         .takes_arguments(&[KEY, ITEM]),
     row!("bf.madd", -3, WRITE | DENYOOM, commands::madd)
+        .blind()
         .emits(b'd', "bf.add")
         .one_key(ADDS)
         .costs(PER_ITEM)
         .help("1.0.0", "Adds items to a Bloom filter, and creates the filter if necessary.")
         .takes_arguments(&[KEY, ITEM.multiple()]),
     row!("bf.insert", -4, WRITE | DENYOOM, commands::insert)
+        .blind_if(commands::insert_creates)
         .emits(b'd', "bf.add")
         .one_key(ADDS)
         .costs(PER_ITEM)

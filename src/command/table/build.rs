@@ -58,6 +58,11 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         emits_if_unchanged: false,
         needs_level: None,
         conditional: None,
+        blind: None,
+        has_steps: None,
+        replaces_all: None,
+        is_random: false,
+        is_signal: false,
     }
 }
 
@@ -190,6 +195,36 @@ impl Command {
     /// Makes the requests that have a condition transactions in a cluster.
     pub const fn conditional_if(mut self, has_condition: RequestTest) -> Command {
         self.conditional = Some(has_condition);
+        self
+    }
+
+    /// Declares that the write [merges](Command::merges).
+    pub const fn blind(self) -> Command {
+        self.blind_if(|_| true)
+    }
+
+    pub const fn blind_if(mut self, test: RequestTest) -> Command {
+        self.blind = Some(test);
+        self
+    }
+
+    pub const fn has_steps_if(mut self, test: RequestTest) -> Command {
+        self.has_steps = Some(test);
+        self
+    }
+
+    pub const fn replaces_all_if(mut self, test: RequestTest) -> Command {
+        self.replaces_all = Some(test);
+        self
+    }
+
+    pub const fn random(mut self) -> Command {
+        self.is_random = true;
+        self
+    }
+
+    pub const fn signals(mut self) -> Command {
+        self.is_signal = true;
         self
     }
 

@@ -4,6 +4,7 @@ use super::argument::{Argument, integer, key, string, token};
 use super::build::{command, container};
 use super::flag::{DENYOOM, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group};
+use crate::command::arguments::has_option;
 
 const KEY: Argument = key("key");
 const VARIES: &[&str] = &["nondeterministic_output"];
@@ -40,6 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Returns the value of a key in Redis's serialization format.")
         .takes_arguments(&[KEY]),
     command("restore", -4, WRITE | DENYOOM, Group::Generic)
+        .has_steps_if(|arguments| !has_option(arguments, 4, "REPLACE"))
         .emits(b'g', "restore")
         .one_key(&["OW", "update"])
         .categories(&["keyspace", "dangerous"])

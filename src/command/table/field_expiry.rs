@@ -6,6 +6,7 @@ use super::event::Emits;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
 use crate::command::types::{Evaluate, field_expiry, field_options};
+use crate::runtime::env::wall_ms;
 
 const KEY: Argument = key("key");
 const FIELDS: Argument = block("fields", &[integer("numfields"), string("field").multiple()]).after("FIELDS");
@@ -80,6 +81,7 @@ pub(super) const COMMANDS: &[Command] = &[
             FIELDS,
         ]),
     on_fields("hsetex", -6, WRITE | DENYOOM, field_expiry::hsetex)
+        .blind_if(|arguments| field_options::is_blind(arguments, wall_ms()))
         .needs(field_options::hsetex_fields)
         .conditional_if(field_options::is_conditional)
         .emits_as(Emits::FieldExpiry)

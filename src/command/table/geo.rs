@@ -33,6 +33,7 @@ const HASH: Argument = token("withhash", "WITHHASH").optional();
 
 pub(super) const COMMANDS: &[Command] = &[
     command("geoadd", -5, WRITE | DENYOOM, Group::Geo)
+        .blind_if(super::sorted_set::adds_blindly)
         .evaluates(geo::geoadd)
         .needs(needs::named)
         .emits(b'z', "zadd")

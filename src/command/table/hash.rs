@@ -11,6 +11,7 @@ const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("hset", -4, WRITE | DENYOOM | FAST, Group::Hash)
+        .blind()
         .evaluates(hash::hset)
         .needs(needs::named_with_values)
         .emits(b'h', "hset")
@@ -20,6 +21,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.0.0", "Sets fields of a hash and returns the number of new fields.")
         .takes_arguments(&[KEY, block("field_value", &[string("field"), string("value")]).multiple()]),
     command("hmset", -4, WRITE | DENYOOM | FAST, Group::Hash)
+        .blind()
         .evaluates(hash::hmset)
         .needs(needs::named_with_values)
         .emits(b'h', "hset")
@@ -128,6 +130,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Increments the floating-point value of a field, as a read followed by a write.")
         .takes_arguments(&[KEY, string("field"), double("increment")]),
     command("hrandfield", -2, READONLY, Group::Hash)
+        .random()
         .evaluates(random::hrandfield)
         .needs(needs::sampled)
         .one_key(&["RO", "access"])

@@ -46,6 +46,7 @@ const DEBUG: &[Command] = &[
 
 pub(super) const COMMANDS: &[Command] = &[
     edits("json.set", -4, |call, keys| run(call, keys, write::set))
+        .blind_if(|arguments| matches!(arguments, [_, _, path, _] if path == "$" || path == "."))
         .conditional_if(|arguments| has_option(arguments, 4, "NX"))
         .help("1.0.0", "Sets the JSON values at a path.")
         .takes_arguments(&[
@@ -65,6 +66,7 @@ pub(super) const COMMANDS: &[Command] = &[
             PATH.optional().multiple(),
         ]),
     json("json.mset", -4, WRITE | DENYOOM, |call, keys| run(call, keys, write::mset))
+        .replaces_all_if(|arguments| arguments.iter().skip(2).step_by(3).all(|path| path == "$" || path == "."))
         .keys(-1, 3, &["RW", "access", "update"])
         .emits(b'd', "json.mset")
         .help("2.6.0", "Sets JSON values in several keys atomically.")

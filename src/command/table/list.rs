@@ -16,6 +16,8 @@ const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("lpush", -3, WRITE | DENYOOM | FAST, Group::List)
+        .signals()
+        .blind()
         .evaluates(list::lpush)
         .needs(needs::existence)
         .counts_omitted()
@@ -25,6 +27,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Prepends elements to a list and returns its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("rpush", -3, WRITE | DENYOOM | FAST, Group::List)
+        .signals()
+        .blind()
         .evaluates(list::rpush)
         .needs(needs::existence)
         .counts_omitted()
@@ -34,6 +38,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Appends elements to a list and returns its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("lpushx", -3, WRITE | DENYOOM | FAST, Group::List)
+        .signals()
         .evaluates(list::lpushx)
         .needs(needs::existence)
         .counts_omitted()
@@ -43,6 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.2.0", "Prepends elements to a list only if the list exists.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("rpushx", -3, WRITE | DENYOOM | FAST, Group::List)
+        .signals()
         .evaluates(list::rpushx)
         .needs(needs::existence)
         .counts_omitted()

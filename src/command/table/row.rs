@@ -10,8 +10,6 @@ use super::place::Find;
 use super::place::Keys;
 use crate::command::arguments::{Form, has_option, is};
 use crate::command::types::blocking::FindBlock;
-use crate::command::types::bloom::commands::insert_creates;
-use crate::command::types::field_options;
 use crate::command::types::in_place::InPlace;
 use crate::command::types::needs::FindAccessPattern;
 use crate::command::types::stream::layout::EvaluateStream;
@@ -20,7 +18,6 @@ use crate::command::types::{Evaluate, EvaluateIndex, FurtherKeys};
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::peer::handshake::Level;
 use crate::resp::listed::Shape;
-use crate::runtime::env::wall_ms;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::ops::Range;
@@ -92,6 +89,16 @@ pub struct Command {
     /// Recognizes the requests that write only if a condition holds. Applications build locks and limits on them, which
     /// cannot be merged afterwards, so a cluster runs them as transactions.
     pub conditional: Option<RequestTest>,
+    /// Recognizes the requests that [merge](Command::merges), unless they are conditional.
+    pub blind: Option<RequestTest>,
+    /// Recognizes the requests that read and write in separate steps, and so need locks even on a single node.
+    pub has_steps: Option<RequestTest>,
+    /// Recognizes the requests on several keys that replace each without reading any.
+    pub replaces_all: Option<RequestTest>,
+    /// Whether its evaluator needs random numbers.
+    pub is_random: bool,
+    /// Whether workers wait for its write, which therefore must not overtake earlier writes in its pipeline.
+    pub is_signal: bool,
 }
 
 impl Command {
@@ -122,11 +129,9 @@ impl Command {
             return None;
         }
         let writes = self.is(flag::WRITE);
-        // These read and write in separate steps, so they need locks even on a single node.
         let has_steps = matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
-            || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx")
-            || (self.multi_key == MultiKey::OneRound && self.has_condition(arguments))
-            || (self.name == "restore" && !has_option(arguments, 4, "REPLACE"));
+            || self.has_steps.is_some_and(|test| test(arguments))
+            || (self.multi_key == MultiKey::OneRound && self.has_condition(arguments));
         // An `XREADGROUP` of one stream is a single edit, unless it may wait.
         let may_pop =
             || self.group != Group::Stream || has_option(arguments, 1, "BLOCK") || self.has_several_keys(arguments);
@@ -140,9 +145,8 @@ impl Command {
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
             None
         } else if self.has_several_keys(arguments) {
-            let sets_documents =
-                self.name == "json.mset" && arguments.iter().skip(2).step_by(3).all(|path| path == "$" || path == ".");
-            let computes = writes && self.multi_key != MultiKey::OneRound && !sets_documents;
+            let replaces_all = self.replaces_all.is_some_and(|test| test(arguments));
+            let computes = writes && self.multi_key != MultiKey::OneRound && !replaces_all;
             Some(if computes { TransactionKind::ComputedWrites } else { TransactionKind::MultiKey })
         } else {
             self.uses_further_keys(arguments).then_some(TransactionKind::MultiKey)
@@ -166,11 +170,6 @@ impl Command {
         matches!(self.keys, [Some(Keys { first: 1, find: Find::Range { last: 1, .. }, .. }), None, _])
     }
 
-    /// Whether its evaluator needs random numbers.
-    pub fn draws(&self) -> bool {
-        self.group == Group::Bloom || matches!(self.name, "spop" | "srandmember" | "hrandfield" | "zrandmember")
-    }
-
     /// Whether it only reads several collections, as `SINTER` does. That takes one round unless one of them is paged.
     pub fn combines_collections(&self) -> bool {
         self.is(flag::READONLY)
@@ -185,22 +184,8 @@ impl Command {
     /// Whether a write has its intended effect without knowing what its key holds. It then stays available on both sides
     /// of a network partition.
     pub fn merges(&self, arguments: &[Bytes]) -> bool {
-        match self.name {
-            _ if self.has_condition(arguments) => false,
-            "set" => !["XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)),
-            "hsetex" => field_options::is_blind(arguments, wall_ms()),
-            "json.set" => matches!(arguments, [_, _, path, _] if path == "$" || path == "."),
-            "bf.add" | "bf.madd" => true,
-            "bf.insert" => insert_creates(arguments),
-            "zadd" | "geoadd" => {
-                let first = arguments.iter().skip(2).find(|argument| !is(argument, "CH"));
-                first.is_none_or(|first| !["NX", "XX", "GT", "LT", "INCR"].iter().any(|option| is(first, option)))
-            }
-            name => {
-                matches!(name, "setex" | "psetex" | "mset" | "msetex" | "hset" | "hmset" | "sadd" | "lpush" | "rpush")
-                    || self.group == Group::Dynamis
-            }
-        }
+        (self.group == Group::Dynamis || self.blind.is_some_and(|test| test(arguments)))
+            && !self.has_condition(arguments)
     }
 
     /// The arguments with a time to live that is at least `extension_ms` longer, if they have one.
@@ -254,11 +239,6 @@ impl Command {
         }
         matches!(self.name, "json.del" | "json.forget")
             && arguments.get(2).is_none_or(|path| path == "$" || path == ".")
-    }
-
-    /// Whether workers wait for this command's write, which therefore must not overtake earlier writes in its pipeline.
-    pub fn is_signal(&self) -> bool {
-        matches!(self.name, "lpush" | "rpush" | "lpushx" | "rpushx" | "zadd" | "xadd")
     }
 
     /// Whether a cluster refuses the command rather than run it without isolation.

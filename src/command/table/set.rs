@@ -12,6 +12,7 @@ const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("sadd", -3, WRITE | DENYOOM | FAST, Group::Set)
+        .blind()
         .evaluates(set::sadd)
         .needs(needs::named)
         .emits(b's', "sadd")
@@ -67,6 +68,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Moves a member from one set to another, in two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys(), string("member")]),
     command("spop", -2, WRITE | FAST, Group::Set)
+        .random()
         .evaluates(random::spop)
         .needs(needs::drawn)
         .emits_removal(b's', "spop")
@@ -80,6 +82,7 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("srandmember", -2, READONLY, Group::Set)
+        .random()
         .evaluates(random::srandmember)
         .needs(needs::sampled)
         .one_key(&["RO", "access"])

@@ -21,6 +21,8 @@ const WITH_SCORES: Argument = token("withscores", "WITHSCORES").optional();
 
 pub(super) const COMMANDS: &[Command] = &[
     command("zadd", -4, WRITE | DENYOOM | FAST, Group::SortedSet)
+        .signals()
+        .blind_if(adds_blindly)
         .evaluates(sorted_set::add::zadd)
         .needs(needs::named_with_scores)
         .emits_as(Emits::Chosen(zadd_event))
@@ -127,6 +129,7 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("count").after("COUNT").optional(),
         ]),
     command("zrandmember", -2, READONLY, Group::SortedSet)
+        .random()
         .evaluates(random::zrandmember)
         .needs(needs::sampled)
         .one_key(&["RO", "access"])
@@ -227,4 +230,10 @@ fn zadd_event(arguments: &[Bytes]) -> Option<Event> {
 fn zmpop_event(arguments: &[Bytes]) -> Option<Event> {
     let pop = Pop::read(&arguments[1..], |end| Some(is(end, "MAX"))).ok()?;
     Some(Event::removal(b'z', if pop.from_end { "zpopmax" } else { "zpopmin" }))
+}
+
+/// Whether a `ZADD` or `GEOADD` has no option that depends on the old score.
+pub(super) fn adds_blindly(arguments: &[Bytes]) -> bool {
+    let first = arguments.iter().skip(2).find(|argument| !is(argument, "CH"));
+    first.is_none_or(|first| !["NX", "XX", "GT", "LT", "INCR"].iter().any(|option| is(first, option)))
 }

@@ -29,6 +29,7 @@ const VARIES: &[&str] = &["nondeterministic_output"];
 
 pub(super) const COMMANDS: &[Command] = &[
     command("xadd", -5, WRITE | DENYOOM | FAST, Group::Stream)
+        .signals()
         .evaluates_stream(entries::xadd)
         .one_key(&["RW", "update"])
         .note("UPDATE instead of INSERT because of the optional trimming feature")

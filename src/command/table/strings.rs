@@ -39,6 +39,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns the value of a key, or the newest value if the key has siblings.")
         .takes_arguments(&[KEY]),
     command("set", -3, WRITE | DENYOOM, Group::String)
+        .blind_if(|arguments| !["XX", "GET", "KEEPTTL"].iter().any(|option| has_option(arguments, 3, option)))
         .conditional_if(|arguments| has_option(arguments, 3, "NX") || Comparison::is_among(&arguments[3..]))
         .updates(updates::set)
         .looks_up(looks_up_with_get)
@@ -61,11 +62,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Sets a key only if it does not exist.")
         .takes_arguments(&[KEY, VALUE]),
     command("setex", 4, WRITE | DENYOOM, Group::String)
+        .blind()
         .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .help("2.0.0", "Sets a key and its time to live in seconds.")
         .takes_arguments(&[KEY, integer("seconds"), VALUE]),
     command("psetex", 4, WRITE | DENYOOM, Group::String)
+        .blind()
         .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .help("2.6.0", "Sets a key and its time to live in milliseconds.")
@@ -99,6 +102,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns the values of several keys.")
         .takes_arguments(&[key("key").multiple()]),
     command("mset", -3, WRITE | DENYOOM, Group::String)
+        .blind()
         .multi_key(MultiKey::OneRound)
         .emits(b'$', "set")
         .keys(-1, 2, &["OW", "update"])
@@ -107,6 +111,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.1", "Sets several keys.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
     command("msetnx", -3, WRITE | DENYOOM, Group::String)
+        .has_steps_if(|_| true)
         .emits(b'$', "set")
         .keys(-1, 2, &["OW", "insert"])
         .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
@@ -114,6 +119,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.1", "Sets several keys only if none of them exists.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
     command("msetex", -4, WRITE | DENYOOM, Group::String)
+        .blind()
         .conditional_if(|arguments| SetOptions::of_msetex(arguments).is_ok_and(|(_, options)| options.depends_on_key()))
         .multi_key(MultiKey::OneRound)
         .emits(b'$', "set")

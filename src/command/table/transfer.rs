@@ -12,6 +12,7 @@ const COST: &str = "O(N) in the length of the values, which are read and written
 
 pub(super) const COMMANDS: &[Command] = &[
     command("rename", 3, WRITE, Group::Generic)
+        .has_steps_if(|_| true)
         .emits_as(Emits::Transfer { from: Some("rename_from"), to: "rename_to" })
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["OW", "update"])
@@ -19,6 +20,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Renames a key.")
         .takes_arguments(&[KEY, NEW_KEY]),
     command("renamenx", 3, WRITE | FAST, Group::Generic)
+        .has_steps_if(|_| true)
         .emits_as(Emits::Transfer { from: Some("rename_from"), to: "rename_to" })
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["OW", "insert"])
@@ -39,6 +41,7 @@ pub(super) const COMMANDS: &[Command] = &[
             token("replace", "REPLACE").optional(),
         ]),
     command("move", 3, WRITE | FAST, Group::Generic)
+        .has_steps_if(|_| true)
         .emits_as(Emits::Transfer { from: Some("move_from"), to: "move_to" })
         .one_key(&["RW", "access", "update"])
         .costs(COST)

@@ -102,7 +102,7 @@ pub(super) fn is_combinable(coordinator: &Coordinator, operation: &Operation) ->
     // string.
     let is_long =
         || operation.kind.updates().is_some() && coordinator.replica.store().expects_edit(operation.key.as_bytes());
-    is_small && (coordinator.glance().nodes.len() > 1 || coordinator.replica.has_index(&operation.key) || is_long())
+    is_small && (!coordinator.is_single_node() || coordinator.replica.has_index(&operation.key) || is_long())
 }
 
 impl BusyKeys {
@@ -127,7 +127,7 @@ impl BusyKeys {
             return Ok(Member(ran));
         }
         busy.rounds += 1;
-        let is_quiet = busy.rounds == 1 || (busy.rounds <= LOCAL_ROUNDS_MAX && coordinator.glance().nodes.len() == 1);
+        let is_quiet = busy.rounds == 1 || (busy.rounds <= LOCAL_ROUNDS_MAX && coordinator.is_single_node());
         if is_quiet || busy.group.is_some() {
             let round = Round { keys: self, key: operation.key.clone() };
             return Err((operation, round));

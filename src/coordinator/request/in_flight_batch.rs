@@ -156,7 +156,7 @@ impl InFlightBatch {
         dispatch.routes = routes;
         if routes.may_draft {
             let unfit = operations.iter().filter(|operation| !fits_draft(&view, operation));
-            dispatch.undrafted.extend(unfit.map(|operation| operation.key.token()));
+            dispatch.order.undrafted.extend(unfit.map(|operation| operation.key.token()));
         }
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
         let (mut ops, mut followers) = (Vec::with_capacity(count), Followers::default());
@@ -190,7 +190,7 @@ impl InFlightBatch {
         if !routes.is_shared && dispatch.needs_no_io() && ops.iter().all(Op::is_decided) {
             return Started::Over(ops.iter_mut().map(Op::take).collect());
         }
-        let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
+        let Dispatch { outbound, stored, hedge_after, .. } = dispatch;
         // Large values take time to transfer, and a replica may have to index a collection or catch up first.
         let deadline = match caller
             .read_budget
@@ -229,8 +229,8 @@ impl InFlightBatch {
             coordinator.hedge_timer.schedule(&in_flight, delay);
         }
         in_flight.send(outbound);
-        if !own_puts.is_empty() {
-            in_flight.commit(batch, sync, own_puts);
+        if !stored.positions.is_empty() {
+            in_flight.commit(stored.batch, stored.sync, stored.positions);
         }
         Started::Going(in_flight)
     }

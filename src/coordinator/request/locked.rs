@@ -9,4 +9,20 @@
 pub mod chunked_write;
 pub(super) mod heavy;
 pub(super) mod ordered_write;
-pub(super) mod validated_read;
+
+use super::dispatch::Dispatch;
+use super::op::Op;
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::plain_write::attempts::Need;
+
+impl Dispatch<'_> {
+    /// Leaves an operation to a transaction. The scheduler sends the steps of a sequence again, one by one.
+    pub(super) fn isolate(&mut self, operation: Operation) -> Op {
+        if matches!(operation.kind, OperationKind::Sequence(_)) {
+            return Op::over(operation.key, Outcome::Raced);
+        }
+        self.ctx.coordinator.stats.transaction_writes.add(1);
+        self.order.isolated.insert(operation.key.token());
+        Op::needing(operation, Need::Transaction)
+    }
+}

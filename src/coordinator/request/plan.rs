@@ -12,6 +12,7 @@
 //!
 //! | Commit | The write |
 //! |---|---|
+//! | [`Commit::Locked`] | is on a key with an operation that is [too large](locked_for_size) for a round |
 //! | [`Commit::Voted`] | [fits a draft](fits_draft), as do all operations of the batch on its key, and none has been refused |
 //! | [`Commit::Locked`] | is a Redis write with majority quorums, apart from the [exceptions](needs_transaction) |
 //! | [`Commit::Direct`] | is any other. If it was forwarded and its origin expects a record, it is [claimed](Plan::Claim) first |
@@ -20,6 +21,7 @@ use super::placement::{
     Forwarding, candidates, fastest_other_home, first_responsive_home, homes, is_alone, is_switching, policy, reaches,
 };
 use crate::domain::policy::Policy;
+use foldhash::HashSet;
 
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Operation, OperationKind};
@@ -116,6 +118,10 @@ pub struct Readers {
     pub may_forward: bool,
     /// Where the read is forwarded if this node's copy of a paged collection turns out to be behind.
     pub if_behind: Option<u16>,
+    /// Whether a paged collection has to be read whole.
+    pub reads_whole: bool,
+    /// A slow node, which is asked last.
+    pub slow: Option<u16>,
 }
 
 /// Plans an operation. `avoid` lists the nodes that have just refused it.
@@ -168,6 +174,7 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
             takes_packed: operation.local.takes_packed,
             may_forward: may_leave && counts_here,
             if_behind,
+            ..Readers::default()
         }),
         // Timestamps cannot order a `SET` after acknowledged writes that this node has missed, so the `SET` first reads
         // a quorum to find them.
@@ -191,6 +198,27 @@ fn needs_transaction(operation: &Operation, policy: Policy, majority: MajorityFa
         }
         MajorityFacts { is_regional: true, lacks_local_lease, is_lost, .. } => lacks_local_lease && !is_lost,
         MajorityFacts { is_required, is_lost, .. } => is_required || !is_lost,
+    }
+}
+
+/// Which operations run as one transaction before the rest of their batch: those on the key of a large one. The keys
+/// of a joint command are not separated.
+pub fn locked_for_size(operations: &[Operation], is_large: impl Fn(&Operation) -> bool) -> Vec<bool> {
+    let is_joint = operations.iter().any(|operation| operation.local.joint.is_some());
+    let unit = |operation: &Operation| (!is_joint).then(|| operation.key.token());
+    let mut locked = HashSet::from_iter(operations.iter().filter(|one| is_large(one)).map(unit));
+    for operation in operations.iter().filter(|one| !may_be_isolated(one)) {
+        locked.remove(&unit(operation));
+    }
+    operations.iter().map(|operation| locked.contains(&unit(operation))).collect()
+}
+
+/// Whether an operation may run in a transaction. Those of backups and `DYN.*` commands may not, because they choose
+/// their own quorums and versions.
+pub fn may_be_isolated(operation: &Operation) -> bool {
+    match operation.kind.is_read() {
+        true => !operation.is_backup_read() && !operation.local.allows_fallbacks,
+        false => operation.kind.needs_first_home(),
     }
 }
 
@@ -271,6 +299,19 @@ mod tests {
             Plan::Commit(Commit::Direct(_, Source::Quorum)) => "read, write".to_owned(),
             Plan::Forward(node) => format!("to {}", place(node)),
         }
+    }
+
+    #[test]
+    fn only_the_key_of_a_large_operation_is_locked_for_it() {
+        let sibling =
+            OperationKind::Put(Put { value: Some("v".into()), expiry: None, basis: Basis::Nothing, id: None });
+        let (small, large) = (OperationKind::Probe, OperationKind::Get);
+        let mut batch = [(b"a", &small), (b"b", &small), (b"a", &large), (b"c", &large), (b"c", &sibling)]
+            .map(|(key, kind)| Operation::new(StorageKey::any(0, key), kind.clone()));
+        let locked = |batch: &[Operation]| locked_for_size(batch, |one| matches!(one.kind, OperationKind::Get));
+        assert_eq!(locked(&batch), [true, false, true, false, false]);
+        batch[1].local.joint = Some(std::num::NonZeroU32::MIN);
+        assert_eq!((locked(&batch[..2]), locked(&batch[..3])), (vec![false; 2], vec![true; 3]));
     }
 
     #[test]

@@ -1,12 +1,16 @@
-//! The entry points for batches. Each batch gets a [route](super::route), reserves what it needs, loads its keys, and
-//! runs.
+//! The entry points for batches. Each batch is [split](super::read::split) if necessary, reserves what it needs, loads
+//! its keys, and runs.
 
-use super::locked::{chunked_write, heavy, validated_read};
+use super::locked::chunked_write::needs_chunks;
+use super::locked::{chunked_write, heavy};
 use super::placement::Forwarding;
+use super::placement::policy;
+use super::plan::{locked_for_size, reads_locally};
+use super::read::split::{Facts, Split, first_slice, split};
+use super::read::validated;
 use super::read_budget::{ReadBudget, set_allowances};
 use super::reservation::{Reservation, reserved_bytes};
 use super::rounds::Rounds;
-use super::route::{Facts, Route, direct, first_slice, route};
 use super::waits::{Times, Waits};
 use super::{combine, large_write_limiter, oversized, uncertain_time};
 use crate::coordinator::caller::CallerState;
@@ -63,12 +67,49 @@ impl Coordinator {
         operations: Vec<Operation>,
         caller: Caller<'_>,
     ) -> (Vec<Outcome>, Times) {
-        let (snapshot, read_budget) = caller.snapshot().zip(caller.read_budget).expect("the route requires both");
-        let positions: Vec<usize> = (0..operations.len()).filter(|at| operations[*at].is_backup_read()).collect();
-        let (reads, others) = operations.into_iter().partition(Operation::is_backup_read);
+        let (snapshot, read_budget) = caller.snapshot().zip(caller.read_budget).expect("the split requires both");
+        let (positions, reads, others) =
+            separate(operations.iter().map(Operation::is_backup_read).collect(), operations);
         let (others, times) = self.run_part(others, caller).await;
         let reads = Answered(positions.into_iter().zip(snapshot.read(reads, read_budget).await).collect());
         (reads.insert_into(others), Times { ended: Instant::now(), ..times })
+    }
+
+    /// Writes the very large collections, and then runs the operations on other keys.
+    async fn run_with_chunks(
+        self: &Arc<Self>,
+        operations: Vec<Operation>,
+        caller: Caller<'_>,
+    ) -> (Vec<Outcome>, Times) {
+        let are_locked = locked_for_size(&operations, needs_chunks);
+        if caller.transaction().is_some() || are_locked.iter().all(|is_locked| *is_locked == are_locked[0]) {
+            return chunked_write::run(self, operations, caller).await;
+        }
+        let (positions, locked, others) = separate(are_locked, operations);
+        let (written, times) = chunked_write::run(self, locked, caller).await;
+        let (others, more) = self.run_part(others, caller).await;
+        (Answered(positions.into_iter().zip(written).collect()).insert_into(others), times.and(more))
+    }
+
+    /// Takes the operations on keys with a heavy one out of a batch, unless they cannot run as a transaction.
+    async fn run_heavy(self: &Arc<Self>, operations: &mut Vec<Operation>, caller: Caller<'_>) -> (Answered, Waits) {
+        let are_locked = locked_for_size(operations, |one| self.replica.is_heavy(&one.key, &one.kind));
+        let (positions, locked, others) = separate(are_locked, std::mem::take(operations));
+        let is_sequence = |one: &Operation| matches!(one.kind, OperationKind::Sequence(_));
+        // A transaction cannot run sequences, so their steps have to be sent again separately.
+        let (raced, sequences, locked) = separate(locked.iter().map(is_sequence).collect(), locked);
+        self.stats.heavy_batches.add((!locked.is_empty()).into());
+        match if locked.is_empty() { Ok(Default::default()) } else { heavy::run(self, locked, caller).await } {
+            Ok((outcomes, waits)) => {
+                *operations = others;
+                let outcomes = merge(raced.into_iter().map(|at| (at, Outcome::Raced)), outcomes);
+                (Answered(positions.into_iter().zip(outcomes).collect()), waits)
+            }
+            Err(locked) => {
+                *operations = merge(positions.into_iter().zip(merge(raced.into_iter().zip(sequences), locked)), others);
+                Default::default()
+            }
+        }
     }
 
     /// Refuses the operations that depend on the time, and runs the others as usual.
@@ -138,24 +179,24 @@ impl Coordinator {
             true => Answered::take(&mut operations, |operation| oversized::outcome(&self.glance(), operation)),
             false => Answered::default(),
         };
-        let (outcomes, times) = match self.route(&operations, caller, Forwarding::Once) {
-            Route::BackupRead => {
+        let (outcomes, times) = match self.split(&operations, caller) {
+            Some(Split::Backup) => {
                 self.stats.backup_batches.add(1);
                 Box::pin(self.run_with_backup_reads(operations, caller)).await
             }
-            Route::ValidatedRead => {
+            Some(Split::Validated) => {
                 self.stats.validated_batches.add(1);
-                Box::pin(validated_read::run(self, operations, caller)).await
+                Box::pin(validated::run(self, operations, caller)).await
             }
-            Route::Sliced => {
+            Some(Split::Sliced) => {
                 self.stats.sliced_batches.add(1);
                 Box::pin(self.run_in_slices(operations, caller)).await
             }
-            Route::Chunked => {
+            None if operations.iter().any(needs_chunks) => {
                 self.stats.chunked_batches.add(1);
-                Box::pin(chunked_write::run(self, operations, caller)).await
+                Box::pin(self.run_with_chunks(operations, caller)).await
             }
-            route => self.run_whole(route, operations, caller, now).await,
+            None => self.run_whole(operations, caller, now).await,
         };
         (oversized.insert_into(outcomes), times)
     }
@@ -170,18 +211,11 @@ impl Coordinator {
     }
 
     #[inline]
-    fn route(&self, operations: &[Operation], caller: Caller<'_>, forwarding: Forwarding) -> Route {
+    fn split(&self, operations: &[Operation], caller: Caller<'_>) -> Option<Split> {
         let (in_transaction, has_budget) = (caller.transaction().is_some(), caller.read_budget.is_some());
-        let facts = Facts {
-            is_forwarded: forwarding == Forwarding::Never,
-            reads_snapshot: has_budget
-                && operations.iter().any(Operation::is_backup_read)
-                && caller.snapshot().is_some(),
-            has_budget,
-            in_transaction,
-            is_heavy: !in_transaction && !caller.holds_locks && self.is_heavy(operations),
-        };
-        route(operations, facts, &self.glance())
+        let reads_snapshot =
+            has_budget && operations.iter().any(Operation::is_backup_read) && caller.snapshot().is_some();
+        split(operations, Facts { reads_snapshot, has_budget, in_transaction, is_single_node: self.is_single_node() })
     }
 
     pub(super) fn is_heavy(&self, operations: &[Operation]) -> bool {
@@ -205,7 +239,6 @@ impl Coordinator {
     /// Runs a client's batch that needs no splitting.
     async fn run_whole(
         self: &Arc<Self>,
-        route: Route,
         operations: Vec<Operation>,
         caller: Caller<'_>,
         now: Instant,
@@ -226,8 +259,7 @@ impl Coordinator {
         };
         let begun = if reserved.has_waited { Instant::now() } else { now };
         let writes = BatchWrites::of(&self.interests, &operations, caller.state, transaction.as_deref());
-        let (outcomes, waits) =
-            self.execute(route, operations, caller, (Forwarding::Once, begun + reserved.allowed)).await;
+        let (outcomes, waits) = self.execute(operations, caller, (Forwarding::Once, begun + reserved.allowed)).await;
         if let Some(writes) = writes {
             writes.end(&outcomes);
         }
@@ -266,9 +298,8 @@ impl Coordinator {
         let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
         let read_budget = ReadBudget::new(holder);
         let caller = Caller { read_budget: Some(&read_budget), holds_locks, frozen_ms, ticket, ..Caller::default() };
-        let (route, deadline) =
-            (self.route(&operations, caller, Forwarding::Never), Instant::now() + self.peers.time_for(written));
-        let (mut outcomes, _) = self.execute(route, operations, caller, (Forwarding::Never, deadline)).await;
+        let deadline = Instant::now() + self.peers.time_for(written);
+        let (mut outcomes, _) = self.execute(operations, caller, (Forwarding::Never, deadline)).await;
         read_budget.holder.give_back();
         // Any node can repeat a deferred read, but a deferred write has to be sent to this node again.
         for (outcome, is_read) in outcomes.iter_mut().zip(is_read) {
@@ -279,10 +310,9 @@ impl Coordinator {
         outcomes
     }
 
-    /// Loads the keys of a batch, and runs it on its route.
+    /// Loads the keys of a batch, and runs it.
     async fn execute(
         self: &Arc<Self>,
-        mut route: Route,
         mut operations: Vec<Operation>,
         mut caller: Caller<'_>,
         (forwarding, mut deadline): (Forwarding, Instant),
@@ -293,52 +323,43 @@ impl Coordinator {
             if self.is_single_node() {
                 let begun = Instant::now();
                 Box::pin(self.load_from_slow_disk(&operations)).await;
-                (deadline, route) = (deadline + begun.elapsed(), self.route(&operations, caller, forwarding));
+                deadline += begun.elapsed();
             }
         }
         if operations.iter().any(|operation| self.needs_loading(operation)) {
             // Another home node may take as long to load its own indexes.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
-            // Only a loaded index shows how many members an operation touches.
-            route = self.route(&operations, caller, forwarding);
         }
-        let mut sequences = Answered::default();
-        if route == Route::InTransaction
-            && let Some(open) = caller.transaction()
-        {
+        let (mut heavy, mut waited) = Default::default();
+        if let Some(open) = caller.transaction() {
             if let Some(outcomes) = Box::pin(open.run(self, &operations, caller.read_budget)).await {
                 return (outcomes, Waits::default());
             }
             (caller.holds_locks, caller.frozen_ms) = (true, Some(open.now_ms));
-            route = direct(&operations, &self.glance());
-        } else if route == Route::AsTransaction {
-            // A transaction cannot run sequences, so their steps have to be sent again separately.
-            sequences = Answered::take(&mut operations, |one| {
-                matches!(one.kind, OperationKind::Sequence(_)).then_some(Outcome::Raced)
-            });
-            if self.is_heavy(&operations) {
-                let remaining = deadline.saturating_duration_since(Instant::now());
-                self.stats.heavy_batches.add(1);
-                match Box::pin(heavy::run(self, operations, caller)).await {
-                    Ok((outcomes, waits)) => return (sequences.insert_into(outcomes), waits),
-                    Err(all) => (operations, deadline) = (all, Instant::now() + remaining),
-                }
-            }
-            route = direct(&operations, &self.glance());
+            // Only a loaded index shows how many members an operation touches.
+        } else if !caller.holds_locks && self.is_heavy(&operations) {
+            let begun = Instant::now();
+            (heavy, waited) = Box::pin(self.run_heavy(&mut operations, caller)).await;
+            deadline += begun.elapsed();
         }
-        let mut rounds = Rounds::new(self, caller, route == Route::Local, forwarding, deadline);
+        let Some(first) = operations.first() else { return (heavy.insert_into(Vec::new()), waited) };
+        let is_local = {
+            let view = self.glance();
+            policy(&view, first).n == 1 || reads_locally(first, &view)
+        };
+        let mut rounds = Rounds::new(self, caller, is_local, forwarding, deadline);
         let (outcomes, waits) = match rounds.run_round(operations).await {
             (outcomes, not_started, waits) if not_started.is_empty() => (outcomes, waits),
             first => Box::pin(rounds.plan_again(first)).await,
         };
-        (sequences.insert_into(outcomes), waits)
+        (heavy.insert_into(outcomes), waits.and(waited))
     }
 
     pub(in crate::coordinator) fn needs_loading(&self, operation: &Operation) -> bool {
         let has_index = || self.replica.has_index(&operation.key);
         // In a cluster, it is worth checking whether the record is a paged collection, except for commands that nearly
         // always find a string.
-        let may_be_long = || has_index() || self.glance().nodes.len() > 1;
+        let may_be_long = || has_index() || !self.is_single_node();
         let uses_index = match &operation.kind {
             kind if kind.overwrites() => has_index() && !self.is_single_node(),
             kind if kind.updates().is_some_and(|requests| requests.iter().any(|request| request.needs_value)) => {
@@ -391,14 +412,23 @@ impl Answered {
     /// Merges these outcomes with those of the remaining operations.
     #[inline]
     fn insert_into(self, others: Vec<Outcome>) -> Vec<Outcome> {
-        if self.0.is_empty() {
-            return others;
-        }
-        let (mut all, mut others) = (Vec::new(), others.into_iter());
-        for (at, outcome) in self.0 {
-            all.extend(others.by_ref().take(at - all.len()).chain([outcome]));
-        }
-        all.extend(others);
-        all
+        if self.0.is_empty() { others } else { merge(self.0, others) }
     }
+}
+
+/// Splits a batch into the chosen operations, after their positions, and the others.
+fn separate(are_chosen: Vec<bool>, operations: Vec<Operation>) -> (Vec<usize>, Vec<Operation>, Vec<Operation>) {
+    let mut flags = are_chosen.iter();
+    let (chosen, others) = operations.into_iter().partition(|_| flags.next() == Some(&true));
+    ((0..are_chosen.len()).filter(|at| are_chosen[*at]).collect(), chosen, others)
+}
+
+/// Inserts items at their positions, which are in ascending order.
+fn merge<T>(placed: impl IntoIterator<Item = (usize, T)>, others: Vec<T>) -> Vec<T> {
+    let (mut all, mut others) = (Vec::new(), others.into_iter());
+    for (at, item) in placed {
+        all.extend(others.by_ref().take(at - all.len()).chain([item]));
+    }
+    all.extend(others);
+    all
 }

@@ -21,8 +21,9 @@ pub fn cutoff_of(writer: NodeTag) -> Actor {
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<(Actor, Hlc)>", from = "Vec<(Actor, Hlc)>")]
 pub struct Context {
-    // Three entries, one for each home node, fit without a heap allocation.
-    entries: smallvec::SmallVec<[(Actor, Hlc); 3]>,
+    // The first home node and the transactions are the usual writers. A third entry would make an outcome too large to
+    // move without calling `memcpy`.
+    entries: smallvec::SmallVec<[(Actor, Hlc); 2]>,
 }
 
 impl Clone for Context {

@@ -31,6 +31,7 @@ use crate::domain::sketch;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 use std::collections::HashMap;
 
 /// The longest position of a list's element, in bytes.
@@ -227,7 +228,9 @@ impl<V: Value> Session<'_, '_, V> {
             return Ok(());
         }
         self.register = self.object.begin(now_ms);
-        self.object.remove(|sibling| names.has(kind, sibling) || is_purged(sibling));
+        if !names.is_empty() || !expired.is_empty() {
+            self.object.remove(|sibling| names.has(kind, sibling) || is_purged(sibling));
+        }
         let mut is_written = !rescheduled.is_empty() && self.set_deadlines(&rescheduled, changes)?;
         for (at, change) in changes.iter().enumerate() {
             is_written |= match change {
@@ -495,7 +498,7 @@ pub(super) fn step(moment: u64, node: NodeTag) -> [u8; STEP_BYTES] {
 
 /// The names that some of the changes refer to, each with the index of its last change.
 enum Names<'a> {
-    Few(Vec<(&'a Bytes, usize)>),
+    Few(SmallVec<[(&'a Bytes, usize); 2]>),
     Many(HashMap<&'a Bytes, usize>),
 }
 
@@ -517,7 +520,12 @@ impl<'a> Names<'a> {
 
     fn of(changes: &'a [Change], name: impl Fn(&'a Change) -> Option<&'a Bytes>) -> Names<'a> {
         let names = changes.iter().enumerate().filter_map(|(at, change)| Some((name(change)?, at)));
-        if changes.len() <= FEW { Names::Few(names.collect()) } else { Names::Many(names.collect()) }
+        if changes.len() > FEW {
+            return Names::Many(names.collect());
+        }
+        let mut few = SmallVec::new();
+        names.for_each(|name| few.push(name));
+        Names::Few(few)
     }
 
     fn is_empty(&self) -> bool {
@@ -534,7 +542,9 @@ impl<'a> Names<'a> {
     /// The index of the last change to the member with this name.
     fn last(&self, name: &Bytes) -> Option<usize> {
         match self {
-            Names::Few(names) => names.iter().rfind(|(own, _)| *own == name).map(|(_, at)| *at),
+            Names::Few(names) => {
+                names.iter().rfind(|(own, _)| own.last() == name.last() && *own == name).map(|(_, at)| *at)
+            }
             Names::Many(names) => names.get(name).copied(),
         }
     }

@@ -89,18 +89,27 @@ impl Deadlines {
     /// Whether the newest register overrides a member's own.
     pub(super) fn overrides<V>(&self, member: &Sibling<V>) -> bool {
         let ((set, until), (own_set, own_until)) = (self.newest, member.expiry);
+        if set <= own_set {
+            return false;
+        }
         let was_alive = own_until.is_none_or(|at| at > set.ms());
         let was_over = set < member.dot.hlc && until.is_some_and(|at| at <= member.dot.hlc.ms());
         let was_over = was_over && !is_broken(Mutation::PassedExpiryEndsNewMembers);
-        set > own_set && was_alive && !was_over && !is_broken(Mutation::ExpiryOnlyForSeen)
+        was_alive && !was_over && !is_broken(Mutation::ExpiryOnlyForSeen)
     }
 }
 
 impl<V> Object<V> {
     /// When the object's siblings expire.
     pub fn deadlines(&self) -> Deadlines {
-        let members = self.siblings.iter().filter(|sibling| sibling.name.is_some());
-        Deadlines { newest: members.map(|member| member.expiry).fold(self.lifetime, Register::max) }
+        let mut newest = &self.lifetime;
+        for member in self.siblings.iter().filter(|sibling| sibling.name.is_some()) {
+            // Equal registers are the rule, and are cheaper to recognize than to order.
+            if member.expiry != *newest {
+                newest = newest.max(&member.expiry);
+            }
+        }
+        Deadlines { newest: *newest }
     }
 }
 
@@ -136,7 +145,9 @@ impl<V: Value> Object<V> {
     pub(super) fn begin(&mut self, now_ms: u64) -> Register {
         let deadlines = self.deadlines();
         let live = self.siblings.iter().filter(|sibling| sibling.name.is_some() && deadlines.is_live(sibling, now_ms));
-        let shared = live.map(|member| deadlines.register(member)).max();
+        let shared = live
+            .map(|member| deadlines.register(member))
+            .reduce(|one, next| if one == next { one } else { one.max(next) });
         let register = match shared {
             Some(shared) => shared,
             None if is_broken(Mutation::ExpiryOutlivesKey) => self.lifetime,

@@ -29,7 +29,7 @@ impl<V> Sibling<V> {
 
     /// Whether this sibling is the member with the given kind and name.
     pub fn is_named(&self, kind: Kind, name: &[u8]) -> bool {
-        self.name.as_ref().is_some_and(|own| own.kind == kind && own.name == name)
+        self.name.as_ref().is_some_and(|own| own.kind == kind && own.name.last() == name.last() && own.name == name)
     }
 }
 
@@ -60,7 +60,9 @@ impl<V: Value> Object<V> {
         let names = request.names().filter(|names| names.len() <= FEW);
         Selection::from(match names.zip(self.shown(now_ms).and_then(Sibling::kind)) {
             Some((names, kind)) => {
-                let is_named = |sibling: &Sibling<V>| names.clone().any(|name| sibling.is_named(kind, name));
+                let (mut few, count) = ([&[][..]; FEW], names.len());
+                few.iter_mut().zip(names).for_each(|(place, name)| *place = name);
+                let is_named = |sibling: &Sibling<V>| few[..count].iter().any(|name| sibling.is_named(kind, name));
                 Held::Collection(self.collection(kind, now_ms, is_named))
             }
             None => self.held(now_ms),

@@ -166,6 +166,17 @@ impl<'a> Packed<&'a [u8]> {
     /// Returns `None` if `bytes` is malformed or does not qualify as a packed object.
     #[inline]
     pub fn of(bytes: &'a [u8]) -> Option<Packed<&'a [u8]>> {
+        Packed::with_sum(bytes, None)
+    }
+
+    /// Like [`Packed::of`], for a caller that may know the [sum](Packed::sum).
+    #[inline]
+    pub(super) fn with_sum(bytes: &'a [u8], sum: Option<u128>) -> Option<Packed<&'a [u8]>> {
+        debug_assert!(
+            sum.is_none() || Packed::of(bytes).is_none_or(|whole| whole.sum() == sum),
+            "a known sum is right"
+        );
+        let digests = sum.map_or_else(OnceCell::new, OnceCell::from);
         let mut reader = Reader::new(bytes);
         let lifetime = match reader.u8().ok()? {
             VERSION if u32::try_from(bytes.len()).is_ok() => None,
@@ -186,7 +197,7 @@ impl<'a> Packed<&'a [u8]> {
         let (last, Scan { fields, counted, .. }) = (slots[siblings - 1], scan);
         let count = siblings - usize::from(last.flags & VALUE == 0);
         (last.end as usize == bytes.len() && encoded.is_sorted_by(|one, next| entry(one).0 < entry(next).0))
-            .then(|| Packed { bytes, entries, slots, count, kind, register, fields, counted, digests: OnceCell::new() })
+            .then(|| Packed { bytes, entries, slots, count, kind, register, fields, counted, digests })
     }
 
     /// The object as a string, which must be a slice of `owner`.
@@ -266,6 +277,11 @@ impl<B: AsRef<[u8]>> Packed<B> {
             Some(_) => of_members(self.digests(), self.register, key),
             None => of_string(self.dot(&self.slots[0]), self.register, key),
         }
+    }
+
+    /// The sum of the siblings' digests, if this is a collection.
+    pub fn sum(&self) -> Option<u128> {
+        self.kind.map(|_| self.digests())
     }
 
     /// The equivalent of [`Summary::with_string_expiry`], unless the object has increments or field deadlines.
@@ -408,6 +424,20 @@ impl<B: AsRef<[u8]>> Packed<B> {
         let is_same =
             |own: &[u8]| own.last() == name.last() && own.first_chunk::<8>() == name.first_chunk() && own == name;
         (slot.value - slot.name) as usize == name.len() + LENGTH_BYTES && is_same(self.name(slot))
+    }
+
+    /// The position of the next member with this name. Inlined, this loop would run out of registers.
+    #[inline(never)]
+    fn find(&self, name: &[u8], from: usize) -> Option<usize> {
+        let (bytes, at) = (self.bytes(), if self.kind == Some(Kind::List) { 7 } else { name.len().saturating_sub(1) });
+        let mut slots = self.members()[from..].iter();
+        let found = match name.get(at) {
+            Some(byte) => {
+                slots.position(|slot| bytes.get(slot.name as usize + at) == Some(byte) && self.is_named(slot, name))
+            }
+            None => slots.position(|slot| self.is_named(slot, name)),
+        };
+        found.map(|found| from + found)
     }
 }
 

@@ -4,9 +4,10 @@
 //! must not continue under the old actor, because its next write would silently supersede the lost ones.
 //!
 //! ```text
-//! 0     format version: 1, or 2 if a value is stored in a blob file
+//! 0     format version: 1; 2 if a value is stored in a blob file; 5 if the sum follows the object
 //! 1..9  the epoch of this node's actor for the key, u64; 0: it has none
 //! 9..   the object
+//!       (version 5) the sum of the siblings' digests, u128, so that an edit need not hash the members that it keeps
 //! end   CRC32 of all preceding bytes (`codec::seal`)
 //! ```
 //! The storage layer may move a record's large values to blob files ([`separate`]). The rest of the record, its
@@ -24,6 +25,8 @@ use bytes::Bytes;
 
 const WHOLE: u8 = 1;
 const HEAD: u8 = 2;
+/// Only a small collection has this version, which release 0.7 cannot read.
+const SUMMED: u8 = 5;
 /// The first byte of a [root record](super::indexed::root).
 pub(super) const ROOT: u8 = 4;
 const ROOT_BYTES_MIN: usize = 128;
@@ -49,7 +52,7 @@ impl<V> Default for Record<V> {
 
 impl<V: Value> Record<V> {
     fn read(mut reader: Reader<'_>) -> Result<Record<V>, Damaged> {
-        if !matches!(reader.u8()?, WHOLE | HEAD) {
+        if !matches!(reader.u8()?, WHOLE | HEAD | SUMMED) {
             return Err(Damaged::Malformed("version of a record"));
         }
         let actor_epoch = Hlc(reader.u64()?);
@@ -61,17 +64,17 @@ impl<V: Value> Record<V> {
 impl Record {
     /// Decodes a record. A damaged record is an error, and is never treated as absent.
     pub fn decode(bytes: &Bytes) -> Result<Record, Damaged> {
-        Record::read(Reader::within(codec::unseal(bytes)?, bytes))
+        Record::read(Reader::within(split_sum(codec::unseal(bytes)?).0, bytes))
     }
 
     /// Decodes a record that this process has just encoded, without verifying its checksum.
     pub fn decode_unchecked(bytes: &Bytes) -> Result<Record, Damaged> {
-        Record::read(Reader::within(&bytes[..bytes.len().saturating_sub(SEAL_BYTES)], bytes))
+        Record::read(Reader::within(split_sum(unsealed(bytes)).0, bytes))
     }
 
     /// The object of a record that is [whole](is_whole).
     pub fn decode_whole(bytes: &Bytes) -> Result<Object, Damaged> {
-        let record = Record::<Bytes>::read(Reader::within(codec::unseal(bytes)?, bytes))?;
+        let record = Record::<Bytes>::read(Reader::within(split_sum(codec::unseal(bytes)?).0, bytes))?;
         Ok(record.object)
     }
 
@@ -98,6 +101,38 @@ pub fn whole_behind(head: &[u8], actor_epoch: Option<Hlc>, bytes: usize, object:
     assemble(head, (WHOLE, actor_epoch), bytes, object)
 }
 
+/// Like [`whole_behind`], but also stores the sum of a collection's digests if that is worth its space.
+pub fn summed_behind(
+    head: &[u8],
+    (actor_epoch, sum): (Option<Hlc>, Option<u128>),
+    bytes: usize,
+    object: impl FnOnce(&mut Vec<u8>),
+) -> Bytes {
+    whole_behind(head, actor_epoch, bytes + size_of::<u128>(), |out| {
+        object(out);
+        let bytes = out.len() - head.len() + size_of::<u128>() + SEAL_BYTES;
+        if let Some(sum) = sum.filter(|_| (paged_bytes_min() / 16..paged_bytes_min()).contains(&bytes)) {
+            out[head.len()] = SUMMED;
+            out.extend_from_slice(&sum.to_le_bytes());
+        }
+    })
+}
+
+/// A record without its checksum, which is not verified.
+#[inline]
+fn unsealed(record: &[u8]) -> &[u8] {
+    &record[..record.len().saturating_sub(SEAL_BYTES)]
+}
+
+/// Splits an unsealed record into the part that ends with its object, and the sum of digests if it has one.
+#[inline]
+fn split_sum(body: &[u8]) -> (&[u8], Option<u128>) {
+    match body.split_last_chunk() {
+        Some((rest @ [SUMMED, ..], sum)) => (rest, Some(u128::from_le_bytes(*sum))),
+        _ => (body, None),
+    }
+}
+
 fn assemble(
     head: &[u8],
     (version, actor_epoch): (u8, Option<Hlc>),
@@ -117,26 +152,22 @@ fn assemble(
 /// be followed by deltas.
 #[inline]
 pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<&[u8]>)> {
-    let ([WHOLE, actor_epoch @ ..], _) = record.split_first_chunk::<HEADER_BYTES>()? else { return None };
+    let ([WHOLE | SUMMED, actor_epoch @ ..], _) = record.split_first_chunk::<HEADER_BYTES>()? else { return None };
     if is_large_collection(record) {
         return None;
     }
-    // A scan of the members would wait for each cache line in turn, whereas the checksum reads ahead.
-    let is_collection = !is_string(record);
-    if is_collection {
-        codec::unseal(record).ok()?;
-    }
-    let object = packed_unchecked(record)?;
-    if !is_collection {
-        codec::unseal(record).ok()?;
-    }
-    Some((Some(Hlc(u64::from_le_bytes(*actor_epoch))).filter(|actor_epoch| *actor_epoch != Hlc::default()), object))
+    codec::unseal(record).ok()?;
+    Some((
+        Some(Hlc(u64::from_le_bytes(*actor_epoch))).filter(|actor_epoch| *actor_epoch != Hlc::default()),
+        packed_unchecked(record)?,
+    ))
 }
 
 /// Returns the packed object of a record whose checksum the caller has already verified.
 #[inline]
 pub fn packed_unchecked(record: &[u8]) -> Option<Packed<&[u8]>> {
-    Packed::of(record.get(HEADER_BYTES..record.len().checked_sub(SEAL_BYTES)?)?)
+    let (body, sum) = split_sum(unsealed(record));
+    Packed::with_sum(body.get(HEADER_BYTES..)?, sum)
 }
 
 /// The size of the largest collection that is processed inline. Visiting every member of a larger one takes more than a
@@ -175,7 +206,7 @@ pub fn is_string(record: &[u8]) -> bool {
 
 /// The encoded object within a valid record that is [whole](is_whole).
 pub fn object_bytes(record: &Bytes) -> Bytes {
-    record.slice(HEADER_BYTES..record.len() - SEAL_BYTES)
+    record.slice(HEADER_BYTES..split_sum(unsealed(record)).0.len())
 }
 
 /// The size of a record, including its values in blob files.

@@ -44,6 +44,8 @@ pub struct LocalOptions {
     pub allows_fallbacks: bool,
     /// Whether the operation is a `SET` whose read has reached fewer than R home nodes.
     pub is_unchecked: bool,
+    /// Whether an earlier `SET` of the batch has just read the key from a quorum.
+    pub is_current: bool,
     /// Whether the operation is a write that has failed to run as a transaction, and may be stored directly instead.
     pub is_direct: bool,
     /// Whether an [`OperationKind::GetString`] may return [`Outcome::GotMetadata`] if that shows the string's length.

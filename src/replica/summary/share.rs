@@ -12,7 +12,6 @@ use crate::dynamo::merkle::sum::Sum;
 use crate::dynamo::merkle::tree::{LEAF_BITS, Run, SLOT_LEAVES};
 use crate::dynamo::message::keys::State;
 use crate::util::codec::{Damaged, Reader};
-use smallvec::SmallVec;
 
 /// The time of something that does not happen.
 pub(super) const NEVER: u64 = u64::MAX;
@@ -137,7 +136,8 @@ impl<'a> Change<'a> {
     /// Encodes the leaf and database (24 bits), the count (i8), the flags of both states, the hash (u128), the times that
     /// the flags announce, and the key.
     #[inline]
-    pub fn encode(&self, out: &mut SmallVec<[u8; 128]>) {
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.reserve(70 + self.key.len());
         let [low, middle, high, _] = (self.leaf << 4 | u32::from(self.database)).to_le_bytes();
         out.extend_from_slice(&[low, middle, high, self.sum.count as u8, self.before.flags(), self.after.flags()]);
         out.extend_from_slice(&self.sum.hash().to_le_bytes());

@@ -5,7 +5,6 @@ use super::tally::Tally;
 use crate::domain::key::StorageKey;
 use crate::replica::Replica;
 use bytes::Bytes;
-use smallvec::SmallVec;
 
 /// An audit is abandoned once the original shares of the changed keys take this much memory.
 const WATCHED_BYTES_MAX: usize = 8 << 20;
@@ -13,7 +12,7 @@ const WATCHED_BYTES_MAX: usize = 8 << 20;
 impl Replica {
     /// Call this once for each change, from the closure of the store's edit that makes it.
     pub(in crate::replica) fn update_summaries(&self, key: &StorageKey, before: &Share, after: &Share) {
-        let (change, mut note) = (Change::new(key, before, after), SmallVec::new());
+        let (change, mut note) = (Change::new(key, before, after), Vec::new());
         change.encode(&mut note);
         let mut tally = self.summaries.tally.lock();
         if self.backfill.counts_share(key, || *after) {

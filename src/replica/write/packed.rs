@@ -15,7 +15,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::packed::part::Spliced;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
-use crate::domain::object::record::{self, Record, whole_behind};
+use crate::domain::object::record::{self, Record, summed_behind, whole_behind};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held as StoredValue;
 use crate::domain::object::{Object, Sibling, paged_bytes_min, patch};
@@ -165,7 +165,7 @@ impl Replica {
             Ok(edited) => edited,
             Err(refused) => return Some((Err(refused), None)),
         };
-        let Spliced { keyed, totals, copies } = rest.splice(key, &part);
+        let Spliced { keyed, totals, copies } = rest.splice(key, &part, self.is_v8_confirmed());
         let new = KeyValue::new(keyed, key.as_bytes().len()).spliced_from(old, &copies);
         let change = match totals {
             Some(totals) => PackedChange::new(before, &totals),
@@ -249,10 +249,15 @@ impl Replica {
             if base.is_some_and(|base| base != before.digest) {
                 return None;
             }
-            let mut patched = None;
+            let mut patched = Vec::new();
             let copy = match &whole {
                 Some(copy) => copy,
-                None => &record::packed_unchecked(patched.insert(self.patched(key, (kept, held?), object)?).value()?)?,
+                None => {
+                    self.store.expect_edit(key.as_bytes());
+                    patched.reserve(patch::expanded_bytes(object)?);
+                    patch::apply_into(held?.bytes(), object, &mut patched)?;
+                    &Packed::of(&patched)?
+                }
             };
             let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[(Hlc, _); 2]>::new());
             let is_newer = match (held, copy.register()) {
@@ -270,12 +275,10 @@ impl Replica {
                 self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
             let change = PackedChange::new(before, &copy.totals(key));
-            let new = patched.unwrap_or_else(|| {
-                let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
-                KeyValue::new(new, key.as_bytes().len())
-            });
+            let (header, object) = ((kept, copy.sum().filter(|_| self.is_v8_confirmed())), copy.bytes());
+            let new = summed_behind(key.as_bytes(), header, object.len(), |out| out.extend_from_slice(object));
             self.note_packed(key, change);
-            Some(new)
+            Some(KeyValue::new(new, key.as_bytes().len()))
         };
         batch.removing(false);
         let merged =
@@ -283,16 +286,6 @@ impl Replica {
         self.drop_flushed_since(flushed, batch, key);
         // The general path will hit the same error and report it.
         merged.unwrap_or(false)
-    }
-
-    /// The record that results from patching an object, with the given actor epoch.
-    fn patched(&self, key: &StorageKey, (epoch, old): (Option<Hlc>, &Packed<&[u8]>), patch: &[u8]) -> Option<KeyValue> {
-        self.store.expect_edit(key.as_bytes());
-        let mut applied = None;
-        let new = whole_behind(key.as_bytes(), epoch, patch::expanded_bytes(patch)?, |out| {
-            applied = patch::apply_into(old.bytes(), patch, out);
-        });
-        applied.map(|()| KeyValue::new(new, key.as_bytes().len()))
     }
 
     /// Like [`Replica::merge_packed`], for a copy that is a single tombstone.

@@ -66,9 +66,8 @@ impl Batch {
 
 impl Drop for Batch {
     fn drop(&mut self) {
-        let parts = std::mem::take(&mut self.parts);
-        if let Some(committer) = self.committer.take().filter(|_| !parts.is_empty()) {
-            committer.submit(parts, false, Box::new(|_| ()));
+        if let Some(committer) = self.committer.take().filter(|_| !self.parts.is_empty()) {
+            committer.submit(std::mem::take(&mut self.parts), false, Box::new(|_| ()));
         }
     }
 }

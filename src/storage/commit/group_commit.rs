@@ -166,7 +166,7 @@ impl GroupCommit {
             let parts = submission.parts;
             shared.meta.end(&parts.meta);
             let overtaken = is_overtaken(&parts);
-            let verdict = match (result, parts.refused) {
+            let verdict = match (result, parts.refused.map(|error| *error)) {
                 (_, Some(refused)) => Err(refused),
                 (Err(error), None) => Err(error.clone()),
                 (Ok(()), None) if overtaken => Err(StorageError::Overtaken),

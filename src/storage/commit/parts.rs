@@ -10,7 +10,7 @@ use crate::storage::error::StorageError;
 #[derive(Default)]
 pub(super) struct Parts {
     /// The objects that the batch changed, or read while they were uncommitted.
-    pub touched: SmallVec<[EntryId; 2]>,
+    pub touched: SmallVec<[EntryId; 1]>,
     /// Changes to the other keyspaces.
     pub meta: Vec<Write>,
     /// The total size, for backpressure.
@@ -24,7 +24,7 @@ pub(super) struct Parts {
     /// Whether its fsync may be [delayed](super::batch::Batch::unhurried).
     pub is_unhurried: bool,
     /// The error of an invalid change, which fails the whole batch.
-    pub refused: Option<StorageError>,
+    pub refused: Option<Box<StorageError>>,
 }
 
 /// The overhead of a change, in addition to its key and value.
@@ -51,7 +51,7 @@ impl Parts {
     /// Adds a write of a hint or metadata. Returns false if its key is invalid.
     pub(super) fn put_meta(&mut self, write: Write) -> bool {
         if let Err(error) = check_key(write.key()) {
-            self.refused = Some(error);
+            self.refused = Some(error.into());
             return false;
         }
         self.bytes += OVERHEAD_BYTES + write.keyed.bytes() as u64;

@@ -326,12 +326,15 @@ impl Store {
     /// Applies backpressure: waits while more than [`StoreSettings::queued_bytes_max`] bytes are queued. Returns at
     /// once if the engine has failed or the disk has stalled, because writes are then refused anyway.
     pub fn wait_for_capacity(&self) -> impl Future<Output = ()> + Send + '_ {
+        wait_until(&self.shared.room, || self.has_capacity())
+    }
+
+    #[inline]
+    pub fn has_capacity(&self) -> bool {
         let shared = &*self.shared;
-        wait_until(&shared.room, move || {
-            shared.counters.queued_bytes.load(Ordering::Acquire) <= shared.settings.queued_bytes_max
-                || shared.broken.load(Ordering::Acquire)
-                || shared.disk_stalled.load(Ordering::Acquire)
-        })
+        shared.counters.queued_bytes.load(Ordering::Acquire) <= shared.settings.queued_bytes_max
+            || shared.broken.load(Ordering::Acquire)
+            || shared.disk_stalled.load(Ordering::Acquire)
     }
 
     /// Waits until engine batch `number` is fsynced. With [`Fsync::No`], that happens only if a caller requests an

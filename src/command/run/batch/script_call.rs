@@ -1,4 +1,4 @@
-//! Runs a script's command synchronously on its transaction's workspace, without a batch or a scheduler.
+//! Runs a command of a script or an `EXEC` synchronously on its transaction's workspace, without a scheduler.
 //!
 //! Contract: replies and statistics are the same as on the general path. That path runs every command that would have
 //! to wait, is denied, or is observed by a monitor, keyspace events or client tracking.
@@ -9,7 +9,8 @@ use crate::command::handlers::handler;
 use crate::command::step::{Outcomes, Step};
 use crate::command::table::{Entry, flag};
 use crate::command::{CommandContext, DirectCall};
-use crate::coordinator::request::direct::switch;
+use crate::coordinator::request::switch;
+use crate::coordinator::transaction::open::Open;
 use crate::dynamo::message::operation::Operation;
 use crate::resp::reply::Reply;
 use crate::runtime::offload;
@@ -23,7 +24,7 @@ pub fn run(context: &mut CommandContext, call: DirectCall<'_>) -> Option<Reply> 
         return None;
     }
     let mut lookups = Lookups::default();
-    let reply = run_steps(context, &call, &mut lookups)?;
+    let reply = run_steps(context, (entry, arguments), (call.transaction, call.is_inline), &mut lookups)?;
     accesses::record(context.server, context.session, entry, [arguments]);
     call.tally.hits += lookups.hits;
     call.tally.misses += lookups.misses;
@@ -46,33 +47,30 @@ fn is_direct(
         && permission::refusal(entry, arguments, session, false, &mut None).is_none()
 }
 
-fn run_steps(context: &mut CommandContext, call: &DirectCall<'_>, lookups: &mut Lookups) -> Option<Reply> {
-    let mut step = handler(call.entry)?(context, call.arguments);
+/// Runs an admitted command. With `is_inline`, the caller rolls the transaction back if this returns `None`.
+pub(super) fn run_steps(
+    context: &mut CommandContext,
+    (entry, arguments): (&'static Entry, &[Bytes]),
+    (transaction, is_inline): (&Open, bool),
+    lookups: &mut Lookups,
+) -> Option<Reply> {
+    let mut step = handler(entry)?(context, arguments);
     while let Step::Ask(mut operations, then) = step {
-        let is_allowed = match call.is_inline {
-            true => !may_take_long(context, call.entry, &operations),
+        let is_allowed = match is_inline {
+            true => !may_take_long(context, entry, &operations),
             // Only an inline run can be rolled back, so other runs must not give up after a write.
             false => operations.len() == 1 && then.answers(),
         };
-        let outcomes = is_allowed.then(|| run_operations(context, call, &mut operations, lookups))??;
+        let (coordinator, read_budget) = (&context.server.coordinator, &context.session.read_budget);
+        let outcomes =
+            Outcomes::from_vec(is_allowed.then(|| transaction.try_run(coordinator, &mut operations, read_budget))??);
+        lookups.came(entry, arguments, &outcomes, context.now_ms);
         step = then.run(outcomes, context.now_ms);
     }
     match (step.is_deferred(), step) {
         (false, Step::Reply(reply)) => Some(reply),
         _ => None,
     }
-}
-
-fn run_operations(
-    context: &CommandContext,
-    call: &DirectCall<'_>,
-    operations: &mut [Operation],
-    lookups: &mut Lookups,
-) -> Option<Outcomes> {
-    let outcomes = call.transaction.try_run(&context.server.coordinator, operations, &context.session.read_budget)?;
-    let outcomes = Outcomes::from_vec(outcomes);
-    lookups.came(call.entry, call.arguments, &outcomes, context.now_ms);
-    Some(outcomes)
 }
 
 /// Whether a command may process all of a large collection. Job queues call `XTRIM` for each job, to remove few entries.

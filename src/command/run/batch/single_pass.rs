@@ -1,19 +1,21 @@
 //! Runs a batch of ordinary commands in one pass, without the [scheduler](crate::command::run::scheduler).
 //!
 //! Each command's handler names its operations. A single node then runs them to completion, in order and in any mix, and
-//! commits their writes together. A cluster sends them as one round, if their order allows that.
+//! commits their writes together. If some are between `MULTI` and `EXEC`, all of them share one transaction. A cluster
+//! sends them as one round, if their order allows that.
 //!
 //! # Contract
 //! - Replies, statistics and records are the same as with the scheduler. `src/node/tests.rs` runs both.
-//! - The scheduler gets every batch that involves a transaction, a pause, a subscription, disabled replies, a denial, a
-//!   redirect or a command of several steps.
+//! - The scheduler gets every batch that involves `WATCH`, an unfinished `MULTI`, a pause, a subscription, disabled
+//!   replies, a denial, a redirect or a command of several steps.
 //! - A command that turns out to need a wait has had no effect. It stays in the batch, with all later ones.
 
 use super::lookups::Lookups;
 use super::pending_reply::ClientReply;
 use super::reply_memory::ReplyMemory;
-use super::{accesses, blocking, permission, read_time, upgrade};
+use super::{accesses, blocking, isolation, permission, read_time, script_call, upgrade};
 use crate::command::cluster::redirect;
+use crate::command::connection::transaction::QUEUED;
 use crate::command::handlers::handler;
 use crate::command::observe::executed::Executed;
 use crate::command::observe::observers;
@@ -23,12 +25,14 @@ use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, Group, flag};
 use crate::command::{CommandContext, Server, failure, script};
 use crate::coordinator::Caller;
-use crate::coordinator::request::direct::switch;
+use crate::coordinator::request::switch;
 use crate::coordinator::request::waits::Waits;
+use crate::coordinator::transaction::mode::TransactionKind;
 use crate::domain::allowance::Claim;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
+use crate::runtime::env::poll_once;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::session::{PortKind, Replies, Session};
 use bytes::Bytes;
@@ -42,6 +46,14 @@ use tokio::time::Instant;
 
 /// The handler of a larger request takes too long to be called once here, and perhaps again by the scheduler.
 const ARGUMENTS_MAX: usize = 1024;
+
+/// The largest batch that shares one transaction. It is far below the limits on the queue of a `MULTI`.
+const ISOLATED_BYTES_MAX: usize = 128 << 10;
+
+type Entries = SmallVec<[&'static Entry; 2]>;
+
+/// The positions of the requests between a `MULTI` and its `EXEC`.
+type Queue = Range<usize>;
 
 /// A command that waits for the outcomes of its operations.
 struct Waiting {
@@ -68,13 +80,15 @@ struct Pass<'a> {
     server: &'a Arc<Server>,
     session: &'a mut Session,
     requests: &'a [Request],
-    entries: SmallVec<[&'static Entry; 2]>,
+    entries: Entries,
     /// One for each request. Those that have no reply yet are null.
     answers: Vec<ClientReply>,
     lookups: Lookups,
     memory: ReplyMemory,
     claim: &'a mut Claim,
     started: Instant,
+    /// Whether the duration of the pass has yet to be reported to the background throttle.
+    steers_throttle: bool,
 }
 
 /// Returns the replies of the requests that have run, which may be none. Their memory is added to `claim`.
@@ -86,7 +100,7 @@ pub async fn run(
     claim: &mut Claim,
 ) -> Vec<ClientReply> {
     let is_single_node = server.coordinator.is_single_node();
-    let Some(entries) = admit(server, session, requests, is_single_node) else { return Vec::new() };
+    let Some((entries, queues)) = admit(server, session, requests, is_single_node) else { return Vec::new() };
     session.databases = server.coordinator.databases();
     session.take_reply();
     session.client.last_command.store(entries[entries.len() - 1].number, Relaxed);
@@ -94,13 +108,22 @@ pub async fn run(
     let (mut answers, protocol) = (Vec::with_capacity(requests.len()), session.protocol);
     answers.resize_with(requests.len(), || ClientReply { reply: Reply::Null, protocol, after: 0 });
     let (lookups, memory) = Default::default();
-    let mut pass = Pass { server, session, requests, entries, answers, lookups, memory, claim, started };
+    let mut pass =
+        Pass { server, session, requests, entries, answers, lookups, memory, claim, started, steers_throttle: false };
     let waits = match pass.entries[0].command.runs_script() {
         true => pass.run_script().await,
-        false => pass.run_commands(is_single_node).await,
+        false if queues.is_empty() => pass.run_commands(is_single_node).await,
+        false => Box::pin(pass.run_isolated(&queues)).await,
     };
     let Some(waits) = waits.filter(|_| !pass.answers.is_empty()) else { return Vec::new() };
     pass.count(waits);
+    for queue in queues {
+        let replies =
+            pass.answers[queue.clone()].iter_mut().map(|one| std::mem::replace(&mut one.reply, QUEUED)).collect();
+        if let exec @ Reply::Ok = &mut pass.answers[queue.end].reply {
+            *exec = Reply::Array(replies);
+        }
+    }
     pass.answers
 }
 
@@ -110,7 +133,7 @@ fn admit(
     session: &Session,
     requests: &[Request],
     is_single_node: bool,
-) -> Option<SmallVec<[&'static Entry; 2]>> {
+) -> Option<(Entries, Vec<Queue>)> {
     let is_plain = switch::is_open()
         && session.authenticated
         && session.transaction.is_none()
@@ -124,19 +147,22 @@ fn admit(
         return None;
     }
     let map = (session.port_kind == PortKind::ClusterView).then(|| server.cluster_map());
-    // The scripts of several clients share a session, in which a denial would be logged for the wrong one.
-    let may_combine_script = || {
-        requests.len() == 1
-            && is_single_node
-            && map.is_none()
-            && session.user.is_unlimited()
-            && !server.clients.is_watched()
-    };
-    let mut entries = SmallVec::with_capacity(requests.len());
-    for Request { arguments } in requests {
+    let may_isolate = || is_single_node && map.is_none() && !server.clients.is_watched();
+    let (mut entries, mut queues, mut queue_start) = (Entries::with_capacity(requests.len()), Vec::new(), None);
+    for (at, Request { arguments }) in requests.iter().enumerate() {
         let Found::Command(entry @ Entry { command, .. }) = table::find(arguments) else { return None };
         let is_admitted = command.takes(arguments.len())
-            && if command.runs_script() { may_combine_script() } else { is_ordinary(entry, arguments, is_single_node) }
+            && match command.group {
+                Group::Scripting => command.runs_script() && requests.len() == 1 && may_isolate(),
+                Group::Transactions if command.runs_queue() => {
+                    queues.push(queue_start.take()?..at);
+                    true
+                }
+                Group::Transactions => {
+                    command.name == "multi" && queue_start.replace(at + 1).is_none() && may_isolate()
+                }
+                _ => is_ordinary(entry, arguments, is_single_node),
+            }
             && !server.keyspace_events.concerns(entry)
             && permission::refusal(entry, arguments, session, false, &mut None).is_none()
             && upgrade::refusal(server, entry, arguments).is_none()
@@ -145,7 +171,10 @@ fn admit(
                 .is_none_or(|map| redirect::refusal(map, session.cluster_session, command, arguments).is_none());
         entries.push(is_admitted.then_some(entry)?);
     }
-    Some(entries)
+    // A round cannot order reads among writes, and finding that out from the handlers would call them twice.
+    let has = |flag| entries.iter().any(|entry| entry.command.is(flag));
+    let is_mixed = !is_single_node && has(flag::WRITE) && has(flag::READONLY);
+    (queue_start.is_none() && !is_mixed).then_some((entries, queues))
 }
 
 /// Whether a request depends only on the keys that it names, and neither blocks nor needs a transaction. Its handler then
@@ -169,6 +198,52 @@ impl Pass<'_> {
             script::run_combined(self.server, self.session, self.entries[0], &self.requests[0].arguments).await?;
         self.memory.was_waited_for = true;
         self.reply(0, reply);
+        Some(Waits::default())
+    }
+
+    /// Runs all commands in one transaction. Returns `None`, and changes nothing, if any of them would have to wait.
+    async fn run_isolated(&mut self, queues: &[Queue]) -> Option<Waits> {
+        let (server, requests, watches) = (self.server, self.requests, &self.session.watches);
+        let bytes: usize =
+            requests.iter().flat_map(|one| &one.arguments).map(|one| one.len() + size_of::<Bytes>()).sum();
+        if bytes > ISOLATED_BYTES_MAX || watches.bytes() > 0 || watches.has_failed() {
+            return None;
+        }
+        let (coordinator, kind) = (&server.coordinator, Some(TransactionKind::StrictCommands));
+        let options = isolation::options(coordinator, self.session, requests, kind, false)?;
+        let transaction = poll_once(coordinator.begin(&self.session.caller, options))?.ok()??;
+        let (open, mut is_queued) = (self.session.caller.transaction().filter(|_| !transaction.is_in_group())?, false);
+        for (at, Request { arguments }) in requests.iter().enumerate() {
+            let entry = self.entries[at];
+            if entry.command.group == Group::Transactions {
+                (is_queued, self.session.changed, self.answers[at].reply) = (!is_queued, None, Reply::Ok);
+                continue;
+            }
+            let mut context =
+                CommandContext { session: self.session, server, now_ms: open.now_ms, may_wait: !is_queued };
+            match script_call::run_steps(&mut context, (entry, arguments), (&open, true), &mut self.lookups) {
+                Some(reply) if !open.must_stop() && !self.memory.is_full() => self.reply(at, reply),
+                _ => {
+                    self.answers.clear();
+                    *self.claim = Claim::default();
+                    self.session.read_budget.renew();
+                    return None;
+                }
+            }
+        }
+        match transaction.commit().await.await {
+            Ok(_) => coordinator.stats.transactions.add(queues.len() as u64 - 1),
+            Err(failed) => {
+                // The reads outside the queues may have seen the lost writes too.
+                for (Entry { command, .. }, answer) in self.entries.iter().zip(&mut self.answers) {
+                    if command.is(flag::READONLY) {
+                        answer.reply = failure::reply_to_read(failed.clone());
+                    } else if command.is(flag::WRITE) || command.runs_queue() {
+                        answer.reply = failure::reply(failed.clone());
+                    }
+                }
+            }
+        }
         Some(Waits::default())
     }
 
@@ -223,7 +298,7 @@ impl Pass<'_> {
                 }
                 None => return None,
             }
-            let is_signal = writes && command.is_signal();
+            let is_signal = writes && command.is_signal;
             if is_signal && has_data {
                 round.has_late_signal = true;
                 // On a single node, the earlier writes are then committed together with it.
@@ -258,9 +333,7 @@ impl Pass<'_> {
         };
         let committed = server.coordinator.run_at_once(operations, caller, receive).await?;
         self.answers.truncate(waiting.get(next).map_or(usize::MAX, |left| left.at));
-        if !state.is_background() {
-            server.coordinator.replica().throttle.observe(self.started.elapsed());
-        }
+        self.steers_throttle = !state.is_background();
         Some(committed.unwrap_or_else(|failed| {
             for Waiting { at, .. } in waiting[..next].iter().filter(|one| one.writes) {
                 if !matches!(self.answers[*at].reply, Reply::Error(_)) {
@@ -348,6 +421,9 @@ impl Pass<'_> {
     fn count(&mut self, waits: Waits) {
         let Pass { server, session, requests, entries, answers, lookups, started, .. } = self;
         let took = started.elapsed();
+        if self.steers_throttle {
+            server.coordinator.replica().throttle.observe(took);
+        }
         let (stats, config, took_us, count) =
             (&server.stats, server.config.load(), took.as_micros() as u64, answers.len());
         let (entries, mut replies) = (&entries[..count], answers.iter_mut().zip(requests.iter()));

@@ -7,7 +7,6 @@
 //! - Outcomes, counters and the acknowledgements for WAIT are the same as with an
 //!   [`InFlightBatch`](crate::coordinator::request::in_flight_batch::InFlightBatch). `src/node/tests.rs` runs both.
 
-use super::switch::{is_open, note_taken};
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::request::combine::is_combinable;
 use crate::coordinator::request::ctx::Ctx;
@@ -18,14 +17,14 @@ use crate::coordinator::request::oversized::may_be_oversized;
 use crate::coordinator::request::placement::is_alone;
 use crate::coordinator::request::plan::reads_locally;
 use crate::coordinator::request::read_budget::set_allowances;
-use crate::coordinator::request::reservation::{Reservation, reserved_bytes};
+use crate::coordinator::request::reservation::reserved_bytes;
+use crate::coordinator::request::switch::{is_open, note_taken};
 use crate::coordinator::request::waits::Waits;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::apply::OtherCopies;
-use crate::runtime::env::poll_once;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
@@ -74,11 +73,13 @@ impl Coordinator {
             let _pass = self.try_admit(operations.iter(), caller)?;
             return self.run_locally(operations, caller, &mut receive).map(|_| Ok(Waits::default()));
         };
-        if is_large(reserved_bytes(self, operations)) {
+        if is_large(reserved_bytes(self, operations)) || self.replica.clock.awaits_lease() {
             return None;
         }
-        let _reserved = poll_once(Reservation::reserve(self, operations, caller, false))?.ok()?;
-        poll_once(self.replica.clock.leased())?;
+        let _admitted = match self.needs_exclusion(operations.iter()) {
+            true => (None, Some(self.write_gate.try_commit()?)),
+            false => (Some(self.write_gate.try_write()?), None),
+        };
         let (pass, mut ran) = (self.try_admit(operations.iter(), caller), 0);
         let uncommitted = pass.and_then(|_pass| {
             self.run_locally(operations, caller, &mut |outcome| {
@@ -98,6 +99,9 @@ impl Coordinator {
         Caller { read_budget, frozen_ms, .. }: Caller<'_>,
         receive: Receive<'_>,
     ) -> Option<Uncommitted> {
+        // The epoch must be entered before the view is read. A ring change waits only for earlier epochs.
+        let epoch =
+            operations.iter().any(|operation| !operation.kind.is_read()).then(|| self.replica.in_flight.enter());
         let (view, replica) = (self.glance(), &self.replica);
         let runs = || operations.chunk_by(|one, next| one.kind.is_read() == next.kind.is_read());
         let is_atomic = |run: &[Operation]| !run[0].kind.is_read() && run.iter().any(|one| one.local.joint.is_some());
@@ -115,14 +119,10 @@ impl Coordinator {
         {
             return None;
         }
-        let mut uncommitted = Uncommitted { batch: Batch::new(), epoch: None, writes: 0 };
-        if operations.iter().any(|operation| !operation.kind.is_read()) {
-            // The epoch must be entered before any timestamp is taken. A ring change waits only for earlier epochs.
-            uncommitted.epoch = Some(replica.in_flight.enter());
-            if !Arc::ptr_eq(&view, &self.glance()) || runs().filter(|run| is_atomic(run)).count() > ATOMIC_RUNS_MAX {
-                return None;
-            }
+        if operations.len() > ATOMIC_RUNS_MAX && runs().filter(|run| is_atomic(run)).count() > ATOMIC_RUNS_MAX {
+            return None;
         }
+        let mut uncommitted = Uncommitted { batch: Batch::new(), epoch, writes: 0 };
         note_taken();
         let (ctx, mut reads) = (Ctx { coordinator: self, view: &view, read_budget, is_shared: false, frozen_ms }, 0);
         let Uncommitted { batch, writes, .. } = &mut uncommitted;

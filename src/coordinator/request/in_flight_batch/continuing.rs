@@ -90,6 +90,7 @@ impl InFlightBatch {
                 dispatch.outbound.reserve(count);
             }
             let (at, overwrites) = (ready.at, ready.operation.kind.overwrites());
+            let is_unchecked = ready.operation.local.is_unchecked;
             let op = match failure {
                 Some(failure) => Op::over(ready.operation.key, Outcome::Failed(failure.clone())),
                 None if is_first_home || ready.operation.kind.is_read() => dispatch.resume(ready, self.may_leave),
@@ -101,10 +102,12 @@ impl InFlightBatch {
                 Vec::new()
             };
             begun.push((at, op));
-            begun.extend(followers.into_iter().map(|(at, operation)| (at, dispatch.follow(at, operation))));
+            begun.extend(
+                followers.into_iter().map(|(at, operation)| (at, dispatch.follow(at, operation, is_unchecked))),
+            );
         }
         begun.extend(behind.into_iter().map(|behind| (behind.at, dispatch.timestamp_again(behind))));
-        let Dispatch { outbound, batch, own_puts, sync, hedge_after, stored_bytes_max, .. } = dispatch;
+        let Dispatch { outbound, stored, hedge_after, .. } = dispatch;
         let waiter = {
             let mut state = self.state.lock();
             for (at, op) in begun {
@@ -120,11 +123,11 @@ impl InFlightBatch {
         if let Some(delay) = hedge_after {
             self.coordinator.hedge_timer.schedule(self, delay);
         }
-        self.extend_deadline(Instant::now(), stored_bytes_max);
+        self.extend_deadline(Instant::now(), stored.bytes_max);
         self.send(outbound);
         drop(in_order);
-        if !own_puts.is_empty() {
-            self.commit(batch, sync, own_puts);
+        if !stored.positions.is_empty() {
+            self.commit(stored.batch, stored.sync, stored.positions);
         }
     }
 

@@ -4,7 +4,8 @@
 use super::{InFlightBatch, MEMBERS_COST, State};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::ctx::Ctx;
-use crate::coordinator::request::dispatch::{Dispatch, Unreplicated};
+use crate::coordinator::request::direct::Unreplicated;
+use crate::coordinator::request::dispatch::Dispatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;

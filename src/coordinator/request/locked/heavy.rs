@@ -1,8 +1,8 @@
-//! Runs a batch with a [heavy](crate::replica::Replica::is_heavy) operation as a transaction.
+//! Runs the operations on a key with a [heavy](crate::replica::Replica::is_heavy) one as a transaction.
 //!
 //! A plain operation runs on the task that receives a replica's response, under mutexes that other keys need too. A
 //! transaction works on a private draft on another thread, and its commit is applied in slices. Only the commands on
-//! its own keys wait for it. Without a majority of home nodes, the batch runs as plain operations after all.
+//! its own keys wait for it. Without a majority of home nodes, they run as plain operations after all.
 
 use crate::coordinator::caller::CallerState;
 use crate::coordinator::request::waits::Waits;

@@ -2,7 +2,7 @@
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::ledger::{Ticket, record};
-use crate::coordinator::request::dispatch::Unreplicated;
+use crate::coordinator::request::direct::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::placement::{keeps_its_homes, policy};

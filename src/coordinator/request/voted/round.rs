@@ -5,7 +5,7 @@ mod settling;
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::first_homes::TakeoverGuard;
-use crate::coordinator::request::dispatch::Unreplicated;
+use crate::coordinator::request::direct::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::outbound::{Frame, Outbound};

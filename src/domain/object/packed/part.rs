@@ -18,20 +18,19 @@ use crate::domain::collection::{self, Change, Request, Selection, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::of_members;
 use crate::domain::object::encode::{COUNTER, EXPIRES, FIELD_EXPIRY, LAST, NAMED, REGISTER, VALUE, put_header};
-use crate::domain::object::record::{Record, packed_unchecked, whole_behind};
+use crate::domain::object::record::{Record, object_bytes, summed_behind};
 use crate::domain::object::tracked::has_tracked;
 use crate::domain::object::value::{Held, Length, Metadata, Value};
 use crate::domain::object::{Name, Object, Register, Sibling};
 use crate::util::codec::diff::Copies;
 use bytes::Bytes;
-use smallvec::{SmallVec, smallvec};
 use std::ops::Range;
 
 /// The members of a packed collection that are not in its part.
 pub struct Untouched {
     packed: Packed<Bytes>,
     /// For each slot, whether it has moved into the part.
-    is_taken: SmallVec<[bool; 128]>,
+    is_taken: Vec<bool>,
     /// The number of untouched members.
     left: usize,
     /// Their expiry register.
@@ -60,7 +59,7 @@ impl Packed<&[u8]> {
         let (digests, bytes) = (self.digests(), owner.slice_ref(self.bytes));
         let Packed { entries, slots, count, kind, register, fields, counted, digests: known, .. } = self;
         let mut part = Object { context: Default::default(), siblings: Vec::with_capacity(4), lifetime: register };
-        let (is_taken, left) = (smallvec![false; slots.len()], slots.len());
+        let (is_taken, left) = (vec![false; slots.len()], slots.len());
         let packed = Packed { bytes, entries, slots, count, kind, register, fields, counted, digests: known };
         part.context = packed.context();
         let mut rest = Untouched { packed, is_taken, left, register, digests, is_changed: false, copies: None };
@@ -155,26 +154,24 @@ impl Untouched {
         (self.register, self.is_changed) = (register, true);
     }
 
-    /// Builds the record of the whole collection.
-    pub fn splice(self, key: &StorageKey, Record { actor_epoch, object: part }: &Record) -> Spliced {
-        let (head, mut copies) = (key.as_bytes(), Copies::default());
-        let keyed = whole_behind(head, *actor_epoch, self.bytes_with(part), |out| copies = self.encode(part, out));
-        let scanned = || packed_unchecked(&keyed[head.len()..]).map(|new| self.with_digests(new, part).totals(key));
-        let totals = self.totals(key, part).or_else(scanned);
+    /// Builds the record of the whole collection, which may store its sum if `may_sum` is set.
+    pub fn splice(&self, key: &StorageKey, Record { actor_epoch, object: part }: &Record, may_sum: bool) -> Spliced {
+        let (head, sum, mut copies) = (key.as_bytes(), self.sum_with(part), Copies::default());
+        let header = (*actor_epoch, sum.filter(|_| may_sum));
+        let keyed = summed_behind(head, header, self.bytes_with(part), |out| copies = self.encode(part, out));
+        let scanned = || Packed::with_sum(&object_bytes(&keyed.slice(head.len()..)), sum).map(|new| new.totals(key));
+        let totals = sum.and_then(|sum| self.totals(key, part, sum)).or_else(scanned);
         Spliced { keyed, totals, copies }
     }
 
     /// The totals of the whole collection, if they follow from the part and the sum of the other digests.
-    fn totals(&self, key: &StorageKey, part: &Object<Held>) -> Option<Totals> {
+    fn totals(&self, key: &StorageKey, part: &Object<Held>, sum: u128) -> Option<Totals> {
         let is_uniform = |sibling: &Sibling<Held>| {
             sibling.name.is_none() || (sibling.expiry == self.register && !sibling.field_expiry.is_set())
         };
-        let is_plain = self.left > 0
-            && self.register == self.packed.register
-            && self.packed.fields.expiring == 0
-            && !has_tracked(&part.context);
+        let is_plain = self.packed.fields.expiring == 0 && !has_tracked(&part.context);
         (is_plain && part.siblings.iter().all(is_uniform)).then(|| Totals {
-            digest: of_members(self.digests.wrapping_add(part.digests()), self.register, key),
+            digest: of_members(sum, self.register, key),
             expiry: self.register.1,
             end: self.register.1,
             first_field_deadline: None,
@@ -196,9 +193,9 @@ impl Untouched {
 
     fn take_named(&mut self, name: &[u8], part: &mut Object<Held>) {
         let mut from = 0;
-        while let Some(found) = self.packed.members()[from..].iter().position(|slot| self.packed.is_named(slot, name)) {
-            self.take(from + found, part);
-            from += found + 1;
+        while let Some(found) = self.packed.find(name, from) {
+            self.take(found, part);
+            from = found + 1;
         }
     }
 
@@ -208,8 +205,10 @@ impl Untouched {
     }
 
     fn keep_one_live(&mut self, part: &mut Object<Held>, now_ms: u64) {
+        // While any member is untouched, all of them have the key's register.
+        let is_live = |own: &Sibling<Held>| own.value.is_some() && !own.field_expiry.has_passed(now_ms);
         if self.is_changed
-            && part.live(now_ms).next().is_none()
+            && !part.siblings.iter().any(is_live)
             && let Some(at) = self.is_taken.iter().rposition(|is_taken| !is_taken)
         {
             self.take(at, part);
@@ -221,19 +220,18 @@ impl Untouched {
         let mut bytes = Vec::with_capacity(self.bytes_with(part));
         let copies = Some(self.encode(part, &mut bytes));
         let bytes = Bytes::from(bytes);
-        if let Some(new) = Packed::of(&bytes).filter(|new| new.first_deadline().is_none_or(|at| at > now_ms)) {
+        if let Some(new) = Packed::with_sum(&bytes, self.sum_with(part))
+            .filter(|new| new.first_deadline().is_none_or(|at| at > now_ms))
+        {
             let rest;
-            (*part, rest) = self.with_digests(new, part).split(&bytes);
+            (*part, rest) = new.split(&bytes);
             *self = Untouched { copies, ..rest };
         }
     }
 
-    /// Spares the view of the new object from hashing the untouched members again.
-    fn with_digests<'a>(&self, mut new: Packed<&'a [u8]>, part: &Object<Held>) -> Packed<&'a [u8]> {
-        if self.register == self.packed.register {
-            new.digests = self.digests.wrapping_add(part.digests()).into();
-        }
-        new
+    /// The sum of all digests, if there are untouched members and they have kept theirs.
+    fn sum_with(&self, part: &Object<Held>) -> Option<u128> {
+        (self.left > 0 && self.register == self.packed.register).then(|| self.digests.wrapping_add(part.digests()))
     }
 
     /// An estimate of the size of the whole collection.

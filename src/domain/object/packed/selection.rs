@@ -1,5 +1,6 @@
 //! Selects the members of a packed collection that a command needs, without decoding the others.
 
+use super::LENGTH_BYTES;
 use super::{Packed, Slot};
 use crate::domain::causality::Hlc;
 use crate::domain::collection::{
@@ -45,9 +46,8 @@ impl<B: AsRef<[u8]>> Packed<B> {
         let mut named = SmallVec::<[&Slot; 4]>::new();
         if has_few_names(request) {
             for name in request.names()? {
-                let mut siblings = self.members().iter().filter(|slot| self.is_named(slot, name));
-                let Some(slot) = siblings.next() else { continue };
-                named.push(siblings.next().is_none().then_some(slot)?);
+                let Some(at) = self.find(name, 0) else { continue };
+                named.push(self.find(name, at + 1).is_none().then_some(&self.slots[at])?);
             }
             named.sort_unstable_by_key(|slot| slot.start);
             named.dedup_by_key(|slot| slot.start);
@@ -59,10 +59,12 @@ impl<B: AsRef<[u8]>> Packed<B> {
 
     /// How many elements of a list were pushed at its head, if every element is where its own push has put it. The
     /// timestamps then prove that the positions differ, and give their order.
+    #[inline(never)]
     fn pushed_left(&self) -> Option<usize> {
-        let (mut left, mut last) = (0, Hlc(0));
+        let (bytes, mut left, mut last) = (self.bytes(), 0, Hlc(0));
         for slot in self.members() {
-            let moment = u64::from_be_bytes(*self.name(slot).first_chunk()?);
+            let moment =
+                u64::from_be_bytes(*bytes.get(slot.name as usize..slot.value as usize - LENGTH_BYTES)?.first_chunk()?);
             if moment.abs_diff(MIDDLE) != slot.hlc.0 || slot.hlc <= last {
                 return None;
             }
