@@ -10,6 +10,8 @@ use dynamis::domain::fault_injection::Mutation;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ProposalBaseUnchecked, the_first_home_has_missed_a_lock),
     (Mutation::VotesWithoutAcceptance, the_first_home_has_missed_a_lock),
+    (Mutation::ConfirmsOtherCopy, a_reader_has_missed_a_write),
+    (Mutation::ConfirmsLockedCopy, a_reader_asks_a_node_that_has_only_voted),
 ];
 
 fn the_first_home_has_missed_a_lock() -> Result<(), String> {
@@ -30,6 +32,69 @@ fn the_first_home_has_missed_a_lock() -> Result<(), String> {
         (Value::Integer(1), Value::Integer(0)) => Ok(()),
         (first, second) => Err(format!("two SETNX of one key returned {first} and {second}")),
     }
+}
+
+fn a_reader_has_missed_a_write() -> Result<(), String> {
+    read_after_unseen_write(&["SET {k}a new"])
+}
+
+fn a_reader_asks_a_node_that_has_only_voted() -> Result<(), String> {
+    read_after_unseen_write(&["MULTI", "SET {k}a new", "EXEC"])
+}
+
+/// The third home node hears nothing of a write, and the second nothing after it has accepted that write.
+fn read_after_unseen_write(write: &[&str]) -> Result<(), String> {
+    let mut run = cluster(3)?;
+    let nodes = run.preference_list("k");
+    count(&mut run, nodes[0], &["SET {k}a old", "SET {k}b old"])?;
+    run.begin(&Fault::Hold(nodes[0], nodes[2]));
+    let written = run.send_all(nodes[0], commands(write));
+    assert!(!matches!(run.reply(&written)?, Value::Error(_)));
+    run.begin(&Fault::Hold(nodes[0], nodes[1]));
+    match run.ask(nodes[2], &["MGET", "{k}a", "{k}b"])?.to_string() {
+        read if read.contains(r#""new""#) => Ok(()),
+        read => Err(format!("MGET returned {read} after an acknowledged write")),
+    }
+}
+
+#[test]
+fn what_changes_nothing_takes_one_round_trip_at_every_home_node() {
+    for history in [|| check_unlocked(3), || check_unlocked(5)] {
+        run_history(history, None).unwrap();
+    }
+}
+
+fn check_unlocked(nodes: usize) -> Result<(), String> {
+    let mut run = cluster(nodes)?;
+    count(&mut run, 0, &["SET {k}a 1", "SADD {k}s x", "SADD {k}t x"])?;
+    let rows = [
+        (&["MGET {k}a {k}b"][..], r#""1""#),
+        (&["SINTER {k}s {k}t"], r#"["x"]"#),
+        (&["SETNX {k}a 2"], ":0"),
+        (&["MULTI", "GET {k}a", "SCARD {k}s", "EXEC"], ":1]"),
+        (&["EVAL_RO return(redis.call('GET','{k}a')) 0"], r#""1""#),
+    ];
+    for node in run.preference_list("k").into_iter().take(3) {
+        for (lines, expected) in rows {
+            let (trips, reply) = count(&mut run, node, lines)?;
+            assert!(trips == 1 && reply.to_string().contains(expected), "{lines:?} at n{node}: {trips} trips, {reply}");
+        }
+    }
+    Ok(())
+}
+
+/// Another client may have seen the key expire before the confirmation, which is when the read takes effect.
+#[test]
+fn key_that_expires_before_its_confirmation_is_read_again() {
+    let history = || {
+        let mut run = cluster(3)?;
+        count(&mut run, 0, &["SET k v PX 1000"])?;
+        let left = run.ask(0, &["PTTL", "k"])?.integer() as u64;
+        run.pass(left - 25)?;
+        assert_eq!(run.ask(0, &["EXISTS", "k", "other"])?, Value::Integer(0));
+        Ok(())
+    };
+    run_history(history, None).unwrap();
 }
 
 /// The transaction finds the key live, but its proposal reaches the other nodes only after they have reported it absent.

@@ -6,7 +6,7 @@
 //! - A script that one node has cached runs at every node that can reach it.
 //! - A function runs like a script. Its source comes from the `catalog` of libraries.
 //! - Consecutive scripts of a pipeline may [share a transaction](run_together), and so may those of
-//!   [different clients](run_combined).
+//!   [different clients](run_at_once).
 //!
 //! `run` supervises a script, which runs `inline` or on one of the `threads`, and reaches the store through `calls`.
 
@@ -72,15 +72,13 @@ pub async fn run(
     }
 }
 
-/// Runs an admitted script on a single node, in one transaction with those that other clients have just sent. Returns
-/// `None` if it has had no effect and has to run by itself.
-pub async fn run_combined(
-    server: &Arc<Server>,
-    session: &Session,
-    entry: &Entry,
-    arguments: &[Bytes],
-) -> Option<Reply> {
+/// Runs an admitted script inline. On a single node, it shares a transaction with those that other clients have just
+/// sent. In a cluster, it has to be read-only. Returns `None` if it has had no effect and has to run as usual.
+pub async fn run_at_once(server: &Arc<Server>, session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Reply> {
     match invocation(server, session.port_kind, entry, arguments.into()).await {
+        Ok(invocation) if !server.coordinator.is_single_node() => {
+            Box::pin(Supervisor { server, session, invocations: &[invocation] }.run_unlocked()).await
+        }
         Ok(invocation) => combine::submit(server, session, &invocation)?.await.ok(),
         Err(line) => Some(Reply::Error(line)),
     }

@@ -324,6 +324,10 @@ settings! {
             "Whether Sentinel clients are spread over the nodes by their IP addresses. With no, all of them are sent \
              to the same node. Choose no if the nodes see one client under different addresses, as they may behind \
              NAT. Use the same value on all nodes.";
+        sentinel_prefer_closest("sentinel-prefer-closest"): bool = "no", "", Range::YesNo, at_start,
+            "Whether each Sentinel client is sent to the node whose announced IP address shares the longest prefix with \
+             its own. If each zone has a subnet, clients then stay in their zone, but may be spread unevenly within it. \
+             It needs sentinel-spread-clients. Use the same value on all nodes.";
     }
     "TLS" {
         tls_port("tls-port"): u16 = "0", "", Range::Between(0, 65535), at_start,

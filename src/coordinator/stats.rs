@@ -50,6 +50,10 @@ pub struct CoordinatorStats {
     pub transactions: StripedCounter,
     /// Transactions that wrote directly to the store.
     pub transactions_in_place: AtomicU64,
+    /// Batches of transactions that changed nothing, and needed no locks.
+    pub unlocked_batches: StripedCounter,
+    /// Transactions whose written keys had different home nodes.
+    pub transactions_spread: AtomicU64,
     /// Transactions that held their locks but did not commit.
     pub transactions_aborted: AtomicU64,
     /// Transactions that ran as plain commands, because their keys could not be locked at a majority.

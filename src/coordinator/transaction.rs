@@ -8,6 +8,7 @@
 //! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The node that [routing] chooses runs the
 //!   transaction in its `executor`, and each home node keeps its locks and votes in its [participant]. If the executor
 //!   fails, a participant starts a `recovery`. Both commit through the rounds in `voting` and `distribution`.
+//! - A transaction that changes nothing first tries to run `unlocked`.
 //!
 //! # Contract
 //! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no
@@ -36,6 +37,7 @@ pub(super) mod executor;
 pub mod routing;
 mod admission;
 mod drafts;
+mod unlocked;
 pub mod open;
 
 use super::caller::CallerState;
@@ -56,6 +58,7 @@ use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::{GroupHeader, Record, encode};
 use crate::dynamo::transaction::queue::Sharing;
 use crate::replica::write::workspace::Workspace;
+use crate::runtime::memory_budget::Holder;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use bytes::Bytes;
@@ -67,6 +70,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::{Instant, sleep};
+use unlocked::Unlocked;
 
 pub use options::TransactionOptions;
 
@@ -115,6 +119,17 @@ impl Transaction {
     /// Discards the transaction once its running operations have ended, so that its locks do not block another attempt.
     pub async fn discard(self) {
         drop(self.open.state.lock().await);
+    }
+
+    /// Ends an [unlocked](Coordinator::begin_unlocked) transaction, and returns whether its replies are valid.
+    pub async fn confirm(self) -> bool {
+        let State::Unlocked(unlocked) = std::mem::replace(&mut *self.open.state.lock().await, State::Ended) else {
+            unreachable!("a transaction with locks is committed")
+        };
+        let is_valid =
+            !self.open.must_stop() && unlocked.confirm(&self.coordinator.participant, self.open.now_ms).await;
+        self.coordinator.stats.unlocked_batches.add(is_valid.into());
+        is_valid
     }
 
     /// Commits the writes so far and continues in place, for a command that uses the store directly.
@@ -259,6 +274,24 @@ impl Coordinator {
             Box::pin(transaction.continue_in_place()).await?;
         }
         Ok(Some(transaction))
+    }
+
+    /// Starts a transaction in a cluster that is expected to change nothing. It supports only [`Open::try_run`].
+    pub fn begin_unlocked(self: &Arc<Self>, caller: &Arc<CallerState>, holder: Arc<Holder>) -> Option<Transaction> {
+        let state = State::Unlocked(
+            Unlocked::new(&self.participant).filter(|_| !self.executor.always_locks_first.load(Relaxed))?,
+        );
+        let open = Arc::new(Open::new(
+            TransactionKind::StrictCommands,
+            self.now_ms(),
+            state,
+            Footprint::new(holder),
+            0,
+            None,
+            &self.replica,
+        ));
+        caller.set_transaction(Some(open.clone()));
+        Some(Transaction { coordinator: self.clone(), caller: caller.clone(), open, records: Vec::new() })
     }
 
     /// The clock reading that a connection's expiry checks use. As in Redis, it is frozen during a transaction.

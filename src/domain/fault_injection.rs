@@ -222,6 +222,10 @@ pub enum Mutation {
     ProposalBaseUnchecked,
     /// The executor of such a proposal votes although no other node has accepted it.
     VotesWithoutAcceptance,
+    /// A node confirms a transaction without locks, although another transaction has locked one of its keys.
+    ConfirmsLockedCopy,
+    /// A node confirms such a transaction, although it has different copies.
+    ConfirmsOtherCopy,
     /// `SET` replaces only the versions that its first home holds.
     OverwritesUnread,
     /// After the read of a `SET` has timed out, a home node counts towards the write quorum even if it holds a version
@@ -259,7 +263,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 122] = [
+    pub const ALL: [Mutation; 124] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -366,6 +370,8 @@ impl Mutation {
         Mutation::CatchesUpWithItself,
         Mutation::ProposalBaseUnchecked,
         Mutation::VotesWithoutAcceptance,
+        Mutation::ConfirmsLockedCopy,
+        Mutation::ConfirmsOtherCopy,
         Mutation::OverwritesUnread,
         Mutation::LateHomeUnchecked,
         Mutation::DraftBaseUnchecked,

@@ -35,6 +35,9 @@ const SAMPLED_PARTITIONS: usize = 8;
 /// The placeholder ID of the joining node in `DYN.PLAN JOIN`.
 const NEWCOMER: NodeId = NodeId([0xff; 20]);
 
+const SPREADS_TRANSACTIONS: &str = "keys will no longer all have the same home nodes, so scripts and transactions that \
+    write several keys will wait for fsyncs; give the keys of each job queue one hash tag, and watch transactions_spread";
+
 fn requested_change(context: &CommandContext, request: RingRequest) -> Step {
     let coordinator = context.server.coordinator.clone();
     Step::Wait(Box::pin(async move {
@@ -364,7 +367,7 @@ fn plan_reply(view: &View, desired_state: &DesiredState, database: u8, copies: u
     let zones =
         zones.into_iter().map(|(zone, homes)| Reply::Map(vec![text("zone", zone), number("home-of-after", homes)]));
     let bytes = plan.moves.values().flatten().map(|partition| size.bytes(*partition)).sum::<u64>();
-    Reply::Map(vec![
+    let mut fields = vec![
         number("partitions", finest.count()),
         number("n", later_copies as u64),
         number("moved-partitions", plan.moved() as u64),
@@ -372,7 +375,11 @@ fn plan_reply(view: &View, desired_state: &DesiredState, database: u8, copies: u
         (Reply::text("moves"), Reply::Array(moves.collect())),
         (Reply::text("members"), Reply::Array(members)),
         (Reply::text("zones"), Reply::Array(zones.collect())),
-    ])
+    ];
+    if now.taken().count() <= usize::from(copies) && after.taken().count() > later_copies {
+        fields.push(text("warning", SPREADS_TRANSACTIONS));
+    }
+    Reply::Map(fields)
 }
 
 /// Estimates partition sizes from this node's data. A partition without local keys is assumed to have the mean size.

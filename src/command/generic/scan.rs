@@ -38,6 +38,9 @@ use tokio::time::Instant;
 /// or expired.
 const LOOKED_MIN: usize = 1_000;
 
+/// The default `COUNT` in a script, which usually scans to the end while it holds locks, and pays a round trip per call.
+const COUNT_IN_SCRIPTS: usize = 1_000;
+
 /// The maximum number of steps in one SCAN call. Each step covers twice the range of the previous one, so an empty
 /// database with the maximum number of partitions takes 15 steps.
 const STEPS_MAX: usize = 16;
@@ -76,10 +79,13 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let Some(from) = read_cursor(&arguments[1]).map(Cursor::read) else {
         return done(Reply::error("ERR invalid cursor"));
     };
-    let options = match Options::read(&arguments[2..]) {
+    let mut options = match Options::read(&arguments[2..]) {
         Ok(options) => options,
         Err(reply) => return done(reply),
     };
+    if context.session.is_script && !arguments[2..].iter().step_by(2).any(|name| is(name, "COUNT")) {
+        options.count = COUNT_IN_SCRIPTS;
+    }
     let mut types = Kind::all().map(Kind::name).chain(["string"]);
     if options.kind.as_ref().is_some_and(|kind| !types.any(|name| is(kind, name))) {
         return done(scan_reply(0, Vec::new()));

@@ -147,6 +147,14 @@ impl Supervisor<'_> {
         })
     }
 
+    /// Runs a read-only script in a cluster without locks. Returns `None` if it has to run as usual.
+    pub async fn run_unlocked(self) -> Option<Reply> {
+        let (coordinator, Session { caller, read_budget, .. }) = (&self.server.coordinator, self.session);
+        let transaction = coordinator.begin_unlocked(caller, read_budget.holder.clone())?;
+        let reply = self.run_inline(&caller.transaction()?, SHORT).await?.pop()?;
+        transaction.confirm().await.then_some(reply).inspect(|_| coordinator.stats.transactions.add(1))
+    }
+
     /// Runs a single script and returns its reply.
     pub async fn run(self) -> Reply {
         let client = &self.session.client;

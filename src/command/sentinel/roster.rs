@@ -60,13 +60,20 @@ impl Roster {
     }
 
     /// The node for a client at this address. All clients without an address get the same node.
-    pub fn master(&self, client: Option<IpAddr>, is_tls: bool) -> Option<&Sentinel> {
+    pub fn master(&self, client: Option<IpAddr>, is_tls: bool, prefers_closest: bool) -> Option<&Sentinel> {
         let seed = client.map_or(0, |ip| xxh3_64(ip.to_canonical().to_string().as_bytes()));
         let candidates = self.serving().filter(|node| node.ports.data(is_tls) != 0);
         let score = |node: &Sentinel| {
             (xxh3_64_with_seed(&node.id.0, seed) as f64 / u64::MAX as f64).ln() / f64::from(node.weight)
         };
-        candidates.max_by(|one, other| one.status.cmp(&other.status).then(score(one).total_cmp(&score(other))))
+        let shared_bits =
+            |node: &Sentinel| match (client.filter(|_| prefers_closest)?.to_canonical(), node.host.parse().ok()?) {
+                (IpAddr::V4(one), IpAddr::V4(other)) => Some((one.to_bits() ^ other.to_bits()).leading_zeros()),
+                (IpAddr::V6(one), IpAddr::V6(other)) => Some((one.to_bits() ^ other.to_bits()).leading_zeros()),
+                _ => None,
+            };
+        let rank = |node: &Sentinel| (node.status, shared_bits(node));
+        candidates.max_by(|one, other| rank(one).cmp(&rank(other)).then(score(one).total_cmp(&score(other))))
     }
 }
 
@@ -103,7 +110,22 @@ mod tests {
             Sentinel { id: NodeId([at; 20]), host: String::new(), weight: 1, ports, status }
         };
         let roster = Roster((0..).zip(statuses).map(node).collect());
-        (0..250).map(|at| Some(roster.master(Some([10, 0, 0, at].into()), is_tls)?.id.0[0])).collect()
+        (0..250).map(|at| Some(roster.master(Some([10, 0, 0, at].into()), is_tls, false)?.id.0[0])).collect()
+    }
+
+    #[test]
+    fn clients_can_stay_in_their_subnet_while_its_node_is_up() {
+        let ports = Ports { incarnation: 1, sentinel: 1, plain: 1, tls: 0 };
+        let node = |at| Sentinel { id: NodeId([at; 20]), host: format!("10.0.{at}.5"), weight: 1, ports, status: Up };
+        let mut roster = Roster((0..3).map(node).collect());
+        let at_node_1 = |roster: &Roster, prefers| {
+            (0..250)
+                .filter(|at| roster.master(Some([10, 0, 1, *at].into()), false, prefers).unwrap().id.0[0] == 1)
+                .count()
+        };
+        assert!(at_node_1(&roster, true) == 250 && at_node_1(&roster, false) < 125);
+        roster.0[1].status = Returning;
+        assert_eq!(at_node_1(&roster, true), 0);
     }
 
     #[test]
@@ -128,7 +150,8 @@ mod tests {
             status: Up,
         };
         let roster = Roster(vec![node(1), node(3)]);
-        let is_light = |client: &u32| roster.master(Some(client.to_be_bytes().into()), false).unwrap().weight == 1;
+        let is_light =
+            |client: &u32| roster.master(Some(client.to_be_bytes().into()), false, false).unwrap().weight == 1;
         assert!((900..1100).contains(&(0..4000).filter(is_light).count()));
     }
 

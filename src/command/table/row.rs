@@ -154,7 +154,7 @@ impl Command {
     }
 
     #[inline]
-    fn has_condition(&self, arguments: &[Bytes]) -> bool {
+    pub fn has_condition(&self, arguments: &[Bytes]) -> bool {
         self.conditional.is_some_and(|test| self.takes(arguments.len()) && test(arguments))
     }
 

@@ -94,7 +94,7 @@ impl Executor {
     pub(super) async fn take_turn(
         self: &Arc<Self>,
         options: &TransactionOptions,
-        sharing: Sharing,
+        (sharing, homes): (Sharing, Option<u64>),
     ) -> Result<GroupTurn, NotLocked> {
         let TransactionOptions { writes, writes_stream, may_repeat, first_attempt, .. } = *options;
         let keys = options.keys.clone();
@@ -109,7 +109,7 @@ impl Executor {
             arrived: first_attempt.unwrap_or_else(Instant::now),
             turn,
         };
-        self.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, member });
+        self.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, homes, member });
         if !self.is_scheduled.swap(true, SeqCst) {
             let executor = self.clone();
             spawn(async move {

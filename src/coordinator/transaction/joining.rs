@@ -84,8 +84,12 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
     let is_lost = |node: u16| view.nodes[usize::from(node)].standing().is_lost();
     let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
     let (mut no_majority, mut databases, mut can_lock) = (None, SmallVec::<[u8; 2]>::new(), true);
+    let mut common_homes = None;
     for key in keys {
         let homes = scope.homes(&view, key);
+        // Tags are random, so their sum identifies a set of nodes.
+        let sum = homes.read.iter().fold(0, |sum: u64, node| sum.wrapping_add(view.nodes[usize::from(*node)].tag.0));
+        common_homes.get_or_insert(Some(sum)).take_if(|common| *common != sum);
         let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
         // A write that can use fallback nodes does not wait for silent nodes to be marked as unreachable.
         let skips_lost = kind == TransactionKind::PlainWrites && needs_no_majority(&view, policy(key.database()));
@@ -134,7 +138,7 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
     if !matches!(chosen, Mode::Isolated | Mode::InPlace) {
         return (chosen, None);
     }
-    match coordinator.executor.take_turn(options, sharing).await {
+    match coordinator.executor.take_turn(options, (sharing, common_homes.flatten())).await {
         Ok(turn) => (chosen, Some(turn)),
         Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
             (choose(Some(failure), false, has_lost_data), None)

@@ -18,6 +18,7 @@ use super::executor::turn::GroupTurn;
 use super::footprint::{Footprint, LOCK_BYTES};
 use super::locks::Lock;
 use super::mode::TransactionKind;
+use super::unlocked::Unlocked;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::pubsub::Received;
 use crate::coordinator::pubsub::held::HeldMessage;
@@ -89,12 +90,13 @@ pub struct Open {
     discovered: parking_lot::Mutex<Vec<StorageKey>>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "a box would cost every transaction of a single node an allocation")]
 pub(super) enum State {
     /// The transaction runs on a single node.
     Alone(Alone),
     /// The transaction runs in a cluster. This holds the home nodes and the W of the keys that it has written.
     Member(GroupTurn, Vec<Written>),
+    /// The transaction runs in a cluster, and is abandoned unless all its commands finish at once and change nothing.
+    Unlocked(Unlocked),
     Ended,
 }
 
@@ -257,6 +259,7 @@ impl State {
         match self {
             State::Alone(Alone { workspace, .. }) => workspace.as_mut().map(|(workspace, _)| workspace),
             State::Member(turn, _) => turn.group().workspace(),
+            State::Unlocked(unlocked) => Some(&mut unlocked.workspace),
             State::Ended => None,
         }
     }
@@ -277,7 +280,7 @@ impl State {
                 workspace.as_ref().map_or(0, |(workspace, _)| workspace.size().encoded),
             ),
             State::Member(turn, _) => turn.group().is_large(),
-            State::Ended => false,
+            State::Unlocked(_) | State::Ended => false,
         }
     }
 }

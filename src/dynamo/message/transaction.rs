@@ -275,6 +275,9 @@ pub enum Request {
     /// Like [`Request::Inspect`], after the node has promised to refuse some drafts. It responds [`Response::Queued`]
     /// if it may be storing one of them. This needs protocol level 7.
     Withdraw(Vec<Withdrawal>, Vec<StorageKey>),
+    /// Responds [`Response::Done`] if the node has exactly these copies, without a lock, and nothing in them has expired
+    /// since this Unix millisecond. This needs protocol level 8.
+    Confirm(Vec<(StorageKey, Digest)>, u64),
 }
 
 /// Identifies the offers of a draft that its node has [lost](crate::dynamo::plain_write::lost_vote).

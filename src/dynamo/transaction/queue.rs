@@ -6,6 +6,8 @@
 //!
 //! # Contract
 //! - No two running groups share a key.
+//! - A transaction whose keys have the same home nodes shares no group that needs other nodes, unless that group has all
+//!   its keys anyway. The failure of those nodes could leave the group undecided.
 //! - Transactions that share a key start in the order of the queue.
 
 use crate::domain::key::Token;
@@ -45,6 +47,8 @@ pub struct Waiting<T> {
     pub keys: Vec<Token>,
     /// Which other transactions may join its group.
     pub sharing: Sharing,
+    /// Identifies the home nodes that all its keys have, or is `None` if they differ.
+    pub homes: Option<u64>,
     /// The driver's data.
     pub member: T,
 }
@@ -71,17 +75,22 @@ impl<T> Queue<T> {
         let mut groups: Vec<Vec<Waiting<T>>> = Vec::new();
         // Maps each key to the new group that claims it, or to `None` if a transaction that is still waiting claims it.
         let mut owners: HashMap<Token, Option<usize>> = HashMap::default();
-        let mut common_groups = [(None, 0); Sharing::Freely as usize + 1];
+        let mut common_groups = HashMap::<_, (Option<usize>, usize)>::default();
         for waiting in std::mem::take(&mut self.waiting) {
             let owner = |key: &Token| if self.busy.contains(key) { Some(None) } else { owners.get(key).copied() };
             let mut met = waiting.keys.iter().filter_map(owner);
             let accepts = |at: &usize| groups[*at].len() < MEMBERS_MAX && groups[*at][0].sharing > Sharing::Never;
             let new = (self.running + groups.len() < GROUPS_MAX).then_some(groups.len());
+            let adds_no_node = |at: &usize| {
+                groups[*at][0].homes == waiting.homes || waiting.keys.iter().all(|key| owners.contains_key(key))
+            };
             let group = match (met.next(), waiting.sharing) {
                 (Some(_), Sharing::Never) => None,
-                (Some(first), _) => first.filter(|at| accepts(at) && met.all(|other| other == first)),
+                (Some(first), _) => {
+                    first.filter(|at| accepts(at) && adds_no_node(at) && met.all(|other| other == first))
+                }
                 (None, Sharing::Distant | Sharing::Degraded | Sharing::Freely) => {
-                    let (common, keys) = &mut common_groups[waiting.sharing as usize];
+                    let (common, keys) = common_groups.entry((waiting.sharing as u8, waiting.homes)).or_default();
                     *keys += waiting.keys.len();
                     if *keys > SHARED_KEYS_MAX || !common.as_ref().is_some_and(accepts) {
                         (*common, *keys) = (new, waiting.keys.len());
@@ -148,8 +157,12 @@ mod tests {
     #[test]
     fn transactions_that_have_waited_for_a_key_share_the_next_group() {
         let mut queue = Queue::default();
-        let waiting =
-            |member| Waiting { keys: vec![Token(1), Token(9 + member as u64)], sharing: Sharing::SameKeys, member };
+        let waiting = |member| Waiting {
+            homes: None,
+            keys: vec![Token(1), Token(9 + member as u64)],
+            sharing: Sharing::SameKeys,
+            member,
+        };
         queue.waiting.push_back(waiting(0));
         let first = queue.start().remove(0);
         queue.waiting.extend((1..=MEMBERS_MAX + 1).map(waiting));
@@ -159,10 +172,35 @@ mod tests {
     }
 
     #[test]
+    fn a_group_makes_no_transaction_depend_on_further_nodes() {
+        let (mut queue, here, there) = (Queue::default(), Some(1), Some(2));
+        let all = [
+            (&[1][..], here),
+            (&[2], there),
+            (&[3], here),
+            (&[4, 5], None),
+            (&[4], here),
+            (&[5, 6], there),
+            (&[1, 7], None),
+        ];
+        for (member, (keys, homes)) in all.into_iter().enumerate() {
+            queue.waiting.push_back(Waiting {
+                keys: keys.iter().copied().map(Token).collect(),
+                sharing: Sharing::Freely,
+                homes,
+                member,
+            });
+        }
+        let members = |group: Vec<Waiting<usize>>| Vec::from_iter(group.iter().map(|waiting| waiting.member));
+        assert_eq!(Vec::from_iter(queue.start().into_iter().map(members)), [vec![0, 2], vec![1], vec![3, 4]]);
+    }
+
+    #[test]
     fn filling_a_group_overtakes_no_transaction_on_the_same_key() {
         let mut queue = Queue::default();
         for (member, keys) in [vec![1], vec![1, 3], vec![1], vec![2]].into_iter().enumerate() {
             queue.waiting.push_back(Waiting {
+                homes: None,
                 keys: keys.into_iter().map(Token).collect(),
                 sharing: Sharing::Freely,
                 member,
@@ -176,7 +214,7 @@ mod tests {
     fn transactions_with_a_lost_home_node_form_their_own_group() {
         let mut queue = Queue::default();
         for (member, sharing) in [Sharing::Degraded, Sharing::Freely].repeat(2).into_iter().enumerate() {
-            queue.waiting.push_back(Waiting { keys: vec![Token(member as u64)], sharing, member });
+            queue.waiting.push_back(Waiting { homes: None, keys: vec![Token(member as u64)], sharing, member });
         }
         let groups: Vec<_> = queue.start().iter().map(|group| keys(group)).collect();
         assert_eq!(groups, [[Token(0), Token(2)], [Token(1), Token(3)]]);
@@ -202,7 +240,7 @@ mod tests {
             };
             for (member, (keys, sharing, ends_one)) in arrivals.iter().enumerate() {
                 let sharing = [Sharing::Never, Sharing::SameKeys, Sharing::Freely][*sharing];
-                queue.waiting.push_back(Waiting { keys: keys.iter().copied().map(Token).collect(), sharing, member });
+                queue.waiting.push_back(Waiting { homes: None, keys: keys.iter().copied().map(Token).collect(), sharing, member });
                 if member % 3 == 0 {
                     step(&mut queue, *ends_one);
                 }

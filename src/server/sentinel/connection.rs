@@ -64,7 +64,11 @@ impl Port {
         loop {
             let (config, view) = (self.server.config.load_full(), self.server.coordinator.view());
             let roster = self.roster.borrow_and_update().clone();
-            let Some(master) = roster.master(config.sentinel_spread_clients.then_some(route.from), route.is_tls) else {
+            let Some(master) = roster.master(
+                config.sentinel_spread_clients.then_some(route.from),
+                route.is_tls,
+                config.sentinel_prefer_closest,
+            ) else {
                 return Ok(());
             };
             // A client asks as soon as its node dies, and some libraries sleep for a second after a stale reply. So if

@@ -90,6 +90,10 @@ section! {
         => counter("dynamis_transactions_total", "Transactions that committed."),
     "transactions_in_place": stats.transactions_in_place.load(Relaxed)
         => counter("dynamis_transactions_in_place_total", "Transactions that a crash could have left incomplete."),
+    "transactions_spread": stats.transactions_spread.load(Relaxed)
+        => counter("dynamis_transactions_spread_total", "Transactions that wrote keys with different home nodes."),
+    "route_unlocked_batches": stats.unlocked_batches.sum()
+        => counter("dynamis_unlocked_batches_total", "Batches that read several keys or ran transactions without locks."),
     "transactions_aborted": stats.transactions_aborted.load(Relaxed)
         => counter("dynamis_transactions_aborted_total", "Transactions that ran but did not commit."),
     "transactions_unisolated": stats.transactions_unisolated.load(Relaxed)

@@ -2,7 +2,8 @@
 //!
 //! Each command's handler names its operations. A single node then runs them to completion, in order and in any mix, and
 //! commits their writes together. If some are between `MULTI` and `EXEC`, all of them share one transaction. A cluster
-//! sends them as one round, if their order allows that.
+//! sends them as one round, if their order allows that. If they are transactions that change nothing, or read several keys,
+//! it first tries to run them without locks.
 //!
 //! # Contract
 //! - Replies, statistics and records are the same as with the scheduler. `src/node/tests.rs` runs both.
@@ -28,6 +29,7 @@ use crate::coordinator::Caller;
 use crate::coordinator::request::switch;
 use crate::coordinator::request::waits::Waits;
 use crate::coordinator::transaction::mode::TransactionKind;
+use crate::coordinator::transaction::open::Open;
 use crate::domain::allowance::Claim;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::resp::reply::Reply;
@@ -100,7 +102,9 @@ pub async fn run(
     claim: &mut Claim,
 ) -> Vec<ClientReply> {
     let is_single_node = server.coordinator.is_single_node();
-    let Some((entries, queues)) = admit(server, session, requests, is_single_node) else { return Vec::new() };
+    let Some((entries, queues, needs_isolation)) = admit(server, session, requests, is_single_node) else {
+        return Vec::new();
+    };
     session.databases = server.coordinator.databases();
     session.take_reply();
     session.client.last_command.store(entries[entries.len() - 1].number, Relaxed);
@@ -110,10 +114,16 @@ pub async fn run(
     let (lookups, memory) = Default::default();
     let mut pass =
         Pass { server, session, requests, entries, answers, lookups, memory, claim, started, steers_throttle: false };
-    let waits = match pass.entries[0].command.runs_script() {
-        true => pass.run_script().await,
-        false if queues.is_empty() => pass.run_commands(is_single_node).await,
-        false => Box::pin(pass.run_isolated(&queues)).await,
+    let waits = if pass.entries[0].command.runs_script() {
+        pass.run_script().await
+    } else {
+        let may_isolate =
+            !pass.session.is_script && (needs_isolation || (!is_single_node && pass.reads_several_keys()));
+        match may_isolate && Box::pin(pass.run_isolated(&queues, is_single_node)).await.is_some() {
+            true => Some(Waits::default()),
+            false if needs_isolation => None,
+            false => pass.run_commands(is_single_node).await,
+        }
     };
     let Some(waits) = waits.filter(|_| !pass.answers.is_empty()) else { return Vec::new() };
     pass.count(waits);
@@ -127,13 +137,14 @@ pub async fn run(
     pass.answers
 }
 
-/// The commands of the requests, unless the scheduler has to run them.
+/// The commands of the requests, their queues, and whether any needs a transaction. Returns `None` if the scheduler has
+/// to run them.
 fn admit(
     server: &Server,
     session: &Session,
     requests: &[Request],
     is_single_node: bool,
-) -> Option<(Entries, Vec<Queue>)> {
+) -> Option<(Entries, Vec<Queue>, bool)> {
     let is_plain = switch::is_open()
         && session.authenticated
         && session.transaction.is_none()
@@ -147,13 +158,18 @@ fn admit(
         return None;
     }
     let map = (session.port_kind == PortKind::ClusterView).then(|| server.cluster_map());
-    let may_isolate = || is_single_node && map.is_none() && !server.clients.is_watched();
+    let (may_isolate, mut needs_isolation) = (|| map.is_none() && !server.clients.is_watched(), false);
     let (mut entries, mut queues, mut queue_start) = (Entries::with_capacity(requests.len()), Vec::new(), None);
     for (at, Request { arguments }) in requests.iter().enumerate() {
         let Found::Command(entry @ Entry { command, .. }) = table::find(arguments) else { return None };
         let is_admitted = command.takes(arguments.len())
             && match command.group {
-                Group::Scripting => command.runs_script() && requests.len() == 1 && may_isolate(),
+                Group::Scripting => {
+                    command.runs_script()
+                        && requests.len() == 1
+                        && may_isolate()
+                        && (is_single_node || command.is(flag::READONLY))
+                }
                 Group::Transactions if command.runs_queue() => {
                     queues.push(queue_start.take()?..at);
                     true
@@ -161,7 +177,12 @@ fn admit(
                 Group::Transactions => {
                     command.name == "multi" && queue_start.replace(at + 1).is_none() && may_isolate()
                 }
-                _ => is_ordinary(entry, arguments, is_single_node),
+                _ if !uses_only_its_keys(entry, arguments) => false,
+                _ if command.transaction_kind(arguments, || is_single_node).is_none() => true,
+                _ => {
+                    needs_isolation = true;
+                    !is_single_node && (command.is(flag::READONLY) || command.has_condition(arguments))
+                }
             }
             && !server.keyspace_events.concerns(entry)
             && permission::refusal(entry, arguments, session, false, &mut None).is_none()
@@ -171,65 +192,67 @@ fn admit(
                 .is_none_or(|map| redirect::refusal(map, session.cluster_session, command, arguments).is_none());
         entries.push(is_admitted.then_some(entry)?);
     }
-    // A round cannot order reads among writes, and finding that out from the handlers would call them twice.
     let has = |flag| entries.iter().any(|entry| entry.command.is(flag));
-    let is_mixed = !is_single_node && has(flag::WRITE) && has(flag::READONLY);
-    (queue_start.is_none() && !is_mixed).then_some((entries, queues))
+    needs_isolation |= !queues.is_empty();
+    let always_writes = |(Entry { command, .. }, request): (&&Entry, &Request)| {
+        command.is(flag::WRITE) && !command.has_condition(&request.arguments)
+    };
+    let fits = is_single_node
+        || match needs_isolation {
+            true => !entries.iter().zip(requests).any(always_writes),
+            // A round cannot order reads among writes.
+            false => !has(flag::WRITE) || !has(flag::READONLY),
+        };
+    (queue_start.is_none() && fits).then_some((entries, queues, needs_isolation))
 }
 
-/// Whether a request depends only on the keys that it names, and neither blocks nor needs a transaction. Its handler then
-/// has no side effects.
+/// Whether a request depends only on the keys that it names, and does not block. Its handler then has no side effects.
 #[inline]
-fn is_ordinary(entry @ Entry { command, .. }: &Entry, arguments: &[Bytes], is_single_node: bool) -> bool {
+fn uses_only_its_keys(entry @ Entry { command, .. }: &Entry, arguments: &[Bytes]) -> bool {
     if !command.is(flag::WRITE | flag::READONLY) || command.keys[0].is_none() {
         return matches!(command.name, "ping" | "echo");
     }
     !matches!(command.group, Group::Dynamis | Group::Server)
         && arguments.len() <= ARGUMENTS_MAX
         && arguments.iter().map(Bytes::len).sum::<usize>() < BUDGETED_BYTES_MIN
-        && command.transaction_kind(arguments, || is_single_node).is_none()
         && blocking::wanted_outside_multi(entry, arguments).is_none()
 }
 
 impl Pass<'_> {
-    /// Runs a lone script together with those of other clients.
     async fn run_script(&mut self) -> Option<Waits> {
         let reply =
-            script::run_combined(self.server, self.session, self.entries[0], &self.requests[0].arguments).await?;
+            script::run_at_once(self.server, self.session, self.entries[0], &self.requests[0].arguments).await?;
         self.memory.was_waited_for = true;
         self.reply(0, reply);
         Some(Waits::default())
     }
 
     /// Runs all commands in one transaction. Returns `None`, and changes nothing, if any of them would have to wait.
-    async fn run_isolated(&mut self, queues: &[Queue]) -> Option<Waits> {
+    async fn run_isolated(&mut self, queues: &[Queue], is_single_node: bool) -> Option<()> {
         let (server, requests, watches) = (self.server, self.requests, &self.session.watches);
         let bytes: usize =
             requests.iter().flat_map(|one| &one.arguments).map(|one| one.len() + size_of::<Bytes>()).sum();
-        if bytes > ISOLATED_BYTES_MAX || watches.bytes() > 0 || watches.has_failed() {
+        if bytes > ISOLATED_BYTES_MAX || (!queues.is_empty() && (watches.bytes() > 0 || watches.has_failed())) {
             return None;
         }
         let (coordinator, kind) = (&server.coordinator, Some(TransactionKind::StrictCommands));
-        let options = isolation::options(coordinator, self.session, requests, kind, false)?;
-        let transaction = poll_once(coordinator.begin(&self.session.caller, options))?.ok()??;
-        let (open, mut is_queued) = (self.session.caller.transaction().filter(|_| !transaction.is_in_group())?, false);
-        for (at, Request { arguments }) in requests.iter().enumerate() {
-            let entry = self.entries[at];
-            if entry.command.group == Group::Transactions {
-                (is_queued, self.session.changed, self.answers[at].reply) = (!is_queued, None, Reply::Ok);
-                continue;
+        let Session { caller, read_budget, .. } = &*self.session;
+        let transaction = if is_single_node {
+            let options = isolation::options(coordinator, self.session, requests, kind, false)?;
+            poll_once(coordinator.begin(caller, options))?.ok()?.filter(|begun| !begun.is_in_group())?
+        } else {
+            coordinator.begin_unlocked(caller, read_budget.holder.clone())?
+        };
+        let open = caller.transaction()?;
+        if self.run_within(&open).is_none() {
+            return self.discard();
+        }
+        if !is_single_node {
+            if !transaction.confirm().await {
+                return self.discard();
             }
-            let mut context =
-                CommandContext { session: self.session, server, now_ms: open.now_ms, may_wait: !is_queued };
-            match script_call::run_steps(&mut context, (entry, arguments), (&open, true), &mut self.lookups) {
-                Some(reply) if !open.must_stop() && !self.memory.is_full() => self.reply(at, reply),
-                _ => {
-                    self.answers.clear();
-                    *self.claim = Claim::default();
-                    self.session.read_budget.renew();
-                    return None;
-                }
-            }
+            coordinator.stats.transactions.add(queues.len() as u64);
+            return Some(());
         }
         match transaction.commit().await.await {
             Ok(_) => coordinator.stats.transactions.add(queues.len() as u64 - 1),
@@ -244,7 +267,39 @@ impl Pass<'_> {
                 }
             }
         }
-        Some(Waits::default())
+        Some(())
+    }
+
+    fn run_within(&mut self, open: &Open) -> Option<()> {
+        let (server, mut is_queued) = (self.server, false);
+        for (at, Request { arguments }) in self.requests.iter().enumerate() {
+            let entry = self.entries[at];
+            if entry.command.group == Group::Transactions {
+                (is_queued, self.session.changed, self.answers[at].reply) = (!is_queued, None, Reply::Ok);
+                continue;
+            }
+            let mut context =
+                CommandContext { session: self.session, server, now_ms: open.now_ms, may_wait: !is_queued };
+            let reply = script_call::run_steps(&mut context, (entry, arguments), (open, true), &mut self.lookups)?;
+            self.reply(at, reply);
+            if open.must_stop() || self.memory.is_full() {
+                return None;
+            }
+        }
+        Some(())
+    }
+
+    /// Forgets the replies of a transaction that has had no effect. Always returns `None`.
+    fn discard(&mut self) -> Option<()> {
+        self.answers.iter_mut().for_each(|answer| answer.reply = Reply::Null);
+        (*self.claim, self.lookups, self.memory) = Default::default();
+        self.session.read_budget.renew();
+        None
+    }
+
+    fn reads_several_keys(&self) -> bool {
+        let mut commands = self.entries.iter().map(|entry| entry.command).zip(self.requests);
+        commands.any(|(command, request)| command.is(flag::READONLY) && command.has_several_keys(&request.arguments))
     }
 
     async fn run_commands(&mut self, is_single_node: bool) -> Option<Waits> {

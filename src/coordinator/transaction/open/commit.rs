@@ -98,7 +98,7 @@ impl Open {
         let result = match state {
             State::Member(turn, written) => {
                 let group = turn.group();
-                let w = prepare_commit(group, written);
+                let w = prepare_commit(coordinator, group, written);
                 group.end_turn(Some(w));
                 match Box::pin(group.commit()).await {
                     Ok(_) if !group.holds_locks() => Err(Failure::InDoubt),
@@ -130,7 +130,7 @@ impl State {
         let State::Member(mut turn, written) = std::mem::replace(self, State::Ended) else {
             return Box::pin(async { Ok(None) });
         };
-        let w = prepare_commit(turn.group(), &written);
+        let w = prepare_commit(coordinator, turn.group(), &written);
         let committed = turn.keep(w);
         Box::pin(async move {
             let missed = match committed.await.unwrap_or(Err(Failure::InDoubt))? {
@@ -156,9 +156,10 @@ impl State {
 }
 
 /// Makes a group fsync if a transaction's writes have different home nodes, and returns their highest W.
-fn prepare_commit(group: &mut RunningGroup, written: &[Written]) -> u8 {
+fn prepare_commit(coordinator: &Coordinator, group: &mut RunningGroup, written: &[Written]) -> u8 {
     if are_spread(written.iter().map(|keys| &keys.homes[..keys.voters.into()])) {
         group.require_fsync();
+        coordinator.stats.transactions_spread.fetch_add(1, Relaxed);
     }
     written.iter().map(|keys| keys.w).max().unwrap_or(0)
 }

@@ -26,15 +26,18 @@ impl Open {
         read_budget: &Arc<ReadBudget>,
     ) -> Option<Vec<Outcome>> {
         let state = &mut *self.state.try_lock().ok()?;
-        if self.must_stop() || operations.len() > OPERATIONS_MAX || is_large(written_bytes(operations)) {
+        if self.must_stop()
+            || (operations.len() > OPERATIONS_MAX && !matches!(state, State::Unlocked(_)))
+            || is_large(written_bytes(operations))
+        {
             return None;
         }
         if !coordinator.replica.clock.time.is_certain() {
             // Only the general path checks whether an operation depends on the time.
             return None;
         }
-        for Operation { key, .. } in &*operations {
-            self.try_cover(coordinator, state, key)?;
+        for operation in &*operations {
+            self.try_cover(coordinator, state, operation)?;
         }
         self.check_room(coordinator, state, operations).ok()?;
         if let State::Member(turn, written) = state {
@@ -54,6 +57,9 @@ impl Open {
         if outcomes.iter().any(needs_general_path) {
             return None;
         }
+        if let State::Unlocked(unlocked) = state {
+            return (unlocked.workspace.size().encoded == 0).then_some(outcomes);
+        }
         if let Some(writes) = BatchWrites::of(&coordinator.interests, operations, None, Some(self)) {
             writes.end(&outcomes);
             let drafts = state.size();
@@ -65,7 +71,8 @@ impl Open {
     }
 
     /// Lets the transaction use a key in this node's workspace, if that takes no waiting.
-    fn try_cover(&self, coordinator: &Coordinator, state: &mut State, key: &StorageKey) -> Option<()> {
+    fn try_cover(&self, coordinator: &Coordinator, state: &mut State, operation: &Operation) -> Option<()> {
+        let key = &operation.key;
         match state {
             _ if !key.is_storable() => return None,
             State::Alone(alone) if alone.covers(key) => return Some(()),
@@ -87,6 +94,7 @@ impl Open {
                 let used = poll_once(group.use_optimistically(vec![key.clone()], false, self.now_ms));
                 self.note_deadline(used.filter(|(others, _)| others.is_empty())?.1);
             }
+            State::Unlocked(unlocked) => return unlocked.add(&coordinator.participant, operation, self.now_ms),
             State::Ended => return None,
         }
         let usage = self.footprint.update(|usage| usage.bookkeeping += lock_bytes(std::slice::from_ref(key)));

@@ -52,7 +52,7 @@ impl Open {
         let is_missing = |state: &mut State, key: &StorageKey| match state {
             State::Alone(alone) => !alone.covers(key),
             State::Member(turn, _) => !turn.group().covers(key),
-            State::Ended => false,
+            State::Unlocked(_) | State::Ended => false,
         };
         let mut missing: Vec<StorageKey> =
             operations.iter().map(|operation| &operation.key).filter(|key| is_missing(state, key)).cloned().collect();
@@ -90,7 +90,7 @@ impl Open {
                     );
                 }
             }
-            State::Ended => {}
+            State::Unlocked(_) | State::Ended => {}
         }
         Ok(())
     }
@@ -190,7 +190,9 @@ impl Open {
                 failure.into_iter().for_each(|failure| self.fail(failure.clone()));
                 (outcomes, group.size())
             }
-            State::Ended => return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]),
+            State::Unlocked(_) | State::Ended => {
+                return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]);
+            }
         };
         let fits = self.footprint.update(|usage| usage.drafts = drafts).fits(self.footprint.limit());
         let was_refused =

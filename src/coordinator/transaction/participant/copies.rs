@@ -6,6 +6,7 @@ use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::scope::Scope;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
 use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::record::{Record, is_large_collection, is_whole};
 use crate::domain::object::summary::Summary;
@@ -63,6 +64,29 @@ impl Participant {
             summaries.push(found.map(|(summary, _)| summary));
         }
         (Copies { summaries, is_writable: self.replica.is_writable() }, deadline)
+    }
+
+    /// The digest of a key, unless this node knows that a transaction or a lost write may have changed it elsewhere.
+    pub fn unlocked_digest(&self, key: &StorageKey, now_ms: u64) -> Option<Digest> {
+        // The order matters: a transaction applies its write before it unlocks the key.
+        let is_locked = self.locks.are_in_use() && self.locks.is_locked(key.token());
+        if self.has_doubts() || (is_locked && !is_broken(Mutation::ConfirmsLockedCopy)) {
+            return None;
+        }
+        self.replica.digest_as_home(key, now_ms).ok()
+    }
+
+    /// Whether this node has all these copies at one instant, without a lock, and nothing in them has expired since
+    /// `read_ms`. Other threads may write meanwhile, so it compares them twice.
+    pub async fn has_unlocked(&self, copies: &[(StorageKey, Digest)], read_ms: u64) -> bool {
+        let keys = Vec::from_iter(copies.iter().map(|(key, _)| key.clone()));
+        let (own, deadline_ms) = self.inspect_with_deadline(&keys, read_ms).await;
+        let is_same = |((key, digest), own): (&(StorageKey, Digest), Option<Summary>)| {
+            [own.map(|own| own.digest), self.unlocked_digest(key, read_ms)] == [Some(*digest); 2]
+                || is_broken(Mutation::ConfirmsOtherCopy)
+        };
+        copies.iter().zip(own.summaries).all(is_same)
+            && deadline_ms.is_none_or(|at_ms| at_ms > self.replica.clock.now_ms())
     }
 
     /// Returns `None` if this node's copy is incomplete or damaged.

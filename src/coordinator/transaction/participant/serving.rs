@@ -108,6 +108,14 @@ impl Participant {
             Request::Inspect(keys) => {
                 spawn_work(async move { respond(Response::Copies(participant.inspect(&keys).await)) })
             }
+            Request::Confirm(copies, read_ms) => spawn_work(async move {
+                let is_stable = participant.peers.glance().other.is_none() && !condition.is_rebuilding;
+                respond(if is_stable && participant.has_unlocked(&copies, read_ms).await {
+                    Response::Done
+                } else {
+                    Response::Declined
+                })
+            }),
             Request::InspectUnlocked(keys, known) => {
                 spawn_work(async move { respond(participant.inspect_unlocked(&keys, &known).await) })
             }
