@@ -127,13 +127,10 @@ pub struct Server {
     pub coordinator: Arc<Coordinator>,
     /// The settings. `CONFIG SET` replaces them as a whole.
     pub config: ArcSwap<Config>,
-    /// The connected clients.
     pub clients: Arc<Clients>,
-    /// The clients of the Sentinel port.
     pub sentinel_clients: Arc<Clients>,
     /// The keys that clients have cached.
     pub tracker: Arc<Tracker>,
-    /// The ACL users.
     pub users: Users,
     /// This node's TLS credentials.
     pub tls: Arc<Tls>,
@@ -152,7 +149,6 @@ pub struct Server {
     pub stats: Stats,
     /// Which keyspace events are published.
     pub keyspace_events: Switch,
-    /// The slow log.
     pub slow_log: Mutex<SlowLog>,
     /// The latency monitor's events.
     pub events: Mutex<Events>,
@@ -340,7 +336,6 @@ pub fn storable(key: &[u8]) -> Result<(), Reply> {
     if key.len() > KEY_BYTES_MAX { Err(failure::reply(Failure::KeyTooLong)) } else { Ok(()) }
 }
 
-/// The step of a command that is done.
 pub fn done(reply: Reply) -> Step {
     Step::Reply(reply)
 }

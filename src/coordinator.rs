@@ -381,7 +381,6 @@ impl Coordinator {
         swapped
     }
 
-    /// The cluster's membership.
     pub fn membership(&self) -> &Arc<Membership> {
         &self.peers.membership
     }

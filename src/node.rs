@@ -64,7 +64,6 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// that connects for each task can finish that task.
 const LEAVING_LINGER: Duration = Duration::from_secs(2);
 
-/// A running node.
 pub struct Node {
     data_dir: Arc<DataDir>,
     replica: Arc<Replica>,
@@ -92,7 +91,6 @@ impl Node {
         }
     }
 
-    /// The coordinator.
     pub fn coordinator(&self) -> &Arc<Coordinator> {
         &self.coordinator
     }

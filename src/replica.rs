@@ -136,7 +136,6 @@ pub type MergingOf = Box<dyn Fn(u8) -> Merging + Send + Sync>;
 pub struct Replica {
     store: Arc<Store>,
     tag: NodeTag,
-    /// The node's clock.
     pub clock: Arc<NodeClock>,
     /// Actors with an earlier epoch are invalid.
     actor_epochs_valid_from: AtomicU64,

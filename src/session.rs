@@ -58,7 +58,6 @@ pub enum Replies {
     On,
     /// No reply is sent until `CLIENT REPLY ON`.
     Off,
-    /// The next reply is skipped.
     SkipNext,
 }
 
@@ -307,7 +306,6 @@ impl Session {
         }
     }
 
-    /// Opens a transaction.
     pub fn begin_transaction(&mut self) {
         self.transaction = Some(Transaction::default());
         self.client.queued.store(0, Relaxed);

@@ -135,7 +135,6 @@ impl Connection {
         self.socket.set_read_timeout(Some(timeout))
     }
 
-    /// The next reply.
     pub fn receive(&mut self) -> io::Result<Reply> {
         read_reply(&mut self.stream, &mut Vec::with_capacity(32)).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "it does not respond"),
@@ -166,7 +165,6 @@ pub trait Shapes {
     fn items(&self) -> &[Reply];
     /// The value of an entry of a map, which RESP2 sends as a list of names and values.
     fn field(&self, name: &str) -> &Reply;
-    /// The fields of an `INFO` reply.
     fn info_fields(&self) -> BTreeMap<String, String>;
 }
 

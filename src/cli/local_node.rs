@@ -67,7 +67,6 @@ impl LocalNode {
         Cluster::connect(vec![self.endpoint.clone()], Duration::from_secs(30), Pace::new(u64::MAX))
     }
 
-    /// Stops the node cleanly.
     pub fn stop(mut self) -> Result<(), String> {
         let (failed, deadline) =
             (|why: String| format!("cannot stop the temporary node: {why}"), Instant::now() + TIMEOUT);

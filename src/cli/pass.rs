@@ -13,7 +13,6 @@ pub struct Page {
     pub keys: Vec<Bytes>,
 }
 
-/// A pass in progress.
 pub struct Pass {
     /// The remaining scans, in reverse order.
     scans: Vec<((u64, u64), bool)>,

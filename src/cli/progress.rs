@@ -114,7 +114,6 @@ pub struct Summary {
     pub text: String,
     /// The summary for `--json`.
     pub fields: Value,
-    /// The exit status.
     pub status: u8,
 }
 

@@ -5,7 +5,6 @@ use crate::domain::key::DATABASES;
 use crate::util::glob;
 use std::collections::BTreeMap;
 
-/// A selection of keys.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
     /// The target of each selected database. If it is empty, all are selected and keep their index.

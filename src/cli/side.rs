@@ -155,7 +155,6 @@ impl Cluster {
     }
 }
 
-/// The index of one of a cluster's databases.
 pub fn index(database: u64) -> Result<u8, String> {
     u8::try_from(database).ok().filter(|index| *index < DATABASES).ok_or_else(|| {
         format!("Dynamis has no database {database}; name each database to copy, for example --db 0 --db {database}:1")

@@ -63,7 +63,6 @@ type Key = [u8; 32];
 /// A command with its place in the table.
 #[derive(Debug)]
 pub struct Entry {
-    /// The command.
     pub command: &'static Command,
     /// Its index in [`Table::entries`], which the statistics use.
     pub number: u16,
@@ -130,7 +129,6 @@ const GROUPS: &[&[Command]] = &[
 
 static TABLE: LazyLock<Table> = LazyLock::new(Table::build);
 
-/// The table.
 pub fn table() -> &'static Table {
     &TABLE
 }
@@ -155,7 +153,6 @@ impl Entry {
             || self.name.starts_with("latency|")
     }
 
-    /// Whether the command has subcommands.
     pub fn has_subcommands(&self) -> bool {
         self.subcommands.0 < self.subcommands.1
     }
@@ -207,12 +204,10 @@ impl Table {
         None
     }
 
-    /// A container's subcommand of that name.
     pub fn subcommand(&'static self, container: &Entry, name: &[u8]) -> Option<&'static Entry> {
         self.subcommands(container).iter().find(|entry| entry.command.name.as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// A container's subcommands.
     pub fn subcommands(&'static self, container: &Entry) -> &'static [Entry] {
         &self.entries[usize::from(container.subcommands.0)..usize::from(container.subcommands.1)]
     }

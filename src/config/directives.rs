@@ -117,7 +117,6 @@ pub(super) fn add_override(overrides: &mut Vec<(String, String)>, name: &str, va
 pub struct RedisFiles {
     /// Whether Redis would load the append-only file instead of the dump.
     pub is_append_only: bool,
-    /// The dump.
     pub dump: String,
     /// The append-only file, or the prefix of its parts.
     pub log: String,

@@ -29,7 +29,6 @@ pub enum ConfigError {
     /// An invalid value for a setting.
     #[error("{name} cannot be {text:?}: {why}")]
     Refused {
-        /// The setting.
         name: String,
         /// The text, shortened.
         text: String,
@@ -38,14 +37,10 @@ pub enum ConfigError {
     },
     /// The setting can only be given at start.
     #[error("{name} cannot change while the node runs; change it in the file and restart")]
-    Immutable {
-        /// The setting.
-        name: &'static str,
-    },
+    Immutable { name: &'static str },
     /// An attempt to change a Redis setting that has a fixed value in Dynamis.
     #[error("{name} is always {value:?} here and cannot be set to anything else: {why}")]
     Fixed {
-        /// The setting.
         name: &'static str,
         /// Its fixed value.
         value: &'static str,
@@ -61,7 +56,6 @@ pub enum ConfigError {
     /// A value of a kind that no setting has: a float, a date, a list, a table.
     #[error("{name} is {kind}; write a number, yes or no, or a quoted string")]
     Kind {
-        /// The key.
         name: String,
         /// The type that was found, such as "a list".
         kind: &'static str,
@@ -80,7 +74,6 @@ pub enum ConfigError {
     /// An error together with the file in which it occurred.
     #[error("{}: {why}", path.display())]
     InFile {
-        /// The file.
         path: PathBuf,
         /// What is wrong in the file.
         why: Box<ConfigError>,
@@ -88,7 +81,6 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("the configuration file {} cannot be read: {why}", redacted(&path.to_string_lossy()))]
     Unreadable {
-        /// The file.
         path: PathBuf,
         /// The reason, usually from the operating system.
         why: String,
@@ -104,7 +96,6 @@ pub enum ConfigError {
     /// The file cannot be written.
     #[error("the configuration file {} cannot be written: {why}; the file is unchanged", path.display())]
     Unwritable {
-        /// The file.
         path: PathBuf,
         /// The operating system's error.
         why: String,

@@ -18,13 +18,11 @@ pub enum Kind {
     Number(i64, i64),
     /// An amount of memory, with Redis's units.
     Memory,
-    /// yes or no.
     YesNo,
     /// One of these words.
     OneOf(&'static [&'static str]),
     /// Three numbers from -2000 to 2000, separated by spaces.
     OomScores,
-    /// Any text.
     Text,
 }
 
@@ -208,7 +206,6 @@ pub const INERT: &[Inert] = &[
     number("busy-reply-threshold", "5000", 0, LONG_MAX).or("lua-time-limit"),
 ];
 
-/// The setting of that name.
 pub fn find(name: &str) -> Option<&'static Inert> {
     INERT.iter().find(|inert| inert.is_called(name))
 }

@@ -30,7 +30,6 @@ pub enum Asked {
 /// A configuration that is complete and free of contradictions, and where it came from.
 #[derive(Clone, PartialEq)]
 pub struct Loaded {
-    /// The settings.
     pub config: Config,
     /// `--dev-cluster N`: start these nodes on this machine.
     pub dev_cluster: Option<DevCluster>,

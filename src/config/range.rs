@@ -23,7 +23,6 @@ pub enum Range {
     KeyspaceEvents,
     /// A port, 0 for none, or `auto`.
     PortOrAuto,
-    /// yes or no.
     YesNo,
     /// One of these words.
     OneOf(&'static [&'static str]),
@@ -143,7 +142,6 @@ pub enum Refusal {
     /// The scores for the kernel's OOM killer are invalid.
     #[error("Invalid oom-score-adj-values, elements must be between -2000 and 2000.")]
     NoOomScores,
-    /// The host name is too long.
     #[error("Hostnames must be less than {} characters", HOST_NAME_MAX + 1)]
     HostNameLong,
     /// The host name contains invalid characters.

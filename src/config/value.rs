@@ -142,7 +142,6 @@ words! {
         /// Only events that need an operator's attention.
         Warning = "warning",
     }
-    /// The format of log lines.
     LogFormat {
         /// Human-readable text.
         Text = "text",

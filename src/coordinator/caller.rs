@@ -114,7 +114,6 @@ impl CallerState {
         }
     }
 
-    /// The connection's open transaction.
     #[inline]
     pub fn transaction(&self) -> Option<Arc<Open>> {
         if self.has_transaction.load(Ordering::Relaxed) { self.transaction.lock().clone() } else { None }

@@ -70,7 +70,6 @@ pub struct Popped {
 /// A pop that its owner is working on. If it is dropped before it is settled, its elements are put back.
 pub struct Delivery {
     deliveries: Arc<Deliveries>,
-    /// The pop's identifier.
     pub id: PopId,
     executor: NodeTag,
     /// The elements, once the pop is known to be committed. Without them, the owner waits for a holder's offer.

@@ -16,9 +16,7 @@ const FALLBACKS_ASKED: usize = 8;
 /// Where a key is stored, and what each node of its preference list holds.
 #[derive(Clone, Debug)]
 pub struct Explanation {
-    /// The key's slot.
     pub slot: u16,
-    /// The key's partition.
     pub partition: u16,
     /// The nodes' copies, in preference order.
     pub replicas: Vec<ReplicaView>,
@@ -29,7 +27,6 @@ pub struct Explanation {
 /// One node's copy.
 #[derive(Clone, Debug)]
 pub struct ReplicaView {
-    /// The node's id.
     pub node: String,
     /// host:port for clients.
     pub address: String,

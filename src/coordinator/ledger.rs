@@ -94,7 +94,6 @@ pub(super) fn record(id: RequestId, outcome: &Outcome) -> Record {
     Record { id, reply: fits.then(|| answer_body(std::slice::from_ref(outcome)).into()) }
 }
 
-/// This node's ledger.
 pub struct SharedLedger {
     replica: Arc<Replica>,
     /// The ledger, and since when it has kept all records.
@@ -134,7 +133,6 @@ impl SharedLedger {
         ledger.admit(records, attempt)
     }
 
-    /// See [`Ledger::end_draft`].
     pub(super) fn end_draft(&self, records: &[Record], has_run: Option<bool>) {
         if !records.is_empty() {
             self.lock().end_draft(records, has_run);

@@ -44,7 +44,6 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3);
 
 /// A reader's handle on a cluster snapshot. The lease is renewed while the handle exists and is used.
 pub struct Snapshot {
-    /// The snapshot's id.
     pub id: SnapshotId,
     /// The cluster state when the snapshot was taken.
     pub layout: Layout,
@@ -110,7 +109,6 @@ impl Snapshots {
         Arc::new(Snapshots { peers, replica, write_gate, participant, held, reads })
     }
 
-    /// The number of snapshots.
     pub fn count(&self) -> usize {
         self.held.lock().len()
     }

@@ -103,7 +103,6 @@ impl WriteGate {
         !self.writes.grace_period().is_over()
     }
 
-    /// Whether a commit is in flight.
     pub fn has_commits(&self) -> bool {
         self.commits.load(SeqCst) > 0
     }
@@ -135,7 +134,6 @@ impl WriteGate {
         self.end_if(&mut self.state(), |pause| pause.id == id).is_some_and(|pause| pause.is_intact)
     }
 
-    /// Whether the pause of this snapshot is in progress.
     pub fn is_paused_for(&self, id: SnapshotId) -> bool {
         self.state().pause.as_ref().is_some_and(|pause| pause.id == id)
     }

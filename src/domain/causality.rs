@@ -74,7 +74,6 @@ impl std::fmt::Display for NodeTag {
 /// other meanings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
-    /// The node's tag.
     pub node: NodeTag,
     /// When the node started writing the key.
     pub actor_epoch: Hlc,

@@ -34,7 +34,6 @@ pub struct Member {
 /// A collection as a reader sees it. It has at least one member, because a key without members does not exist.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Collection {
-    /// The collection's type.
     pub kind: Kind,
     /// The members, which have distinct names.
     pub members: Vec<Member>,
@@ -51,13 +50,11 @@ pub trait Ordered {
     /// The number of members whose names are less than `name`.
     fn rank(&self, name: &[u8]) -> usize;
 
-    /// The value of the member with this name.
     fn value(&self, name: &[u8]) -> Option<Bytes>;
 
     /// The members in this range of ranks. Ranks beyond the end are ignored.
     fn members_at(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member> + '_>;
 
-    /// The member with this rank.
     fn member_at(&self, rank: usize) -> Option<Member> {
         self.members_at(rank..rank + 1).next()
     }
@@ -87,9 +84,7 @@ pub enum Held {
     /// No such key.
     #[default]
     Nothing,
-    /// A string.
     String(Bytes),
-    /// A collection.
     Collection(Collection),
 }
 
@@ -145,7 +140,6 @@ pub enum Change {
         after: Option<Bytes>,
         /// The position of the following element, or `None` to insert at the tail.
         before: Option<Bytes>,
-        /// The element.
         value: Bytes,
     },
     /// Hash: sets a field's value and its deadline, in Unix milliseconds.
@@ -210,7 +204,6 @@ pub enum Write {
 /// follows the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessPattern {
-    /// All members.
     #[default]
     All,
     /// The members that the arguments name, from the third on.
@@ -500,7 +493,6 @@ impl From<Held> for Selection {
 /// The result of evaluating a single-key request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evaluation {
-    /// The reply for the client.
     pub reply: EncodedReply,
     /// The writes to apply, in order.
     pub writes: Vec<Write>,

@@ -413,7 +413,6 @@ pub fn are_writes_direct() -> bool {
     is_simulated() && ARE_WRITES_DIRECT.get()
 }
 
-/// Whether this mutation is active.
 #[inline]
 pub fn is_broken(mutation: Mutation) -> bool {
     is_simulated() && MUTATION.get() == Some(mutation)

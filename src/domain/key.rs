@@ -63,18 +63,15 @@ impl Token {
     /// The bits of a token below its slot.
     pub const SLOT_SHIFT: u32 = 50;
 
-    /// The first token of a slot.
     pub fn first_of(slot: u16) -> Token {
         Token(u64::from(slot) << Token::SLOT_SHIFT)
     }
 
-    /// The token of a user's key.
     pub fn of(key: &[u8]) -> Token {
         let hash = xxhash_rust::xxh3::xxh3_64(key);
         Token((u64::from(slot(key)) << Token::SLOT_SHIFT) | (hash >> 14))
     }
 
-    /// The slot this token lies in.
     pub fn slot(self) -> u16 {
         (self.0 >> Token::SLOT_SHIFT) as u16
     }
@@ -90,7 +87,6 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// Every slot.
     pub const ALL: Slots = Slots { first: 0, last: SLOTS - 1 };
 
     /// The half-open range of storage keys in these slots. An upper bound of `None` means unbounded.
@@ -132,7 +128,6 @@ impl Partitions {
         (u32::from(SLOTS) / self.count()) as u16
     }
 
-    /// The partition a token lies in.
     pub fn of(self, token: Token) -> Partition {
         if self.bits == 0 { Partition(0) } else { Partition((token.0 >> (64 - u32::from(self.bits))) as u16) }
     }
@@ -222,7 +217,6 @@ impl StorageKey {
         name.len().checked_sub(HEADER_BYTES + length)
     }
 
-    /// The encoded key.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }

@@ -61,7 +61,6 @@ impl Kind {
         TYPES.get(usize::from(number).wrapping_sub(1)).map(|row| row.kind)
     }
 
-    /// Every kind.
     pub fn all() -> impl Iterator<Item = Kind> {
         TYPES.iter().map(|row| row.kind)
     }

@@ -89,7 +89,6 @@ impl Policy {
         self.r.max(self.w) < self.n
     }
 
-    /// Checks the invariants.
     pub fn check(&self) -> Result<(), PolicyError> {
         if self.n == 0 || self.n > COPIES_MAX {
             return Err(PolicyError::Copies(self.n));

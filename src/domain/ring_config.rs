@@ -70,7 +70,6 @@ pub struct RingPosition {
     pub id: NodeId,
     /// The sequence number at which the position was given up.
     pub left: Option<u64>,
-    /// The node that holds the position.
     pub node: NodeId,
     /// The node's failure domain, or empty if it has none.
     pub zone: String,
@@ -114,7 +113,6 @@ pub struct Configuration {
 }
 
 impl MemberList {
-    /// The positions that are taken.
     pub fn taken(&self) -> impl Iterator<Item = &RingPosition> {
         self.positions.iter().filter(|position| position.left.is_none())
     }
@@ -286,7 +284,6 @@ impl MemberList {
     }
 }
 
-/// One change to a member list.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ListChange {
     /// A node takes a position with this zone and weight.
@@ -345,7 +342,6 @@ impl Configuration {
         }
     }
 
-    /// Checks that the configuration is valid.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.other.is_some() != (self.phase != Phase::Stable) {
             return Err("a configuration has the wrong number of rings");

@@ -35,13 +35,11 @@ pub struct Request {
 /// A key as a command sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
-    /// The key's value.
     pub content: Content,
     /// When the key expires, in Unix milliseconds.
     pub expiry: Option<u64>,
 }
 
-/// The value of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Content {
     /// The key does not exist.
@@ -63,7 +61,6 @@ pub enum Update {
     /// Overwrites parts of the string, each at an offset, and keeps the expiry. The string is padded with zeros to reach
     /// them. [`evaluate_all`] turns this into a [`Update::Put`], and copies the string only once for many patches.
     Patch(Vec<(usize, Bytes)>),
-    /// Deletes the key.
     Delete,
     /// Creates an absent key and deletes it again, which `WATCH` has to notice.
     CreateAndDelete,
@@ -84,7 +81,6 @@ pub struct Evaluated {
 }
 
 impl KeyState {
-    /// Whether the key exists.
     pub fn exists(&self) -> bool {
         self.content != Content::Absent
     }

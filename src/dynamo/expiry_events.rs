@@ -36,7 +36,6 @@ pub enum Expired {
 /// The expiry of a key or of hash fields.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Expiry {
-    /// The key.
     pub key: StorageKey,
     /// When it expired, in Unix milliseconds.
     pub at_ms: u64,

@@ -61,7 +61,6 @@ const NEARBY: Duration = Duration::from_millis(5);
 /// A home node of a key, as the membership sees it.
 #[derive(Clone, Copy, Debug)]
 pub struct Home {
-    /// The node.
     pub tag: NodeTag,
     /// Whether requests can be sent to it.
     pub is_reachable: bool,
@@ -437,7 +436,6 @@ impl Leases {
         std::mem::take(&mut self.taken_over)
     }
 
-    /// The current generation.
     pub fn generation(&self) -> Generation {
         self.generation
     }

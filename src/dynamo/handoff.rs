@@ -42,7 +42,6 @@ pub struct Settings {
 /// A page of hints to deliver now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// The home node that the hints are for.
     pub home: NodeTag,
     /// The name of the previous page's last hint, or `None` to start from the beginning.
     pub after: Option<Bytes>,

@@ -32,7 +32,6 @@ impl From<Vec<Token>> for Keys {
 }
 
 impl Keys {
-    /// Whether the set contains a key.
     pub fn contains(&self, key: &Token) -> bool {
         self.0.binary_search(key).is_ok()
     }
@@ -62,7 +61,6 @@ pub type Ticket = u64;
 /// The kind of work that has requested a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// A transaction.
     Transaction,
     /// Plain commands that found one of their keys [locked](LockTable::is_locked).
     Plain,
@@ -75,7 +73,6 @@ pub struct Request {
     pub ticket: Ticket,
     /// The kind of work that has made the request.
     pub owner: Owner,
-    /// The requested keys.
     pub keys: Keys,
 }
 

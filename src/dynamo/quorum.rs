@@ -34,7 +34,6 @@ pub struct Candidate {
     pub home: bool,
     /// Whether it is a home node in the other ring, which also receives writes during a ring change.
     pub other_home: bool,
-    /// Whether it is considered reachable.
     pub reachable: bool,
     /// Whether it is in another region than the coordinator.
     pub distant: bool,

@@ -47,7 +47,6 @@ impl Position {
         Position(bytes)
     }
 
-    /// The bytes.
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
@@ -57,7 +56,6 @@ impl Position {
         self.0.as_ref().try_into().ok().map(u64::from_be_bytes)
     }
 
-    /// The slot that contains this position.
     pub fn slot(&self) -> u16 {
         let head = self.0.first_chunk().map_or(0, |head| u16::from_be_bytes(*head));
         head >> 2

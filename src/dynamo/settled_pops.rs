@@ -34,7 +34,6 @@ impl SettledPops {
         self.ranges.insert(first, range);
     }
 
-    /// Whether a pop is settled.
     pub fn contains(&self, id: PopId) -> bool {
         self.start_of_range(id).is_some()
     }

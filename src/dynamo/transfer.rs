@@ -46,7 +46,6 @@ pub struct Placement<'a> {
 /// A unit of copying: one partition of the databases that have the same sources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// The partition.
     pub partition: Partition,
     /// The databases: bit 0 is database 0.
     pub databases: u16,
@@ -104,7 +103,6 @@ pub enum Effect {
     Stream {
         /// The index of the share.
         share: usize,
-        /// The node to stream from.
         source: NodeTag,
         /// The key to resume after.
         after: Option<StorageKey>,
@@ -114,7 +112,6 @@ pub enum Effect {
     Compare {
         /// The indexes of the shares, in ascending order.
         shares: Vec<usize>,
-        /// The node to compare with.
         source: NodeTag,
     },
 }
@@ -143,7 +140,6 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Starts a transfer of `shares`.
     pub fn new(settings: Settings, shares: Arc<[Share]>) -> Transfer {
         let state = |share: &Share| if share.is_new { State::Waiting(None) } else { State::Comparing(Nodes::new()) };
         let states = shares.iter().map(state).collect();

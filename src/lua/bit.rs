@@ -3,7 +3,6 @@
 use super::native::{Call, Native, one, string};
 use mlua::{MultiValue, Result, Value};
 
-/// The library's functions.
 pub const FUNCTIONS: &[(&str, Native)] = &[
     ("tobit", |call| signed(bits(call, 1)?)),
     ("bnot", |call| signed(!bits(call, 1)?)),

@@ -33,7 +33,6 @@ const FUNCTIONS: [(&str, Function); 11] = [
     ("decode_array_with_array_mt", settings::decode_array_with_array_mt),
 ];
 
-/// Creates a `cjson` table.
 pub fn library(lua: &Lua, state: &Rc<State>, shared: &SharedSettings) -> Result<Table> {
     let table = lua.create_table()?;
     for (name, function) in FUNCTIONS {

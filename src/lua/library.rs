@@ -17,7 +17,6 @@ pub struct Declaration {
 }
 
 impl Declaration {
-    /// Whether the function has this flag.
     pub fn has(&self, flag: &str) -> bool {
         self.flags.iter().any(|declared| declared == flag)
     }
@@ -28,7 +27,6 @@ impl Declaration {
 pub struct Library {
     /// The name from the library's first line.
     pub name: String,
-    /// The library's source.
     pub script: Script,
     /// The library's functions, in the order in which they were registered.
     pub functions: Vec<Declaration>,

@@ -23,7 +23,6 @@ pub fn compile(lua: &Lua, source: &[u8], name: &str) -> Result<std::result::Resu
     }
 }
 
-/// Lua's `loadstring`.
 pub fn loadstring(call: &Call) -> Result<MultiValue> {
     let source = call.text(1)?.as_bytes();
     let name = call.text(if call.value(2).is_nil() { 1 } else { 2 })?.as_bytes();

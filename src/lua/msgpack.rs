@@ -10,7 +10,6 @@ use std::rc::Rc;
 const PACK_DEPTH_MAX: usize = 16;
 const UNPACK_DEPTH_MAX: usize = 1000;
 
-/// Creates the table.
 pub fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let table = native::library(
         lua,

@@ -36,7 +36,6 @@ pub fn register(lua: &Lua, state: &Rc<State>, table: &Table, name: &str, body: C
     set(table, name, Value::Function(function))
 }
 
-/// Creates a table of functions.
 pub fn library(lua: &Lua, state: &Rc<State>, functions: &[(&str, Native)]) -> Result<Table> {
     let table = lua.create_table()?;
     for &(name, body) in functions {
@@ -52,7 +51,6 @@ pub fn position(lua: &Lua, level: usize) -> String {
         .unwrap_or_default()
 }
 
-/// Returns one value to Lua.
 pub fn one(value: Value) -> Result<MultiValue> {
     Ok(MultiValue::from_vec(vec![value]))
 }

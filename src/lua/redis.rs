@@ -32,7 +32,6 @@ const LOG_BYTES_MAX: usize = 16 << 10;
 
 const WRONG_ARGUMENTS: &[u8] = b"ERR wrong number or type of arguments";
 
-/// Creates the table.
 pub fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
     let table = native::library(
         lua,

@@ -18,7 +18,6 @@ pub struct EntryPoints {
     pub load_library: Function,
 }
 
-/// Creates the Lua state.
 pub fn create(state: &Rc<State>, json_settings: &json::SharedSettings) -> Result<(Lua, EntryPoints)> {
     let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS, LuaOptions::default())?;
     let globals = lua.create_table()?;

@@ -4,7 +4,6 @@ use super::native::{Call, Native, VALUES_MAX, one, string, until_nul};
 use super::number;
 use mlua::{Error, MultiValue, Result, Value};
 
-/// The library's functions.
 pub const FUNCTIONS: &[(&str, Native)] = &[("pack", pack), ("unpack", unpack), ("size", size)];
 
 const INTEGER_BYTES_MAX: usize = 32;
@@ -36,7 +35,6 @@ impl<'a> Format<'a> {
         Format { call, rest: until_nul(text), is_big_endian: false, alignment: 1 }
     }
 
-    /// The kind and size of the next field.
     fn next_field(&mut self) -> Result<Option<(Kind, usize)>> {
         while let Some(&option) = self.rest.split_off_first() {
             let integer = if option.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };

@@ -7,7 +7,6 @@ use crate::resp::encode::double;
 use crate::resp::reply::Reply;
 use mlua::{Error, Lua, Result, Value};
 
-/// Converts a reply and everything in it.
 pub fn convert(lua: &Lua, reply: &Reply, resp3: bool) -> Result<Value> {
     let status = |text: &str| tagged(lua, "ok", string(lua, text.as_bytes())?);
     match reply {

@@ -83,7 +83,6 @@ impl Membership {
 }
 
 impl Driver {
-    /// The latest configuration.
     fn configuration(&self) -> Option<Configuration> {
         self.state.as_ref().map(|state| state.configuration())
     }

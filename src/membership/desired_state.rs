@@ -397,7 +397,6 @@ fn place_wanted(desired_state: &DesiredState, configuration: &Configuration, id:
     }
 }
 
-/// Records a request in the desired state.
 pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configuration, me: NodeId, request: RingRequest) {
     match request {
         RingRequest::Leave { id, .. } => desired_state.place(id, RequestedPosition::None),

@@ -14,7 +14,6 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Membership {
-    /// The state of this node's disk.
     pub(super) fn disk(&self) -> DiskState {
         *self.disk.lock()
     }

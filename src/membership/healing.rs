@@ -113,7 +113,6 @@ impl Membership {
         outcome.await.map_err(|_| "this node is stopping")?.map_err(|refusal| refusal.to_string())
     }
 
-    /// The response to [`Control::AskOutage`].
     pub(super) fn outage_response(&self) -> Control {
         Control::Observed(*self.outage.lock())
     }

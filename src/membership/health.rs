@@ -200,7 +200,6 @@ impl Health {
         self.link_up.load(Ordering::Relaxed) && is_there() && !self.is_late()
     }
 
-    /// Whether the link is up.
     pub fn is_link_up(&self) -> bool {
         self.link_up.load(Ordering::Relaxed)
     }

@@ -284,7 +284,6 @@ impl SharedRegisters {
         answer(reply.encode());
     }
 
-    /// The links to the other nodes that are reachable.
     fn others(&self) -> Vec<(NodeId, Arc<Link>)> {
         let view = self.membership.glance();
         let known = view.nodes.iter().filter(|node| node.is_reachable());

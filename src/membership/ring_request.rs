@@ -5,12 +5,10 @@ use crate::domain::ring_config::Quorums;
 use crate::domain::ring_config::regions::Regions;
 use std::collections::BTreeSet;
 
-/// A requested change to the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RingRequest {
     /// The node hands over its data and leaves the cluster.
     Leave {
-        /// The node.
         id: NodeId,
         /// Whether to proceed even if that breaks the promise of a database's kind.
         force: bool,
@@ -18,7 +16,6 @@ pub enum RingRequest {
     /// Declares unreachable nodes permanently dead. With `force`, they do not count as voters, and any loss of data is
     /// accepted. Without that, no vote could pass once half of the nodes are gone.
     Forget {
-        /// The dead nodes.
         ids: BTreeSet<NodeId>,
         /// Whether to proceed even without a majority, if data is lost, or if that breaks the promise of a kind.
         force: bool,

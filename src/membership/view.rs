@@ -55,7 +55,6 @@ pub struct View {
     pub policies: Policies,
     /// The policies as configured, without that cap.
     pub configured: Policies,
-    /// The cluster's name.
     pub cluster_name: String,
     /// The cluster's id; 0 while the node is in none.
     pub cluster_id: u64,
@@ -72,7 +71,6 @@ pub struct Placement {
 
 /// One member.
 pub struct Node {
-    /// The node's permanent id.
     pub id: NodeId,
     /// The node's incarnation, which increases with each start.
     pub incarnation: u64,
@@ -80,9 +78,7 @@ pub struct Node {
     pub tag: NodeTag,
     /// The host name or address under which others reach the node.
     pub host: String,
-    /// The node's port for clients.
     pub port: u16,
-    /// The node's cluster bus port.
     pub cluster_port: u16,
     /// The address that is announced to cluster clients.
     pub announced: Announced,
@@ -280,17 +276,14 @@ impl View {
         self.nodes[usize::from(node)].is_distant
     }
 
-    /// This node.
     pub fn own(&self) -> &Node {
         &self.nodes[self.me]
     }
 
-    /// The index of the member with this id.
     pub fn index_of(&self, id: &NodeId) -> Option<usize> {
         self.nodes.binary_search_by(|node| node.id.cmp(id)).ok()
     }
 
-    /// The index of the member with this tag.
     pub fn index_of_tag(&self, tag: NodeTag) -> Option<usize> {
         self.nodes.binary_search_by(|node| node.tag.cmp(&tag)).ok()
     }

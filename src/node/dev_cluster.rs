@@ -74,7 +74,6 @@ pub enum DevClusterError {
     Ended {
         /// The node's client port.
         port: u16,
-        /// The exit status.
         status: String,
     },
     /// The nodes did not find each other.

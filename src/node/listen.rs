@@ -20,16 +20,12 @@ pub enum ListenError {
     #[error(
         "{address} is in use by another program; stop it, or choose another port (port, cluster-view-port, cluster-port, admin-port, sentinel-port)"
     )]
-    InUse {
-        /// Address and port.
-        address: SocketAddr,
-    },
+    InUse { address: SocketAddr },
     /// The Unix socket cannot be opened.
     #[error(
         "cannot listen on unixsocket {path}: {why}; choose an unused path in a directory that the node may write to"
     )]
     Unix {
-        /// Its path.
         path: String,
         /// The operating system's error.
         why: io::Error,
@@ -37,7 +33,6 @@ pub enum ListenError {
     /// Listening failed for another reason.
     #[error("cannot listen on {address}: {why}")]
     Refused {
-        /// Address and port.
         address: SocketAddr,
         /// The operating system's error.
         why: io::Error,

@@ -37,7 +37,6 @@ pub struct LogHandle {
 }
 
 impl LogHandle {
-    /// Sets the level and the format.
     pub fn set(&self, level: LogLevel, format: LogFormat) {
         // Fails only when the subscriber is gone, that is, at the very end of the process.
         let _ = self.filter.reload(filter(level));

@@ -83,7 +83,6 @@ impl Kind {
 /// One message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// The kind of message.
     pub kind: Kind,
     /// The id that matches a response to its call, or 0 if the kind needs none.
     pub id: u64,

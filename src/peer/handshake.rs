@@ -61,9 +61,7 @@ type Seal = [u8; 32];
 pub struct Hello {
     /// The protocol the node speaks.
     pub version: u16,
-    /// The node's cluster.
     pub cluster_name: String,
-    /// The node's id.
     pub node_id: NodeId,
     /// The node's incarnation.
     pub start_number: u64,

@@ -28,7 +28,6 @@ pub struct InboundStats {
     pub unsent_bytes: usize,
 }
 
-/// The inbound connections.
 #[derive(Default)]
 pub struct InboundConnections {
     /// Keyed by node, start number and connection number.
@@ -96,7 +95,6 @@ impl InboundConnections {
         }
     }
 
-    /// Closes all connections of a node.
     pub(super) fn close(&self, node: NodeId) {
         let inbound = self.open.lock();
         for (_, connection) in inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)) {

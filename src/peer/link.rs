@@ -283,7 +283,6 @@ impl Link {
         }
     }
 
-    /// The peer's id.
     pub fn peer(&self) -> NodeId {
         self.peer
     }

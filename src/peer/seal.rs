@@ -73,7 +73,6 @@ impl Numbered {
 pub struct Sealer(Numbered);
 
 impl Sealer {
-    /// Creates the sealer for a new connection.
     pub fn new(key: &SealKey) -> Sealer {
         Sealer(Numbered::new(key))
     }

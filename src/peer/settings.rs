@@ -88,7 +88,6 @@ impl Default for Limits {
 
 /// Shared by all links and the listener of one node.
 pub struct PeerSettings {
-    /// This node's identity.
     pub identity: Identity,
     /// The size limits and timeouts.
     pub limits: Limits,
@@ -100,7 +99,6 @@ pub struct PeerSettings {
     pub own_address: OwnAddress,
     /// The memory for large values.
     pub memory: Arc<Memory>,
-    /// The TLS settings and certificates.
     pub tls: Arc<Tls>,
     /// Whether to refuse nodes on other machines when there is no secret.
     pub protected_mode: AtomicBool,

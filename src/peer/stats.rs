@@ -31,12 +31,10 @@ pub struct PeerStats {
 }
 
 impl PeerStats {
-    /// Adds to a counter.
     pub fn add(counter: &AtomicU64, amount: usize) {
         counter.fetch_add(amount as u64, Ordering::Relaxed);
     }
 
-    /// Reads a counter.
     pub fn read(counter: &AtomicU64) -> u64 {
         counter.load(Ordering::Relaxed)
     }

@@ -10,21 +10,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The read half of a connection between nodes.
 pub enum Reader {
-    /// Plain TCP.
     Plain(OwnedReadHalf),
     /// Records with a MAC.
     Sealed(Box<(OwnedReadHalf, Opener)>),
-    /// TLS.
     Tls(tokio::io::ReadHalf<Stream>),
 }
 
 /// The write half of a connection between nodes.
 pub enum Writer {
-    /// Plain TCP.
     Plain(OwnedWriteHalf),
     /// Records with a MAC.
     Sealed(Box<(OwnedWriteHalf, Sealer)>),
-    /// TLS.
     Tls(tokio::io::WriteHalf<Stream>),
 }
 
@@ -75,7 +71,6 @@ impl Reader {
 }
 
 impl Writer {
-    /// Writes all of `bytes`.
     pub async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Writer::Plain(write) => write.write_all(bytes).await,

@@ -15,7 +15,6 @@ use tokio::time::Instant;
 /// The file that stores the other nodes' [`Positions`], in postcard.
 const WITNESSED_FILE: &str = "witnessed";
 
-/// A node's [`Witness`].
 pub struct SharedWitness {
     machine: Mutex<Witness>,
     began: Instant,

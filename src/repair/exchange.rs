@@ -64,7 +64,6 @@ const BACKOFF_INTERVALS_MAX: u32 = 32;
 pub struct Interval(AtomicU64);
 
 impl Interval {
-    /// Creates an interval of `interval_ms` milliseconds.
     pub fn new(interval_ms: u64) -> Interval {
         Interval(AtomicU64::new(interval_ms))
     }

@@ -74,7 +74,6 @@ enum NotRebuilt {
 /// The task that rebuilds incomplete slots.
 #[derive(Clone)]
 pub struct Rebuilder {
-    /// The cluster membership.
     pub membership: Arc<Membership>,
     /// This node's copies.
     pub replica: Arc<Replica>,

@@ -45,7 +45,6 @@ fn is_wide(asked: &Outline, Difference { differs, part, .. }: &Difference, own_b
         && (pages * paged_bytes_min() > difference_bytes_max() || is_large_share(bytes, own_bytes))
 }
 
-/// The result of a pull.
 #[derive(Clone, Debug)]
 pub struct Pulled {
     /// Whether the local copy changed.

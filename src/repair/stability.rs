@@ -203,7 +203,6 @@ impl StabilityDriver {
         self.lags.lock().of(node)
     }
 
-    /// Returns the current status.
     pub fn status(&self) -> StabilityStatus {
         *self.status.lock()
     }

@@ -21,7 +21,6 @@ const ENTRY_BYTES: usize = 16;
 
 /// A live key.
 pub struct Candidate {
-    /// The key.
     pub key: StorageKey,
     /// The key's usage, or `None` for a large collection, whose index has to be [loaded](Replica::usage_of_large)
     /// first.

@@ -49,7 +49,6 @@ const TAG_BYTES: usize = 8;
 pub struct HintedCopy {
     /// The home node to deliver to. [`ALL_HOMES`] means every home node of the key.
     pub home: NodeTag,
-    /// The key.
     pub key: StorageKey,
     /// The current record, or `None` if it no longer exists.
     record: Option<Bytes>,
@@ -62,7 +61,6 @@ pub struct HintedCopy {
 }
 
 impl HintedCopy {
-    /// Creates a hinted copy from a key's current record.
     pub fn new(home: NodeTag, key: StorageKey, record: Option<Bytes>) -> HintedCopy {
         HintedCopy { home, key, record, object: None, version: None, large_bytes: None }
     }

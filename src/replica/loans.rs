@@ -70,7 +70,6 @@ impl Loans {
         Some(snapshot.clone())
     }
 
-    /// Ends a loan.
     pub fn end(&self, id: u64) {
         self.lent.lock().remove(&id);
     }

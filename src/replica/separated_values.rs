@@ -34,7 +34,6 @@ pub enum Copied {
 }
 
 impl Copied {
-    /// The object's digest.
     pub fn digest(&self, key: &StorageKey) -> Digest {
         match self {
             Copied::Whole(object) => object.digest(key),

@@ -24,9 +24,7 @@ use std::sync::Arc;
 pub struct OldCopy {
     /// The write's position in the frame.
     pub at: usize,
-    /// The key.
     pub key: StorageKey,
-    /// The copy.
     pub object: Object,
     /// Whether the write is to be fsynced before it is acknowledged.
     pub sync: bool,

@@ -20,7 +20,6 @@ pub enum Shape {
 /// A reply that reads the members of a collection while it is encoded.
 #[derive(Clone, Debug)]
 pub struct Listed {
-    /// The members.
     pub listing: Listing,
     /// How the members appear in the reply.
     pub shape: Shape,

@@ -17,13 +17,11 @@ pub enum Reply {
     Error(String),
     /// `:n`
     Integer(i64),
-    /// A bulk string.
     Bulk(Bytes),
     /// No value: `$-1` in RESP2, `_` in RESP3.
     Null,
     /// No array: `*-1` in RESP2, `_` in RESP3.
     NullArray,
-    /// An array.
     Array(Vec<Reply>),
     /// A map; a flat array in RESP2.
     Map(Vec<(Reply, Reply)>),
@@ -55,7 +53,6 @@ impl Reply {
         Reply::Error(text.into())
     }
 
-    /// A bulk string of text.
     pub fn text(text: impl Into<String>) -> Reply {
         Reply::Bulk(Bytes::from(text.into()))
     }

@@ -62,7 +62,6 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_sub(*BEHIND_MS)
 }
 
-/// Returns unpredictable random bytes.
 pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
     if is_simulated() { simulation::random_bytes() } else { rand::random() }
 }
@@ -107,7 +106,6 @@ pub struct Uncancellable<T: Send + 'static> {
 }
 
 impl<T: Send + 'static> Uncancellable<T> {
-    /// Wraps a future.
     pub fn new(work: impl Future<Output = T> + Send + 'static) -> Self {
         Uncancellable { work: Some(Box::pin(work)), has_started: false }
     }

@@ -317,7 +317,6 @@ pub struct Share {
 }
 
 impl Share {
-    /// The size of the share.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -111,7 +111,6 @@ impl RepairThrottle {
         self.of(task).allowed().await;
     }
 
-    /// Whether a task is paused.
     pub fn is_paused(&self, task: Task) -> bool {
         self.of(task).is_paused()
     }

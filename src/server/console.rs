@@ -70,7 +70,6 @@ pub struct Console {
 }
 
 impl Console {
-    /// Creates the console of this node.
     pub fn new(server: Arc<Server>) -> Console {
         Console { server, running: Semaphore::new(RUNNING_MAX) }
     }

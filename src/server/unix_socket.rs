@@ -10,7 +10,6 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use tokio::net::UnixListener;
 
-/// A listening Unix socket.
 pub struct UnixSocket {
     listener: UnixListener,
     path: String,

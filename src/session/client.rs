@@ -91,7 +91,6 @@ pub struct Client {
     pub user: ArcSwap<User>,
     /// The names that the client reports about itself.
     pub facts: Mutex<Facts>,
-    /// The selected database.
     pub database: AtomicU8,
     /// The RESP version, 2 or 3.
     pub protocol: AtomicU8,
@@ -113,9 +112,7 @@ pub struct Client {
     pub push_queue: PushQueue,
     /// How many subscriptions of each kind the client has.
     pub subscriptions: [AtomicU32; KINDS.len()],
-    /// Whether the client is connected to the cluster view.
     pub uses_cluster_view: AtomicBool,
-    /// Whether the client is in `MONITOR` mode.
     pub is_monitor: AtomicBool,
     /// The client that receives this client's invalidation messages: 0 for itself, and -1 while `CLIENT TRACKING` is
     /// off.
@@ -236,7 +233,6 @@ impl Client {
         .await;
     }
 
-    /// Whether the client was killed.
     pub fn is_killed(&self) -> bool {
         self.signals.load(Ordering::Acquire) & KILLED != 0
     }

@@ -22,7 +22,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub struct Clients {
     last_id: AtomicU64,
     open: Mutex<BTreeMap<u64, Arc<Client>>>,
-    /// The subscriptions of all clients.
     pub subscriptions: RwLock<Register<Arc<Client>>>,
     /// The clients in `MONITOR` mode, by id.
     monitors: RwLock<BTreeMap<u64, Arc<Client>>>,
@@ -64,7 +63,6 @@ impl Clients {
         self.open.lock().values().filter(|client| !client.is_killed()).cloned().collect()
     }
 
-    /// The connected client with this id.
     pub fn get(&self, id: u64) -> Option<Arc<Client>> {
         self.open.lock().get(&id).filter(|client| !client.is_killed()).cloned()
     }

@@ -26,7 +26,6 @@ pub type RecordPieces = mpsc::Receiver<RecordPiece>;
 /// A read in progress. Dropping it releases the snapshots.
 #[derive(Debug)]
 pub struct Dump {
-    /// The key.
     pub key: StorageKey,
     /// The number of pieces that the client has asked for.
     pub cursor: i64,

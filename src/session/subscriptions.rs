@@ -16,7 +16,6 @@ use crate::util::glob;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A channel by its name.

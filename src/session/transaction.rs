@@ -100,7 +100,6 @@ impl Transaction {
     }
 }
 
-/// A watched key.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Watched {
     /// The key, with the database that it was in.
@@ -173,7 +172,6 @@ impl WatchList {
         self.0.lock().failed = true;
     }
 
-    /// Whether a WATCH failed.
     pub fn has_failed(&self) -> bool {
         self.0.lock().failed
     }
@@ -183,7 +181,6 @@ impl WatchList {
         self.0.lock().keys.len()
     }
 
-    /// The watched keys.
     pub fn keys(&self) -> Vec<StorageKey> {
         self.0.lock().keys.iter().map(|watched| watched.key.clone()).collect()
     }

@@ -74,7 +74,6 @@ pub struct KeyAccess {
 /// One set of permissions. A single selector must allow a command together with all its keys and channels.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Selector {
-    /// The allowed commands.
     pub commands: Commands,
     /// The commands that are allowed only with certain first arguments, as in `+select|0`.
     pub first_arguments: BTreeMap<u16, BTreeSet<String>>,
@@ -88,13 +87,11 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// A selector that allows nothing.
     pub fn nothing() -> Selector {
         let (first_arguments, keys, channels) = (BTreeMap::new(), Some(Vec::new()), Some(Vec::new()));
         Selector { commands: Commands::NONE, first_arguments, command_rules: Vec::new(), keys, channels }
     }
 
-    /// A selector that allows everything.
     pub fn everything() -> Selector {
         Selector { commands: Commands::ALL, keys: None, channels: None, ..Selector::nothing() }
     }
@@ -107,7 +104,6 @@ impl Selector {
         self.commands.has(command) || self.first_arguments.get(&command).is_some_and(is_listed)
     }
 
-    /// Whether `access` to a key is allowed.
     pub fn allows_key(&self, key: &[u8], access: KeyAccess) -> bool {
         let Some(patterns) = &self.keys else { return true };
         let allows = |pattern: &KeyPattern| {
@@ -118,7 +114,6 @@ impl Selector {
         patterns.iter().any(allows)
     }
 
-    /// Whether `access` is allowed for every key.
     pub fn allows_all_keys(&self, access: KeyAccess) -> bool {
         let allows = |pattern: &KeyPattern| {
             (pattern.reads || !access.reads) && (pattern.writes || !access.writes) && pattern.pattern == "*"
@@ -149,7 +144,6 @@ pub struct Rules {
     pub any_password: bool,
     /// The `sanitize-payload` or `skip-sanitize-payload` flag, if set. Dynamis checks every payload regardless.
     pub sanitizes: Option<bool>,
-    /// The hashes of the valid passwords.
     pub passwords: Vec<PasswordHash>,
     /// The permissions. The first is the root selector, and the others are written in parentheses.
     pub selectors: Vec<Selector>,
@@ -199,7 +193,6 @@ pub fn hash(password: &[u8]) -> PasswordHash {
 /// An ACL user, shared by the connections that are logged in as it.
 #[derive(Debug)]
 pub struct User {
-    /// The user's name.
     pub name: String,
     rules: ArcSwap<Rules>,
     unlimited: AtomicBool,
@@ -212,7 +205,6 @@ static LOCKED_DEFAULT_USER: LazyLock<Arc<User>> =
     LazyLock::new(|| Arc::new(User::new(DEFAULT_USER, Rules { any_password: false, ..Rules::everything() })));
 
 impl User {
-    /// A user with these rules.
     pub fn new(name: &str, rules: Rules) -> User {
         let user =
             User { name: name.to_owned(), rules: ArcSwap::from_pointee(rules), unlimited: AtomicBool::new(false) };
@@ -225,12 +217,10 @@ impl User {
         if is_open { OPEN_DEFAULT_USER.clone() } else { LOCKED_DEFAULT_USER.clone() }
     }
 
-    /// The current rules.
     pub fn rules(&self) -> Guard<Arc<Rules>> {
         self.rules.load()
     }
 
-    /// Replaces the rules.
     pub fn set_rules(&self, rules: Rules) {
         self.rules.store(Arc::new(rules));
         self.update_unlimited();

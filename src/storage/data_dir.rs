@@ -141,7 +141,6 @@ impl DataDir {
         (0..=limit.as_millis() / 100).any(|_| !is_locked() || (std::thread::sleep(Duration::from_millis(100)), false).1)
     }
 
-    /// The directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }

@@ -71,7 +71,6 @@ impl MemoryDerived {
         Write::remove(Keyspace::Meta, JOURNAL_KEY)
     }
 
-    /// Serves a request.
     pub fn serve(&mut self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
         match request {
             DerivedRequest::Scan(from, to, visit) => {

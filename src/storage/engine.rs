@@ -26,7 +26,6 @@ use super::key_value::KeyValue;
 /// The longest key an engine holds, in bytes.
 pub const KEY_BYTES_MAX: usize = 65_535;
 
-/// The keyspaces of the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Keyspace {
     /// Storage key → object.
@@ -71,7 +70,6 @@ impl Write {
         Write { space, keyed: KeyValue::copied(key, value) }
     }
 
-    /// Removes a key.
     pub fn remove(space: Keyspace, key: impl AsRef<[u8]>) -> Write {
         Write { space, keyed: KeyValue::removed(key) }
     }
@@ -84,7 +82,6 @@ impl Write {
         }
     }
 
-    /// The key.
     pub fn key(&self) -> &[u8] {
         self.keyed.key()
     }
@@ -131,7 +128,6 @@ pub type Pending = tokio::sync::oneshot::Receiver<()>;
 
 /// The objects of an engine as of one commit. The engine keeps their disk space until this is dropped.
 pub trait ObjectSnapshot: Send + Sync {
-    /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
 
     /// Visits the entries of a non-empty range, like [`Engine::scan`].

@@ -87,10 +87,7 @@ impl StorageError {
 pub enum OpenError {
     /// Another node, in this process or another, is using the directory.
     #[error("{} is in use by another running node; stop that one, or give this one a directory of its own", dir.display())]
-    Locked {
-        /// The directory.
-        dir: PathBuf,
-    },
+    Locked { dir: PathBuf },
     /// The directory belongs to a node of another cluster.
     #[error(
         "{} belongs to a node of cluster {found:?}, not {wanted:?}; correct the setting `cluster-name` or `dir`, or set \
@@ -98,7 +95,6 @@ pub enum OpenError {
         dir.display()
     )]
     OtherCluster {
-        /// The directory.
         dir: PathBuf,
         /// The cluster name stored in the directory.
         found: String,
@@ -109,7 +105,6 @@ pub enum OpenError {
     #[error("{} has format {found}, which is newer than this release supports; start the release that wrote it, or a \
         later one", path.display())]
     NewerFormat {
-        /// The file.
         path: PathBuf,
         /// The format version in the file's header.
         found: u16,
@@ -129,12 +124,7 @@ pub enum OpenError {
         "{} cannot be used: {why}; no data was discarded; keep this directory, and see \"When a node does not start\" in docs/recovery.md",
         path.display()
     )]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        why: String,
-    },
+    Unreadable { path: PathBuf, why: String },
     /// A file of the engine is provably not what was written: a checksum fails, the file is cut short, or it is missing
     /// although another file refers to it. Only this error justifies setting the engine's directory aside.
     #[error(
@@ -155,7 +145,6 @@ pub enum OpenError {
     Engine {
         /// The engine's directory.
         path: PathBuf,
-        /// The engine's error.
         why: String,
     },
 }

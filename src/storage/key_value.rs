@@ -45,7 +45,6 @@ impl KeyValue {
         self
     }
 
-    /// A copy of a key and its value.
     pub fn copied(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> KeyValue {
         KeyValue::new(share([key.as_ref(), value.as_ref()].concat()), key.as_ref().len())
     }
@@ -55,7 +54,6 @@ impl KeyValue {
         KeyValue { has_value: false, ..KeyValue::copied(key, []) }
     }
 
-    /// The key.
     pub fn key(&self) -> &[u8] {
         &self.whole[..self.key_bytes as usize]
     }
@@ -65,12 +63,10 @@ impl KeyValue {
         self.has_value.then(|| &self.whole[self.key_bytes as usize..])
     }
 
-    /// Returns the key as a shared slice.
     pub fn shared_key(&self) -> Bytes {
         self.whole.slice(..self.key_bytes as usize)
     }
 
-    /// Returns the value as a shared slice.
     pub fn shared_value(&self) -> Option<Bytes> {
         self.has_value.then(|| self.whole.slice(self.key_bytes as usize..))
     }

@@ -106,7 +106,6 @@ const MOVED_BYTES: u64 = 64 * MIB;
 /// The maximum number of consecutive rounds of blob garbage collection.
 const TIDY_ROUNDS: usize = 10;
 
-/// The on-disk LSM engine.
 pub struct DiskEngine {
     /// Dropped first, because it uses the state.
     _flusher: Flusher,
@@ -569,7 +568,6 @@ fn read_failed(error: impl std::fmt::Display) -> StorageError {
     StorageError::Read { why: error.to_string() }
 }
 
-/// Returns the log directory of the engine in `folder`.
 pub(super) fn log_folder(folder: &Path) -> std::path::PathBuf {
     folder.join("log")
 }

@@ -30,7 +30,6 @@ use super::reopen::Reopenable;
 /// Which engine a node uses.
 #[derive(Clone)]
 pub enum EngineChoice {
-    /// On disk.
     Disk(DiskSettings),
     /// The in-memory engine. It always starts empty, and never records a clean stop.
     Memory,
@@ -57,19 +56,14 @@ pub struct Settings {
     pub cluster: String,
     /// The id for a new node, or `None` for a random id.
     pub node_id: Option<NodeId>,
-    /// The engine.
     pub engine: EngineChoice,
-    /// The store.
     pub store: StoreSettings,
 }
 
 /// A node's open storage, and the condition in which it was found.
 pub struct Opened {
-    /// The store.
     pub store: Arc<Store>,
-    /// The data directory.
     pub data_dir: Arc<DataDir>,
-    /// The node's permanent id.
     pub node_id: NodeId,
     /// The number of this incarnation, starting at 1.
     pub start_number: u64,

@@ -60,7 +60,6 @@ impl<T: Entry> Default for RankedMap<T> {
 }
 
 impl<T: Entry> RankedMap<T> {
-    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.root.length
     }
@@ -114,7 +113,6 @@ impl<T: Entry> RankedMap<T> {
         self.range(self.rank(key)..self.len())
     }
 
-    /// The entry of a key.
     #[inline]
     pub fn get(&self, key: Key<'_>) -> Option<Cow<'_, T>> {
         self.root.get(key, Bounds::ROOT, false, &self.pager)

@@ -34,7 +34,6 @@ impl Sections {
         Section(counter)
     }
 
-    /// Starts a grace period.
     pub fn grace_period(&self) -> GracePeriod<'_> {
         let counters = self.0.iter().map(|counter| (counter, counter.0.load(SeqCst)));
         GracePeriod(counters.filter(|(_, value)| !value.is_multiple_of(EMPTIED)).collect())

@@ -1,6 +1,5 @@
 //! MurmurHash64A, which the formats of Redis's HyperLogLogs and Bloom filters prescribe.
 
-/// Hashes bytes with a seed.
 #[inline]
 pub fn murmur(bytes: &[u8], seed: u64) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;

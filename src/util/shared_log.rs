@@ -36,7 +36,6 @@ impl<T: Clone> SharedLog<T> {
         self.length == 0
     }
 
-    /// Returns the items.
     pub fn into_vec(self) -> Vec<T> {
         let length = self.length;
         let mut items =

@@ -38,7 +38,6 @@ impl<T> Striped<T> {
         &self.0[STRIPE.with(|stripe| *stripe)].0
     }
 
-    /// All stripes.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.0.iter().map(|stripe| &stripe.0)
     }

@@ -16,12 +16,10 @@ pub type Digest = [u8; 16];
 pub struct Key {
     /// The key's place in the ring.
     pub token: u64,
-    /// The key's name.
     pub name: Bytes,
 }
 
 impl Key {
-    /// The key with this name.
     pub fn new(name: Bytes) -> Key {
         Key { token: Token::of(&name).0, name }
     }

@@ -18,7 +18,6 @@ pub fn read(cluster: &mut Cluster, database: u64) -> Result<String, String> {
     Ok(reply.items().iter().map(Shapes::to_text).collect::<Vec<_>>().join(" "))
 }
 
-/// Whether a policy is from a cluster with regions.
 pub fn has_regions(policy: &str) -> bool {
     value(policy, "kind").is_some()
 }

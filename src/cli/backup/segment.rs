@@ -124,7 +124,6 @@ fn decoder(repository: &Repository, file: &Needed<'_>) -> Result<Decoder, String
     repository.get(file).map(|bytes| FrameDecoder::new(Cursor::new(bytes)))
 }
 
-/// Opens the RDB file of a segment.
 pub fn open_data<'a>(repository: &'a Repository, segment: &'a Segment) -> Result<FileReader<Data<'a>>, String> {
     let mut files: Vec<_> = segment.data_files().collect();
     let first = files.remove(0);

@@ -23,7 +23,6 @@ fn name(user: &str) -> &str {
     user.split(' ').nth(1).unwrap_or_default()
 }
 
-/// Reads the settings of a cluster.
 pub fn read(cluster: &mut Cluster) -> Result<Settings, String> {
     let policies = (0..DATABASES).map(|database| policies::read(cluster, database.into())).collect::<Result<_, _>>()?;
     let sources = libraries::open(&cluster.call(0, &["FUNCTION", "DUMP"])?.bulk(), catalog::BYTES_MAX)?;

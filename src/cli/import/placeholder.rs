@@ -12,7 +12,6 @@ use std::sync::LazyLock;
 /// The field that marks a placeholder. Its value is the reason.
 pub static FIELD: LazyLock<Bytes> = LazyLock::new(|| random_secret().into());
 
-/// The value of the field for a reason.
 pub fn value(reason: &Unsupported) -> &'static [u8] {
     match reason {
         Unsupported::Module => b"module",

@@ -13,7 +13,6 @@ const KEY_BYTES: usize = 96;
 /// Keys by their database in the source.
 pub type Keys = BTreeMap<u64, HashSet<Bytes>>;
 
-/// The number of keys.
 pub fn count(keys: &Keys) -> usize {
     keys.values().map(HashSet::len).sum()
 }

@@ -9,7 +9,6 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Once};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The state of the prompt.
 #[derive(Default)]
 pub struct Prompt {
     is_shown: AtomicBool,

@@ -15,9 +15,7 @@ use bytes::Bytes;
 pub enum Denied {
     /// The command itself.
     Command,
-    /// A key.
     Key(usize),
-    /// A channel.
     Channel(usize),
 }
 

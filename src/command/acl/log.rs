@@ -39,7 +39,6 @@ impl Reason {
 /// A denied request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The reason for the denial.
     pub reason: Reason,
     /// Where the request ran: `toplevel`, `multi` or `lua`.
     pub context: &'static str,

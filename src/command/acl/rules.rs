@@ -52,13 +52,11 @@ pub enum RuleError {
 /// How to treat a rule that names a command or category that neither Dynamis nor Redis has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unknown {
-    /// The rule is refused.
     Refused,
     /// The rule is kept and has no effect, because a later release may have written it.
     Kept,
 }
 
-/// Options for parsing rules.
 #[derive(Clone, Copy, Debug)]
 pub struct ParseOptions {
     /// Whether new users and selectors may use all channels (`acl-pubsub-default`).
@@ -68,13 +66,11 @@ pub struct ParseOptions {
 }
 
 impl ParseOptions {
-    /// A new selector.
     fn selector(self) -> Selector {
         let channels = if self.all_channels { None } else { Some(Vec::new()) };
         Selector { channels, ..Selector::nothing() }
     }
 
-    /// The rules of a new user.
     pub fn user(self) -> Rules {
         Rules { selectors: vec![self.selector()], ..Rules::new() }
     }

@@ -247,7 +247,6 @@ impl ClusterMap {
         self.is_cut_off
     }
 
-    /// Whether this node is the master of a slot.
     pub fn is_master(&self, slot: u16) -> bool {
         usize::from(self.slot_owners.owners(slot)[0]) == self.view.me
     }

@@ -216,7 +216,6 @@ fn marks(
     looks.into_iter().zip(outcomes).map(watched).collect()
 }
 
-/// The version of a key.
 fn read(key: &StorageKey, outcome: Outcome, now_ms: u64) -> Result<WatchVersion, Reply> {
     let Outcome::Edited(edited) = outcome else {
         return got(outcome).map(|object| WatchVersion::of(key, &object, now_ms, Hlc(0)));

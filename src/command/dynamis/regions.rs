@@ -13,7 +13,6 @@ use std::time::Duration;
 
 /// One region, as this node sees it.
 pub struct Region {
-    /// Its name.
     pub name: String,
     /// Whether this node is outside it.
     pub is_distant: bool,
@@ -31,7 +30,6 @@ pub struct Region {
     pub sent_bytes: u64,
 }
 
-/// Reports on the regions, in order.
 pub fn report(coordinator: &Coordinator) -> Vec<Region> {
     let (view, now_ms) = (coordinator.view(), coordinator.now_ms());
     let region = |name: &String| {
@@ -53,7 +51,6 @@ pub fn report(coordinator: &Coordinator) -> Vec<Region> {
     view.configuration.ring.regions.0.iter().map(region).collect()
 }
 
-/// The [`report`] as a reply.
 pub fn shown(coordinator: &Coordinator) -> Reply {
     let row = |region: Region| {
         let fields = [

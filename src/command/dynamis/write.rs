@@ -54,7 +54,6 @@ pub(super) struct Write {
 }
 
 impl Write {
-    /// The first step.
     pub(super) fn start(mut self) -> Step {
         if let Some(token) = &mut self.options.context {
             token.written = token.written.filter(|written| !token.seen.covers(written));

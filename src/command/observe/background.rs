@@ -76,7 +76,6 @@ fn backlog(server: &Server, task: Task) -> Option<u64> {
     }
 }
 
-/// The unit of a task's backlog.
 fn unit(task: Task) -> &'static str {
     match task {
         Task::Handoff | Task::Compaction | Task::Export => "bytes",

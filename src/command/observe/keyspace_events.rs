@@ -71,7 +71,6 @@ pub fn publish_expired(server: &Server, Expiry { key, what, .. }: &Expiry) {
     }
 }
 
-/// Publishes that a key was evicted.
 pub fn publish_evicted(server: &Server, key: &StorageKey) {
     publish(
         &server.coordinator,
@@ -138,7 +137,6 @@ impl Watching {
         std::mem::take(&mut self.waiting).into_values().flatten().collect()
     }
 
-    /// Sends events.
     pub fn publish(&self, coordinator: &Coordinator, caller: &CallerState, events: &[Event]) {
         events.iter().for_each(|event| publish(coordinator, Some(caller), self.wanted, event));
     }

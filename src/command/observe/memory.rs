@@ -36,13 +36,11 @@ const LARGE_CLIENT_BYTES: u64 = 200 << 10;
 pub struct Memory {
     /// The current resident memory.
     pub used: u64,
-    /// The peak resident memory.
     pub peak: u64,
     /// The resident memory when the node began to serve clients.
     pub startup: u64,
     /// Read and reply buffers of the clients.
     pub clients: u64,
-    /// The machine's total memory.
     pub machine: u64,
 }
 

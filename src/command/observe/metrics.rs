@@ -27,7 +27,6 @@ use std::sync::Arc;
 /// An exposition format for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// The Prometheus text format.
     Text,
     /// OpenMetrics, in which a counter family's name omits `_total` and the output ends with `# EOF`.
     OpenMetrics,

@@ -22,7 +22,6 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// All phases.
     pub const ALL: [Phase; 5] = [Phase::Receive, Phase::Turn, Phase::Storage, Phase::Fsync, Phase::Peers];
 
     /// The name used in metrics, latency events and the slow log.
@@ -70,7 +69,6 @@ impl Phases {
         self.add(Phase::Storage, waits.own_us(took_us));
     }
 
-    /// The histogram of a phase.
     pub fn times(&self, phase: Phase) -> &Histogram {
         &self.0[phase as usize]
     }

@@ -8,12 +8,10 @@ use std::fs::read_to_string;
 /// The clock ticks per second in /proc/self/stat, which Linux keeps constant for user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The resident memory, in bytes.
 pub fn resident_bytes() -> u64 {
     status_bytes("VmRSS:")
 }
 
-/// The peak resident memory, in bytes.
 pub fn resident_peak_bytes() -> u64 {
     status_bytes("VmHWM:")
 }

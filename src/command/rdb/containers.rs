@@ -165,7 +165,6 @@ fn ziplist(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     }
 }
 
-/// The strings of a listpack.
 pub fn listpack(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     take::<6>(&mut bytes)?;
     let mut items = Vec::new();

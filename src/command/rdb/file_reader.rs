@@ -61,7 +61,6 @@ pub enum Unsupported {
 /// One item of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Item {
-    /// A key.
     Key {
         /// The index of its database.
         database: u64,
@@ -76,7 +75,6 @@ pub enum Item {
     ModuleData,
 }
 
-/// An RDB file.
 pub struct FileReader<R> {
     input: Input<R>,
     version: u16,

@@ -37,7 +37,6 @@ impl FileWriter {
         put_length(&mut self.out, database.into());
     }
 
-    /// Adds a function library.
     pub fn add_library(&mut self, source: &[u8]) {
         self.out.push(LIBRARY);
         put_raw_string(&mut self.out, source);

@@ -41,7 +41,6 @@ pub struct Older {
 /// The live contents of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The name of the key.
     pub key: Bytes,
     /// The value that readers see.
     pub held: Held,

@@ -79,7 +79,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The result of a batch.
 #[derive(Debug)]
 pub struct Batched {
     /// The replies, in order.

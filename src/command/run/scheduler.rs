@@ -88,7 +88,6 @@ pub const RACED_OUT: &str = "ERR key changed too often while this command ran; n
 pub struct Begun {
     /// The command's first step.
     pub step: Step,
-    /// Whether the command is read-only.
     pub reads_only: bool,
 }
 
@@ -151,9 +150,7 @@ type Start = Box<dyn FnOnce() -> Waiting + Send>;
 
 /// A step that waits for all earlier commands.
 enum Barrier {
-    /// A [`Step::Wait`].
     Wait(Waiting),
-    /// A [`Step::Start`].
     Start(Start),
 }
 

@@ -40,7 +40,6 @@ pub struct Facts {
     pub existed: bool,
     /// Whether the command wrote a string.
     pub has_put: bool,
-    /// Whether it deleted the key.
     pub has_deleted: bool,
     /// Whether it changed only the expiry.
     pub has_set_expiry: bool,

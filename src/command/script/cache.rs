@@ -45,7 +45,6 @@ pub(super) const LONG: Duration = Duration::from_millis(50);
 /// A script or function that has run long enough to be killed.
 pub struct LongRun {
     pub(super) is_killed: AtomicBool,
-    /// When it started.
     pub started: Instant,
     /// A function's declaration, and the arguments of its `FCALL`.
     pub function: Option<(Arc<Declaration>, Arc<[Bytes]>)>,

@@ -34,7 +34,6 @@ pub struct Function {
 /// The libraries in one version of the registers.
 #[derive(Default)]
 pub struct Catalog {
-    /// The libraries, by name.
     pub libraries: BTreeMap<String, Library>,
     /// The functions, by lowercase name.
     functions: HashMap<Vec<u8>, Function>,
@@ -86,12 +85,10 @@ impl Catalog {
         self.functions.get(&name.to_ascii_lowercase())
     }
 
-    /// The number of functions.
     pub fn function_count(&self) -> usize {
         self.functions.len()
     }
 
-    /// The size of the sources.
     pub fn source_bytes(&self) -> usize {
         self.libraries.values().map(|library| library.script.body.len()).sum()
     }

@@ -65,7 +65,6 @@ const STOP_MAX: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy)]
 pub struct Supervisor<'a> {
     pub server: &'a Arc<Server>,
-    /// The caller's session.
     pub session: &'a Session,
     /// The scripts to run. There is always at least one.
     pub invocations: &'a [Invocation],

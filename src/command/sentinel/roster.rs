@@ -29,16 +29,13 @@ pub enum Status {
     Up,
 }
 
-/// A node that is a Sentinel.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sentinel {
-    /// Its node ID.
     pub id: NodeId,
     /// Its announced address or host name.
     pub host: String,
     /// Its share of the clients, relative to the others'.
     pub weight: u32,
-    /// Its ports.
     pub ports: Ports,
     /// Its status, as this node sees it.
     pub status: Status,
@@ -49,12 +46,10 @@ pub struct Sentinel {
 pub struct Roster(pub Vec<Sentinel>);
 
 impl Roster {
-    /// The Sentinels that are in service.
     pub fn serving(&self) -> impl Iterator<Item = &Sentinel> {
         self.0.iter().filter(|node| node.status != Status::Down)
     }
 
-    /// Whether a node is in service.
     pub fn serves(&self, id: NodeId) -> bool {
         self.serving().any(|node| node.id == id)
     }

@@ -1,6 +1,5 @@
 //! The arguments of a command, as `COMMAND DOCS` describes them and redis-cli shows them in hints.
 
-/// The kind of an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Any bytes.
@@ -9,9 +8,7 @@ pub enum Kind {
     Integer,
     /// A number with a fraction.
     Double,
-    /// A key.
     Key,
-    /// A glob pattern.
     Pattern,
     /// A point in time.
     UnixTime,
@@ -40,12 +37,9 @@ impl Kind {
     }
 }
 
-/// One argument.
 #[derive(Clone, Copy, Debug)]
 pub struct Argument {
-    /// The argument's name.
     pub name: &'static str,
-    /// The argument's kind.
     pub kind: Kind,
     /// The keyword that precedes it.
     pub token: Option<&'static str>,
@@ -57,7 +51,6 @@ pub struct Argument {
     pub multiple_token: bool,
     /// For a key, the index of the key specification that describes it.
     pub specification: u8,
-    /// The nested arguments.
     pub inside: &'static [Argument],
 }
 
@@ -75,7 +68,6 @@ impl Argument {
         }
     }
 
-    /// Marks the argument as optional.
     pub const fn optional(mut self) -> Argument {
         self.optional = true;
         self
@@ -128,12 +120,10 @@ pub const fn double(name: &'static str) -> Argument {
     Argument::of(name, Kind::Double)
 }
 
-/// A key.
 pub const fn key(name: &'static str) -> Argument {
     Argument::of(name, Kind::Key)
 }
 
-/// A glob pattern.
 pub const fn pattern(name: &'static str) -> Argument {
     Argument::of(name, Kind::Pattern)
 }
@@ -143,7 +133,6 @@ pub const fn unix_time(name: &'static str) -> Argument {
     Argument::of(name, Kind::UnixTime)
 }
 
-/// A keyword.
 pub const fn token(name: &'static str, token: &'static str) -> Argument {
     Argument::of(name, Kind::PureToken).after(token)
 }

@@ -16,7 +16,6 @@ use crate::command::types::{Evaluate, EvaluateIndex, FurtherKeys};
 use crate::peer::handshake::Level;
 use crate::resp::listed::Shape;
 
-/// A command.
 pub const fn command(name: &'static str, arity: i8, flags: u16, group: Group) -> Command {
     blank(name, arity, flags, group)
 }
@@ -340,7 +339,6 @@ impl Command {
         self
     }
 
-    /// Adds subcommands to the command.
     pub const fn with_subcommands(mut self, subcommands: &'static [Command]) -> Command {
         self.subcommands = subcommands;
         self

@@ -28,7 +28,6 @@ pub enum Emits {
 pub struct Event {
     /// The letter of its class in `notify-keyspace-events`.
     pub class: u8,
-    /// The event's name.
     pub name: &'static str,
     /// Whether it is published before `del` when the key becomes empty. Otherwise only `del` is published.
     pub is_removal: bool,

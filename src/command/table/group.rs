@@ -5,37 +5,25 @@ use crate::domain::collection::Kind;
 /// The group of a command in the documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
-    /// Strings.
     String,
-    /// Bitmaps.
     Bitmap,
     /// HyperLogLog cardinality estimates.
     Hyperloglog,
-    /// Hashes.
     Hash,
-    /// Sets.
     Set,
-    /// Sorted sets.
     SortedSet,
     /// Geospatial indexes.
     Geo,
-    /// Lists.
     List,
-    /// Streams.
     Stream,
-    /// JSON documents.
     Json,
-    /// Bloom filters.
     Bloom,
     /// Keys of any type.
     Generic,
-    /// The connection.
     Connection,
     /// The server.
     Server,
-    /// The cluster.
     Cluster,
-    /// Transactions.
     Transactions,
     /// Pub/sub.
     Pubsub,

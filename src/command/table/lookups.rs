@@ -12,7 +12,6 @@ pub fn none(_arguments: &[Bytes]) -> Range<usize> {
     0..0
 }
 
-/// The first key.
 pub fn first(_arguments: &[Bytes]) -> Range<usize> {
     0..1
 }

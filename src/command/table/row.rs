@@ -28,13 +28,11 @@ pub type RequestTest = fn(&[Bytes]) -> bool;
 /// A command, or a subcommand of one.
 #[derive(Debug)]
 pub struct Command {
-    /// The name of the command or subcommand.
     pub name: &'static str,
     /// The number of arguments, including the command and subcommand names. A negative number is a minimum.
     pub arity: i8,
     /// Bits of [`flag`].
     pub flags: u16,
-    /// Its key specifications.
     pub keys: [Option<Keys>; 3],
     /// The ACL categories in addition to those that the flags imply.
     pub categories: &'static [&'static str],
@@ -48,7 +46,6 @@ pub struct Command {
     pub deprecated: Option<(&'static str, &'static str)>,
     /// Its group in the documentation.
     pub group: Group,
-    /// Its time complexity.
     pub complexity: &'static str,
     /// Its arguments, for `COMMAND DOCS`.
     pub arguments: &'static [Argument],
@@ -58,7 +55,6 @@ pub struct Command {
     pub evaluate: Option<Evaluate>,
     /// The evaluator that looks up its own members in a large collection.
     pub evaluate_index: Option<EvaluateIndex>,
-    /// The evaluator of a stream command.
     pub evaluate_stream: Option<EvaluateStream>,
     /// The evaluator of a command that changes its key as a whole.
     pub update: Option<Updater>,
@@ -102,7 +98,6 @@ pub struct Command {
 }
 
 impl Command {
-    /// Whether it has a flag.
     pub fn is(&self, flag: u16) -> bool {
         self.flags & flag != 0
     }
@@ -246,7 +241,6 @@ impl Command {
         (self.is(flag::WRITE) && self.blocks.is_some()) || self.writes_stream()
     }
 
-    /// Whether it changes a stream.
     pub fn writes_stream(&self) -> bool {
         self.group == Group::Stream && self.is(flag::WRITE)
     }
@@ -283,7 +277,6 @@ impl Command {
         self.group == Group::Dynamis || (self.reads_server_state() && self.is(flag::WRITE))
     }
 
-    /// The names of its flags.
     pub fn flag_names(&self) -> impl Iterator<Item = &'static str> {
         let moves = self.key_specifications().any(Keys::move_about);
         let names = flag::NAMES.iter().enumerate().filter(|(bit, _)| self.flags & (1 << bit) != 0);
@@ -316,7 +309,6 @@ impl Command {
         names
     }
 
-    /// Its key specifications.
     pub fn key_specifications(&self) -> impl Iterator<Item = &Keys> {
         self.keys.iter().flatten()
     }

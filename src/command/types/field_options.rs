@@ -114,7 +114,6 @@ impl Condition {
 /// The arguments of `HEXPIRE` and its variants.
 #[derive(Debug)]
 pub struct ExpireOptions {
-    /// The fields.
     pub fields: Fields,
     /// The new deadline, in Unix milliseconds.
     pub deadline: u64,
@@ -160,7 +159,6 @@ pub enum NewDeadline {
 /// The arguments of `HGETEX` and `HSETEX`.
 #[derive(Debug)]
 pub struct AccessOptions {
-    /// The fields.
     pub fields: Fields,
     /// Their new deadline.
     pub deadline: NewDeadline,
@@ -263,12 +261,10 @@ pub fn hexpire_fields(arguments: &[Bytes]) -> AccessPattern {
     pattern(ExpireOptions::parse(arguments, Form::PxAt, 0).map(|options| options.fields))
 }
 
-/// The access pattern of `HGETEX`.
 pub fn hgetex_fields(arguments: &[Bytes]) -> AccessPattern {
     pattern(AccessOptions::of_hgetex(arguments, 0).map(|options| options.fields))
 }
 
-/// The access pattern of `HSETEX`.
 pub fn hsetex_fields(arguments: &[Bytes]) -> AccessPattern {
     pattern(AccessOptions::of_hsetex(arguments, 0).map(|options| options.fields))
 }

@@ -18,7 +18,6 @@ use cell::Point;
 
 const SORTED_SET: Kind = Kind::SortedSet;
 
-/// Reads a longitude and a latitude.
 fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, Reply> {
     let point = Point { longitude: double(longitude)?, latitude: double(latitude)? };
     let (longitude, latitude) = (point.longitude, point.latitude);

@@ -29,7 +29,6 @@ pub fn field_deadline(keys: &[Held], name: &[u8]) -> Option<u64> {
     if let [Held::Collection(hash), ..] = keys { hash.deadlines.get(name) } else { None }
 }
 
-/// A count as an integer reply.
 pub fn number(count: usize) -> Reply {
     Reply::Integer(count as i64)
 }

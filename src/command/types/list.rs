@@ -22,7 +22,6 @@ pub enum End {
 }
 
 impl End {
-    /// The change that pushes an element onto this end.
     pub fn push(self, element: Bytes) -> Change {
         match self {
             End::Head => Change::PushHead(element),

@@ -22,7 +22,6 @@ impl<'a, V> Names<'a, V> {
         Names { entries: Vec::with_capacity(names), places: HashMap::with_capacity(hashed) }
     }
 
-    /// The value of a name.
     pub fn get(&self, name: &[u8]) -> Option<&V> {
         self.place(name).map(|place| &self.entries[place].1)
     }
@@ -79,7 +78,6 @@ impl<'a> Lookup<'a> {
         Lookup { members, places: many.then(index) }
     }
 
-    /// Finds a member by name.
     pub fn get(&self, name: &[u8]) -> Option<&'a Member> {
         match &self.places {
             None => self.members.iter().find(|member| member.name == name),

@@ -4,12 +4,10 @@ use crate::domain::collection::{Member, score, score_bytes};
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// A member with its score.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Scored<'a> {
     /// The score, never NaN.
     pub score: f64,
-    /// The member.
     pub name: &'a Bytes,
 }
 

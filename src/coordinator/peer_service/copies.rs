@@ -192,7 +192,6 @@ fn replicate_except(
     });
 }
 
-/// The keys of the requests that are served by an index.
 fn indexed_keys(requests: &[data::Request]) -> impl Iterator<Item = &StorageKey> + Send {
     requests.iter().filter_map(|request| match request {
         data::Request::Compare { key, .. } | data::Request::WriteChanges { key, .. } => Some(key),

@@ -53,7 +53,6 @@ pub struct Waiting {
     pub at: u32,
     /// The other node's index in the view.
     pub node: u16,
-    /// The key.
     pub key: StorageKey,
     /// The node that is behind.
     pub lagging: Lagging,
@@ -68,7 +67,6 @@ pub enum CaughtUp {
     Fully,
     /// A delay has passed, or another operation's transfer has ended. That may have been enough.
     Perhaps,
-    /// The transfer failed.
     Failed,
 }
 

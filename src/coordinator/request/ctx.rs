@@ -21,7 +21,6 @@ use std::sync::atomic::Ordering;
 /// The coordinator, view and budget with which a batch runs.
 #[derive(Clone, Copy)]
 pub struct Ctx<'a> {
-    /// The coordinator.
     pub coordinator: &'a Arc<Coordinator>,
     /// The coordinator's view when the batch started.
     pub view: &'a Arc<View>,
@@ -39,7 +38,6 @@ impl Ctx<'_> {
         self.frozen_ms.unwrap_or_else(|| self.coordinator.now_ms())
     }
 
-    /// The tag of a node of the view.
     pub fn tag(&self, node: u16) -> NodeTag {
         self.view.nodes[usize::from(node)].tag
     }

@@ -40,9 +40,7 @@ fn hinted_bytes_max() -> usize {
 
 /// A draft that this node has stored, but some other home node has not.
 pub struct Unreplicated {
-    /// The key.
     pub key: StorageKey,
-    /// The key's new state.
     pub state: Offered,
     /// The record that the draft has replaced, if the other nodes probably have it and can take a patch.
     pub base: Option<Bytes>,

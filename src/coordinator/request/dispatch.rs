@@ -75,7 +75,6 @@ pub struct Routes {
 pub type Followers = foldhash::HashMap<StorageKey, SmallVec<[u32; 2]>>;
 
 impl<'a> Dispatch<'a> {
-    /// Creates an empty dispatch.
     pub fn new(ctx: Ctx<'a>) -> Dispatch<'a> {
         Dispatch {
             now_ms: ctx.coordinator.now_ms(),

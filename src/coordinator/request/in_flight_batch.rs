@@ -75,7 +75,6 @@ pub struct InFlightBatch {
     state: Mutex<State>,
 }
 
-/// The result of starting a batch.
 pub enum Started {
     /// All operations have ended, and nothing was sent.
     Over(Vec<Ended>),

@@ -111,7 +111,6 @@ impl From<Box<ReadOp<Length>>> for OpState {
 }
 
 impl OpState {
-    /// The state of an operation that is forwarded to `node`.
     pub fn away(operation: Operation, node: u16, ctx: &Ctx<'_>) -> OpState {
         let w = if operation.kind.is_read() { 0 } else { policy(ctx.view, &operation).w };
         OpState::Forwarded { operation: Some(Box::new(operation)), node, w, written: None }
@@ -222,7 +221,6 @@ impl Op {
         }
     }
 
-    /// The operation's key.
     pub fn key(&self) -> &StorageKey {
         &self.key
     }

@@ -23,7 +23,6 @@ pub const UNPLACED: u32 = u32::MAX;
 pub struct Ready {
     /// The position of its continuation in the batch.
     pub at: u32,
-    /// The operation.
     pub operation: Operation,
     /// How the operation continues.
     pub next: Next,
@@ -51,7 +50,6 @@ pub enum Next {
 pub struct Behind {
     /// The position of the next attempt in the batch.
     pub at: u32,
-    /// The key.
     pub key: StorageKey,
     /// The quorum machine of the last attempt.
     pub machine: put::Put,
@@ -65,24 +63,19 @@ pub struct Behind {
 pub struct ReadRepair {
     /// The position of the read in the batch.
     pub at: u32,
-    /// The key.
     pub key: StorageKey,
     /// The encoded result.
     pub object: Bytes,
-    /// The result's digest.
     pub digest: Digest,
-    /// The result's GC watermark.
     pub gc_watermark: Hlc,
     /// The nodes that lack the result.
     pub stale: get::Asks,
-    /// The repair's quorum machine.
     pub machine: Mutex<Repair>,
 }
 
 /// The requests to send to one peer.
 #[derive(Default)]
 pub struct Frame {
-    /// The requests.
     pub requests: Requests,
     /// The position of each request's operation in the batch.
     pub ops: Vec<u32>,

@@ -64,7 +64,6 @@ pub struct ReadBudget {
 }
 
 impl ReadBudget {
-    /// Creates an unused budget.
     pub fn new(holder: Arc<Holder>) -> Arc<ReadBudget> {
         let [kept_bytes, wanted_bytes, claimed_bytes, small_bytes] = [0; 4].map(AtomicU64::new);
         let (most_bytes, is_last_try) = (AtomicU64::new(first_bytes(&holder)), AtomicBool::new(false));

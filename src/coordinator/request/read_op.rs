@@ -35,7 +35,6 @@ use std::sync::atomic::Ordering;
 
 /// A read coordinated here.
 pub struct ReadOp<V = Bytes> {
-    /// The read's quorum machine.
     pub machine: get::Get<V>,
     /// The digest of this node's copy, which is sent with the requests.
     pub own: Digest,

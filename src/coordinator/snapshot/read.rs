@@ -39,7 +39,6 @@ const ROUND_BYTES: u64 = 1 << 20;
 /// batches continuously on several connections, so the serving thread would otherwise always have some of them queued.
 const BACKGROUND_KEYS_MIN: usize = 256;
 
-/// The read of one key.
 struct KeyRead {
     key: StorageKey,
     /// The usable copies, in order of preference.

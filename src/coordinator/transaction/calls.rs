@@ -133,7 +133,6 @@ impl<'a> Calls<'a> {
         Some((from, response))
     }
 
-    /// The next response of the round.
     pub async fn next(&mut self) -> Option<(u16, Response)> {
         self.next_before(self.deadline).await
     }

@@ -59,7 +59,6 @@ impl TransactionKind {
         }
     }
 
-    /// Whether the transaction runs a script.
     pub fn has_script(self) -> bool {
         matches!(self, Self::CommandsWithScript | Self::Script | Self::OptimisticScripts)
     }
@@ -107,7 +106,6 @@ pub enum Mode {
     Refused(Failure),
 }
 
-/// Chooses the mode.
 pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
     let relaxed = |reason| match facts.no_majority.clone().filter(|_| facts.may_be_cut_off && !facts.is_best_effort) {
         _ if facts.can_lock => Mode::InPlace,

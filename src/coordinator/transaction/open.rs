@@ -54,7 +54,6 @@ const MESSAGE_BYTES: usize = 200;
 /// lowest replica count among the writes, excluding the first replica.
 pub type Commit = Pin<Box<dyn Future<Output = Result<Option<usize>, Failure>> + Send>>;
 
-/// An open transaction.
 pub struct Open {
     /// The kind of commands that the transaction runs.
     pub kind: TransactionKind,

@@ -46,7 +46,6 @@ fn may_execute(view: &View, node: u16, database: u8) -> bool {
     !(is_local(view, database) && view.is_distant(node))
 }
 
-/// Whether a majority of these home nodes is in the region of `node`.
 fn has_majority_in_region(view: &View, homes: &[u16], node: u16) -> bool {
     let region = |node: u16| &view.nodes[usize::from(node)].region;
     homes.iter().filter(|home| region(**home) == region(node)).count() >= majority(homes.len())

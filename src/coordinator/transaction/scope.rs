@@ -120,7 +120,6 @@ impl Scope {
         }
     }
 
-    /// The home nodes of a key.
     #[inline]
     pub fn homes(self, view: &View, key: &StorageKey) -> Homes {
         match local_lists(view, key.database()) {

@@ -65,7 +65,6 @@ impl Proposal {
         self.writes_at(self.placement.share(node))
     }
 
-    /// The writes at some positions.
     pub fn writes_at(&self, positions: &[u32]) -> Vec<Write> {
         positions.iter().map(|at| self.writes[*at as usize].clone()).collect()
     }

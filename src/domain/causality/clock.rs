@@ -134,7 +134,6 @@ impl HybridClock {
         self.wanted
     }
 
-    /// Resets [`HybridClock::wanted`].
     pub fn forget_wanted(&mut self) {
         self.wanted = Hlc(0);
     }
@@ -154,7 +153,6 @@ impl HybridClock {
         }
     }
 
-    /// The drift bound.
     pub fn drift_ms_max(&self) -> u64 {
         self.drift_ms_max
     }

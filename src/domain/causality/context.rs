@@ -34,7 +34,6 @@ impl Clone for Context {
 }
 
 impl Context {
-    /// Creates an empty context.
     pub fn new() -> Context {
         Context::default()
     }

@@ -41,7 +41,6 @@ pub struct Token {
 }
 
 impl Token {
-    /// Encodes the token.
     pub fn encode(&self) -> String {
         encode_with(&self.seen, self.written)
     }
@@ -85,7 +84,6 @@ pub fn is_of_document(text: &[u8]) -> bool {
     text.starts_with(DOCUMENT_PREFIX.as_bytes())
 }
 
-/// Decodes a token.
 pub fn decode(text: &[u8]) -> Result<Token, TokenError> {
     let text = text.strip_prefix(DOCUMENT_PREFIX.as_bytes()).unwrap_or(text);
     if text.len() > (1 + 2 * ENTRIES_MAX * ENTRY_BYTES + 4) * 4 / 3 + 4 {

@@ -11,13 +11,11 @@ use std::fmt;
 /// A set of stored databases, one bit for each.
 pub type DatabaseMask = u16;
 
-/// Every database.
 pub const ALL_DATABASES: DatabaseMask = u16::MAX;
 
 /// How many runs a message lists before it only counts the rest.
 const RUNS_LISTED_MAX: usize = 8;
 
-/// The stored databases in a mask.
 pub fn databases_in(mask: DatabaseMask) -> impl Iterator<Item = u8> {
     (0..DATABASES).filter(move |database| mask & (1 << database) != 0)
 }

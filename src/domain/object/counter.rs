@@ -63,11 +63,8 @@ pub struct Increment<'a> {
 /// Identifies the counter entry that an increment has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The sibling.
     pub sibling: Dot,
-    /// The entry's actor.
     pub actor: Actor,
-    /// The entry's timestamp.
     pub hlc: Hlc,
 }
 
@@ -151,7 +148,6 @@ impl<V: Value> Object<V> {
         }
     }
 
-    /// The strings that are live.
     fn live_strings(&self, now_ms: u64) -> impl Iterator<Item = &Sibling<V>> {
         self.live(now_ms).filter(|sibling| sibling.name.is_none())
     }

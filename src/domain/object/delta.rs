@@ -56,10 +56,8 @@ pub struct Delta {
     pub written: Object<Held>,
 }
 
-/// A sibling that a delta removes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Removed {
-    /// The sibling's dot.
     pub dot: Dot,
     /// The member's name, or `None` for a tombstone. For a counter tombstone, it is the hash of the former name.
     pub name: Option<Bytes>,
@@ -110,7 +108,6 @@ pub struct PatchedDelta {
 }
 
 impl PatchedDelta {
-    /// Reads a delta.
     pub(super) fn read(reader: &mut Reader<'_>, actor_epoch: Hlc) -> Result<PatchedDelta, Damaged> {
         let patches =
             if reader.take_marker(PATCHED) { Patches::decode(&reader.shared()?)? } else { Patches::default() };
@@ -121,7 +118,6 @@ impl PatchedDelta {
         Ok(PatchedDelta { rest: Delta { actor_epoch, removed, written }, patches })
     }
 
-    /// Whether the delta has patched members.
     pub fn has_patches(&self) -> bool {
         !self.patches.is_empty()
     }
@@ -386,7 +382,6 @@ pub fn is_block(bytes: &[u8]) -> bool {
     bytes.first() == Some(&VERSION)
 }
 
-/// The deltas of a block.
 pub fn read_block(block: &Bytes) -> Result<Vec<PatchedDelta>, Damaged> {
     let mut reader = Reader::within(codec::unseal(block)?, block);
     reader.slice(HEADER_BYTES)?;

@@ -92,13 +92,11 @@ pub enum Effect {
     Write,
     /// Removes the siblings that the client knows.
     Remove,
-    /// Removes all siblings.
     RemoveAll,
     /// Changes no value, but makes the key reach W replicas. This serves a retry, also that of a string's write.
     Replicate,
 }
 
-/// The result of an edit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Edited {
     /// Whether anything was changed.

@@ -147,7 +147,6 @@ impl<'a> Siblings<'a> {
         Ok((empty, Siblings { bytes, context, count, first: bytes.len() - reader.remaining() }))
     }
 
-    /// The number of siblings.
     pub(super) fn count(&self) -> usize {
         self.count
     }

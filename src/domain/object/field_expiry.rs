@@ -57,7 +57,6 @@ impl FieldExpiry {
         self.deadline().unwrap_or(u64::MAX)
     }
 
-    /// Whether the field has expired.
     #[inline]
     pub(super) fn has_passed(self, now_ms: u64) -> bool {
         self.deadline().is_some_and(|at| at <= now_ms)

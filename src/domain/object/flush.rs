@@ -52,7 +52,6 @@ impl FlushVector {
         self.0.len()
     }
 
-    /// Whether the vector flushes nothing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -179,7 +179,6 @@ impl Indexed {
         self.rivals.names().map(|name| &name[..])
     }
 
-    /// The causal context.
     pub fn context(&self) -> &Context {
         &self.context
     }

@@ -26,7 +26,6 @@ impl<V: Value> Sibling<V> {
         }
     }
 
-    /// The highest HLC in the sibling.
     pub(super) fn highest(&self) -> Hlc {
         let counted = self.increments.iter().map(|(_, hlc, _)| *hlc).max().unwrap_or_default();
         self.dot.hlc.max(self.expiry.0).max(self.field_expiry.set).max(counted)
@@ -39,7 +38,6 @@ impl<V: Value> Object<V> {
         self.siblings.is_empty() && self.context.is_empty()
     }
 
-    /// The sibling with this dot.
     pub fn sibling(&self, dot: &Dot) -> Option<&Sibling<V>> {
         self.siblings.binary_search_by_key(dot, |sibling| sibling.dot).ok().map(|at| &self.siblings[at])
     }

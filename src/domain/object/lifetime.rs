@@ -44,7 +44,6 @@ impl Deadlines {
         self.newest
     }
 
-    /// The register that applies to a sibling.
     pub fn register<V>(&self, sibling: &Sibling<V>) -> Register {
         if sibling.name.is_some() && self.overrides(sibling) { self.newest } else { sibling.expiry }
     }

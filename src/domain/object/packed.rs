@@ -64,9 +64,7 @@ pub struct Packed<B> {
 /// What a reader needs from a packed string.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PackedString {
-    /// The value.
     pub value: Bytes,
-    /// Its expiry register.
     pub register: Register,
     /// The timestamp of its write.
     pub written: Hlc,
@@ -130,7 +128,6 @@ impl FieldTotals {
 /// The properties of a packed object that Merkle trees, key counters and the reaper need.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
-    /// The object's digest.
     pub digest: Digest,
     /// When the object expires, in Unix milliseconds.
     pub expiry: Option<u64>,
@@ -240,18 +237,15 @@ impl<B: AsRef<[u8]>> Packed<B> {
         self.slots[0].hlc
     }
 
-    /// The highest HLC in the object.
     pub fn highest(&self) -> Hlc {
         self.entries().map(|(_, hlc)| hlc).fold(self.register.0.max(self.fields.newest).max(self.counted), Hlc::max)
     }
 
-    /// The object's context.
     #[inline]
     pub fn context(&self) -> Context {
         self.entries().collect()
     }
 
-    /// The dots of the siblings.
     pub fn dots(&self) -> impl Iterator<Item = Dot> {
         self.slots.iter().map(|slot| self.dot(slot))
     }
@@ -266,7 +260,6 @@ impl<B: AsRef<[u8]>> Packed<B> {
         self.slots.iter().map(|slot| (slot.end - slot.value) as usize).sum()
     }
 
-    /// The deadline of the newest field with this name.
     pub fn field_deadline(&self, name: &[u8]) -> Option<u64> {
         self.field_expiry(self.members().iter().rfind(|slot| self.is_named(slot, name))?).deadline()
     }

@@ -14,7 +14,6 @@ impl<V: Value> Object<V> {
         self.siblings.iter().map(Sibling::highest).fold(self.lifetime.0, Hlc::max)
     }
 
-    /// Whether merging `other` would change this object.
     pub fn would_change(&self, other: &Object<V>) -> bool {
         self.clone().merge(other.clone(), crate::domain::policy::Conflict::Siblings) != *self
     }

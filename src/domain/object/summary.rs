@@ -25,7 +25,6 @@ const ENTRY_BYTES: usize = 24;
 /// The causal summary of an object.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
-    /// The object's digest.
     pub digest: Digest,
     /// The context, extended with the timestamps of the siblings' increments.
     pub seen: Context,
@@ -61,7 +60,6 @@ impl Summary {
         self.digest == other.digest || other.seen.entries().iter().all(has_seen)
     }
 
-    /// Appends the encoded summary.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.digest.0.to_le_bytes());
         put_u64(out, self.newest.0.0);
@@ -72,7 +70,6 @@ impl Summary {
         }
     }
 
-    /// Decodes a summary.
     pub fn read(reader: &mut Reader<'_>) -> Result<Summary, Damaged> {
         let digest = Digest(u128::from_le_bytes(reader.array()?));
         let (set, at) = (Hlc(reader.u64()?), reader.u64()?);

@@ -22,7 +22,6 @@ impl<V: Value> Sibling<V> {
         self.may_be_sketch() && self.value.as_ref().and_then(V::at_hand).is_some_and(sketch::has_header)
     }
 
-    /// The sketch in a string sibling.
     pub(super) fn sketch(&self) -> Option<Sketch> {
         Sketch::read(self.value.as_ref().filter(|_| self.may_be_sketch())?.at_hand()?).ok()
     }

@@ -33,10 +33,8 @@ pub fn value_bytes_min() -> usize {
     if is_simulated() { 64 } else { 64 << 10 }
 }
 
-/// A decoded value patch.
 #[derive(Clone, Copy, Debug)]
 pub struct ValuePatch<'a> {
-    /// The length of the state.
     pub state_bytes: usize,
     hash: u64,
     /// Whether the state holds changes.

@@ -24,7 +24,6 @@ use serde::{Deserialize, Serialize};
 pub struct WatchVersion {
     /// The digest of the live siblings.
     live: Digest,
-    /// The object's context.
     seen: Context,
     /// The context is complete above this timestamp, because no home node had garbage-collected further.
     gc_watermark: Hlc,
@@ -53,7 +52,6 @@ impl WatchVersion {
         postcard::to_allocvec(self).unwrap_or_default().into()
     }
 
-    /// Decodes the output of [`WatchVersion::encoded`].
     pub fn decode(encoded: &[u8]) -> Option<WatchVersion> {
         postcard::from_bytes(encoded).ok()
     }

@@ -37,7 +37,6 @@ pub enum RequestedPosition {
     },
     /// A dead node's position. If another node has already taken it, a new position with this zone and weight.
     InsteadOf {
-        /// The dead member.
         dead: NodeId,
         /// The node's failure domain, or empty if it has none.
         zone: String,

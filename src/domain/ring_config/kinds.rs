@@ -15,7 +15,6 @@ use std::fmt;
 const FULL_COPIES: u8 = 3;
 
 impl DatabaseKind {
-    /// All kinds.
     pub const ALL: [DatabaseKind; 3] = [DatabaseKind::Local, DatabaseKind::Regional, DatabaseKind::Exact];
 
     /// The kind of a database with these quorums, and with the other options of `policy`.

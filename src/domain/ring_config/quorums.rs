@@ -10,16 +10,13 @@ use serde::{Deserialize, Serialize};
 pub struct Quorums {
     /// The number of replicas.
     pub n: u8,
-    /// The read quorum.
     pub r: u8,
-    /// The write quorum.
     pub w: u8,
     /// The [kind](super::kinds) from which the sizes are derived. Release 0.5 refuses a list that has one.
     pub kind: Option<DatabaseKind>,
 }
 
 impl Quorums {
-    /// The quorum sizes of a policy.
     pub fn of(policy: &Policy) -> Quorums {
         Quorums { n: policy.n, r: policy.r, w: policy.w, kind: None }
     }

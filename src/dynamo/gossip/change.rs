@@ -113,7 +113,6 @@ mod tests;
 /// The inputs from which a node decides whether to propose a configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Facts<'a> {
-    /// The latest configuration.
     pub configuration: &'a Configuration,
     /// What operators have asked for.
     pub desired_state: &'a DesiredState,

@@ -81,9 +81,7 @@ pub enum Effect {
     SendTo(NodeId, Vec<u8>),
     /// Hand this token to [`Detector::handle_timer`] after this long.
     Timer(Duration, u64),
-    /// The node is up.
     Up(NodeId),
-    /// The node is down.
     Down(NodeId),
     /// The node has missed a probe, and has not refuted the suspicion yet.
     Suspected(NodeId),
@@ -172,7 +170,6 @@ impl Detector {
         self.effects()
     }
 
-    /// Handles an incoming packet.
     pub fn handle_data(&mut self, packet: &[u8]) -> Vec<Effect> {
         let identity = *self.foca.identity();
         let mut result = self.foca.handle_data(packet, &mut self.runtime);
@@ -226,7 +223,6 @@ impl Detector {
         self.refused
     }
 
-    /// The other nodes that are up.
     pub fn up(&self) -> &BTreeSet<NodeId> {
         &self.up
     }

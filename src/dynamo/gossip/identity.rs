@@ -125,7 +125,6 @@ impl Witness {
         Witness { positions, incumbents: BTreeMap::new() }
     }
 
-    /// The positions to save.
     pub fn positions(&self) -> &Positions {
         &self.positions
     }

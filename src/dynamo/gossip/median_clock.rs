@@ -100,7 +100,6 @@ impl Clocks {
         }
     }
 
-    /// A member's last reading.
     pub fn reading(&self, member: NodeId) -> Option<Reading> {
         *self.others.get(&member)?
     }

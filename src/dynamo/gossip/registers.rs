@@ -28,7 +28,6 @@ pub const NAME_BYTES_MAX: usize = 1024;
 
 const FORMAT: u8 = 1;
 
-/// One register.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Register {
     /// Increases with each change. The upper 48 bits are wall-clock milliseconds.

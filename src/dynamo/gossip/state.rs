@@ -122,13 +122,10 @@ pub struct Member {
     pub state: MemberState,
     /// How many times the node had started when it wrote this entry.
     pub start_number: u64,
-    /// The node's id.
     pub id: NodeId,
     /// The host name or address under which the others reach it.
     pub host: String,
-    /// The port for clients.
     pub port: u16,
-    /// The port for nodes.
     pub cluster_port: u16,
     /// The node's zone, or empty if it has none.
     pub zone: String,
@@ -155,7 +152,6 @@ pub enum MemberState {
 /// One database's policy and its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyEntry {
-    /// The policy.
     pub policy: Policy,
     /// The HLC at which the policy was set. It is always higher than that of the previous policy.
     pub version: u64,
@@ -325,7 +321,6 @@ impl ClusterState {
         self.members.values().filter(|member| self.is_present(member))
     }
 
-    /// Whether a member belongs to the cluster.
     pub fn is_present(&self, member: &Member) -> bool {
         let is_removed = |configuration: &Configuration| configuration.removed.contains(&member.id);
         member.is_up() && !self.configuration.as_ref().is_some_and(is_removed)

@@ -111,7 +111,6 @@ impl Proposer {
         (proposer, request)
     }
 
-    /// Counts a voter's response.
     pub fn answered(&mut self, from: NodeId, answer: VoteResponse) -> Counted {
         let is_accepting = self.request.proposal.is_some();
         match answer {

@@ -58,7 +58,6 @@ impl HintLimits {
 /// The state of the hints for one home node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HomeHints {
-    /// The home node.
     pub home: NodeTag,
     /// The approximate total size of the hinted copies.
     pub bytes: u64,

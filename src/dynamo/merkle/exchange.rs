@@ -45,7 +45,6 @@ pub const REPAIR_BYTES_MAX: u64 = 1 << 20;
 /// One key of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The key.
     pub key: StorageKey,
     /// The digest of its object.
     pub digest: Digest,
@@ -56,7 +55,6 @@ pub struct Entry {
 /// One page of the keys in a set of leaves, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// The keys.
     pub entries: Vec<Entry>,
     /// Whether there are more after the last.
     pub more: bool,
@@ -93,19 +91,9 @@ pub enum Effect {
 #[derive(Clone, Debug)]
 pub enum Event {
     /// The sums, in the order asked.
-    Compared {
-        /// The local sums.
-        mine: Vec<Sum>,
-        /// The peer's sums.
-        theirs: Vec<Sum>,
-    },
+    Compared { mine: Vec<Sum>, theirs: Vec<Sum> },
     /// The keys.
-    Listed {
-        /// The local listing.
-        mine: Listing,
-        /// The peer's listing.
-        theirs: Listing,
-    },
+    Listed { mine: Listing, theirs: Listing },
     /// An [`Effect::Wait`], [`Effect::Repair`] or [`Effect::Recount`] has completed.
     Passed,
 }

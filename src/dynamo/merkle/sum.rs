@@ -4,7 +4,6 @@
 use crate::domain::object::digest::Digest;
 use crate::util::codec::{Damaged, Reader, put_u64};
 
-/// The bytes of an encoded sum.
 pub const SUM_BYTES: usize = 24;
 
 /// The wrapping sum of the digests of a set of objects, and their count. Each digest also covers the object's key. The
@@ -23,7 +22,6 @@ impl Sum {
         Sum { high: (digest.0 >> 64) as u64, low: digest.0 as u64, count: u64::from(digest != Digest(0)) }
     }
 
-    /// Adds another sum.
     pub fn add(&mut self, other: Sum) {
         *self = Sum::from_hash(self.hash().wrapping_add(other.hash()), self.count.wrapping_add(other.count));
     }
@@ -38,7 +36,6 @@ impl Sum {
         [self.high, self.low, self.count].into_iter().for_each(|word| put_u64(out, word));
     }
 
-    /// Decodes a sum.
     pub fn read(reader: &mut Reader<'_>) -> Result<Sum, Damaged> {
         Ok(Sum { high: reader.u64()?, low: reader.u64()?, count: reader.u64()? })
     }

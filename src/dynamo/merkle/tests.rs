@@ -44,7 +44,6 @@ impl Replica {
     }
 }
 
-/// The cost of an exchange.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Cost {
     bytes: usize,

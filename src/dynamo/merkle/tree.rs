@@ -146,7 +146,6 @@ impl Tree {
         self.slots.iter().enumerate().flat_map(held).collect()
     }
 
-    /// Empties the tree.
     pub fn clear(&self) {
         self.slots.iter().for_each(|slot| *slot.lock() = Slot::default());
     }

@@ -42,7 +42,6 @@ impl Channels {
     /// Every channel.
     pub const ALL: Channels = Channels { is_all: true, slots: BTreeSet::new() };
 
-    /// The channels with these names.
     pub fn named(names: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Channels {
         Channels { is_all: false, slots: names.into_iter().map(|name| slot(name.as_ref())).collect() }
     }
@@ -69,7 +68,6 @@ impl Channels {
         self
     }
 
-    /// Whether it includes the channels of a slot.
     pub fn has_slot(&self, slot: u16) -> bool {
         (self.is_all && slot != EVENTS) || self.slots.contains(&slot)
     }
@@ -112,9 +110,7 @@ pub enum Request {
 /// Asks how many subscribers would receive a message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
-    /// Whether the channel is a shard channel.
     pub shard: bool,
-    /// The channel.
     pub channel: Bytes,
     /// A node with at most this many channels and patterns lists them all instead.
     pub names_max: usize,

@@ -42,7 +42,6 @@ pub struct Progress {
 pub struct ChangeReport {
     /// The digest of the configuration. Two configurations of the same version can differ if a cluster has split.
     pub digest: u64,
-    /// The node's progress.
     pub progress: Progress,
 }
 
@@ -66,13 +65,11 @@ impl Default for Ballot {
 /// because a node that had only the configuration would propose to undo the changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The next configuration.
     pub configuration: Configuration,
     /// The requested changes that its proposer knew of.
     pub desired_state: DesiredState,
 }
 
-/// A request to a voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VoteRequest {
     /// The version that is to be decided.

@@ -185,7 +185,6 @@ impl Patched {
 /// A request for a place in the ring of a cluster that holds data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceRequest {
-    /// The joining node.
     pub joiner: JoinRequest,
     /// The dead node that it replaces; `None` if it requests a new place.
     pub instead_of: Option<NodeId>,
@@ -203,7 +202,6 @@ pub struct Reached {
 /// A summary with which nodes compare their cluster states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// The cluster's id.
     pub cluster_id: u64,
     /// Rises with every change of the members.
     pub epoch: u64,
@@ -218,13 +216,10 @@ pub struct JoinRequest {
     pub cluster_name: String,
     /// The cluster its directory belongs to; `None` if it belongs to none yet.
     pub cluster_id: Option<u64>,
-    /// The node's permanent id.
     pub id: NodeId,
     /// The host name or address under which the others reach it.
     pub host: String,
-    /// The port for clients.
     pub port: u16,
-    /// The port for nodes.
     pub cluster_port: u16,
     /// The node's zone, or empty if it has none.
     pub zone: String,

@@ -79,26 +79,22 @@ const BYTES_TYPICAL: usize = 512;
 /// The maximum number of requests for which space is reserved in advance.
 const REQUESTS_TYPICAL: usize = 64;
 
-/// A request to a replica.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
     /// Returns the replica's copy, unless the requester has the same one.
     Read {
-        /// The key.
         key: StorageKey,
         /// The digest of the requester's copy.
         known: Digest,
     },
     /// Like [`Request::Read`], but a collection that moves in [pieces](super::pieces) gets [`Refusal::Large`].
     ReadSmall {
-        /// The key.
         key: StorageKey,
         /// The digest of the requester's copy.
         known: Digest,
     },
     /// Merges an object that is sent without its values. The replica must already have them.
     WriteMetadata {
-        /// The key.
         key: StorageKey,
         /// The metadata.
         head: Box<Metadata>,
@@ -111,7 +107,6 @@ pub enum Request {
     },
     /// Applies deltas, provided that the replica has seen the state that they are based on.
     WriteChanges {
-        /// The key.
         key: StorageKey,
         /// The encoded changes, which are decoded when they are applied.
         changes: Bytes,
@@ -124,7 +119,6 @@ pub enum Request {
     },
     /// Asks whether the replica is ahead of the requester's copy.
     Compare {
-        /// The key.
         key: StorageKey,
         /// The summary of the requester's copy.
         known: Box<Summary>,
@@ -133,7 +127,6 @@ pub enum Request {
     },
     /// Merges an object into the replica's copy.
     Write {
-        /// The key.
         key: StorageKey,
         /// The encoded object, or a [patch](crate::domain::object::patch) that yields it.
         object: Bytes,
@@ -154,7 +147,6 @@ impl Request {
         crate::domain::object::patch::expanded_bytes(object)
     }
 
-    /// The request's key.
     pub fn key(&self) -> &StorageKey {
         match self {
             Request::Read { key, .. } | Request::ReadSmall { key, .. } | Request::Compare { key, .. } => key,
@@ -179,7 +171,6 @@ impl Default for Requests {
 }
 
 impl Requests {
-    /// Appends a read.
     pub fn read(&mut self, key: &StorageKey, known: Digest) {
         self.put_read(READ, key, known);
     }
@@ -317,7 +308,6 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
     Ok(requests)
 }
 
-/// Reads a storage key piece.
 pub(super) fn read_key(reader: &mut Reader<'_>) -> Result<StorageKey, Damaged> {
     StorageKey::from_bytes(reader.shared()?).ok_or(Damaged::Malformed("storage key"))
 }
@@ -379,7 +369,6 @@ pub enum Refusal {
 }
 
 impl Response {
-    /// Appends the encoded response.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Response::Same => put_u8(out, SAME),

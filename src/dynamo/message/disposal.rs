@@ -19,7 +19,6 @@ pub enum Request {
 }
 
 impl Request {
-    /// The encoded request.
     pub fn body(&self) -> Vec<u8> {
         [vec![DATA, RequestKind::Disposal as u8], encode(self)].concat()
     }

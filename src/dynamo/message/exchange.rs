@@ -28,7 +28,6 @@ const ENTRY_BYTES_MIN: usize = 24;
 /// An anti-entropy request for one database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeRequest {
-    /// The database.
     pub database: u8,
     /// The requester's role.
     pub asker: Caller,
@@ -163,7 +162,6 @@ impl Sums {
         out
     }
 
-    /// Reads a body.
     pub fn read(body: &Bytes) -> Result<Sums, Damaged> {
         let mut reader = Reader::over(body);
         let standing = match reader.u8()? {

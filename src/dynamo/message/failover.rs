@@ -53,7 +53,6 @@ pub struct RecordedReplies {
     pub popped: Option<Bytes>,
 }
 
-/// A request to a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     /// Makes the node refuse this request and the earlier ones of its stream. The response is a [`Report`].
@@ -117,7 +116,6 @@ pub fn put_trailer(body: &mut Body, kind: RequestKind, trailer: &impl Serialize)
     out.extend((out.len().saturating_sub(start) as u32).to_le_bytes());
 }
 
-/// Removes the trailer from a body.
 pub fn take_trailer<T: DeserializeOwned>(body: &mut Bytes) -> Result<T, Damaged> {
     let found = body.split_last_chunk().and_then(|(rest, length)| {
         let start = rest.len().checked_sub(u32::from_le_bytes(*length) as usize)?;

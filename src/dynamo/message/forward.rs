@@ -150,11 +150,9 @@ pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
 /// response, with the other fields as its trailer.
 #[derive(Debug)]
 pub struct EarlyOutcomes {
-    /// The ID of the forward.
     pub id: RequestId,
     /// The position of each outcome's operation in the forward.
     pub positions: Vec<u32>,
-    /// The outcomes.
     pub outcomes: Vec<Outcome>,
 }
 

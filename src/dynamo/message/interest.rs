@@ -46,7 +46,6 @@ impl Topic {
         Topic::Line(token.0 as u16, line)
     }
 
-    /// The topic of the keys with a prefix.
     pub fn prefix(prefix: &[u8]) -> Topic {
         prefix_hashes(prefix).last().map_or(Topic::AllKeys, Topic::Prefix)
     }

@@ -47,7 +47,6 @@ pub struct KeysRequest {
     pub is_sparse: bool,
 }
 
-/// A page of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeysPage {
     /// The digest of the flush vector that was applied.
@@ -58,10 +57,8 @@ pub struct KeysPage {
     pub keys: Vec<Listed>,
 }
 
-/// One key in a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// The key.
     pub key: StorageKey,
     /// Its state; `None` if the record is damaged.
     pub state: Option<State>,
@@ -70,7 +67,6 @@ pub struct Listed {
 /// The state of a key on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
-    /// The object's digest.
     pub digest: Digest,
     /// The time until which the key has a value, in Unix milliseconds. It is 0 without a value, and `u64::MAX` if a
     /// value never expires.
@@ -78,7 +74,6 @@ pub struct State {
 }
 
 impl State {
-    /// The state of an object.
     pub fn of<V: Value>(key: &StorageKey, object: &Object<V>) -> State {
         State { digest: object.digest(key), until_ms: State::until_ms_of(object) }
     }
@@ -195,7 +190,6 @@ fn read_state(reader: &mut Reader<'_>) -> Result<Option<State>, Damaged> {
 /// Asks how many keys of a database a node holds in each of some slot ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Count {
-    /// The database.
     pub database: u8,
     /// The slot ranges in which to count keys.
     pub slots: Vec<Slots>,

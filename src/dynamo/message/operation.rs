@@ -22,7 +22,6 @@ pub const MAJORITY_OF_HOMES: u8 = u8::MAX;
 /// A read or write of one key.
 #[derive(Clone, Debug)]
 pub struct Operation {
-    /// The key, with its database.
     pub key: StorageKey,
     /// What to do.
     pub kind: OperationKind,
@@ -558,7 +557,6 @@ impl EditResult {
         if let EditResult::Replies(replies) = self { replies } else { &mut [] }
     }
 
-    /// Takes the replies.
     pub fn into_replies(self) -> Vec<EncodedReply> {
         if let EditResult::Replies(replies) = self { replies } else { Vec::new() }
     }

@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 pub enum PiecesRequest {
     /// Asks for a loan of a large collection, or for the whole object of any other key.
     Open {
-        /// The key.
         key: StorageKey,
         /// Whether even a large collection is wanted whole.
         is_whole: bool,
@@ -55,7 +54,6 @@ pub enum Offer {
 }
 
 impl PiecesRequest {
-    /// Encodes the request.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![DATA, RequestKind::Pieces as u8]).unwrap_or_default()
     }

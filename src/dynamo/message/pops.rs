@@ -51,7 +51,6 @@ impl Pop {
     }
 }
 
-/// A message about a pop.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
     /// Makes an acceptor log the encoded elements.

@@ -36,7 +36,6 @@ pub struct Role {
 /// A responder's role, and its observations of the node that sent the probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Feedback {
-    /// The responder's role.
     pub role: Role,
     /// Whether the sender responds much more slowly than the responder's other peers.
     pub is_slow: bool,
@@ -47,7 +46,6 @@ pub struct Feedback {
 /// Asks a node for its status and for a lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// The sender's status.
     pub status: Status,
     /// Nodes that are slow to answer the sender. The receiver probes them too, so that both timeouts run in parallel.
     pub suspects: Vec<NodeTag>,
@@ -60,7 +58,6 @@ pub struct Probe {
 /// The response to a [`Probe`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeReply {
-    /// The responder's status.
     pub status: Status,
     /// Whether the responder has stopped writing the keys that the two statuses assign to the sender.
     pub is_granted: bool,
@@ -75,7 +72,6 @@ pub struct ProbeReply {
 }
 
 impl Probe {
-    /// The body of the request.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_extend(self, vec![DATA, RequestKind::Probe as u8]).unwrap_or_default()
     }
@@ -87,12 +83,10 @@ impl Probe {
 }
 
 impl ProbeReply {
-    /// The body of the response.
     pub fn body(&self) -> Vec<u8> {
         postcard::to_allocvec(self).unwrap_or_default()
     }
 
-    /// Reads a response.
     pub fn read(body: &[u8]) -> Option<ProbeReply> {
         postcard::from_bytes(body).ok()
     }

@@ -22,11 +22,8 @@ use bytes::Bytes;
 /// A message on its way to another node's subscribers.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Published {
-    /// Whether the channel is a shard channel.
     pub shard: bool,
-    /// The channel.
     pub channel: Bytes,
-    /// The message.
     pub message: Bytes,
 }
 

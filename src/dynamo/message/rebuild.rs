@@ -21,7 +21,6 @@ pub const IN_PIECES: Bytes = Bytes::from_static(&[u8::MAX]);
 /// Asks for a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RebuildRequest {
-    /// The partition.
     pub partition: u16,
     /// The last key of the previous page.
     pub after: Option<StorageKey>,
@@ -50,12 +49,10 @@ impl RebuildRequest {
     }
 }
 
-/// A page of objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     /// Whether the sender has lost copies itself, so that the page may be incomplete.
     pub rebuilding: bool,
-    /// Whether more pages follow.
     pub more: bool,
     /// The sender's GC watermark, from before it read the page.
     pub gc_watermark: Hlc,
@@ -83,7 +80,6 @@ impl Page {
         out
     }
 
-    /// Reads a body.
     pub fn read(body: &Bytes) -> Result<Page, Damaged> {
         let mut reader = Reader::over(body);
         let rebuilding = reader.flag()?;

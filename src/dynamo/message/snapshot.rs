@@ -75,7 +75,6 @@ pub struct CopyInfo {
     pub is_large: bool,
 }
 
-/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Response {
     /// The request has succeeded.

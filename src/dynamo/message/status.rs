@@ -59,10 +59,8 @@ pub struct Interval {
     pub latencies: Vec<(u16, u64)>,
 }
 
-/// A client of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedClient {
-    /// The client's ID.
     pub id: u64,
     /// Whether it has subscriptions.
     pub is_subscribed: bool,

@@ -24,7 +24,6 @@ const USUAL_BYTES: usize = 256;
 pub struct GroupId {
     /// A timestamp of the executor. No GC watermark reaches it before the group has ended everywhere.
     pub timestamp: Hlc,
-    /// The node that runs the group.
     pub executor: NodeTag,
 }
 
@@ -38,7 +37,6 @@ impl GroupId {
 /// The information that any node needs in order to recover a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct GroupHeader {
-    /// The group's identifier.
     pub id: GroupId,
     /// The nodes that decide its outcome. They stay the same when the ring changes.
     pub acceptors: Arc<[NodeTag]>,
@@ -68,9 +66,7 @@ impl<'de> Deserialize<'de> for GroupHeader {
 /// A group's write to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Write {
-    /// The key.
     pub key: StorageKey,
-    /// The key's new state.
     pub state: NewState,
     /// The GC watermark of the node that held the draft, from before it read the key.
     pub gc_watermark: Hlc,
@@ -131,7 +127,6 @@ pub struct RequestId {
 /// A forwarded request that takes effect with a draft or a group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Record {
-    /// The request.
     pub id: RequestId,
     /// Its encoded reply, unless that cannot be kept.
     #[serde(deserialize_with = "read_reply")]
@@ -187,11 +182,9 @@ impl Ending {
 /// A copy that a node is to merge into its own, unless it already includes that copy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Source {
-    /// The key.
     pub key: StorageKey,
     /// The node that has the copy.
     pub node: NodeTag,
-    /// The copy's summary.
     pub summary: Summary,
 }
 
@@ -210,7 +203,6 @@ pub struct Step {
     pub operations: Option<Bytes>,
 }
 
-/// A request to a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
     /// Adds keys to a group's lock. With `may_wait`, the node waits briefly before it responds [`Response::Queued`].
@@ -241,7 +233,6 @@ pub enum Request {
     Propose(GroupHeader, Arc<[Write]>),
     /// Like [`Request::Apply`], for writes that the node has accepted from the executor.
     ApplyVote {
-        /// The group.
         id: GroupId,
         /// The positions of the node's own writes in its vote.
         positions: Vec<u32>,
@@ -296,19 +287,16 @@ pub struct Withdrawal {
 /// A proposal that a node accepts only if it can lock the keys, and has the copies that the group has read.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Conditional {
-    /// The group.
     pub group: GroupHeader,
     /// Every key of the group, with the digest of the executor's copy.
     pub bases: Vec<(StorageKey, Digest)>,
     /// When the executor locked them, in Unix milliseconds. The group may have found anything live that expired later.
     pub locked_ms: u64,
-    /// The writes.
     pub writes: Arc<[Write]>,
     /// The forwarded requests that take effect with them.
     pub records: Arc<[Record]>,
 }
 
-/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Response {
     /// The request was carried out, or the answer is yes.
@@ -323,7 +311,6 @@ pub enum Response {
     Copies(Copies),
     /// The outcomes of operations, encoded as for [forwarding](super::forward).
     Outcomes(Bytes),
-    /// The writes in a workspace.
     Writes(Vec<Write>),
     /// The acceptor has promised the ballot, and reports the decision that it had accepted before.
     Promised(Option<(Ballot, Decision)>),

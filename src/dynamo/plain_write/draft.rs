@@ -30,7 +30,6 @@ pub enum Stage {
 pub struct Poll<'a> {
     /// The time since the first offers.
     pub elapsed: Duration,
-    /// The time limits.
     pub limits: Limits,
     /// Whether a voter is worth another offer.
     pub responds: &'a dyn Fn(u16) -> bool,
@@ -86,7 +85,6 @@ pub struct Effects {
     pub fails: bool,
 }
 
-/// The state of a draft.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub struct Draft {
     stage: Stage,
@@ -99,7 +97,6 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Opens a draft.
     pub fn new(effect: Effect, votes: Votes) -> Draft {
         Draft { stage: Stage::Logging, effect, votes, is_stored: false }
     }
@@ -137,7 +134,6 @@ impl Draft {
         }
     }
 
-    /// Handles an event.
     #[inline]
     pub fn step(&mut self, event: Event<'_>) -> Effects {
         let (before, mut effects) = (self.stage, Effects::default());

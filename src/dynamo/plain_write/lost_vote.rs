@@ -27,7 +27,6 @@ pub const KEY_BYTES_MAX: usize = 4000;
 /// What a node remembers of a draft.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub struct LostVote {
-    /// The draft's key.
     pub key: StorageKey,
     /// The copy from which it was computed.
     pub base: Digest,
@@ -55,7 +54,6 @@ impl LostVote {
         (&self.key, self.base, self.timestamp) == (&other.key, other.base, other.timestamp)
     }
 
-    /// Appends the encoded vote.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.base.0.to_le_bytes());
         out.extend_from_slice(&self.timestamp.0.to_le_bytes());

@@ -45,7 +45,6 @@ pub fn vote_of(response: &Response) -> Vote {
 /// The second offer of a draft, beside a copy that does not contain the draft.
 #[derive(Clone, Copy, Debug)]
 pub struct SecondOffer<'a> {
-    /// The draft's base.
     pub base: &'a Summary,
     /// The part of the copy that the draft must have seen. It has the digest of the whole copy.
     pub ordered: &'a Summary,

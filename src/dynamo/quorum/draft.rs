@@ -102,7 +102,6 @@ impl Votes {
         }
     }
 
-    /// The nodes that vote.
     pub fn nodes(&self) -> impl Iterator<Item = u16> {
         self.0.iter().map(|voter| voter.node)
     }

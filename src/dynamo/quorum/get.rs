@@ -16,9 +16,7 @@ use smallvec::SmallVec;
 /// The parameters of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// N.
     pub n: u8,
-    /// R.
     pub r: u8,
     /// Whether fallbacks count.
     pub sloppy: bool,

@@ -8,9 +8,7 @@ use smallvec::SmallVec;
 /// The thresholds of a write in one ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Thresholds {
-    /// N.
     pub n: u8,
-    /// W.
     pub w: u8,
     /// How many of the W must have fsynced.
     pub dw: u8,

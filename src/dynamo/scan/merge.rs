@@ -18,7 +18,6 @@ use crate::dynamo::message::keys::{KeysPage, Listed, State};
 /// One node's page of keys.
 #[derive(Clone, Debug)]
 pub struct NodePage {
-    /// The page.
     pub page: KeysPage,
     /// Whether the page comes from a fallback node, whose copies may predate a garbage-collected delete.
     pub from_fallback: bool,

@@ -36,7 +36,6 @@ pub struct PageBuilder {
 }
 
 impl PageBuilder {
-    /// Creates an empty page for `keys_max` keys.
     pub fn new(keys_max: u32) -> PageBuilder {
         let keys_max = keys_max.clamp(1, PAGE_KEYS) as usize;
         PageBuilder { keys_max, keys: Vec::new(), bytes: 0, looked: 0, last: None }
@@ -65,7 +64,6 @@ impl PageBuilder {
         self.keys.push(listed);
     }
 
-    /// The keys.
     pub fn into_keys(self) -> Vec<Listed> {
         self.keys
     }

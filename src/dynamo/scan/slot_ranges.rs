@@ -13,7 +13,6 @@ pub struct SlotRanges(Vec<Slots>);
 /// A part of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionRange {
-    /// The partition.
     pub partition: Partition,
     /// Its slots, or some of them.
     pub slots: Slots,

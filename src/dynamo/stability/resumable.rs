@@ -67,7 +67,6 @@ impl ResumableRound {
         self.progress.nodes.values().map(|node| node.cutoff).min().unwrap_or_default()
     }
 
-    /// Abandons this round for the next.
     pub fn start_next(&mut self) {
         self.enter(self.progress.number + 1);
     }

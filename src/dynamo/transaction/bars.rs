@@ -20,7 +20,6 @@ impl Bars {
         self.serial += 1;
     }
 
-    /// Whether a group is barred.
     pub fn contains(&self, id: GroupId) -> bool {
         self.horizons.get(&id.executor).is_some_and(|horizon| horizon.is_none_or(|horizon| id.timestamp <= horizon))
     }

@@ -147,7 +147,6 @@ impl LockRound {
         &self.placement.homes
     }
 
-    /// The request for one node.
     pub fn request(&self, header: &GroupHeader, node: u16) -> Request {
         let keys = self.placement.share(node).iter().map(|at| self.wanted.keys()[*at as usize].clone()).collect();
         let may_wait = self.locking != Locking::Try;

@@ -20,10 +20,8 @@ pub fn share(summary: Summary, known: Option<&SharedSummary>) -> SharedSummary {
     known.into_iter().chain([&*ABSENT]).find(|known| ***known == summary).cloned().unwrap_or_else(|| Arc::new(summary))
 }
 
-/// A locked key.
 #[derive(Clone)]
 pub struct LockedKey {
-    /// The key's home nodes.
     pub homes: Arc<Homes>,
     /// The node that holds the key's draft.
     pub host: u16,

@@ -40,7 +40,6 @@ pub enum Sharing {
     Freely,
 }
 
-/// A waiting transaction.
 #[derive(Debug)]
 pub struct Waiting<T> {
     /// The tokens of the transaction's keys.

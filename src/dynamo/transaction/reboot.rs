@@ -28,9 +28,7 @@ pub enum Trust {
 /// What an unsure node knows after it has asked the other home nodes of a key for their copies.
 #[derive(Clone, Copy, Debug)]
 pub struct Comparison<'a> {
-    /// The key's policy.
     pub policy: Policy,
-    /// The other voters.
     pub others: &'a [Source],
     /// Whether this node fsyncs every write before it responds.
     pub fsyncs_always: bool,

@@ -97,7 +97,6 @@ pub enum Next {
 
 /// What a closed group leaves for the driver to free.
 pub struct Closed<H> {
-    /// The group.
     pub group: Group<H>,
     /// This node's vote, which may hold large writes.
     pub vote: Option<Acceptor<Decision>>,

@@ -78,7 +78,6 @@ impl Visit for JsonFields {
     }
 }
 
-/// Appends a text as a JSON string.
 fn quote(text: &str, out: &mut String) {
     out.push('"');
     for c in text.chars() {

@@ -43,14 +43,11 @@ pub enum Trust {
     Stale,
 }
 
-/// The parameters of a fetch.
 #[derive(Clone, Copy)]
 pub struct Fetch<'a> {
     /// This node's copies.
     pub replica: &'a Arc<Replica>,
-    /// The link to the source.
     pub link: &'a Link,
-    /// The key.
     pub key: &'a StorageKey,
     /// The conflict rule of the key's database.
     pub conflict: Conflict,

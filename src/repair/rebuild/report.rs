@@ -57,7 +57,6 @@ pub fn follow(registers: &SharedRegisters, replica: Arc<Replica>) {
     }));
 }
 
-/// This node's report.
 pub(super) struct Report<'a> {
     registers: &'a SharedRegisters,
     replica: &'a Replica,

@@ -22,7 +22,6 @@ const ALL_FIELDS_MAX: usize = 1 << 16;
 /// A local copy that has expired, or a hash with expired fields.
 #[derive(Clone, Debug)]
 pub struct ExpiredCopy {
-    /// The key.
     pub key: StorageKey,
     /// When its last value or the first of `fields` expired, in Unix milliseconds.
     pub expired_ms: u64,

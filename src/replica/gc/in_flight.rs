@@ -52,7 +52,6 @@ impl EarlierEpochs {
 }
 
 impl InFlightEpochs {
-    /// Enters the current epoch.
     pub fn enter(&self) -> EpochGuard {
         EpochGuard { _epoch: self.epochs.local().load_full() }
     }

@@ -24,7 +24,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// The prefix of an orphan mark's key. The home node's tag follows it.
 pub(super) const ORPHANS_PREFIX: &[u8] = b"strays:";
 
-/// The value of a hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::replica) struct HintMeta {
     pub noted_ms: u64,

@@ -38,7 +38,6 @@ struct Page<T> {
     changed: BTreeMap<Bytes, T>,
 }
 
-/// A page that was read.
 #[derive(Debug)]
 pub(super) struct Read<T> {
     /// The pass that the page belongs to.

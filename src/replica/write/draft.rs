@@ -227,7 +227,6 @@ impl Draft {
         answer(&paged.indexed, key, request, *replica.evaluator.get()?, now_ms).filter(|_| !paged.indexed.has_failed())
     }
 
-    /// Runs a write.
     pub fn write(&mut self, replica: &Replica, key: &StorageKey, kind: &OperationKind, now_ms: u64) -> Outcome {
         let mut written =
             self.change_packed(replica, key, kind, now_ms).unwrap_or_else(|| self.change(replica, key, kind, now_ms));
@@ -424,7 +423,6 @@ impl Draft {
             && paged.edits.as_ref().is_some_and(|(before, _)| before.newest.1 != paged.indexed.expiry())
     }
 
-    /// The size of the draft's contents.
     pub fn size(&self) -> Size {
         match &self.form {
             Form::Untouched(record) => Size::flat(record.as_ref().map_or(0, Bytes::len)),

@@ -72,13 +72,11 @@ pub const TOO_DEEP: &str = "ERR too many inserts are nested at one position of t
 /// An edit, together with the result of its quorum read.
 #[derive(Clone, Debug)]
 pub struct Change<'a> {
-    /// The edit to apply.
     pub edit: &'a Edit,
     /// The result of the quorum read.
     pub reading: Reading,
 }
 
-/// A record that is being edited.
 struct RecordEdit<'a> {
     replica: &'a Replica,
     key: &'a StorageKey,

@@ -62,7 +62,6 @@ impl From<NotEdited> for Stop {
     }
 }
 
-/// An index that commands are editing.
 struct IndexEdit<'a> {
     replica: &'a Replica,
     database: u8,

@@ -154,7 +154,6 @@ impl Workspace {
         self.size.memory -= self.borrowed.remove(key).map_or(0, |copy| copy.len());
     }
 
-    /// Whether the key has a draft.
     pub fn has_draft(&self, key: &StorageKey) -> bool {
         self.drafts.contains_key(key)
     }

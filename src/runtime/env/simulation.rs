@@ -118,7 +118,6 @@ pub fn leave() {
 /// A write as seen by the replica that assigned its dot. Checkers compare the final state with these records.
 #[derive(Clone, Debug)]
 pub struct Minted {
-    /// The storage key.
     pub key: Vec<u8>,
     /// The dot that identifies the write.
     pub dot: Dot,

@@ -76,7 +76,6 @@ impl Latencies {
         histogram::bucket(latency_us, BITS).min(BUCKETS - 1)
     }
 
-    /// Adds `count` samples to a bucket.
     pub fn add(&mut self, bucket: usize, count: u32) {
         let counted = &mut self.0[bucket.min(BUCKETS - 1)];
         *counted = counted.saturating_add(count);
@@ -123,7 +122,6 @@ impl RateLimit {
         }
     }
 
-    /// Applies new settings.
     pub fn set(&mut self, settings: Settings, now_ms: u64) {
         self.refill(now_ms);
         self.settings = settings;

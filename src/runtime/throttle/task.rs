@@ -38,7 +38,6 @@ pub enum Pausing {
 }
 
 impl Task {
-    /// All tasks.
     pub const ALL: [Task; 10] = [
         Task::Handoff,
         Task::Exchange,
@@ -73,7 +72,6 @@ impl Task {
         Task::ALL.into_iter().find(|task| task.name().as_bytes().eq_ignore_ascii_case(name))
     }
 
-    /// Whether the task may be paused.
     pub fn pausing(self) -> Pausing {
         match self {
             Task::Handoff => Pausing::Free(

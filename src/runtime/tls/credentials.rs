@@ -23,10 +23,8 @@ const FILES_MAX: usize = 10_000;
 /// The reason why the TLS settings cannot be applied. The previous settings stay in use.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TlsError {
-    /// A setting is missing.
     #[error("{missing} is not set, but {wanted_by} requires it")]
     Missing {
-        /// The missing setting.
         missing: &'static str,
         /// The setting that requires it.
         wanted_by: &'static str,
@@ -36,7 +34,6 @@ pub enum TlsError {
     Unreadable {
         /// The setting that names the file.
         setting: &'static str,
-        /// The file.
         path: String,
         /// The operating system's error.
         why: String,
@@ -46,7 +43,6 @@ pub enum TlsError {
     Unusable {
         /// The setting that names the file.
         setting: &'static str,
-        /// The file.
         path: String,
         /// What is wrong with the file.
         why: String,
@@ -66,9 +62,7 @@ pub enum TlsError {
     /// A list of ciphers or protocols is invalid or selects nothing.
     #[error("{setting} ({text}) cannot be used: {why}")]
     List {
-        /// The setting.
         setting: &'static str,
-        /// Its text.
         text: String,
         /// What is wrong with the list.
         why: String,

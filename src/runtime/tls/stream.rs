@@ -18,7 +18,6 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// The socket.
     pub fn tcp(&self) -> &TcpStream {
         match self {
             Stream::Plain(stream) => stream,

@@ -17,7 +17,6 @@ const NAME_BYTES_MAX: usize = 128 << 20;
 pub struct Effects {
     /// The invalidation messages, with their readers; `None` stands for all keys.
     pub messages: Vec<(u64, Option<Vec<Bytes>>)>,
-    /// The topics to hold.
     pub held: Vec<Topic>,
     /// The topics to release after that.
     pub released: Vec<Topic>,
@@ -38,7 +37,6 @@ pub struct Counts {
 /// The readers of one key in the order of their ids, each with the time of its latest read.
 type Reads = SmallVec<[(u64, u64); 1]>;
 
-/// The tracking table.
 #[derive(Default)]
 pub struct Table {
     /// The readers of each key. Entries of disconnected readers are removed lazily.
@@ -239,7 +237,6 @@ impl Table {
         self.name_bytes = self.keys.keys().map(Bytes::len).sum();
     }
 
-    /// Returns the size of the table.
     pub fn counts(&self) -> Counts {
         Counts { clients: self.readers.len(), keys: self.keys.len(), items: self.items, prefixes: self.prefixes.len() }
     }

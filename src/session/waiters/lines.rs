@@ -64,7 +64,6 @@ impl<T> Lines<T> {
         self.0.get(line).and_then(|clients| clients.keys().next()) == Some(&ticket)
     }
 
-    /// Adds a client.
     pub fn join(&mut self, line: &Line, ticket: u64, client: T) {
         self.0.entry(line.clone()).or_default().insert(ticket, client);
     }

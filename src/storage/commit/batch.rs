@@ -21,7 +21,6 @@ pub enum Edit {
     Keep,
     /// Replaces the record.
     Put(KeyValue),
-    /// Removes the record.
     Remove,
 }
 
@@ -33,7 +32,6 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Creates an empty batch.
     pub fn new() -> Batch {
         Batch::default()
     }

@@ -49,7 +49,6 @@ const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// most by this.
 const SYNC_DELAY_MAX: Duration = Duration::from_millis(200);
 
-/// The state of group commit.
 pub(super) struct GroupCommit {
     last: CommitId,
     group: u64,

@@ -115,7 +115,6 @@ struct State {
     wants_upkeep: bool,
     runs_upkeep: bool,
     blobs: VecDeque<Submission>,
-    /// Whether a thread is writing blobs.
     writes_blobs: bool,
     /// Whether new submissions are refused.
     refuses_blobs: bool,

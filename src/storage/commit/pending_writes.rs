@@ -80,7 +80,6 @@ pub(super) struct Taken {
     pub index: usize,
     /// The version to pass to [`PendingWrites::remove`] after the commit.
     pub version: Version,
-    /// The key and its new value.
     pub keyed: KeyValue,
     /// Obsolete keys to remove in the same commit.
     pub gone: Vec<Bytes>,
@@ -173,7 +172,6 @@ impl PendingWrites {
         &self.stripes[(hash >> 32) as usize % STRIPES]
     }
 
-    /// Locks a key for writing.
     pub(super) fn lock(&self, key: &[u8]) -> KeyLock<'_> {
         let hash = hash(key);
         let stripe = self.stripe(hash);
@@ -213,7 +211,6 @@ impl PendingWrites {
         annotations.push((hash, note));
     }
 
-    /// Waits for the edits in progress.
     pub(super) fn wait_for_edits(&self) {
         self.stripes.iter().flat_map(|stripe| &stripe.changing).for_each(KeyMutex::wait_for_all);
     }

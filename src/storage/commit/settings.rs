@@ -15,7 +15,6 @@ pub enum Fsync {
     No,
 }
 
-/// The settings of a store.
 #[derive(Clone, Debug)]
 pub struct StoreSettings {
     /// When commits are fsynced.

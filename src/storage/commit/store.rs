@@ -427,7 +427,6 @@ impl Store {
         self.committer.queue.wake();
     }
 
-    /// Sets [`StoreSettings::stall_max`].
     pub fn set_stall_max(&self, limit: Duration) {
         self.shared.stall.set_limit(limit);
     }
@@ -516,7 +515,6 @@ impl Store {
         }
     }
 
-    /// Returns the store's statistics.
     pub fn stats(&self) -> StoreStats {
         let (index_bytes, indexes_evicted) = self.shared.indexes.stats();
         StoreStats {

@@ -46,7 +46,6 @@ pub enum FileError {
     /// An I/O operation failed.
     #[error("{}: {why}; {remedy}", path.display())]
     Failed {
-        /// The file.
         path: PathBuf,
         /// The operating system's error message.
         why: String,
@@ -55,14 +54,10 @@ pub enum FileError {
     },
     /// The checksum or the layout is wrong.
     #[error("{} is damaged: its checksum or layout is wrong", path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-    },
+    Damaged { path: PathBuf },
     /// A later version of this program wrote it.
     #[error("{} has format {found}, which is newer than this release supports", path.display())]
     Newer {
-        /// The file.
         path: PathBuf,
         /// The format version in the file's header.
         found: u16,
@@ -70,10 +65,7 @@ pub enum FileError {
     /// The name is invalid. It must be 1 to 40 characters from `a-z`, `0-9` and `-`, and not reserved by the data
     /// directory.
     #[error("{name:?} is not a valid name for a checksummed file")]
-    Name {
-        /// The name.
-        name: String,
-    },
+    Name { name: String },
 }
 
 impl FileError {

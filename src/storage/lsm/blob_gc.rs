@@ -14,10 +14,8 @@ use bytes::Bytes;
 
 use crate::domain::object::value::BlobRef;
 
-/// The location of a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Blob {
-    /// The number of the file.
     pub(super) file: u64,
     /// The offset of the value in the file.
     pub(super) offset: u64,

@@ -169,7 +169,6 @@ impl DiskTables {
         Ok(())
     }
 
-    /// The tables of objects.
     pub(super) fn objects(&self) -> &SsTables {
         &self.objects
     }
@@ -183,7 +182,6 @@ impl DiskTables {
         }
     }
 
-    /// The value of a key.
     pub(super) fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let Some(views) = self.views(space) else { return self.objects.get(key) };
         views.shown.get(key).inspect_err(|error| suspect(&self.is_suspect, error))

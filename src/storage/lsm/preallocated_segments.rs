@@ -46,7 +46,6 @@ impl PreallocatedSegments {
         }
     }
 
-    /// The next segment.
     pub(super) fn take(&self) -> io::Result<PreallocatedSegment> {
         if let Some(spare) = self.ready.lock().pop_front() {
             return Ok(spare);

@@ -187,7 +187,6 @@ impl EngineState {
         None
     }
 
-    /// The value of a key.
     pub(super) fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if space != Keyspace::Objects {
             return self.in_memory(space, key).map_or_else(|| self.tables.get(space, key), Ok);

@@ -22,7 +22,6 @@ pub(super) fn is_corruption(error: &lsm_tree::Error) -> bool {
     }
 }
 
-/// Classifies an error from opening `path`.
 pub(super) fn open_error(path: &Path, error: lsm_tree::Error) -> OpenError {
     match error {
         error if is_corruption(&error) => OpenError::corrupt(path, error),

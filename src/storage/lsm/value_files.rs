@@ -33,7 +33,6 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// A reference to a value file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ValueRef {
-    /// The file's number.
     pub(super) number: u64,
     /// The value's CRC32.
     pub(super) crc: u32,
@@ -46,7 +45,6 @@ struct Ready {
     file: Arc<File>,
 }
 
-/// The value files of a log.
 pub(super) struct ValueFiles {
     folder: PathBuf,
     next: AtomicU64,

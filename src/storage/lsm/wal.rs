@@ -248,7 +248,6 @@ fn begun(mut file: File, first_sequence: u64) -> io::Result<Arc<File>> {
     Ok(Arc::new(file))
 }
 
-/// Returns the path of a segment.
 pub(super) fn path(folder: &Path, number: u64) -> PathBuf {
     folder.join(format!("{number:020}.log"))
 }

@@ -35,7 +35,6 @@ pub(super) enum Found {
     Segment(Segment),
 }
 
-/// A replayed segment.
 pub(super) struct Segment {
     pub number: u64,
     /// The size of its intact part, including value files.
@@ -50,7 +49,6 @@ pub(super) struct Segment {
 pub(super) struct Replayed {
     /// The number of the next record.
     pub next_sequence: u64,
-    /// A number for the next segment.
     pub next_number: u64,
 }
 

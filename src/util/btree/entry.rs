@@ -5,7 +5,6 @@ use crate::util::codec::{Damaged, Reader};
 /// The sort key of an entry: a number, then a name.
 pub type Key<'a> = (u64, &'a [u8]);
 
-/// An entry of a map.
 pub trait Entry: Clone + Send + Sync + 'static {
     /// The first byte of leaf pages with this type of entry.
     const FORMAT: u8;

@@ -12,9 +12,7 @@ use std::sync::Arc;
 
 /// A page that is waiting to be written: a snapshot of a node from when its number was assigned.
 pub struct Unwritten {
-    /// The page number.
     pub number: u64,
-    /// The size of the node.
     pub size: Size,
     encode: Box<Encode>,
 }
@@ -34,7 +32,6 @@ impl Unwritten {
     }
 }
 
-/// A patch, and the page that it applies to.
 struct PatchedPage<T> {
     base: Option<u64>,
     patch: Arc<Patch<T>>,

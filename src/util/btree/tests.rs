@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Pages in memory.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryPages {
     pub(crate) pages: Mutex<BTreeMap<u64, Bytes>>,
@@ -71,7 +70,6 @@ impl Entry for Item {
     }
 }
 
-/// A map and its pages.
 struct Paged {
     map: RankedMap<Item>,
     pages: Arc<MemoryPages>,

@@ -5,13 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 /// The save status that `INFO` and `LASTSAVE` report.
 #[derive(Debug)]
 pub struct Saves {
-    /// Whether a save is in progress.
     pub running: AtomicBool,
     /// When the last successful save ended, in Unix seconds.
     pub last_s: AtomicU64,
     /// The duration of the last save in seconds, or -1 if there was none.
     pub took_s: AtomicI64,
-    /// Whether the last save failed.
     pub failed: AtomicBool,
     /// The number of writes that this node had coordinated when the last successful save began.
     pub puts: AtomicU64,

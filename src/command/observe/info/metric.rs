@@ -30,7 +30,6 @@ pub struct Metric {
     pub field: &'static str,
     /// The Prometheus metric name.
     pub name: &'static str,
-    /// The metric type.
     pub kind: Kind,
     /// Divides the `INFO` value to convert it to the metric's unit.
     pub divisor: f64,

@@ -55,7 +55,6 @@ fn integers(reply: &Bytes) -> Vec<i64> {
 }
 
 impl Action {
-    /// The action of a request.
     pub fn of(arguments: &[Bytes]) -> Action {
         let expires = |options| matches!(options, Ok(AccessOptions { deadline: NewDeadline::At(_), .. }));
         match &arguments[0] {

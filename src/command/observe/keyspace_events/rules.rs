@@ -20,14 +20,11 @@ use bytes::Bytes;
 pub struct Event {
     /// The letter of its class, as in `notify-keyspace-events`.
     pub class: u8,
-    /// The event's name.
     pub name: &'static str,
-    /// The key.
     pub key: StorageKey,
 }
 
 impl Event {
-    /// A key has expired.
     pub fn expired(key: &StorageKey) -> Event {
         Event { class: b'x', name: "expired", key: key.clone() }
     }

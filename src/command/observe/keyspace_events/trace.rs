@@ -49,7 +49,6 @@ pub enum Written {
 /// A key that a command has read or written.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Traced {
-    /// The key.
     pub key: StorageKey,
     /// Its previous number of members, if that is known.
     pub members: Option<usize>,

@@ -88,7 +88,6 @@ impl Default for Merged {
 }
 
 impl Merged {
-    /// Adds the counts of a histogram.
     pub fn add(&mut self, times: &Histogram) {
         times.counts().for_each(|(range, count)| self.0[range] += count);
     }

@@ -18,9 +18,7 @@ pub struct Slow {
     pub waits: Waits,
     /// The command's arguments, truncated.
     pub arguments: Vec<Bytes>,
-    /// The client's address.
     pub address: String,
-    /// The client's name.
     pub name: Bytes,
 }
 

@@ -94,7 +94,6 @@ impl<'a, 'b> Items<'a, 'b> {
         self.begin(DOUBLE).and_then(|()| take(self.bytes)).map(f64::from_le_bytes).ok_or(Problem::Damaged)
     }
 
-    /// Reads a string.
     pub fn string(&mut self) -> Result<Bytes, Problem> {
         self.begin(STRING).and_then(|()| open_string(self.bytes, self.limits)).ok_or(Problem::Damaged)
     }

@@ -14,7 +14,6 @@ const TEXT: u64 = 3;
 /// The encoding of Redis 8.8.
 const BINARY: u64 = 4;
 
-/// The format of JSON documents.
 pub const FORMAT: Format = Format { kind: Kind::Json, module: "RedisJSON", encoding: TEXT, read, write, large: None };
 
 fn read(encoding: u64, items: &mut Items<'_, '_>) -> Result<Vec<Member>, Problem> {
@@ -30,7 +29,6 @@ fn read(encoding: u64, items: &mut Items<'_, '_>) -> Result<Vec<Member>, Problem
     }
 }
 
-/// The members of the document with this text.
 pub fn members(text: &[u8]) -> Result<Vec<Member>, Problem> {
     match normalize(text) {
         Ok(value) => Ok(vec![Member { name: Bytes::new(), value }]),

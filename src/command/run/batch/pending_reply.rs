@@ -18,7 +18,6 @@ use smallvec::SmallVec;
 /// A reply and how to write it.
 #[derive(Debug)]
 pub struct ClientReply {
-    /// The reply.
     pub reply: Reply,
     /// The connection's protocol when the command ran.
     pub protocol: Protocol,
@@ -30,7 +29,6 @@ pub struct ClientReply {
 pub struct PendingReply {
     pub found: Option<&'static Entry>,
     pub reply: Option<Reply>,
-    /// The memory of the reply.
     pub claim: Claim,
     pub protocol: Protocol,
     /// See [`ClientReply::after`].

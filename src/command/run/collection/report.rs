@@ -16,7 +16,6 @@ pub struct Report {
     pub existed: bool,
     /// Whether the command wrote to it.
     pub is_changed: bool,
-    /// Whether it exists now.
     pub exists: bool,
 }
 
@@ -46,7 +45,6 @@ pub(super) fn unmarked(arguments: &[Bytes]) -> Vec<Bytes> {
     arguments
 }
 
-/// Evaluates a request that asks for a report.
 #[cold]
 pub(super) fn evaluate(request: &Request, existed: bool, evaluate: &dyn Fn(&Request) -> Evaluation) -> Evaluation {
     let mut evaluation = evaluate(&Request { arguments: unmarked(&request.arguments), ..request.clone() });

@@ -40,14 +40,12 @@ const LN_2_SQUARED: f64 = 0.480_453_013_918_201;
 pub struct Item(u64, u64);
 
 impl Item {
-    /// Hashes an item.
     pub fn of(item: &[u8]) -> Item {
         let first = murmur(item, 0xc6a4_a793_5bd1_e995);
         Item(first, murmur(item, first))
     }
 }
 
-/// The parameters of a layer.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Layer {
     /// Identifies its counter and blocks.
@@ -89,7 +87,6 @@ impl Layer {
             && (1..=HASHES_MAX).contains(&self.hashes)
     }
 
-    /// The member that describes the layer.
     pub fn description(&self) -> Member {
         let Layer { id, capacity, error, bits, bytes, hashes, expansion } = *self;
         let words =
@@ -111,7 +108,6 @@ impl Layer {
         prefix
     }
 
-    /// The name of its counter.
     pub fn counter_name(&self) -> Bytes {
         [COUNTER, &self.prefix()[..]].concat().into()
     }
@@ -126,7 +122,6 @@ impl Layer {
         if self.bytes <= 8 << 10 { 1024 } else { 256 }
     }
 
-    /// The name of a block.
     pub fn block_name(&self, index: usize) -> [u8; 8] {
         (self.id << 24 | index as u64).to_be_bytes()
     }

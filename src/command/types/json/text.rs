@@ -86,7 +86,6 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// The name that `JSON.TYPE` returns.
     pub fn type_name(&self) -> &'static str {
         match self.kind() {
             Type::Null => "null",

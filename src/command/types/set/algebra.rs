@@ -71,7 +71,6 @@ fn store_result(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
     store(SET, join(&sets(keys, 1)?, usize::MAX).into_iter().map(member).collect())
 }
 
-/// The members of each set in `keys[from..]`.
 fn sets(keys: &[Held], from: usize) -> Result<Vec<&[Member]>, Reply> {
     (from..keys.len()).map(|place| members(keys, place, SET)).collect()
 }

@@ -20,7 +20,6 @@ use bytes::Bytes;
 /// 2^53, above which a double cannot represent every integer.
 const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
-/// ZADD's options.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Options {
     only_new: bool,

@@ -68,7 +68,6 @@ impl<'a> Bounds<'a> {
         }
     }
 
-    /// Whether a member is within the bounds.
     pub fn contains(&self, member: &Scored<'_>) -> bool {
         match self.0 {
             Range::Scores { min: (min, with_min), max: (max, with_max) } => {

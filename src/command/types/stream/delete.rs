@@ -26,7 +26,6 @@ pub enum Policy {
 }
 
 impl Policy {
-    /// The policy that an option names.
     pub fn parse(option: &[u8]) -> Option<Policy> {
         [("KEEPREF", Policy::KeepReferences), ("DELREF", Policy::DeleteReferences), ("ACKED", Policy::OnlyAcknowledged)]
             .into_iter()

@@ -19,13 +19,11 @@ pub enum Event {
     Delete,
     /// The last ID was set.
     SetId,
-    /// A group was created.
     CreateGroup,
     /// A group's last delivered ID was set.
     SetGroupId,
     /// A group was removed.
     DestroyGroup,
-    /// A consumer was created.
     CreateConsumer,
     /// A consumer was removed.
     DeleteConsumer,
@@ -50,7 +48,6 @@ const NAMES: [(u8, &str); 10] = [
 pub struct Events(pub i64);
 
 impl Events {
-    /// Adds an event.
     pub fn add(&mut self, event: Event) {
         self.0 |= 1 << event as u8;
     }

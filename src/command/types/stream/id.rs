@@ -11,7 +11,6 @@ pub struct Id(pub u128);
 impl Id {
     /// `0-0`, which no entry has.
     pub const MIN: Id = Id(0);
-    /// The greatest ID.
     pub const MAX: Id = Id(u128::MAX);
 
     /// Builds an ID from a timestamp and a sequence number.
@@ -24,7 +23,6 @@ impl Id {
         (self.0 >> 64) as u64
     }
 
-    /// The sequence number.
     pub fn sequence(self) -> u64 {
         self.0 as u64
     }

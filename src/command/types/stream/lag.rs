@@ -10,7 +10,6 @@ pub struct Progress {
     pub header: Header,
     /// The number of entries.
     pub length: u64,
-    /// The ID of the first entry.
     pub first_id: Id,
 }
 

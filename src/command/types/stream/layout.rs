@@ -61,7 +61,6 @@ const UNKNOWN: u64 = u64::MAX;
 /// The number of entries in one node of a Redis stream, by default (`stream-node-max-entries`).
 pub const NODE_ENTRIES: usize = 100;
 
-/// Evaluates a stream command.
 pub type EvaluateStream = fn(&Call<'_>, &mut Stream<'_>) -> Result<Reply, Reply>;
 
 /// Whether the member with this name holds a consumer's times.
@@ -156,7 +155,6 @@ pub struct Pending {
     pub delivered_ms: u64,
     /// The number of its deliveries.
     pub deliveries: u64,
-    /// The consumer that owns it.
     pub consumer: Bytes,
     /// Where `XREADGROUP` with `CLAIM` finds it.
     pub queue: Queue,
@@ -312,7 +310,6 @@ impl<'a> Stream<'a> {
         self.entry_ranks().len()
     }
 
-    /// The ranks of all entries.
     pub fn entry_ranks(&self) -> Range<usize> {
         self.members.rank(&[ENTRY])..self.members.count()
     }
@@ -322,7 +319,6 @@ impl<'a> Stream<'a> {
         self.between(&[ENTRY], start, end)
     }
 
-    /// The entries with these ranks.
     pub fn entries(&self, ranks: Range<usize>) -> impl Iterator<Item = (Id, Fields)> + use<'a> {
         self.members.members_at(ranks).map(|member| (id_of(&member.name), Fields(member.value)))
     }
@@ -337,7 +333,6 @@ impl<'a> Stream<'a> {
         self.entry_ranks().next_back().and_then(|rank| self.entries(rank..rank + 1).next())
     }
 
-    /// The entry with this ID.
     pub fn entry(&self, id: Id) -> Option<Fields> {
         self.get(&with_id(&[ENTRY], id)).map(Fields)
     }
@@ -354,7 +349,6 @@ impl<'a> Stream<'a> {
         self.entries(ranks).map(|(id, fields)| self.entry_reply(id, &fields)).collect()
     }
 
-    /// Stores an entry.
     pub fn put_entry(&mut self, id: Id, fields: Fields) {
         self.changes.insert(with_id(&[ENTRY], id), Some(fields.0));
     }
@@ -372,7 +366,6 @@ impl<'a> Stream<'a> {
         })
     }
 
-    /// The number of groups.
     pub fn group_count(&self) -> usize {
         self.within(&[GROUP]).len()
     }
@@ -382,12 +375,10 @@ impl<'a> Stream<'a> {
         self.members.members_at(self.within(&[GROUP])).map(|member| (member.name.slice(1..), group_of(member.value)))
     }
 
-    /// The group with this name.
     pub fn group(&self, group: &[u8]) -> Option<Group> {
         self.get(&[&[GROUP], group].concat()).map(group_of)
     }
 
-    /// Creates or updates a group.
     pub fn put_group(&mut self, group: &[u8], Group { last_id, entries_read, indexed_up_to }: Group) {
         let mut value = [&last_id.0.to_be_bytes()[..], &entries_read.unwrap_or(UNKNOWN).to_be_bytes()].concat();
         value.extend(indexed_up_to.into_iter().flat_map(|id| id.0.to_be_bytes()));
@@ -414,12 +405,10 @@ impl<'a> Stream<'a> {
         members.map(move |Member { name, value }| (name.slice(prefix.len().min(name.len())..), consumer_of(value)))
     }
 
-    /// The consumer with this name.
     pub fn consumer(&self, group: &[u8], consumer: &[u8]) -> Option<Consumer> {
         self.get(&consumer_name(group, consumer)).map(consumer_of)
     }
 
-    /// Creates or updates a consumer.
     pub fn put_consumer(&mut self, group: &[u8], consumer: &[u8], Consumer { seen_ms, active_ms }: Consumer) {
         let value = [seen_ms.to_be_bytes(), active_ms.unwrap_or(UNKNOWN).to_be_bytes()].concat();
         self.changes.insert(consumer_name(group, consumer), Some(value.into()));

@@ -9,7 +9,6 @@ use crate::command::types::held::number;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// The default `COUNT` of `XAUTOCLAIM`.
 const DEFAULT_CLAIM_COUNT: usize = 100;
 
 /// Redis's limit for the `COUNT` of `XAUTOCLAIM`.

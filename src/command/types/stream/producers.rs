@@ -68,7 +68,6 @@ impl Idempotency {
 /// What identifies a message across the attempts to add it.
 #[derive(Clone, Copy)]
 pub struct Message<'a> {
-    /// The name of its producer.
     pub producer: &'a [u8],
     /// Its ID among the messages of that producer.
     pub idempotent_id: &'a [u8],

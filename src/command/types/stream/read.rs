@@ -19,9 +19,7 @@ const SEEN_INTERVAL_MS: u64 = 30_000;
 
 /// A parsed `XREAD` or `XREADGROUP`.
 pub struct Read<'a> {
-    /// The name of the command.
     command: &'a Bytes,
-    /// The keys of its streams.
     pub keys: &'a [Bytes],
     /// The ID argument for each key.
     pub ids: &'a [Bytes],

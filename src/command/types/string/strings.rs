@@ -215,7 +215,6 @@ fn ask(operation: Result<Operation, Reply>, then: fn(Outcomes, u64) -> Reply) ->
     }
 }
 
-/// The reply of GET for an object.
 pub fn value_or_null(object: &Object, now_ms: u64) -> Reply {
     reply_or_error(string(object, now_ms).map(|value| value.map_or(Reply::Null, Reply::Bulk)))
 }

@@ -10,14 +10,12 @@ use crate::resp::reply::Reply;
 use crate::util::long_double::LongDouble;
 use bytes::Bytes;
 
-/// The options of `SET` and `MSETEX`.
 #[derive(Debug, Default)]
 pub struct SetOptions {
     /// True for `XX`, and false for `NX`.
     pub must_exist: Option<bool>,
     comparison: Option<(Comparison, Bytes)>,
     get: bool,
-    /// The expiry option.
     pub lifetime: Lifetime,
 }
 

@@ -171,7 +171,6 @@ fn write(ctx: &Ctx<'_>, run: &[Operation], (batch, count): (&mut Batch, &mut u64
 }
 
 impl Uncommitted {
-    /// Commits the writes, and waits for that.
     pub async fn commit(self, coordinator: &Arc<Coordinator>, caller: Caller<'_>) -> Result<Waits, Failure> {
         let Uncommitted { batch, epoch, writes } = self;
         if batch.is_empty() {

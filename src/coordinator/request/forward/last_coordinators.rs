@@ -26,7 +26,6 @@ const TAG_BITS: u32 = 32;
 pub struct ShortTag(u16);
 
 impl ShortTag {
-    /// Shortens a tag.
     pub fn of(node: NodeTag) -> ShortTag {
         ShortTag(node.0 as u16)
     }

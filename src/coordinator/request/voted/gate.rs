@@ -185,14 +185,12 @@ impl DraftGate {
         self.lost_keys.load(SeqCst)
     }
 
-    /// The lost votes of a key.
     pub fn lost_votes_on(&self, key: &StorageKey) -> Vec<LostVote> {
         let state = self.state.lock();
         let votes = state.lost.get(&key.token()).into_iter().flatten();
         votes.filter(|(vote, _)| vote.key == *key).map(|(vote, _)| vote.clone()).collect()
     }
 
-    /// Whether the key has an open draft.
     pub fn is_open(&self, key: Token) -> bool {
         self.state.lock().open.contains_key(&key)
     }

@@ -31,7 +31,6 @@ pub struct DraftLog(OnceLock<Arc<SlotFile>>);
 pub struct Records(SmallVec<[Vec<u8>; 1]>);
 
 impl Records {
-    /// Adds a vote.
     pub fn add(&mut self, vote: &LostVote) {
         let mut last = self.0.pop().unwrap_or_else(|| Vec::with_capacity(512));
         let start = last.len();

@@ -48,7 +48,6 @@ pub enum Replication {
     Applied(Arc<[NodeTag]>),
 }
 
-/// A group that is running.
 pub struct RunningGroup {
     /// This node's participant, through which the group reaches all home nodes.
     participant: Arc<Participant>,
@@ -171,7 +170,6 @@ impl RunningGroup {
         &self.header
     }
 
-    /// The home nodes of a key.
     pub fn homes(&self, key: &StorageKey) -> Homes {
         self.scope.homes(&self.view, key)
     }

@@ -29,7 +29,6 @@ pub(super) enum Purpose {
 }
 
 impl Participant {
-    /// Grants a lock.
     pub(super) fn lock(
         self: &Arc<Self>,
         group: GroupHeader,

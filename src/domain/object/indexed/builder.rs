@@ -48,7 +48,6 @@ pub struct Built {
     pub root: Vec<u8>,
     /// The layout in that record.
     pub layout: Layout,
-    /// The collection's digest.
     pub digest: Digest,
     /// See [`Indexed::sample`].
     pub sample: Object<Held>,

@@ -50,7 +50,6 @@ impl Head {
         self.past.encode_piece(out);
     }
 
-    /// Decodes a head.
     pub fn read(reader: &mut Reader<'_>) -> Result<Head, Damaged> {
         let (kind, summary, lowest) = (read_kind(reader)?, Summary::read(reader)?, Hlc(reader.u64()?));
         Ok(Head { kind, summary, lowest, past: Object::<Bytes>::decode(&reader.shared()?)?.into_held() })
@@ -79,7 +78,6 @@ impl Piece {
         out
     }
 
-    /// Decodes a piece.
     pub fn decode(bytes: &Bytes) -> Result<Piece, Damaged> {
         let (mut reader, mut entries) = (Reader::over(bytes), Vec::new());
         let (kind, next) = (read_kind(&mut reader)?, reader.u64()?);

@@ -82,7 +82,6 @@ impl Turn {
         self.is_latest(registers) && highest_version(registers, self.prefix) < self.version
     }
 
-    /// Writes the edits of this turn.
     pub fn write(self, registers: &mut Registers, edits: Edits) {
         for (name, text) in edits {
             self.put(registers, format!("{}{name}", self.prefix), text);

@@ -30,7 +30,6 @@ fn proposal(before: &Configuration, by: u8) -> Proposal {
     Proposal { configuration, desired_state: DesiredState::default() }
 }
 
-/// A message in flight.
 #[derive(Clone, Debug)]
 enum Message {
     Request { to: u8, of: (u8, u64), request: Box<VoteRequest> },

@@ -33,10 +33,8 @@ impl Records for Ledger {
     }
 }
 
-/// A request for a vote.
 #[derive(Clone, Copy, Debug)]
 pub struct VoteRequest<'a> {
-    /// The group.
     pub header: &'a GroupHeader,
     /// The proposer's ballot. The executor uses the default one.
     pub ballot: Ballot,
@@ -53,7 +51,6 @@ pub struct VoteRequest<'a> {
 /// A vote that the driver has to [log](Voter::vote_note) before it responds.
 #[derive(Debug)]
 pub struct Cast<'a, H> {
-    /// The response.
     pub response: Response,
     /// The group's resources.
     pub held: &'a mut H,

@@ -39,7 +39,6 @@ pub enum Disk {
 /// The health of this node. The default is a healthy one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Condition {
-    /// The state of its disk.
     pub disk: Disk,
     /// Whether it is copying lost data from other nodes.
     pub is_rebuilding: bool,

@@ -5,10 +5,8 @@ use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::transaction::{Conditional, Copies, GroupHeader, GroupId, Response};
 
-/// A request for locks.
 #[derive(Clone, Copy, Debug)]
 pub struct LockRequest<'a> {
-    /// The group that asks.
     pub header: &'a GroupHeader,
     /// Whether the group waits for any holder, because it locks the nodes in order.
     pub may_wait: bool,
@@ -28,7 +26,6 @@ pub enum NotQueued {
 /// A proposal that carries its lock request, and what this node has found under the lock.
 #[derive(Clone, Debug)]
 pub struct Inspection<'a> {
-    /// The proposal.
     pub proposal: &'a Conditional,
     /// This node's copies of its keys.
     pub copies: Copies,

@@ -14,7 +14,6 @@ use std::sync::Arc;
 /// staged write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Note {
-    /// The vote on an open group.
     Vote(GroupHeader, Acceptor<Decision>),
     /// Whether a recovery has committed a group.
     Recovered(GroupId, bool),

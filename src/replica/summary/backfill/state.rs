@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use tokio::sync::watch;
 
-/// The progress of the backfill.
 pub(in crate::replica) struct Backfill {
     pub(super) frontier: Mutex<Frontier<Share>>,
     /// The width of the token range to try for the next page. The lock is held while a page is read.

@@ -17,13 +17,9 @@ pub enum Socket<Real, Simulated> {
     Simulated(Simulated),
 }
 
-/// A listening socket.
 pub type TcpListener = Socket<tokio::net::TcpListener, turmoil::net::TcpListener>;
-/// A connection.
 pub type TcpStream = Socket<tokio::net::TcpStream, turmoil::net::TcpStream>;
-/// The read half of a connection.
 pub type OwnedReadHalf = Socket<tokio::net::tcp::OwnedReadHalf, turmoil::net::tcp::OwnedReadHalf>;
-/// The write half of a connection.
 pub type OwnedWriteHalf = Socket<tokio::net::tcp::OwnedWriteHalf, turmoil::net::tcp::OwnedWriteHalf>;
 
 /// Evaluates the same expression for both kinds of socket.
@@ -41,7 +37,6 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if is_simulated() { Ok(vec![(Ipv4Addr::UNSPECIFIED, port).into()]) } else { super::real::resolve(host, port).await }
 }
 
-/// Opens a listener.
 pub async fn listen_at(address: SocketAddr, backlog: u32) -> io::Result<TcpListener> {
     if is_simulated() {
         turmoil::net::TcpListener::bind(address).await.map(Socket::Simulated)

@@ -78,7 +78,6 @@ pub(in crate::storage::commit) fn page_number(page: &[u8], name: u64) -> Option<
     Some(u64::from(high) << 32 | u64::from(u32::from_be_bytes(*low)))
 }
 
-/// Returns the key of a root's note.
 pub(in crate::storage::commit) fn note_key(key: &[u8], layout: &Layout) -> Bytes {
     block_key(key, layout.name, u64::MAX)
 }

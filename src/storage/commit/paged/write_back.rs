@@ -11,9 +11,7 @@ use crate::util::btree::{Size, Unwritten};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// A write-back in progress.
 pub(in crate::storage::commit) struct WriteBack {
-    /// The new root record.
     pub(in crate::storage::commit) root: KeyValue,
     pub(in crate::storage::commit) layout: Layout,
     /// The pages to remove along with the old record.

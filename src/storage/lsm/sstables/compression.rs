@@ -47,7 +47,6 @@ impl Stored {
     }
 }
 
-/// The dictionaries of a tree.
 #[derive(Default)]
 pub(super) struct Dictionaries {
     /// The dictionaries, in the order in which they were added.

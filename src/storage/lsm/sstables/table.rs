@@ -125,7 +125,6 @@ pub(in crate::storage) struct Adopted {
     pub path: PathBuf,
     /// The table's id, which is also written in the file.
     pub id: u64,
-    /// The table's checksum.
     pub checksum: u128,
     /// The offset that fjall adds to the table's sequence numbers.
     pub sequence_base: SeqNo,

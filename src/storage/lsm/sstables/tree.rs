@@ -149,12 +149,10 @@ impl SsTables {
         }
     }
 
-    /// The value of a key.
     pub(in crate::storage) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         value_in(&self.current.load(), &self.folder.dictionaries, key)
     }
 
-    /// A snapshot of the current tables.
     pub(in crate::storage) fn snapshot(&self) -> TableSnapshot {
         TableSnapshot(self.current.load_full(), self.folder.dictionaries.clone())
     }
@@ -381,7 +379,6 @@ fn value_in(version: &Version, dictionaries: &Dictionaries, key: &[u8]) -> Resul
 pub(in crate::storage) struct TableSnapshot(Arc<Version>, Arc<Dictionaries>);
 
 impl TableSnapshot {
-    /// The value of a key.
     pub(in crate::storage) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         value_in(&self.0, &self.1, key)
     }
@@ -467,7 +464,6 @@ impl<'a> RunWriter<'a> {
         Ok(())
     }
 
-    /// The tables of the run.
     pub(super) fn finish(mut self) -> Result<Vec<Arc<SsTable>>, lsm_tree::Error> {
         self.end_table()?;
         Ok(std::mem::take(&mut self.written))

@@ -103,7 +103,6 @@ impl Version {
         self.partitions.get(partition + 1).map(|next| &next.from[..])
     }
 
-    /// The value of a key.
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Stored>, lsm_tree::Error> {
         let hash = super::table::hash(key);
         for run in &self.partitions[self.partition_of(key)].runs {

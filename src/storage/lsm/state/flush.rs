@@ -36,7 +36,6 @@ pub struct Flusher {
 }
 
 impl Flusher {
-    /// Starts the thread.
     pub fn start(state: Arc<EngineState>) -> std::io::Result<Flusher> {
         let works_for = state.clone();
         let thread = std::thread::Builder::new().name("flush".into()).spawn(move || run(&works_for))?;

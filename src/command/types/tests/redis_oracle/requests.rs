@@ -173,7 +173,6 @@ const STRAY: &[&str] =
     &["x", "WITHSCORES", "LIMIT", "COUNT", "0", "1", "REV", "BYLEX", "BYSCORE", "NX", "GT", "WEIGHTS"];
 const KEYS: &[&str] = &["h1", "h2", "s1", "s2", "z1", "z2", "l1", "l2", "q1", "none"];
 
-/// One request.
 pub struct Request {
     /// The command name and its arguments.
     pub arguments: Vec<Bytes>,

@@ -41,7 +41,6 @@ fn plain(text: &str) -> String {
 pub struct Oracle(Connection);
 
 impl Oracle {
-    /// Connects, and empties a database.
     pub fn connect(address: &str, protocol: Protocol, database: &str) -> Oracle {
         let mut addresses = address.to_socket_addrs().expect("COMPAT_ORACLE is host:port");
         let connection = addresses.find_map(|address| Connection::open(address).ok());
