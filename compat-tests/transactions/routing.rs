@@ -3,7 +3,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::load::StopOnDrop;
 use crate::harness::resp::{Connection, Value, request};
-use crate::harness::wait;
+use crate::harness::{info, wait};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::thread::scope;
@@ -132,4 +132,20 @@ fn a_planned_restart_of_the_executor_causes_no_error_and_repeats_nothing() {
     });
     assert_eq!(worker.done(&format!("GET {tag}n")).text(), count.into_inner().to_string());
     assert_eq!(worker.done(&format!("LLEN {tag}jobs")).integer(), 0);
+}
+
+#[test]
+fn spread_transactions_are_counted_and_the_join_that_causes_them_is_warned_of() {
+    let warns = |cluster: &Cluster| cluster.connect(0).done("DYN.PLAN JOIN").to_string().contains("hash tag");
+    assert!(warns(&Cluster::start(3, &[])));
+    let (cluster, tag) = cluster_and_tag();
+    assert!(!warns(&cluster));
+    let spread_by = |commands: &str| {
+        pipeline(&mut cluster.connect(1), &tag, commands);
+        info::total(&cluster, "transactions_spread")
+    };
+    let elsewhere = cluster.key_where("other", |homes| homes.contains(&0));
+    assert_eq!(spread_by("MULTI; INCR @a; INCR @b; EXEC"), 0);
+    assert_eq!(spread_by(&format!("MULTI; INCR @a; GET {elsewhere}; EXEC")), 0);
+    assert_eq!(spread_by(&format!("MULTI; INCR @a; INCR {elsewhere}; EXEC")), 1);
 }

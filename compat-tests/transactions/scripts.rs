@@ -350,3 +350,15 @@ fn a_script_sees_its_own_writes_and_leaves_its_connection_unchanged() {
     assert_eq!(connection.done("GET job:2").text(), "b");
     assert!(eval(&mut connection, "return redis.call('FLUSHALL')", &[]).error().contains("not allowed from script"));
 }
+
+#[test]
+fn a_script_scans_in_large_pages_unless_it_gives_a_count() {
+    const CALLS: &str = "local cursor, calls = '0', 0 \
+        repeat cursor, calls = redis.call('SCAN', cursor, unpack(ARGV))[1], calls + 1 until cursor == '0' return calls";
+    let cluster = Cluster::start(3, &[]);
+    let mut connection = cluster.connect(0);
+    eval(&mut connection, "for i = 1, 600 do redis.call('SET', i, i) end", &[]);
+    let mut calls = |options: &[&str]| connection.ask(&[&["EVAL", CALLS, "0"], options].concat()).integer();
+    assert!(calls(&["MATCH", "count"]) <= 2);
+    assert!(calls(&["MATCH", "*", "count", "10"]) >= 20);
+}

@@ -6,8 +6,8 @@
 //!
 //! # Contract
 //! - No two running groups share a key.
-//! - A transaction whose keys have the same home nodes shares no group that needs other nodes, unless that group has all
-//!   its keys anyway. The failure of those nodes could leave the group undecided.
+//! - A transaction whose keys have the same home nodes shares a group that needs other nodes only if it also shares a key
+//!   with another member. The failure of those nodes could leave the group undecided.
 //! - Transactions that share a key start in the order of the queue.
 
 use crate::domain::key::Token;
@@ -75,23 +75,29 @@ impl<T> Queue<T> {
         // Maps each key to the new group that claims it, or to `None` if a transaction that is still waiting claims it.
         let mut owners: HashMap<Token, Option<usize>> = HashMap::default();
         let mut common_groups = HashMap::<_, (Option<usize>, usize)>::default();
+        // For each new group, the home nodes of all its keys, and whether a member has joined it without a common key.
+        let mut reaches = Vec::<(Option<u64>, bool)>::new();
         for waiting in std::mem::take(&mut self.waiting) {
             let owner = |key: &Token| if self.busy.contains(key) { Some(None) } else { owners.get(key).copied() };
             let mut met = waiting.keys.iter().filter_map(owner);
             let accepts = |at: &usize| groups[*at].len() < MEMBERS_MAX && groups[*at][0].sharing > Sharing::Never;
             let new = (self.running + groups.len() < GROUPS_MAX).then_some(groups.len());
-            let adds_no_node = |at: &usize| {
-                groups[*at][0].homes == waiting.homes || waiting.keys.iter().all(|key| owners.contains_key(key))
+            let keeps_others_safe = |at: &usize| match reaches[*at] {
+                (homes @ Some(_), true) => homes == waiting.homes,
+                _ => true,
             };
-            let group = match (met.next(), waiting.sharing) {
+            let first = met.next();
+            let group = match (first, waiting.sharing) {
                 (Some(_), Sharing::Never) => None,
                 (Some(first), _) => {
-                    first.filter(|at| accepts(at) && adds_no_node(at) && met.all(|other| other == first))
+                    first.filter(|at| accepts(at) && keeps_others_safe(at) && met.all(|other| other == first))
                 }
                 (None, Sharing::Distant | Sharing::Degraded | Sharing::Freely) => {
                     let (common, keys) = common_groups.entry((waiting.sharing as u8, waiting.homes)).or_default();
                     *keys += waiting.keys.len();
-                    if *keys > SHARED_KEYS_MAX || !common.as_ref().is_some_and(accepts) {
+                    if *keys > SHARED_KEYS_MAX
+                        || !common.is_some_and(|at| accepts(&at) && reaches[at].0 == waiting.homes)
+                    {
                         (*common, *keys) = (new, waiting.keys.len());
                     }
                     *common
@@ -100,8 +106,15 @@ impl<T> Queue<T> {
             };
             owners.extend(waiting.keys.iter().map(|key| (*key, group)));
             match group {
-                Some(at) if at == groups.len() => groups.push(vec![waiting]),
-                Some(at) => groups[at].push(waiting),
+                Some(at) if at == groups.len() => {
+                    reaches.push((waiting.homes, false));
+                    groups.push(vec![waiting]);
+                }
+                Some(at) => {
+                    let (homes, has_unrelated) = reaches[at];
+                    reaches[at] = (homes.filter(|_| homes == waiting.homes), has_unrelated || first.is_none());
+                    groups[at].push(waiting);
+                }
                 None => self.waiting.push_back(waiting),
             }
         }
@@ -171,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_makes_no_transaction_depend_on_further_nodes() {
+    fn a_group_makes_no_unrelated_transaction_depend_on_further_nodes() {
         let (mut queue, here, there) = (Queue::default(), Some(1), Some(2));
         let all = [
             (&[1][..], here),
@@ -179,8 +192,9 @@ mod tests {
             (&[3], here),
             (&[4, 5], None),
             (&[4], here),
-            (&[5, 6], there),
             (&[1, 7], None),
+            (&[2, 8], None),
+            (&[9], there),
         ];
         for (member, (keys, homes)) in all.into_iter().enumerate() {
             queue.waiting.push_back(Waiting {
@@ -191,7 +205,10 @@ mod tests {
             });
         }
         let members = |group: Vec<Waiting<usize>>| Vec::from_iter(group.iter().map(|waiting| waiting.member));
-        assert_eq!(Vec::from_iter(queue.start().into_iter().map(members)), [vec![0, 2], vec![1], vec![3, 4]]);
+        assert_eq!(
+            Vec::from_iter(queue.start().into_iter().map(members)),
+            [vec![0, 2], vec![1, 6], vec![3, 4], vec![7]]
+        );
     }
 
     #[test]

@@ -25,6 +25,7 @@ const ROUTES: &[(&str, IsAllowed)] = &[
     ("route_chunked_batches", |scenario| scenario.has_kind("huge-list-70k")),
     ("route_sliced_batches", |scenario| scenario.has_kind("many-keys")),
     ("route_validated_batches", |_| true),
+    ("route_unlocked_batches", |scenario| scenario.setup.regions.is_none()),
     ("route_backup_batches", |scenario| scenario.has_event(Event::Backup)),
     ("transaction_groups", |_| true),
     ("transactions_recovered", |_| true),

@@ -6,7 +6,6 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::request::large_write_limiter::{is_large, written_bytes};
 use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
-use crate::domain::key::StorageKey;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::runtime::env::poll_once;
