@@ -6,6 +6,7 @@ use crate::domain::object::record;
 use crate::util::codec::diff::Copies;
 use bytes::Bytes;
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::util::codec::small_bytes::share;
 
@@ -15,8 +16,16 @@ pub struct KeyValue {
     pub(super) whole: Bytes,
     pub(super) key_bytes: u32,
     pub(super) has_value: bool,
-    /// The value that this one is an edit of, and the ranges that they share. Only the log uses it.
-    pub(super) splice: Option<Arc<(Bytes, Copies)>>,
+    pub(super) splice: Option<Arc<Splice>>,
+}
+
+/// What the log needs in order to store an edit as a diff, without reading either value.
+pub(super) struct Splice {
+    pub base: Bytes,
+    /// The ranges that the new value shares with the base.
+    pub copies: Copies,
+    /// The xxh3_64 of the new value. By the time of its commit, that value may have left the CPU's cache.
+    pub hash: u64,
 }
 
 /// A smaller string or collection takes less time to log whole than to compare with its previous value.
@@ -39,10 +48,16 @@ impl KeyValue {
 
     /// Records which ranges of its object a record has copied from `old`, so that the log need not search for them.
     pub fn spliced_from(mut self, old: &Bytes, copies: &Copies) -> KeyValue {
-        let is_diffed =
-            self.value().is_some_and(|new| new.len() >= DIFFED_RECORD_BYTES_MIN && copies.bytes() > new.len() / 2);
-        self.splice = is_diffed.then(|| Arc::new((old.clone(), copies.shifted(record::HEADER_BYTES))));
+        let diffed = self.value().filter(|new| new.len() >= DIFFED_RECORD_BYTES_MIN && copies.bytes() > new.len() / 2);
+        let splice =
+            |new| Splice { base: old.clone(), copies: copies.shifted(record::HEADER_BYTES), hash: xxh3_64(new) };
+        self.splice = diffed.map(|new| Arc::new(splice(new)));
         self
+    }
+
+    /// How many of its bytes the log probably need not write.
+    pub(super) fn unchanged_bytes(&self) -> usize {
+        self.splice.as_ref().map_or(0, |splice| splice.copies.bytes())
     }
 
     pub fn copied(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> KeyValue {

@@ -185,13 +185,15 @@ impl Delta {
                 known.peek() != Some(sibling)
             })
         }
-        let removed: Vec<Removed> = others(before, after).map(Removed::of).collect();
-        let siblings: Vec<Sibling<Held>> = others(after, before).cloned().collect();
-        if (removed.len() + siblings.len()) * CHANGED_PART_MIN > after.siblings.len() {
-            return None;
-        }
+        let siblings = others(after, before).cloned().collect();
         let written = Object { context: after.context.clone(), siblings, lifetime: after.lifetime };
-        Some(Delta { actor_epoch: Hlc::default(), removed, written })
+        Delta::if_small(others(before, after).map(Removed::of).collect(), written, after.siblings.len())
+    }
+
+    /// The delta that leads to an object with `siblings` siblings, unless it changes a large share of them.
+    pub(super) fn if_small(removed: Vec<Removed>, written: Object<Held>, siblings: usize) -> Option<Delta> {
+        let is_small = (removed.len() + written.siblings.len()) * CHANGED_PART_MIN <= siblings;
+        is_small.then(|| Delta { actor_epoch: Hlc::default(), removed, written })
     }
 
     /// Takes over the effect of the next delta, if that only replaces the one member that this delta has written. Returns

@@ -21,7 +21,7 @@ use super::gc::{ENTRIES_SPARE, gone};
 use super::request::TRANSACTIONS;
 use super::sum::Sum;
 use super::summary::Summary;
-use super::tracked::{TRACKED, is_descriptive};
+use super::tracked::{TRACKED, increment_dots, is_descriptive};
 use super::{Object, Register, paged_bytes_min};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
@@ -277,15 +277,18 @@ impl<B: AsRef<[u8]>> Packed<B> {
         self.kind.map(|_| self.digests())
     }
 
-    /// The equivalent of [`Summary::with_string_expiry`], unless the object has increments or field deadlines.
-    pub fn summary(&self, key: &StorageKey) -> Option<Summary> {
-        let (set, at) = self.register;
+    /// The equivalent of [`Summary::with_string_expiry`].
+    pub fn summary(&self, key: &StorageKey) -> Summary {
+        let ((set, at), mut seen) = (self.register, self.context());
         let set = if self.kind.is_some() { set } else { set.max(self.lowest()) };
-        (self.counted == Hlc(0) && self.fields.expiring == 0).then(|| Summary {
-            digest: self.digest(key),
-            seen: self.context(),
-            newest: (set, at),
-        })
+        for slot in self.members().iter().filter(|slot| slot.flags & INCREMENTS != 0) {
+            increment_dots(&self.increments(slot)).for_each(|dot| seen.add(dot));
+        }
+        Summary { digest: self.digest(key), seen, newest: (set, at) }
+    }
+
+    pub fn has_field_deadlines(&self) -> bool {
+        self.fields.expiring > 0
     }
 
     /// Whether another copy has this object's whole context, and a lifetime that is at least as new.

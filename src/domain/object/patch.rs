@@ -20,6 +20,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 const MARKER: u8 = 3;
+const HEADER_BYTES: usize = 13;
 
 /// The minimum size of an object that is sent as a patch. Sending and logging a smaller object whole is cheaper than
 /// comparing it with its previous state.
@@ -71,6 +72,11 @@ pub fn apply(old: &[u8], patch: &[u8]) -> Option<Bytes> {
     apply_into(old, patch, &mut new).map(|()| new.into())
 }
 
+/// The ranges that a patch has copied, once it has been applied.
+pub fn copies(patch: &[u8]) -> Copies {
+    Copies::of_diff(&patch[HEADER_BYTES..])
+}
+
 /// Like [`apply`], but appends the new object to `out`. After a failure, `out` may end with part of it.
 pub fn apply_into(old: &[u8], patch: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let mut reader = Reader::new(patch.strip_prefix(&[MARKER])?);
@@ -91,6 +97,7 @@ mod tests {
         let (old, new) = ([1; 900], [&[1; 900][..], b"more"].concat());
         let patch = between(&old, &new).unwrap();
         assert_eq!((expanded_bytes(&patch), expanded_bytes(&old)), (Some(904), None));
+        assert_eq!(of_edit(&old, &new, &copies(&patch)), Some(patch.clone()));
         assert_eq!(apply(&old, &patch), Some(new.into()));
         assert_eq!([apply(&[2; 900], &patch), apply(&old[1..], &patch)], [None, None]);
     }

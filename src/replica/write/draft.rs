@@ -22,7 +22,7 @@ use crate::domain::object::changes::encode_changes;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
-use crate::domain::object::record::{Record, is_whole, object_bytes};
+use crate::domain::object::record::{Record, is_whole, object_bytes, packed_unchecked};
 use crate::domain::object::request::replacing_epoch;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
@@ -458,22 +458,28 @@ impl Draft {
 
     /// The form in which other replicas receive the draft. Given the `base` that they hold, a small collection becomes a
     /// delta too. Returns `None` if a stored value cannot be read.
-    pub fn into_state(mut self, replica: &Replica, key: &StorageKey, base: Option<&Object<Held>>) -> Option<NewState> {
+    pub fn into_state(mut self, replica: &Replica, key: &StorageKey, base: Option<&Base>) -> Option<NewState> {
         if let Form::Paged(paged) = &mut self.form
             && let Some((before, deltas)) = paged.take_changes()
         {
             return Some(NewState::Changes(encode_changes(&before, &deltas)));
         }
-        if let (Form::Packed(record, ..), None) = (&self.form, base) {
-            return Some(NewState::Object(object_bytes(&record.shared_value()?)));
+        let changes = |before: Summary, delta: Delta| {
+            (!delta.written.siblings.is_empty()).then(|| NewState::Changes(encode_changes(&before, &[delta])))
+        };
+        if let Form::Packed(record, ..) = &self.form {
+            let record = record.shared_value()?;
+            let delta = base.and_then(|base| base.delta_to(replica, key, &record));
+            let state = delta.and_then(|(before, delta)| changes(before, delta));
+            return Some(state.unwrap_or_else(|| NewState::Object(object_bytes(&record))));
         }
         let (conflict, record) = (self.conflict, self.into_record(replica, key).ok()?);
-        if let Some(base) = base
-            && let Some(delta) = Delta::between(base, &record.object)
-            && !delta.written.siblings.is_empty()
+        if let Some(base) = base.and_then(|base| base.object(replica, key)).filter(Object::has_members)
             && record.object.apart().next().is_none()
+            && let Some(delta) = Delta::between(&base, &record.object)
+            && let Some(state) = changes(Summary::of(&base, key), delta)
         {
-            return Some(NewState::Changes(encode_changes(&Summary::of(base, key), &[delta])));
+            return Some(state);
         }
         let mut encoded = Vec::with_capacity(record.object.encoded_bytes());
         if record.object.apart().next().is_some() {
@@ -559,6 +565,13 @@ impl Base {
         let mut object = self.record.as_ref().map(Record::decode).transpose().ok()?.unwrap_or_default().object;
         let is_intact = replica.flushes.drop_flushed_keeping(key.database(), &mut object).is_none();
         (is_intact && replica.flushes.version() == self.flushed).then_some(object)
+    }
+
+    /// The summary of a packed collection and its delta to a later record, unless something may have been flushed.
+    fn delta_to(&self, replica: &Replica, key: &StorageKey, later: &Bytes) -> Option<(Summary, Delta)> {
+        let record = self.record.as_ref().filter(|_| replica.flushes.version() == self.flushed)?;
+        let (before, after) = (packed_unchecked(record)?, packed_unchecked(later)?);
+        Some((before.summary(key), before.delta_to(record, (&after, later))?))
     }
 
     /// Stores a draft's record as it is and calls `note`, or merges it if the stored copy has changed meanwhile.

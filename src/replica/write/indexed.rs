@@ -255,6 +255,11 @@ impl Replica {
         batch.removing(
             values().all(|field| before.seen.covers(&field.dot) && field.field_expiry.set > before.seen.highest()),
         );
+        if let ([delta], None) = (&deltas[..], home)
+            && self.merge_delta(batch, key, (before.digest, delta), now_ms)
+        {
+            return Ok(());
+        }
         let apply = |indexed: &mut Indexed| {
             if !self.is_current(key, indexed, now_ms) {
                 return None;
@@ -273,7 +278,7 @@ impl Replica {
         let flushed = self.flushes.version();
         let applied = match self.has_index(key) {
             true => self.store.edit_indexed(batch, key.as_bytes(), apply),
-            // The local copy is still small, and is about to become paged.
+            // The local copy is small, and differs from the base or is about to become paged.
             false => self.store.update(batch, key.as_bytes(), |old| {
                 // A large copy may have arrived during the wait for the lock. Its index must not be built here.
                 let record = old.filter(|_| !self.has_index(key)).and_then(|old| Record::decode(&old).ok());

@@ -12,8 +12,9 @@ use super::{Stored, WriteTerms, Written};
 use crate::domain::causality::{Actor, Dot, Hlc};
 use crate::domain::collection::{EncodedReply, Kind, Query, Request};
 use crate::domain::key::StorageKey;
+use crate::domain::object::delta::PatchedDelta;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::packed::part::Spliced;
+use crate::domain::object::packed::part::{Spliced, Untouched};
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::domain::object::record::{self, Record, summed_behind, whole_behind};
 use crate::domain::object::summary::Summary;
@@ -165,7 +166,23 @@ impl Replica {
             Ok(edited) => edited,
             Err(refused) => return Some((Err(refused), None)),
         };
-        let Spliced { keyed, totals, copies } = rest.splice(key, &part, self.is_v8_confirmed());
+        let (new, change, copies) = self.splice((key, old), before, &rest, &part)?;
+        note(change, copies);
+        let mut stored = Stored::whole(&new, part.object.context);
+        made.add_to(&mut stored);
+        Some((Ok(stored), Some(new)))
+    }
+
+    /// Builds the record of an edited collection. Also returns the ranges of the old object that it has kept.
+    #[inline]
+    fn splice(
+        &self,
+        (key, old): (&StorageKey, &Bytes),
+        before: Share,
+        rest: &Untouched,
+        part: &Record,
+    ) -> Option<(KeyValue, PackedChange, Copies)> {
+        let Spliced { keyed, totals, copies } = rest.splice(key, part, self.is_v8_confirmed());
         let new = KeyValue::new(keyed, key.as_bytes().len()).spliced_from(old, &copies);
         let change = match totals {
             Some(totals) => PackedChange::new(before, &totals),
@@ -175,10 +192,36 @@ impl Replica {
                 PackedChange { before, after: Share::of(key, &whole), freed_bytes }
             }
         };
-        note(change, copies);
-        let mut stored = Stored::whole(&new, part.object.context);
-        made.add_to(&mut stored);
-        Some((Ok(stored), Some(new)))
+        Some((new, change, copies))
+    }
+
+    /// Like [`Replica::merge_changes`], if a home node's copy has the digest `base`. Returns whether it has stored the delta.
+    pub(super) fn merge_delta(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (base, delta): (Digest, &PatchedDelta),
+        now_ms: u64,
+    ) -> bool {
+        if self.has_index(key) || delta.has_patches() {
+            return false;
+        }
+        let flushed = self.flushes.version();
+        let merge = |old: Bytes| {
+            let (actor_epoch, held) = self.current(key, &old, now_ms).filter(|(_, held)| held.kind().is_some())?;
+            let before = Some(share(key, Some(&held))).filter(|before| before.digest == base)?;
+            let (object, mut rest) = held.split(&old);
+            let part = Record { actor_epoch, object: rest.apply(object, delta.clone().resolve(&|_| None)?)? };
+            let (new, change, _) = self.splice((key, &old), before, &rest, &part)?;
+            self.note_packed(key, change);
+            self.flushes.seen.note(key.database(), delta.unpatched(), self.tag);
+            Some(new)
+        };
+        let merged = self
+            .store
+            .update(batch, key.as_bytes(), |old| old.and_then(merge).map_or((false, None), |new| (true, Some(new))));
+        self.drop_flushed_since(flushed, batch, key);
+        merged.unwrap_or(false)
     }
 
     /// Evaluates a read-only command on a packed collection, as of `at_ms`. Returns `None` if the record has to be decoded.
@@ -275,10 +318,14 @@ impl Replica {
                 self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
             let change = PackedChange::new(before, &copy.totals(key));
-            let (header, object) = ((kept, copy.sum().filter(|_| self.is_v8_confirmed())), copy.bytes());
-            let new = summed_behind(key.as_bytes(), header, object.len(), |out| out.extend_from_slice(object));
+            let (header, bytes) = ((kept, copy.sum().filter(|_| self.is_v8_confirmed())), copy.bytes());
+            let new = summed_behind(key.as_bytes(), header, bytes.len(), |out| out.extend_from_slice(bytes));
             self.note_packed(key, change);
-            Some(KeyValue::new(new, key.as_bytes().len()))
+            let new = KeyValue::new(new, key.as_bytes().len());
+            Some(match (&old, &whole) {
+                (Some(old), None) => new.spliced_from(old, &patch::copies(object)),
+                _ => new,
+            })
         };
         batch.removing(false);
         let merged =
@@ -323,10 +370,10 @@ impl Replica {
         merged.unwrap_or(false)
     }
 
-    /// The [summary](Summary::with_string_expiry) of a packed record that has no increments or field deadlines.
+    /// The [summary](Summary::with_string_expiry) of a packed record that has no field deadlines.
     pub fn summarize_packed(&self, key: &StorageKey, record: &[u8]) -> Option<Summary> {
         let (_, held) = record::packed(record)?;
-        held.summary(key).filter(|_| self.flushes.spares(key.database(), held.lowest()))
+        (!held.has_field_deadlines() && self.flushes.spares(key.database(), held.lowest())).then(|| held.summary(key))
     }
 
     /// Returns a record's actor epoch and packed object, unless something in it has expired or was flushed.

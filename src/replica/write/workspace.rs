@@ -169,8 +169,7 @@ impl Workspace {
         let sizes = paged_bytes_min() / 4..2 * paged_bytes_min();
         let is_collection = |record: &Bytes| sizes.contains(&record.len()) && !is_string(record);
         let write = |(key, Slot { draft, stored, .. }): (StorageKey, Slot)| {
-            let stored = stored.filter(|stored| stored.record.as_ref().is_some_and(is_collection));
-            let base = stored.and_then(|stored| stored.object(replica, &key)).filter(Object::has_members);
+            let base = stored.filter(|stored| stored.record.as_ref().is_some_and(is_collection));
             Some(Write { state: draft.into_state(replica, &key, base.as_ref())?, key, gc_watermark: self.gc_watermark })
         };
         self.drafts.into_iter().filter(|(_, slot)| slot.draft.is_changed).map(write).collect()

@@ -15,6 +15,8 @@ pub(super) struct Parts {
     pub meta: Vec<Write>,
     /// The total size, for backpressure.
     pub bytes: u64,
+    /// The part of that size which edits have copied from the previous values.
+    pub unchanged_bytes: u64,
     /// The size of the largest object.
     pub largest_bytes: usize,
     /// The store's count of failed groups before the first edit.
@@ -33,6 +35,11 @@ const OVERHEAD_BYTES: u64 = 96;
 impl Parts {
     pub(super) fn is_empty(&self) -> bool {
         self.touched.is_empty() && self.meta.is_empty() && self.refused.is_none()
+    }
+
+    /// Estimates the work of the commit. Unchanged bytes count too, because a new log segment needs whole values.
+    pub(super) fn logged_bytes(&self) -> u64 {
+        self.bytes - self.unchanged_bytes / 4 * 3
     }
 
     /// Adds an object. `bytes` is the size of its key and value.

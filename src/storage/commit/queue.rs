@@ -66,10 +66,10 @@ impl Submission {
     /// Whether the submission can be committed in microseconds: it is small and needs neither an fsync nor an engine
     /// lookup (a hint needs a lookup). An empty submission is not light, because its submitter may be blocking on it.
     pub(super) fn is_light(&self) -> bool {
-        let Parts { touched, meta, bytes, .. } = &self.parts;
+        let (Parts { touched, meta, .. }, bytes) = (&self.parts, self.parts.logged_bytes());
         // Pages and deltas of large collections are metadata too, but they come with an object.
         let is_note = touched.is_empty() && meta.iter().all(|write| write.space == Keyspace::Meta);
-        !self.sync && (if meta.is_empty() { !touched.is_empty() } else { is_note }) && *bytes <= LIGHT_BYTES_MAX
+        !self.sync && (if meta.is_empty() { !touched.is_empty() } else { is_note }) && bytes <= LIGHT_BYTES_MAX
     }
 
     /// Whether one of the records is large enough to be slow to write.
@@ -100,7 +100,7 @@ impl State {
         if self.closed {
             return Some(submission);
         }
-        self.waiting_bytes += submission.parts.bytes;
+        self.waiting_bytes += submission.parts.logged_bytes();
         self.waiting.push(submission);
         None
     }
@@ -211,6 +211,12 @@ mod tests {
         assert!(!queue.take_light(&mut taken) && taken.is_empty(), "the total is too large");
         assert!(queue.take(&mut taken));
         assert_eq!(sizes(&mut taken), [2, LIGHT_BYTES_MAX - 1]);
+
+        let mut edits = bytes(2 * LIGHT_BYTES_MAX);
+        edits.parts.unchanged_bytes = edits.parts.bytes;
+        queue.push_light(edits);
+        assert!(queue.take_light(&mut taken), "edits log little of their records");
+        taken.clear();
 
         queue.push_light(bytes(3));
         queue.push(bytes(4));

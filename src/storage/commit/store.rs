@@ -212,6 +212,7 @@ impl Store {
             self.leave_layout(batch, key, (&stored.chain.layout, None), &gone);
         }
         let bytes = keyed.bytes();
+        batch.parts.unchanged_bytes += keyed.unchanged_bytes() as u64;
         shared.indexes.changed(key, keyed.value().filter(|value| record::is_large_collection(value)).map(<[u8]>::len));
         batch.parts.touch(changing.put_with(keyed, gone), bytes);
         Ok(answer)

@@ -112,10 +112,10 @@ pub(super) fn encode<'a>(
 /// Appends a diff and returns its length, unless it would save little.
 fn put_diff(old: &[u8], keyed: &KeyValue, record: &mut Vec<u8>) -> Option<u32> {
     let (start, new) = (record.len(), keyed.value()?);
-    record.put_u64(xxh3_64(new));
+    record.put_u64(keyed.splice.as_ref().map_or_else(|| xxh3_64(new), |splice| splice.hash));
     // The splice keeps its base alive, so the same address means the same bytes.
-    if let Some((_, copies)) = keyed.splice.as_deref().filter(|(base, _)| std::ptr::eq(&base[..], old)) {
-        copies.encode(old, new, record);
+    if let Some(splice) = keyed.splice.as_deref().filter(|splice| std::ptr::eq(&splice.base[..], old)) {
+        splice.copies.encode(old, new, record);
         debug_assert_eq!(apply_diff(old, &record[start..]).as_deref(), Some(new), "a splice reproduces its record");
     } else if !diff::encode(old, new, record) {
         record.truncate(start);

@@ -58,6 +58,16 @@ impl Match {
 pub struct Copies(SmallVec<[Match; 2]>);
 
 impl Copies {
+    /// The ranges of a diff that has been applied successfully.
+    pub fn of_diff(mut diff: &[u8]) -> Copies {
+        let (mut copies, mut new) = (Copies::default(), 0);
+        while let Some((literal, offset, length)) = take_step(&mut diff) {
+            copies.push(offset..offset + length, new + literal.len());
+            new += literal.len() + length;
+        }
+        copies
+    }
+
     /// Records that a range of the old string was copied to the offset `new`.
     pub fn push(&mut self, old: Range<usize>, new: usize) {
         if old.len() >= MATCH_BYTES_MIN {

@@ -16,6 +16,7 @@ use super::{Packed, Slot, Totals, put_head};
 use crate::domain::causality::Hlc;
 use crate::domain::collection::{self, Change, Request, Selection, Write};
 use crate::domain::key::StorageKey;
+use crate::domain::object::delta::{Delta, Removed};
 use crate::domain::object::digest::of_members;
 use crate::domain::object::encode::{COUNTER, EXPIRES, FIELD_EXPIRY, LAST, NAMED, REGISTER, VALUE, put_header};
 use crate::domain::object::record::{Record, object_bytes, summed_behind};
@@ -66,6 +67,27 @@ impl Packed<&[u8]> {
         // The last member is the cheapest to take, because its dot usually has to be encoded again anyway.
         (count - 1..left).for_each(|at| rest.take(at, &mut part));
         (part, rest)
+    }
+
+    /// Like [`Delta::between`], but decodes only the siblings that differ. Each collection is a slice of its owner.
+    pub fn delta_to(&self, owner: &Bytes, (after, after_owner): (&Self, &Bytes)) -> Option<Delta> {
+        let lifetime = self.kind.and(after.kind).map(|_| self.register).filter(|own| *own == after.register)?;
+        let removed = self.not_in(after).map(|slot| Removed::of(&self.sibling(owner, slot, lifetime))).collect();
+        let siblings = after.not_in(self).map(|slot| after.sibling(after_owner, slot, lifetime)).collect();
+        Delta::if_small(removed, Object { context: after.context(), siblings, lifetime }, after.slots.len())
+    }
+
+    /// The siblings that a collection with the same register lacks, or has in another state.
+    fn not_in<'s>(&'s self, other: &'s Self) -> impl Iterator<Item = &'s Slot> {
+        let state = |packed: &'s Self, slot: &Slot| {
+            let tail = &packed.bytes()[slot.tail as usize..slot.end as usize];
+            (packed.dot(slot), slot.flags & !(REGISTER | EXPIRES), slot.has(FIELD_EXPIRY), tail)
+        };
+        let mut known = other.slots.iter().peekable();
+        self.slots.iter().filter(move |slot| {
+            while known.next_if(|next| other.dot(next) < self.dot(slot)).is_some() {}
+            known.peek().is_none_or(|next| state(other, next) != state(self, slot))
+        })
     }
 
     /// The object's metadata, in which one member stands for all, unless its fields have deadlines of their own.
@@ -152,6 +174,31 @@ impl Untouched {
     /// Gives the untouched members the register that the part has just got.
     pub fn expire(&mut self, register: Register) {
         (self.register, self.is_changed) = (register, true);
+    }
+
+    /// Returns the part after a delta that another replica has made from the same siblings. Returns `None` if the delta
+    /// does more than add, replace and remove ordinary members, or leaves none.
+    pub fn apply(&mut self, mut part: Object<Held>, delta: Delta) -> Option<Object<Held>> {
+        for Removed { dot, .. } in &delta.removed {
+            if let Ok(at) = self.packed.slots.binary_search_by_key(dot, |slot| self.packed.dot(slot)) {
+                self.take(at, &mut part);
+            }
+        }
+        let (written, newest) = (&delta.written, self.packed.dot(self.packed.slots.last()?));
+        let fits = |new: &Sibling<Held>| {
+            // New siblings are encoded after the untouched ones.
+            let is_placed =
+                if part.context.covers(&new.dot) { part.sibling(&new.dot).is_some() } else { new.dot > newest };
+            let is_member = |name: &Name| Some(name.kind) == self.packed.kind && new.expiry == self.register;
+            is_placed && new.value.is_some() == new.name.is_some() && new.name.as_ref().is_none_or(is_member)
+        };
+        let is_tracked = has_tracked(&part.context) || has_tracked(&written.context);
+        if is_tracked || written.lifetime != self.register || !written.siblings.iter().all(fits) {
+            return None;
+        }
+        // As in an index, a change removes every tombstone that its writer has seen.
+        part.siblings.retain(|own| own.value.is_some() || !written.context.covers(&own.dot));
+        Some(part.changed_by(vec![delta])).filter(|part| self.left > 0 || part.has_members())
     }
 
     /// Builds the record of the whole collection, which may store its sum if `may_sum` is set.

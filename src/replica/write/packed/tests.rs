@@ -3,6 +3,8 @@
 use super::*;
 use crate::domain::causality::NodeTag;
 use crate::domain::collection::{self, AccessPattern, Evaluation, Evaluator, Held, Member, Selection, Write};
+use crate::domain::object::changes::{encode_changes, read_patched_changes};
+use crate::domain::object::delta::Delta;
 use crate::domain::object::flush::{FlushVector, FlushVectors};
 use crate::domain::object::request::transaction_epoch;
 use crate::domain::object::test_support::{self, Home};
@@ -295,6 +297,40 @@ fn a_draft_is_accepted_only_on_its_base_and_has_the_result_of_a_merge() {
 }
 
 #[test]
+fn the_delta_of_a_transaction_is_made_and_merged_without_decoding() {
+    let writer = replica_behind();
+    on_histories(|twins, states| {
+        writer.evaluator.get_or_init(|| *twins.fast.evaluator.get().unwrap());
+        let compare = |(state, line): (&Object, &'static str)| {
+            // A delta is worthwhile only if most members stay.
+            let (mut home, field) = (Home::new(9), |at: u8| Member { name: vec![at].into(), value: "v".into() });
+            home.take(state, 20);
+            home.edit(&[], &Write::Change(Kind::Hash, (0..24).map(field).map(collection::Change::Put).collect()), 20);
+            home.edit(&[], &test_support::remove("ab"), 21);
+            let (key, now_ms) = (twins.holding(&home.object), wall_ms());
+            let edit = &Edit { work: Work::Run(vec![request(line)]), seen: None, is_atomic: false };
+            let terms = WriteTerms { epoch: Some(transaction_epoch(&key, None)), ..terms(now_ms) };
+            let old = twins.record(&key)?;
+            let new =
+                writer.edit_part((&key, &old), edit, (&Reading::own(Hlc(1)), terms), |_, _| ())?.1?.shared_value()?;
+            let [before, after] = [&old, &new].map(|record| Record::decode(record).unwrap().object);
+            let delta = record::packed(&old)?.1.delta_to(&old, (&record::packed(&new)?.1, &new));
+            assert_eq!(delta, Delta::between(&before, &after));
+            let (base, deltas) = read_patched_changes(&encode_changes(&Summary::of(&before, &key), &[delta?])).unwrap();
+            let merge = |base| twins.fast.merge_delta(&mut Batch::new(), &key, (base, &deltas[0]), now_ms);
+            assert!(!merge(Digest(1)), "the base differs");
+            merge(base.digest).then_some(())?;
+            let whole = Record::decode_whole(&new).unwrap();
+            twins.general.merge_put(&mut Batch::new(), &key, whole, Hlc(1), Siblings, None).unwrap();
+            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            Some(())
+        };
+        let lines = ["set k a 2", "setex k b 3 c 4", "expire k a -", "del k a -", "incr k b -", "incr k a - c -"];
+        states.iter().flat_map(|state| lines.map(|line| (state, line))).filter_map(compare).count()
+    });
+}
+
+#[test]
 fn a_tombstone_is_stored_as_received_only_if_a_merge_has_the_same_result() {
     on_histories(|twins, states| {
         let deleted = |state: &Object| {
@@ -332,7 +368,7 @@ proptest! {
                 let (mut part, mut rest) = Packed::of(&owner).unwrap().split(&owner);
                 prop_assert_eq!(rest.select(&mut part, &Request::new(Vec::new(), AccessPattern::All), 0).held, object.held(0));
             }
-            prop_assert!(packed.summary(&key).is_none_or(|summary| summary == Summary::with_string_expiry(&object, &key)));
+            prop_assert_eq!(packed.summary(&key), Summary::with_string_expiry(&object, &key));
             prop_assert_eq!(totals.may_have_garbage(), object.may_have_garbage());
             prop_assert_eq!(totals.collectable_from(500), object.collectable_from(500));
         }
