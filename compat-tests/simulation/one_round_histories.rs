@@ -4,17 +4,28 @@ use crate::faults::Fault;
 use crate::histories::{History, run_history, with_defaults};
 use crate::resp::Value;
 use crate::round_trips::{cluster, commands, count};
+use crate::run::Run;
 use dynamis::domain::fault_injection::Mutation;
+use dynamis::domain::key::StorageKey;
 
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ProposalBaseUnchecked, the_first_home_has_missed_a_lock),
     (Mutation::VotesWithoutAcceptance, the_first_home_has_missed_a_lock),
+    (Mutation::ProposalBaseUnchecked, the_first_home_has_missed_an_undeclared_key),
     (Mutation::ConfirmsOtherCopy, a_reader_has_missed_a_write),
     (Mutation::ConfirmsLockedCopy, a_reader_asks_a_node_that_has_only_voted),
 ];
 
 fn the_first_home_has_missed_a_lock() -> Result<(), String> {
+    lock_twice(&["SETNX", "lock", "second"])
+}
+
+fn the_first_home_has_missed_an_undeclared_key() -> Result<(), String> {
+    lock_twice(&["EVAL", "return redis.call('SETNX', 'lock', 'second')", "1", "{lock}declared"])
+}
+
+fn lock_twice(second: &[&str]) -> Result<(), String> {
     let mut run = with_defaults(3)?;
     let nodes = run.preference_list("lock");
     for node in 0..3 {
@@ -28,7 +39,7 @@ fn the_first_home_has_missed_a_lock() -> Result<(), String> {
     run.pass(5_000)?;
     // This gives the first home node its leases.
     run.ask(nodes[0], &["SET", "{lock}other", "v"])?;
-    match (first, run.ask(nodes[0], &["SETNX", "lock", "second"])?) {
+    match (first, run.ask(nodes[0], second)?) {
         (Value::Integer(1), Value::Integer(0)) => Ok(()),
         (first, second) => Err(format!("two SETNX of one key returned {first} and {second}")),
     }
@@ -81,6 +92,33 @@ fn check_unlocked(nodes: usize) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+#[test]
+fn garbage_that_only_the_executor_has_collected_costs_no_round_trip() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let nodes = run.preference_list("k");
+        for node in 0..3 {
+            run.ask(node, &["DYN.BACKGROUND", "PAUSE", "exchange"])?;
+            if node != nodes[0] {
+                run.ask(node, &["DYN.BACKGROUND", "PAUSE", "reap"])?;
+            }
+        }
+        count(&mut run, nodes[0], &["SET k first", "DEL k"])?;
+        let siblings = |run: &Run, node: usize| {
+            let node = run.machines[node].node.borrow();
+            node.as_ref().unwrap().local(&StorageKey::any(0, b"k")).unwrap().siblings.len()
+        };
+        assert!(run.wait(60_000, |run| siblings(run, nodes[0]) == 0)?);
+        // This renews the leases.
+        count(&mut run, nodes[0], &["SET {k}other v"])?;
+        assert_eq!([1, 2].map(|place| siblings(&run, nodes[place])), [1, 1]);
+        assert_eq!(count(&mut run, nodes[0], &["SETNX k second"])?, (1, Value::Integer(1)));
+        assert_eq!(run.ask(nodes[2], &["GET", "k"])?.text(), "second");
+        Ok(())
+    };
+    run_history(history, None).unwrap();
 }
 
 /// Another client may have seen the key expire before the confirmation, which is when the read takes effect.

@@ -114,7 +114,7 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
         (2, "WATCH {k}n;MULTI;INCR {k}n;EXEC".to_owned()),
         (1, format!("EVAL {LIMITER} 1 {{k}}limit#")),
         (1, format!("EVAL {ten_calls} 1 {{k}}n")),
-        (2, "EVAL redis.call('INCR',KEYS[1])redis.call('INCR','{k}undeclared') 1 {k}n".to_owned()),
+        (1, "EVAL redis.call('INCR',KEYS[1])redis.call('INCR','{k}undeclared') 1 {k}n".to_owned()),
         (2, pairs("{k}")),
         (2, format!("MULTI;INCR {{k}}n;EXEC;GET {{k}}n;EVAL {LIMITER} 1 {{k}}n;").repeat(10)),
     ];

@@ -117,7 +117,11 @@ fn encode(action: &Action, keys: &[String]) -> Vec<u8> {
         Form::Expiry => unreachable!("no client sends an expiry"),
         Form::Multi => [request(&["MULTI"]), commands(), request(&["EXEC"])].concat(),
         Form::Script { declares_keys, busy_ms } => {
-            let declared: Vec<&String> = keys.iter().filter(|key| declares_keys && action.uses(key)).collect();
+            let mut declared: Vec<&String> = keys.iter().filter(|key| declares_keys && action.uses(key)).collect();
+            // Like those of job queues, some scripts declare only one of their keys with the same hash tag.
+            if action.commands.len().is_multiple_of(2) {
+                declared.dedup_by_key(|key| key[key.rfind('{').unwrap_or(0)..].to_owned());
+            }
             let mut eval: Request = vec!["EVAL".into(), SCRIPT.into(), declared.len().to_string().into()];
             eval.extend(declared.iter().map(|key| key.as_bytes().to_vec()));
             eval.push(busy_ms.to_string().into());

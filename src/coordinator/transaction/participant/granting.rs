@@ -112,7 +112,8 @@ impl Participant {
                     {
                         return respond(Response::Declined);
                     }
-                    let (copies, deadline_ms) = participant.inspect_with_deadline(&keys, proposal.locked_ms).await;
+                    let (mut copies, deadline_ms) = participant.inspect_with_deadline(&keys, proposal.locked_ms).await;
+                    participant.anticipate_collection(proposal, &mut copies);
                     let now_ms = participant.replica.clock.now_ms();
                     (Response::Done, Some(Inspection { proposal, copies, deadline_ms, now_ms }))
                 }

@@ -9,7 +9,8 @@
 //! - The lock is logged here before anything is sent.
 //! - The transaction may have read stale copies, so no reply is valid without a commit. If both other nodes decline, the
 //!   group aborts, and its caller repeats the transaction. The keys then take two rounds for a while.
-//! - A group that turns out to need more keys, an fsync or a late reply first completes its locks.
+//! - Undeclared keys with the same home nodes join the proposal. A group that turns out to need other keys, an fsync or a
+//!   late reply first completes its locks.
 
 use super::RunningGroup;
 use crate::coordinator::transaction::calls::Calls;
@@ -51,12 +52,31 @@ impl RunningGroup {
     /// Locks a new group's keys only at this node. Returns false if the group has to lock them as usual.
     pub async fn lock_only_here(&mut self, keys: &[StorageKey]) -> bool {
         let Some(homes) = self.common_homes(keys).map(Arc::new) else { return false };
-        let (participant, view, me) = (self.participant.clone(), self.view.clone(), self.view.me as u16);
+        let (view, now_ms) = (&self.view, self.participant.replica.clock.now_ms());
         self.header.acceptors = homes.read.iter().map(|node| self.tag(*node)).collect();
-        self.asked.insert(me);
-        participant.send_releases(&view, |node| node == view.own().tag);
-        let (request, now_ms) =
-            (Request::Lock(self.header.clone(), keys.to_vec(), false), participant.replica.clock.now_ms());
+        self.asked.insert(view.me as u16);
+        self.participant.send_releases(view, |node| node == view.own().tag);
+        self.locked_here_ms = self.lock_here(keys, homes).await.then_some(now_ms);
+        self.is_locked_only_here()
+    }
+
+    /// Locks the optimistic keys of such a group here too, if they qualify. Returns false if they have changed since
+    /// they were read. Only the commit shows whether they were current.
+    pub async fn add_optimistic_keys(&mut self) -> bool {
+        if !self.is_locked_only_here() || self.optimistic.is_empty() || self.optimistic.len() > KEYS_MAX {
+            return true;
+        }
+        let all = Vec::from_iter(self.keys().cloned());
+        let Some(homes) = self.common_homes(&all) else { return true };
+        if !self.lock_here(&all[self.keys.len()..], Arc::new(homes)).await {
+            return true;
+        }
+        std::mem::take(&mut self.optimistic).iter().all(|(key, read)| self.is_current(key, read))
+    }
+
+    async fn lock_here(&mut self, keys: &[StorageKey], homes: Arc<Homes>) -> bool {
+        let (participant, view, me) = (self.participant.clone(), self.view.clone(), self.view.me as u16);
+        let request = Request::Lock(self.header.clone(), keys.to_vec(), false);
         let response = participant.call(&view, me, request, participant.peers.request_timeout()).await;
         let Response::Copies(Copies { summaries, is_writable: true }) = response else { return false };
         if summaries.contains(&None) {
@@ -66,7 +86,6 @@ impl RunningGroup {
             let grants = [(me, summary.map(|summary| share(summary, None)))].into_iter().collect();
             self.keys.insert(key.clone(), LockedKey { homes: homes.clone(), host: me, hosted_bytes: 0, grants });
         }
-        self.locked_here_ms = Some(now_ms);
         true
     }
 
