@@ -184,9 +184,15 @@ impl LockRound {
         conditions: &Conditions,
     ) -> Result<bool, NotLocked> {
         self.heard_at = now;
+        // A node that was skipped may respond after all. Waiting in its queue with the locks of later nodes can deadlock.
+        let breaks_order = || {
+            matches!(self.locking, Locking::InOrder(_))
+                && Some(from) != self.last_asked
+                && self.is_awaited(from, now, conditions)
+        };
         match response {
             Response::Queued if self.locking == Locking::Try => return Err(NotLocked::Contended),
-            Response::Queued if now < self.asked_at + self.locking.patience() => return Ok(true),
+            Response::Queued if now < self.asked_at + self.locking.patience() && !breaks_order() => return Ok(true),
             Response::Queued if self.may_be_first(from, conditions) => return Err(NotLocked::Contended),
             Response::Queued => self.is_contended = true,
             Response::Declined => self.is_declined = true,

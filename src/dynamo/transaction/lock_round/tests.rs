@@ -150,6 +150,14 @@ fn a_queued_request_is_repeated_until_the_patience_ends() {
 }
 
 #[test]
+fn a_group_does_not_wait_in_the_queue_of_a_node_that_it_has_skipped() {
+    let mut round = start(Locking::InOrder(TIMEOUT), [false; 2]);
+    (0..2).for_each(|node| round.asked(node, Duration::ZERO));
+    let mut queued = |node| round.count(node, Response::Queued, RESPONSE_TIME, &conditions(&|_, node| node == 0));
+    assert_eq!([queued(1), queued(0)], [Ok(true), Err(NotLocked::Contended)]);
+}
+
+#[test]
 fn requests_that_time_out_allow_a_downgrade_only_if_their_nodes_are_down() {
     for (are_down, failure) in [(false, Failure::Aborted), (true, Failure::NoReplicas { reachable: 0, needed: 2 })] {
         let (mut round, conditions) = (start(Locking::Try, [false; 2]), conditions(&|_, _| false));
