@@ -316,6 +316,7 @@ impl Coordinator {
             self.participant.await_earlier_groups(),
             self.participant.lift_bars(),
             self.participant.keep_comparing(),
+            self.participant.settle_lost_drafts(),
             self.locks.drafts.log.keep_erasing(),
             self.draft_queue.watch(),
             self.pubsub.repeat_announcements(),

@@ -333,10 +333,12 @@ fn each_scripted_history_detects_its_mutation() {
 }
 
 #[test]
-fn every_mutation_has_seeds_or_a_scripted_history() {
+fn every_mutation_has_seeds_a_scripted_history_or_a_model() {
     let has_seeds = |rule: &Mutation| CAUGHT_BY.iter().any(|(caught, _)| caught == rule);
     let has_history = |rule: &Mutation| scripted_histories().any(|(needed, _)| needed == rule);
-    let unproven: Vec<_> = Mutation::ALL.into_iter().filter(|rule| !has_seeds(rule) && !has_history(rule)).collect();
+    let has_model = |rule: &Mutation| one_round_model::MUTATIONS.iter().any(|(modeled, ..)| modeled == rule);
+    let is_unproven = |rule: &Mutation| !has_seeds(rule) && !has_history(rule) && !has_model(rule);
+    let unproven: Vec<_> = Mutation::ALL.into_iter().filter(is_unproven).collect();
     assert_eq!(unproven, []);
 }
 

@@ -10,11 +10,11 @@ use dynamis::domain::object::summary::Summary;
 use dynamis::dynamo::ledger::Ledger;
 use dynamis::dynamo::message::change::Ballot;
 use dynamis::dynamo::message::transaction::{
-    Conditional, Copies, Decision, Ending, GroupHeader, GroupId, NewState, Record, Request, Response, Write,
+    Decision, Ending, GroupHeader, GroupId, NewState, Record, Request, Response, Write,
 };
 use dynamis::dynamo::transaction::voter::accepting::{Cast, VoteRequest};
 use dynamis::dynamo::transaction::voter::admission::{Admission, Condition};
-use dynamis::dynamo::transaction::voter::granting::{Inspection, LockRequest};
+use dynamis::dynamo::transaction::voter::granting::LockRequest;
 use dynamis::dynamo::transaction::voter::notes::Note;
 use dynamis::dynamo::transaction::voter::{Next, Voter};
 use dynamis::dynamo::transaction::votes::{Poll, Tally};
@@ -78,11 +78,6 @@ impl Node {
         !self.locks.is_empty()
     }
 
-    /// A lock makes reads wait once it is fenced, or the key's deadline has come.
-    pub fn blocks_reads(&self, has_expired: bool) -> bool {
-        self.locks.iter().any(|(_, is_fenced)| *is_fenced || has_expired)
-    }
-
     fn admit(&self, request: &Request) -> Option<()> {
         (self.voter.admit(request, self.condition, |_| false) == Admission::Serve).then_some(())
     }
@@ -94,35 +89,14 @@ impl Node {
         }
     }
 
-    fn grant(&mut self, header: &GroupHeader, inspection: Option<Inspection<'_>>) -> Option<()> {
+    pub fn lock(&mut self, header: &GroupHeader) -> Option<()> {
+        self.admit(&Request::Lock(header.clone(), vec![WRITES[0].key.clone()], false))?;
         self.voter.enqueue(LockRequest { header, may_wait: false, is_large: false }, GC_WATERMARK, drop).ok()?;
         self.request_lock(header.id, false);
         self.locks.first().filter(|(holder, _)| *holder == header.id)?;
-        let (number, _) = self.voter.grant(header.id, inspection).ok()?;
+        let (number, _) = self.voter.grant(header.id)?;
         self.log.insert((header.id, number), Note::Lock(header.clone(), [WRITES[0].key.clone()].into()));
         Some(())
-    }
-
-    pub fn lock(&mut self, header: &GroupHeader) -> Option<()> {
-        self.admit(&Request::Lock(header.clone(), vec![WRITES[0].key.clone()], false))?;
-        self.grant(header, None)
-    }
-
-    /// Serves a proposal that was computed from `base`, and carries its lock request. `has_expired` says whether the key
-    /// has expired since.
-    pub fn lock_and_accept(
-        &mut self,
-        header: &GroupHeader,
-        base: Writes,
-        own: Writes,
-        has_expired: bool,
-    ) -> Option<()> {
-        let (group, bases) = (header.clone(), vec![(WRITES[0].key.clone(), summary(base).digest)]);
-        let proposal = &Conditional { group, bases, locked_ms: 0, writes: WRITES.clone(), records: Arc::default() };
-        self.admit(&Request::LockAndPropose(Box::new(proposal.clone())))?;
-        let copies = Copies { summaries: vec![Some(summary(own))], is_writable: true };
-        self.grant(header, Some(Inspection { proposal, copies, deadline_ms: Some(1), now_ms: has_expired.into() }))?;
-        self.accept(header, &[])
     }
 
     /// Votes for an executor's proposal.

@@ -1,9 +1,9 @@
 //! Scripted histories for the rules that make a transaction in one round safe.
 
-use crate::faults::Fault;
+use crate::faults::{End, Fault};
 use crate::histories::{History, run_history, with_defaults};
 use crate::resp::Value;
-use crate::round_trips::{cluster, commands, count};
+use crate::round_trips::{ROUND_TRIP_MS, cluster, commands, count};
 use crate::run::Run;
 use dynamis::domain::fault_injection::Mutation;
 use dynamis::domain::key::StorageKey;
@@ -15,7 +15,65 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ProposalBaseUnchecked, the_first_home_has_missed_an_undeclared_key),
     (Mutation::ConfirmsOtherCopy, a_reader_has_missed_a_write),
     (Mutation::ConfirmsLockedCopy, a_reader_asks_a_node_that_has_only_voted),
+    (Mutation::ReadsIgnoreLoggedDraft, || read_after_early_reply(&["SET k new"], false)),
+    (Mutation::ReadsIgnoreLoggedDraft, || read_after_early_reply(TRANSACTION, false)),
+    (Mutation::LoggedDraftsForgotten, || read_after_early_reply(&["SET k new"], true)),
+    (Mutation::LoggedDraftsForgotten, || read_after_early_reply(TRANSACTION, true)),
 ];
+
+const TRANSACTION: &[&str] = &["MULTI", "SET {k}other new", "SET k new", "EXEC"];
+
+/// The second home node acknowledges a write that no other node has stored, and then falls silent.
+fn read_after_early_reply(write: &[&str], restarts: bool) -> Result<(), String> {
+    let mut run = cluster(4)?;
+    let nodes = run.preference_list("k");
+    count(&mut run, nodes[0], &["SET k old"])?;
+    let unheard = if restarts { Fault::CutOneWay(nodes[0], nodes[2]) } else { Fault::Hold(nodes[0], nodes[2]) };
+    run.begin(&unheard);
+    let written = run.send_all(nodes[1], commands(write));
+    assert!(run.wait(3 * ROUND_TRIP_MS / 2, |_| written.borrow().is_some())?, "the reply is not early");
+    run.begin(&Fault::Split(vec![nodes[1]]));
+    if restarts {
+        let crash = Fault::Down(nodes[0], End::Crashed(0.0));
+        run.begin(&crash);
+        run.end(&unheard);
+        run.end(&crash);
+        run.pass(5_000)?;
+    }
+    let read = run.send(nodes[3], &["GET", "k"]);
+    if !restarts {
+        run.pass(4 * ROUND_TRIP_MS)?;
+        run.end(&unheard);
+    }
+    match run.reply(&read)? {
+        Value::Bulk(value) if value == b"new" => Ok(()),
+        read => Err(format!("GET returned {read} after an acknowledged write")),
+    }
+}
+
+/// Half of the nodes die while transactions on other keys are waiting for them.
+#[test]
+fn transaction_depends_only_on_its_own_home_nodes() {
+    let history = || {
+        let mut run = cluster(6)?;
+        let homes = run.preference_list("k");
+        let others = Vec::from_iter((0..60).map(|at| format!("MULTI;INCR other{at};EXEC")));
+        let busy = Vec::from_iter(
+            others.iter().map(|lines| run.send_all(homes[0], commands(&Vec::from_iter(lines.split(';'))))),
+        );
+        let own = run.send_all(homes[0], commands(&["MULTI", "INCR k", "INCR {k}n", "EXEC"]));
+        run.pass(ROUND_TRIP_MS / 4)?;
+        homes[3..].iter().for_each(|node| run.begin(&Fault::Down(*node, End::Crashed(0.0))));
+        assert_eq!(run.reply(&own)?.to_string(), "[:1, :1]");
+        for (node, expected) in homes[..3].iter().zip(2..) {
+            let (trips, reply) = count(&mut run, *node, &["MULTI", "INCR k", "INCR {k}n", "EXEC"])?;
+            assert_eq!((trips, reply.to_string()), (1, format!("[:{expected}, :{expected}]")));
+        }
+        drop(busy);
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
 
 fn the_first_home_has_missed_a_lock() -> Result<(), String> {
     lock_twice(&["SETNX", "lock", "second"])

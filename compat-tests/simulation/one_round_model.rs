@@ -1,95 +1,159 @@
-//! An exhaustive model of a commit in one round, for one key on three home nodes.
+//! An exhaustive model of a transaction's draft, for two keys on three home nodes.
 //!
-//! Node 0 runs a group that may extend the key's life. Node 1 runs a rival write, by any of the three routes. Any
-//! message can be late or lost, node 0 can restart, and a recovery can reach any two nodes. The key can expire, and
-//! repair and reads can run at any time.
+//! Node 0 drafts a transaction that node 1 has forwarded, and node 1 acknowledges it as soon as it accepts it. A rival
+//! writes the second key, either under locks at any two nodes or as a draft of node 1. Any message can be late or lost,
+//! node 0 can restart or give up, and node 1 can lose its data. Repair copies single keys, a key can expire, and each node
+//! collects garbage in its own time.
 //!
-//! The server's own [voter](crate::model_node) grants the locks, casts the votes and restores them. Executors and plain
-//! writes are abstract; `one_round_histories.rs` and the seeds run the server's code for those.
+//! The draft, the votes, the lost votes and the recovery are the server's own code. `one_round_histories.rs` and the
+//! seeds run their drivers.
 
-use crate::model_node::{Node, SharedNode, Writes, group, recover, with_mutation};
+use crate::model_node::{Writes, summary, with_mutation};
+use dynamis::domain::causality::{Hlc, NodeTag};
 use dynamis::domain::fault_injection::Mutation;
+use dynamis::domain::key::StorageKey;
+use dynamis::dynamo::message::data::Response;
+use dynamis::dynamo::plain_write::attempts::Limits;
+use dynamis::dynamo::plain_write::draft::{Draft, Event, Poll};
+use dynamis::dynamo::plain_write::lost_vote::{LostVote, Recovery, recovery};
+use dynamis::dynamo::plain_write::voting::{Obstacles, SecondOffer, Verdict, check_all, vote_of};
+use dynamis::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use stateright::{Checker, HasDiscoveries, Model, Property};
+use std::time::Duration;
 
-const HOMES: [usize; 3] = [0, 1, 2];
-
-const ONE_ORDER: &str = "of two committed writes, one has seen the other";
-const FRESH_READS: &str = "every read after the reply sees the write";
+const ONE_ORDER: &str = "of two writes that depend on each other, one has seen the other";
+const FRESH_READS: &str = "once a node has one write of the draft, every read sees all of them";
 const STAYS_EXPIRED: &str = "a key that was seen expired is not extended";
-const ONE_OUTCOME: &str = "a group that a majority has accepted is not aborted";
+const RETRIED_ONCE: &str = "a draft that is retried is stored nowhere";
+
+/// The bits of a copy: the draft, the two kinds of rivals, and a tombstone that only changes the digest.
+const DRAFT: Writes = 1;
+const PLAIN: Writes = 2;
+const LOCKED: Writes = 4;
+const GARBAGE: Writes = 8;
+
+/// The mutations that this model detects.
+pub const MUTATIONS: [(Mutation, Scenario, &str); 4] = [
+    (Mutation::ReadKeysUnchecked, Scenario::RivalTransaction, ONE_ORDER),
+    (Mutation::ReadKeyProvesLoss, Scenario::RivalTransaction, RETRIED_ONCE),
+    (Mutation::DraftStaysPartial, Scenario::LostOrigin, FRESH_READS),
+    (Mutation::NeverInsists, Scenario::LostOrigin, FRESH_READS),
+];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Rival {
-    OneRound,
-    TwoRounds,
-    PlainWrite,
+pub enum Scenario {
+    RivalTransaction,
+    RivalDraft,
+    /// Node 0 has missed a sibling of the second key, and all copies start with garbage.
+    Siblings,
+    /// The draft extends a key's life, and the deadline may pass at any time.
+    Renewal,
+    /// Node 1 loses its data after it has acknowledged the draft, and a rival transaction may have run before that.
+    LostOrigin,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Bug {
     Server(Mutation),
-    ExecutorVotesFirst,
-    PeerIgnoresLock,
-    PeerIgnoresDraft,
-    PeerIgnoresExpiry,
-    RepliesAfterOneVote,
+    ComparesOnlyWrittenKeys,
+    VoterIgnoresLock,
+    VoterIgnoresOwnDraft,
+    VoterIgnoresExpiry,
+    StoresOneKey,
+    ReadIgnoresOpenDraft,
+    ReadIgnoresLostDraft,
+    AcceptsWithdrawnOffer,
 }
 
-/// Writer 0 is the group, and writer 1 is its rival.
+/// A node's copies of both keys.
+type Copies = [Writes; 2];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Offer {
+    to: usize,
+    is_second: bool,
+    /// Whether node 0 still waits for the response.
+    is_awaited: bool,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Hash)]
 struct State {
-    nodes: [SharedNode; 3],
-    copies: [Writes; 3],
-    /// The copy from which each write was computed.
-    bases: [Option<Writes>; 2],
-    accepted: [[bool; 3]; 2],
-    is_committed: [Option<bool>; 2],
-    is_released: [[bool; 3]; 2],
-    /// The nodes that a rival with two rounds has locked.
-    granted: [bool; 3],
-    /// Whether node 1 has an open draft.
-    has_draft: bool,
+    /// The number of keys that the draft writes. It reads both.
+    written: usize,
+    copies: [Copies; 3],
+    base: Option<Copies>,
+    open: Option<Draft>,
+    has_reoffered: bool,
+    is_lost: bool,
+    is_withdrawn: [bool; 3],
+    is_retried: bool,
+    offers: Vec<Offer>,
+    responses: [Option<Vote>; 3],
+    /// The copies from which the rival was computed.
+    rival_base: Option<Copies>,
+    /// The copies with which each node has granted the rival's lock, which it still holds.
+    grants: [Option<Copies>; 3],
+    is_applied: [bool; 3],
+    has_rival_draft: bool,
+    /// Whether the rival was chosen before any node had the draft.
+    rival_is_first: bool,
+    was_stored: bool,
+    is_wiped: bool,
     has_expired: bool,
-    /// Whether the group has found the key live.
-    extends: bool,
-    /// Whether a read can have found the key expired after the group found it live.
     was_seen_expired: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Step {
-    LockHere(usize),
-    Accept(usize, usize),
-    Commit(usize),
-    /// Recovers a writer's group at all nodes but one.
-    Recover(usize, usize),
-    /// Applies or discards a decided write at a node, and unlocks it.
-    End(usize, usize),
-    Restart,
-    /// A rival that takes two rounds locks a node, or computes its write.
-    Lock(usize),
-    Compute,
     Draft,
-    AcceptDraft(usize),
-    CloseDraft,
-    Repair(usize, usize),
+    Deliver(Offer),
+    Respond(usize),
+    TimeOut(usize),
+    Reoffer,
+    /// Node 0 restarts, or gives up.
+    Lose,
+    /// Node 0 offers its lost draft again, and these nodes respond.
+    Recover(&'static [usize]),
+    Lock(usize),
+    Commit,
+    Apply(usize),
+    DraftRival,
+    AcceptRival(usize),
+    CloseRival,
+    /// Copies a key from one node to another.
+    Repair(usize, usize, usize),
+    Collect(usize),
+    Wipe,
     Expire,
 }
 
-struct OneRound(Rival, Option<Bug>);
+struct OneRound(Scenario, Option<Bug>);
 
 impl State {
-    fn votes(&self, writer: usize) -> usize {
-        self.accepted[writer].iter().filter(|has| **has).count()
+    fn has_data(&self, at: usize) -> bool {
+        at != 1 || !self.is_wiped
     }
 
-    fn store(&mut self, writer: usize, node: usize) {
-        self.copies[node] |= self.bases[writer].unwrap() | 1 << writer;
+    fn is_stored(&self, write: Writes) -> bool {
+        self.copies.as_flattened().iter().any(|copy| copy & write != 0)
     }
 
-    /// Whether a read of some two nodes would miss the group's write now.
-    fn can_miss_write(&self) -> bool {
-        (0..3).filter(|at| self.copies[*at] & 1 == 0 && !self.nodes[*at].blocks_reads(self.has_expired)).count() >= 2
+    /// Whether node 0 keeps a key for its draft. A lost draft keeps only those that it writes.
+    fn is_held(&self, at: usize, key: usize) -> bool {
+        at == 0 && (self.open.is_some() || (self.is_lost && key < self.written))
+    }
+
+    /// A key that the draft has only read gets its base.
+    fn store(&mut self, at: usize, keys: usize) {
+        for (key, base) in self.base.unwrap().into_iter().enumerate().take(keys) {
+            self.copies[at][key] |= base & !GARBAGE | if key < self.written { DRAFT } else { 0 };
+        }
+        self.was_stored = true;
+    }
+
+    fn stop_waiting(&mut self, voter: usize) {
+        self.responses[voter] = None;
+        self.offers.iter_mut().filter(|offer| offer.to == voter).for_each(|offer| offer.is_awaited = false);
     }
 }
 
@@ -98,77 +162,187 @@ impl OneRound {
         self.1 == Some(bug)
     }
 
-    fn accept(&self, state: &mut State, writer: usize, at: usize) -> Option<()> {
-        let header = group(writer, HOMES);
-        if at == writer {
-            (state.votes(writer) > 0 || self.has(Bug::ExecutorVotesFirst)).then_some(())?;
-            return state.nodes[at].try_change(|node| node.accept(&header, &[]));
+    /// Whether a read of some two nodes would miss a write of the draft now.
+    fn can_miss_write(&self, state: &State) -> bool {
+        let waits = |at: usize, key: usize| {
+            let is_ignored =
+                self.has(if state.is_lost { Bug::ReadIgnoresLostDraft } else { Bug::ReadIgnoresOpenDraft });
+            !state.has_data(at) || (state.is_held(at, key) && !is_ignored)
+        };
+        (0..state.written)
+            .any(|key| (0..3).filter(|at| state.copies[*at][key] & DRAFT == 0 && !waits(*at, key)).count() >= 2)
+    }
+
+    /// Votes on an offer that names the first `keys` keys.
+    fn vote(&self, state: &mut State, at: usize, is_second: bool, keys: usize) -> Vote {
+        let (own, base) = (state.copies[at], state.base.unwrap());
+        if state.grants[at].is_some() && !self.has(Bug::VoterIgnoresLock) {
+            return Vote::Deferred;
         }
-        if at == 1 && state.has_draft && !self.has(Bug::PeerIgnoresDraft) {
-            return None;
-        }
-        let (base, own) = (state.bases[writer]?, state.copies[at]);
-        let has_expired = writer == 0 && state.extends && state.has_expired && !self.has(Bug::PeerIgnoresExpiry);
-        state.nodes[at].try_change(|node| {
-            if self.has(Bug::PeerIgnoresLock) {
-                node.locks.clear();
+        if is_second {
+            let (copies, bases) = (own.map(summary), base.map(summary));
+            match check_all((0..keys).map(|key| SecondOffer {
+                base: &bases[key],
+                ordered: &copies[key],
+                deciding: &copies[key],
+                is_written: key < state.written,
+                is_traceable: true,
+                has_mark: own[key] & DRAFT != 0,
+                collected: Hlc(0),
+            })) {
+                Verdict::Reject(vote) => return vote,
+                Verdict::Complete => {
+                    state.store(at, state.written);
+                    return Vote::Accepted;
+                }
+                Verdict::Accept => {}
             }
-            node.lock_and_accept(&header, base, own, has_expired)
+        } else {
+            let compared = if self.has(Bug::ComparesOnlyWrittenKeys) { state.written } else { keys };
+            if !(0..compared).all(|key| own[key] == base[key] || own[key] & !GARBAGE == base[key]) {
+                return Vote::Deferred;
+            }
+        }
+        let obstacles = Obstacles {
+            is_late: state.has_expired && !self.has(Bug::VoterIgnoresExpiry),
+            is_taken: at == 1 && state.has_rival_draft && !self.has(Bug::VoterIgnoresOwnDraft),
+            is_unsure: false,
+            is_withdrawn: state.is_withdrawn[at] && !self.has(Bug::AcceptsWithdrawnOffer),
+        };
+        if let Err(refusal) = obstacles.check() {
+            return vote_of(&Response::Refused(refusal));
+        }
+        state.store(at, if self.has(Bug::StoresOneKey) { 1 } else { keys });
+        Vote::Accepted
+    }
+
+    /// Passes an event to the open draft, and performs the effects.
+    fn drive(&self, state: &mut State, event: Event<'_>) -> Option<()> {
+        let effects = state.open.as_mut()?.step(event);
+        state.has_reoffered |= !effects.reoffers.is_empty();
+        let again = |to: u16| Offer { to: to.into(), is_second: true, is_awaited: true };
+        state.offers.extend(effects.reoffers.into_iter().map(again));
+        if let Event::Voted(voter, _) = event {
+            state.stop_waiting(voter.into());
+        }
+        if let Some(decision) = effects.decision {
+            (1..3).for_each(|voter| state.stop_waiting(voter));
+            (state.open, state.has_reoffered) = (None, false);
+            (state.is_lost, state.is_retried) = (effects.loses_vote, decision == Decision::Retry);
+            if decision == Decision::Commit {
+                state.store(0, state.written);
+            }
+        }
+        Some(())
+    }
+
+    fn recover(&self, state: &mut State, responding: &[usize]) {
+        let written = state.written;
+        let mut decide = |keys: usize, has_insisted: bool| {
+            if state.copies[0].iter().any(|copy| copy & DRAFT != 0) {
+                return Recovery::Store;
+            }
+            let votes = Vec::from_iter(responding.iter().map(|at| self.vote(state, *at, true, keys)));
+            recovery(&votes, (2, state.is_wiped.into()), has_insisted)
+        };
+        let next = match decide(2, false) {
+            Recovery::Insist => decide(written, true),
+            next => next,
+        };
+        match next {
+            Recovery::Store => state.store(0, state.written),
+            Recovery::Discard => state.is_retried = true,
+            Recovery::Withdraw if self.withdraw(state, responding) => {}
+            _ => return,
+        }
+        state.is_lost = false;
+    }
+
+    /// Withdraws the lost draft, merges the voters' copies, and returns whether that has settled its votes.
+    fn withdraw(&self, state: &mut State, responding: &[usize]) -> bool {
+        for &at in responding {
+            state.is_withdrawn[at] = true;
+            (0..state.written).for_each(|key| state.copies[0][key] |= state.copies[at][key] & !GARBAGE);
+        }
+        let absent = (1..3).filter(|at| state.has_data(*at) && !responding.contains(at));
+        let absent = Vec::from_iter(absent.map(|at| NodeTag(at as u64)));
+        (0..state.written).all(|key| {
+            let vote = LostVote {
+                key: StorageKey::any(0, b"key"),
+                base: summary(state.base.unwrap()[key]).digest,
+                timestamp: Hlc(1),
+                holds_reads: true,
+                is_offered_again: true,
+                voters: [NodeTag(1), NodeTag(2)].into(),
+            };
+            vote.is_settled(&summary(state.copies[0][key]), (2 - absent.len(), &absent), Hlc(0))
         })
     }
 
     fn take(&self, before: &State, step: Step) -> Option<State> {
         let mut state = before.clone();
-        let granted = || (0..3).filter(|at| before.granted[*at]);
         match step {
-            Step::LockHere(writer) => {
-                state.nodes[writer].try_change(|node| node.lock(&group(writer, HOMES)))?;
-                state.bases[writer] = Some(state.copies[writer]);
-                state.extends |= writer == 0 && !state.has_expired;
+            Step::Draft if state.grants[0].is_none() && !state.has_expired => {
+                state.base = Some(state.copies[0]);
+                state.offers.extend([1, 2].map(|to| Offer { to, is_second: false, is_awaited: true }));
+                state.open = Some(Draft::new(Effect::Computes, Votes::new(1..3)));
+                self.drive(&mut state, Event::Logged)?;
             }
-            Step::Accept(writer, at) => {
-                self.accept(&mut state, writer, at)?;
-                state.accepted[writer][at] = true;
-            }
-            Step::Commit(writer) if state.votes(writer) >= 2 => state.is_committed[writer] = Some(true),
-            Step::Recover(writer, skipped) => {
-                state.is_committed[writer] = Some(recover(&mut state.nodes, &group(writer, HOMES), skipped)?);
-            }
-            Step::End(writer, at) => {
-                let is_committed = state.is_committed[writer]?;
-                if is_committed {
-                    state.store(writer, at);
-                }
-                state.nodes[at].try_change(|node| node.release(at, &group(writer, HOMES), is_committed))?;
-                state.is_released[writer][at] = true;
-            }
-            Step::Restart => state.nodes[0].change(Node::restart),
-            Step::Lock(at) if !state.granted[at] => {
-                state.nodes[at].try_change(|node| node.lock(&group(1, HOMES)))?;
-                state.granted[at] = true;
-            }
-            Step::Compute if granted().count() >= 2 => {
-                state.bases[1] = granted().map(|at| before.copies[at]).reduce(|one, other| one | other);
-                (state.is_committed[1], state.granted) = (Some(true), [false; 3]);
-            }
-            Step::Draft if !state.nodes[1].is_locked() => {
-                (state.bases[1], state.has_draft) = (Some(state.copies[1]), true)
-            }
-            Step::AcceptDraft(at) if !state.nodes[at].is_locked() && state.bases[1] == Some(state.copies[at]) => {
-                state.store(1, at);
-                state.is_committed[1] = Some(true);
-            }
-            Step::CloseDraft => {
-                state.has_draft = false;
-                if state.is_committed[1] == Some(true) {
-                    state.store(1, 1);
+            Step::Deliver(offer) => {
+                state.offers.retain(|other| *other != offer);
+                let vote = state.has_data(offer.to).then(|| self.vote(&mut state, offer.to, offer.is_second, 2));
+                if offer.is_awaited {
+                    state.responses[offer.to] = Some(vote.unwrap_or(Vote::Refused));
                 }
             }
-            Step::Repair(from, to) => state.copies[to] |= state.copies[from],
+            Step::Respond(voter) => self.drive(&mut state, Event::Voted(voter as u16, before.responses[voter]?))?,
+            Step::TimeOut(voter) => self.drive(&mut state, Event::Voted(voter as u16, Vote::Unknown))?,
+            Step::Reoffer if !state.has_reoffered => {
+                let later = Duration::from_secs(1);
+                let poll = Poll {
+                    elapsed: Duration::ZERO,
+                    limits: Limits { round: later, lock_wait: later, partition_wait: later },
+                    responds: &|_| true,
+                    has_fallback: false,
+                    is_split: false,
+                    cannot_call: false,
+                    other_homes: 2,
+                };
+                self.drive(&mut state, Event::Polled(poll))?;
+            }
+            Step::Lose => self.drive(&mut state, Event::Interrupted)?,
+            Step::Recover(responding) if responding.iter().all(|at| state.has_data(*at)) => {
+                self.recover(&mut state, responding)
+            }
+            Step::Lock(at) if !state.is_held(at, 0) && state.has_data(at) => state.grants[at] = Some(state.copies[at]),
+            Step::Commit if state.grants.iter().flatten().count() >= 2 => {
+                let grants = state.grants.into_iter().flatten();
+                state.rival_base = grants.reduce(|one, other| [one[0] | other[0], one[1] | other[1]]);
+                state.rival_is_first = !state.was_stored;
+            }
+            Step::Apply(at) if state.has_data(at) => {
+                state.copies[at][1] |= state.rival_base?[1] | LOCKED;
+                (state.grants[at], state.is_applied[at]) = (None, true);
+            }
+            Step::DraftRival => (state.rival_base, state.has_rival_draft) = (Some(state.copies[1]), true),
+            Step::AcceptRival(at) if !state.is_held(at, 1) && state.copies[at][1] == state.rival_base?[1] => {
+                state.rival_is_first |= !state.was_stored;
+                state.copies[at][1] |= PLAIN;
+            }
+            Step::CloseRival => {
+                state.has_rival_draft = false;
+                state.copies[1][1] |= if state.is_stored(PLAIN) { PLAIN } else { 0 };
+            }
+            Step::Repair(key, from, to) if state.has_data(to) => {
+                state.copies[to][key] |= state.copies[from][key] & !GARBAGE
+            }
+            Step::Collect(at) => state.copies[at][0] &= !GARBAGE,
+            Step::Wipe => (state.copies[1], state.grants[1], state.is_wiped) = ([0; 2], None, true),
             Step::Expire => state.has_expired = true,
             _ => return None,
         }
-        state.was_seen_expired |= state.extends && state.has_expired && state.can_miss_write();
+        state.was_seen_expired |= state.has_expired && self.can_miss_write(&state);
+        state.offers.sort_unstable();
         Some(state)
     }
 }
@@ -178,36 +352,44 @@ impl Model for OneRound {
     type Action = Step;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::default()]
+        let mut state = State::default();
+        if self.0 == Scenario::Siblings {
+            state.copies = [[GARBAGE, 0], [GARBAGE, PLAIN], [GARBAGE, PLAIN]];
+            (state.rival_base, state.rival_is_first) = (Some([0; 2]), true);
+        }
+        vec![State { written: 1, ..state.clone() }, State { written: 2, ..state }]
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        // Two recoverable groups already have many states, so the other rivals cover the restarts.
-        steps.extend((self.0 != Rival::OneRound && state.nodes[0].is_locked()).then_some(Step::Restart));
-        steps.extend((!state.has_expired).then_some(Step::Expire));
-        for writer in 0..1 + usize::from(self.0 == Rival::OneRound) {
-            if state.bases[writer].is_none() {
-                steps.push(Step::LockHere(writer));
-                continue;
+        steps.extend(state.base.is_none().then_some(Step::Draft));
+        steps.extend(state.offers.iter().copied().map(Step::Deliver));
+        if let Some(votes) = state.open.as_ref().map(Draft::votes) {
+            let pending = (1..3).filter(|voter| votes.of(*voter) == Vote::Pending).map(usize::from);
+            steps.extend(pending.flat_map(|voter| [Step::Respond(voter), Step::TimeOut(voter)]));
+            steps.extend([Step::Reoffer, Step::Lose]);
+        }
+        if state.is_lost {
+            steps.extend([&[1][..], &[2], &[1, 2]].map(Step::Recover));
+        }
+        for (key, to) in (0..2).flat_map(|key| (0..3).map(move |to| (key, to))) {
+            let is_ahead = |from: &usize| state.copies[*from][key] & !state.copies[to][key] & !GARBAGE != 0;
+            steps.extend((0..3).filter(is_ahead).map(|from| Step::Repair(key, from, to)));
+        }
+        steps.extend((0..3).filter(|at| state.copies[*at][0] & GARBAGE != 0).map(Step::Collect));
+        match (self.0, state.rival_base) {
+            (Scenario::RivalTransaction | Scenario::LostOrigin, None) => {
+                steps.extend((0..3).filter(|at| state.grants[*at].is_none()).map(Step::Lock).chain([Step::Commit]))
             }
-            steps.extend((0..3).filter(|at| !state.accepted[writer][*at]).map(|at| Step::Accept(writer, at)));
-            if state.is_committed[writer].is_none() {
-                steps.push(Step::Commit(writer));
-                steps.extend(HOMES.map(|skipped| Step::Recover(writer, skipped)));
+            (Scenario::RivalTransaction | Scenario::LostOrigin, _) => {
+                steps.extend((0..3).filter(|at| !state.is_applied[*at]).map(Step::Apply))
             }
-        }
-        for writer in (0..1 + usize::from(self.0 != Rival::PlainWrite)).filter(|at| state.is_committed[*at].is_some()) {
-            steps.extend((0..3).filter(|at| !state.is_released[writer][*at]).map(|at| Step::End(writer, at)));
-        }
-        for to in HOMES {
-            let is_ahead = |from: &usize| state.copies[*from] & !state.copies[to] != 0;
-            steps.extend((0..3).filter(is_ahead).map(|from| Step::Repair(from, to)));
-        }
-        match (self.0, state.bases[1]) {
-            (Rival::TwoRounds, None) => steps.extend((0..3).map(Step::Lock).chain([Step::Compute])),
-            (Rival::PlainWrite, None) => steps.push(Step::Draft),
-            _ if state.has_draft => steps.extend([Step::AcceptDraft(0), Step::AcceptDraft(2), Step::CloseDraft]),
+            (Scenario::RivalDraft, None) => steps.push(Step::DraftRival),
+            (Scenario::Renewal, _) => steps.push(Step::Expire),
+            _ if state.has_rival_draft => steps.extend([Step::AcceptRival(0), Step::AcceptRival(2), Step::CloseRival]),
             _ => {}
+        }
+        if self.0 == Scenario::LostOrigin && state.copies[1][0] & DRAFT != 0 && state.grants[1].is_none() {
+            steps.push(Step::Wipe);
         }
     }
 
@@ -219,49 +401,51 @@ impl Model for OneRound {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(ONE_ORDER, |_, state: &State| {
-                let has_seen = |writer: usize| state.bases[writer].is_some_and(|base| base & 1 << (1 - writer) != 0);
-                state.is_committed != [Some(true); 2] || has_seen(0) || has_seen(1)
+                let (Some(base), Some(rival_base)) = (state.base, state.rival_base) else { return true };
+                // A plain write depends only on its own key, and a transaction on both.
+                let was_seen = match state.is_stored(LOCKED) {
+                    true => rival_base.iter().take(state.written).all(|copy| copy & DRAFT != 0),
+                    false => !state.is_stored(PLAIN) || state.written == 1 || rival_base[1] & DRAFT != 0,
+                };
+                !state.was_stored || base[1] & (PLAIN | LOCKED) != 0 || (was_seen && !state.rival_is_first)
             }),
             Property::always(FRESH_READS, |model: &OneRound, state: &State| {
-                let needed = if model.has(Bug::RepliesAfterOneVote) { 1 } else { 2 };
-                state.votes(0) < needed || !state.can_miss_write()
+                !state.was_stored || !model.can_miss_write(state)
             }),
-            Property::always(STAYS_EXPIRED, |_, state: &State| {
-                !state.was_seen_expired || state.is_committed[0] != Some(true)
+            Property::always(STAYS_EXPIRED, |_, state: &State| !state.was_seen_expired || !state.was_stored),
+            Property::always(RETRIED_ONCE, |_, state: &State| !state.is_retried || !state.was_stored),
+            Property::sometimes("the draft takes effect", |_, state: &State| state.copies[0][0] & DRAFT != 0),
+            Property::sometimes("the draft is dropped", |_, state: &State| {
+                state.base.is_some() && !state.is_held(0, 0) && !state.was_stored
             }),
-            Property::always(ONE_OUTCOME, |_, state: &State| {
-                (0..2).all(|writer| state.votes(writer) < 2 || state.is_committed[writer] != Some(false))
-            }),
-            Property::sometimes("both writes take effect", |_, state: &State| state.copies == [3; 3]),
-            Property::sometimes("the key is extended", |_, state: &State| state.votes(0) >= 2 && state.extends),
         ]
     }
 }
 
 #[test]
 fn writes_stay_in_one_order_and_reads_see_them() {
-    for rival in [Rival::PlainWrite, Rival::TwoRounds, Rival::OneRound] {
-        let checker = OneRound(rival, None).checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
-        println!("{rival:?}: {} states", checker.unique_state_count());
+    use Scenario::*;
+    for scenario in [Renewal, Siblings, RivalDraft, RivalTransaction, LostOrigin] {
+        let checker = OneRound(scenario, None).checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
+        println!("{scenario:?}: {} states", checker.unique_state_count());
         checker.assert_properties();
     }
 }
 
 #[test]
 fn each_broken_rule_has_a_counterexample() {
-    for (rival, bug, property) in [
-        (Rival::OneRound, Bug::Server(Mutation::ProposalBaseUnchecked), ONE_ORDER),
-        (Rival::TwoRounds, Bug::Server(Mutation::LocksNotLogged), ONE_ORDER),
-        (Rival::PlainWrite, Bug::Server(Mutation::VotesNotLogged), ONE_OUTCOME),
-        (Rival::PlainWrite, Bug::Server(Mutation::OutcomeForgotten), ONE_OUTCOME),
-        (Rival::PlainWrite, Bug::Server(Mutation::VoteWithoutFence), FRESH_READS),
-        (Rival::TwoRounds, Bug::ExecutorVotesFirst, ONE_ORDER),
-        (Rival::OneRound, Bug::PeerIgnoresLock, ONE_ORDER),
-        (Rival::PlainWrite, Bug::PeerIgnoresDraft, ONE_ORDER),
-        (Rival::PlainWrite, Bug::PeerIgnoresExpiry, STAYS_EXPIRED),
-        (Rival::PlainWrite, Bug::RepliesAfterOneVote, FRESH_READS),
-    ] {
-        let checker = OneRound(rival, Some(bug)).checker().finish_when(HasDiscoveries::AnyOf([property].into()));
+    let in_server = MUTATIONS.map(|(mutation, scenario, property)| (Bug::Server(mutation), scenario, property));
+    for (bug, scenario, property) in in_server.into_iter().chain([
+        (Bug::ComparesOnlyWrittenKeys, Scenario::Siblings, ONE_ORDER),
+        (Bug::VoterIgnoresLock, Scenario::RivalTransaction, ONE_ORDER),
+        (Bug::VoterIgnoresOwnDraft, Scenario::RivalDraft, ONE_ORDER),
+        (Bug::VoterIgnoresExpiry, Scenario::Renewal, STAYS_EXPIRED),
+        (Bug::StoresOneKey, Scenario::Renewal, FRESH_READS),
+        (Bug::ReadIgnoresOpenDraft, Scenario::RivalDraft, FRESH_READS),
+        (Bug::ReadIgnoresLostDraft, Scenario::RivalDraft, FRESH_READS),
+        (Bug::AcceptsWithdrawnOffer, Scenario::RivalTransaction, FRESH_READS),
+    ]) {
+        let checker = OneRound(scenario, Some(bug)).checker().finish_when(HasDiscoveries::AnyOf([property].into()));
         let path = checker.spawn_bfs().join().discovery(property).unwrap_or_else(|| panic!("{bug:?} went unnoticed"));
         println!("{bug:?}: {:?}", path.into_actions());
     }

@@ -54,10 +54,11 @@ pub fn check(
     run: &mut Run,
     key: &str,
     lines: &[impl AsRef<str>],
-    (at_first_home, elsewhere): (u64, u64),
+    (at_first_home, at_other_home, elsewhere): (u64, u64, u64),
 ) -> Result<Value, String> {
     let (nodes, mut last) = (run.preference_list(key), Value::Nil);
-    for (place, expected) in [(0, at_first_home), (1, elsewhere), (nodes.len() - 1, elsewhere)] {
+    let at_last_node = if nodes.len() > 3 { elsewhere } else { at_other_home };
+    for (place, expected) in [(0, at_first_home), (1, at_other_home), (nodes.len() - 1, at_last_node)] {
         let (counted, reply) = count(run, nodes[place], lines)?;
         if counted != expected {
             return Err(format!(
@@ -76,14 +77,14 @@ fn check_single_commands(nodes: usize) -> Result<(), String> {
     count(&mut run, 0, &[paged])?;
     let strings = ["SET s v", "APPEND s v", "EXPIRE s 100", "DEL s", "INCR n"];
     for line in strings.into_iter().chain(["HSET h f v", "LPUSH l v", "LPOP l", "LPUSH paged v", "LPOP paged"]) {
-        check(&mut run, line.split(' ').nth(1).expect("a key"), &[line], (1, 2))?;
+        check(&mut run, line.split(' ').nth(1).expect("a key"), &[line], (1, 1, 2))?;
     }
-    assert_eq!(check(&mut run, "n", &["GET n"], (1, 1))?.text(), "3");
+    assert_eq!(check(&mut run, "n", &["GET n"], (1, 1, 1))?.text(), "3");
     Ok(())
 }
 
 #[test]
-fn plain_write_takes_one_round_trip_at_its_first_home() {
+fn plain_write_takes_one_round_trip_at_its_home_nodes() {
     run_history(|| check_single_commands(3), None).unwrap();
     run_history(|| check_single_commands(5), None).unwrap();
 }
@@ -107,10 +108,10 @@ fn pipeline_takes_a_constant_number_of_round_trips() {
             "APPEND # 0",
             "INCR #",
         ];
-        assert_eq!(check(&mut run, "k0", &pipeline(&mix, 1), (1, 2))?, Value::Integer(21));
-        check(&mut run, "k0", &pipeline(&["SET # v", "GET #", "INCR #", "HSET # f v", "DEL #"], 100), (2, 2))?;
+        assert_eq!(check(&mut run, "k0", &pipeline(&mix, 1), (1, 1, 2))?, Value::Integer(21));
+        check(&mut run, "k0", &pipeline(&["SET # v", "GET #", "INCR #", "HSET # f v", "DEL #"], 100), (2, 2, 2))?;
         // Pushes start only once the earlier writes to other keys have succeeded.
-        check(&mut run, "k0", &pipeline(&["SET data:# v", "LPUSH jobs:# v"], 100), (4, 4)).map(drop)
+        check(&mut run, "k0", &pipeline(&["SET data:# v", "LPUSH jobs:# v"], 100), (4, 4, 4)).map(drop)
     };
     run_history(history, None).unwrap();
 }

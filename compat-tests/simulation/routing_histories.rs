@@ -104,7 +104,7 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
     let ten_calls = "redis.call('INCR',KEYS[1])".repeat(10);
     count(&mut run, 0, &["RPUSH {k}list a b c", "XGROUP CREATE {k}stream group 0 MKSTREAM"])?;
     let pairs = |tag: &str| (0..50).map(|at| format!("SET {tag}#{at} v NX;GET {tag}#{at};")).collect::<String>();
-    // Each row starts with the round trips expected at the first home node. `#` stands for the client's node.
+    // Each row starts with the round trips expected at a home node. `#` stands for the client's node.
     let rows = [
         (1, "XADD {k}stream * field value".to_owned()),
         (1, "XREADGROUP GROUP group consumer COUNT 1 STREAMS {k}stream >".to_owned()),
@@ -127,7 +127,7 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
         };
         for (at_first_home, pipeline) in &rows {
             let counted = measure(pipeline)?;
-            if counted != at_first_home + u64::from(place > 0) {
+            if counted != at_first_home + u64::from(place > 2) {
                 wrong.push(format!("{counted} round trips at place {place} of {nodes}: {pipeline:.60}"));
             }
         }
@@ -140,7 +140,7 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
 }
 
 #[test]
-fn transaction_takes_one_round_trip_at_its_first_home() {
+fn transaction_takes_one_round_trip_at_its_home_nodes() {
     let results = [run_history(|| check_round_trips(3), None), run_history(|| check_round_trips(5), None)];
     assert_eq!(results, [Ok(()), Ok(())]);
 }

@@ -27,7 +27,7 @@ use dynamis::dynamo::plain_write::attempts::Limits;
 use dynamis::dynamo::plain_write::draft::{Draft, Event, Poll};
 use dynamis::dynamo::plain_write::lost_vote::LostVote;
 use dynamis::dynamo::plain_write::outstanding::{Effects, Forwarded, Outstanding};
-use dynamis::dynamo::plain_write::voting::{Obstacles, SecondOffer, vote_of};
+use dynamis::dynamo::plain_write::voting::{Obstacles, SecondOffer, Verdict, check_all, vote_of};
 use dynamis::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::time::Duration;
@@ -184,7 +184,14 @@ impl State {
     fn is_settled(&self, holders: [bool; 3]) -> bool {
         let tags = |is_wanted: [bool; 3]| (1..3).filter(move |at| is_wanted[*at]).map(|at| NodeTag(at as u64));
         let (key, base) = (StorageKey::any(0, b"key"), summary(self.bases[0].unwrap()).digest);
-        let vote = LostVote { key, base, timestamp: Hlc(1), is_renewal: true, voters: tags(holders).collect() };
+        let vote = LostVote {
+            key,
+            base,
+            timestamp: Hlc(1),
+            holds_reads: true,
+            is_offered_again: false,
+            voters: tags(holders).collect(),
+        };
         let absent = Vec::from_iter(tags(self.compared.map(|has| !has)));
         vote.is_settled(&summary(self.copies[0]), (2 - absent.len(), &absent), Hlc(0))
     }
@@ -241,9 +248,19 @@ impl Takeover {
         };
         if is_second && !obstacles.is_taken {
             let (ordered, base) = (&summary(own), &summary(base));
-            match (SecondOffer { base, ordered, deciding: ordered, is_traceable: true, collected: Hlc(0) }).check() {
-                _ if own & 1 << from != 0 => return Vote::Accepted,
-                Err(vote) if !self.has(Bug::AcceptsAnySecondOffer) => return vote,
+            let (has_mark, collected) = (own & 1 << from != 0, Hlc(0));
+            let key = SecondOffer {
+                base,
+                ordered,
+                deciding: ordered,
+                is_written: true,
+                is_traceable: true,
+                has_mark,
+                collected,
+            };
+            match check_all([key].into_iter()) {
+                Verdict::Complete => return Vote::Accepted,
+                Verdict::Reject(vote) if !self.has(Bug::AcceptsAnySecondOffer) => return vote,
                 _ => {}
             }
         }

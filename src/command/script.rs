@@ -41,6 +41,7 @@ use bytes::Bytes;
 use invocation::{FIRST_KEY, Invocation};
 use run::Supervisor;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// `EVAL script numkeys [key …] [arg …]`, `EVALSHA sha1 numkeys …`, `FCALL function numkeys …` and their `_RO` forms.
@@ -101,7 +102,11 @@ pub async fn run_together(server: &Arc<Server>, session: &Session, requests: &[R
     if invocations.is_empty() {
         return Vec::new();
     }
-    Supervisor { server, session, invocations: &invocations }.run_together().await
+    let supervisor = Supervisor { server, session, invocations: &invocations };
+    match supervisor.run_together().await {
+        replies if replies.is_empty() && session.caller.needs_locks.load(Relaxed) => supervisor.run_together().await,
+        replies => replies,
+    }
 }
 
 /// Validates a request and finds its script. A failure returns the text of the error reply.

@@ -24,6 +24,9 @@ pub struct CallerState {
     pub(super) shared_reads: Backoff,
     /// Whether the script of an aborted `EXEC` has tried to write a stream. The next attempt then declares that.
     pub(super) has_found_stream: AtomicBool,
+    /// Whether the last transaction was confined to the home nodes of its declared keys, and has not committed. The
+    /// next attempt then locks its keys at majorities, and does not share a group with unrelated transactions.
+    pub needs_locks: AtomicBool,
     transaction: Mutex<Option<Arc<Open>>>,
     /// Lets plain commands avoid locking `transaction`.
     has_transaction: AtomicBool,

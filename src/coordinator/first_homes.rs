@@ -12,6 +12,7 @@ mod rivals;
 mod routing_table;
 
 use super::request::placement::{has_learners, homes, policy, unrelated_outages, voter_count};
+use crate::coordinator::request::placement::has_full_link;
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
@@ -251,6 +252,11 @@ impl FirstHomes {
         is_complete.then_some(assignment)
     }
 
+    /// Takes a guard for the draft of a transaction, which needs no lease in order to be safe.
+    pub(super) fn hold(self: &Arc<Self>) -> TakeoverGuard {
+        TakeoverGuard { first_homes: self.clone(), generation: self.state.lock().leases.enter() }
+    }
+
     /// Takes a guard again after a wait. Returns `None` if the keys have to be assigned again.
     pub(super) fn resume(self: &Arc<Self>, generation: Generation) -> Option<TakeoverGuard> {
         let generation = self.state.lock().leases.reenter(generation, self.origin.elapsed())?;
@@ -271,6 +277,18 @@ impl FirstHomes {
     /// How recently a node has answered a probe. Each call may start one, whose result only a later call sees.
     pub(super) fn contact(self: &Arc<Self>, view: &View, node: u16) -> Contact {
         self.with_leases(|leases, now| leases.contact(&home(view, node, &[]), now))
+    }
+
+    /// How well a node can vote. A silent node gets no offer, because its missing vote would leave a draft in doubt whenever
+    /// the other node refuses it.
+    pub(super) fn voter_contact(self: &Arc<Self>, view: &View, node: u16) -> Contact {
+        let peer = &view.nodes[usize::from(node)];
+        match peer.standing() {
+            _ if peer.link.is_none() => Contact::Skipped,
+            Standing::Stalled | Standing::Unreachable | Standing::Lost => Contact::Skipped,
+            Standing::Lagging if has_full_link(view, node) => self.contact(view, node).min(Contact::Overdue),
+            _ => self.contact(view, node),
+        }
     }
 
     /// Whether this node cannot call several peers that can call it. It then leaves its groups to their recoveries.

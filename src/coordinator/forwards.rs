@@ -13,8 +13,9 @@ use crate::domain::causality::NodeTag;
 use crate::dynamo::ledger::Absent;
 use crate::dynamo::message::failover::{IN_DOUBT, Report, Request, put_trailer};
 use crate::dynamo::message::forward::EarlyOutcomes;
-use crate::dynamo::message::transaction::{RequestId, decode};
+use crate::dynamo::message::transaction::{Record, RequestId, decode};
 use crate::dynamo::plain_write::outstanding::{Call, Outstanding, Reports};
+use crate::dynamo::transaction::receipt::Receipt;
 use crate::membership::view::Node;
 use crate::peer::link::{CallError, Link};
 use crate::runtime::env::{catch_panic, random_u64, spawn};
@@ -54,9 +55,16 @@ struct Waiter {
     keeper: Option<oneshot::Sender<()>>,
 }
 
-/// Receives the outcomes that a target sends ahead of its response. It must not keep the coordinator alive.
-pub(super) type OnEarlyOutcomes = Arc<dyn Fn(EarlyOutcomes) + Send + Sync>;
+/// What is known about some requests of a forward before it has ended.
+pub(super) enum Early {
+    /// The target has sent these outcomes ahead of its response.
+    Outcomes(EarlyOutcomes),
+    /// This node has accepted a logged draft with these replies, each after the position of its request.
+    Accepted { replies: Vec<(usize, Bytes)>, receipt: Option<Receipt> },
+}
 
+/// It must not keep the coordinator alive.
+pub(super) type OnEarlyOutcomes = Arc<dyn Fn(Early) + Send + Sync>;
 type OnEnd = Box<dyn FnOnce(Forwarded) + Send>;
 
 type Done = Mutex<Option<OnEnd>>;
@@ -75,18 +83,6 @@ impl Forwards {
 
     /// Sends a frame with `count` requests, and returns the ID of the first. `done` must not block.
     pub(super) fn send(
-        self: &Arc<Self>,
-        link: &Link,
-        request: (Body, usize, Effects),
-        absent: Absent,
-        time: Duration,
-        done: OnEnd,
-    ) -> RequestId {
-        self.send_with(link, request, absent, time, (None, done))
-    }
-
-    /// Like [`Forwards::send`], for a frame whose requests may end one by one.
-    pub(super) fn send_with(
         self: &Arc<Self>,
         link: &Link,
         (mut body, count, effects): (Body, usize, Effects),
@@ -158,8 +154,35 @@ impl Forwards {
         let early =
             self.targets.lock().get_mut(&tag).and_then(|target| target.forwards.waiter(outcomes.id)?.early.clone());
         if let Some(early) = early {
-            early(outcomes);
+            early(Early::Outcomes(outcomes));
         }
+    }
+
+    /// Passes on the replies to this node's own requests, among the records of logged drafts that it has accepted. Two
+    /// nodes have logged those writes, so their clients need not wait for the target.
+    pub(super) fn take_records<'a>(
+        &self,
+        tag: NodeTag,
+        records: impl Iterator<Item = &'a Record>,
+        receipt: Option<&Receipt>,
+    ) {
+        let (mut records, mut found) = (records.peekable(), Vec::<(OnEarlyOutcomes, Vec<_>)>::new());
+        if records.peek().is_some()
+            && let Some(target) = self.targets.lock().get(&tag)
+        {
+            for Record { id, reply } in records {
+                let Some(((Waiter { early: Some(early), .. }, at), reply)) =
+                    target.forwards.waiter_of_request(*id).zip(reply.clone())
+                else {
+                    continue;
+                };
+                match found.last_mut() {
+                    Some((last, replies)) if Arc::ptr_eq(last, early) => replies.push((at as usize, reply)),
+                    _ => found.push((early.clone(), vec![(at as usize, reply)])),
+                }
+            }
+        }
+        found.into_iter().for_each(|(early, replies)| early(Early::Accepted { replies, receipt: receipt.cloned() }));
     }
 
     /// See [`Outstanding::grant_claim`].

@@ -7,6 +7,7 @@ mod transactions;
 use super::Coordinator;
 use super::ledger::Ticket;
 use super::request::voted::voter::{self, Trailer};
+use crate::coordinator::transaction::participant::logged_drafts::vote_in;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Token;
 use crate::dynamo::message::control::{Control, Refusal};
@@ -20,6 +21,7 @@ use crate::dynamo::message::probe::Probe;
 use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
 use crate::dynamo::message::rebuild::RebuildRequest;
 use crate::dynamo::message::reconcile::ReconcileRequest;
+use crate::dynamo::message::transaction::SecondOffers;
 use crate::dynamo::message::transaction::{decode, encode};
 use crate::dynamo::message::{data, forward};
 use crate::peer::handshake::Hello;
@@ -171,8 +173,12 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         Kind::ForwardLockedAt => (Kind::ForwardLocked, None, Trailer::default()),
         Kind::TaggedForward => (Kind::Forward, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
         Kind::TaggedExecute => (Kind::Execute, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
-        Kind::RecordedDraft => (Kind::Draft, None, Trailer { records: take_trailer(&mut body)?, cutoffs: Vec::new() }),
+        Kind::RecordedDraft => (Kind::Draft, None, Trailer { records: take_trailer(&mut body)?, ..Trailer::default() }),
         Kind::RenewingDraft => (Kind::Draft, None, take_trailer(&mut body)?),
+        Kind::LoggedDraft => {
+            let (records, cutoffs, are_logged) = take_trailer(&mut body)?;
+            (Kind::Draft, None, Trailer { records, cutoffs, are_logged })
+        }
         kind => (kind, None, Trailer::default()),
     };
     if let Kind::Put | Kind::Draft | Kind::PutLocked | Kind::Forward | Kind::ForwardLocked | Kind::Transaction = kind {
@@ -247,6 +253,8 @@ async fn serve_slow(
             let page = timeout(peers.request_timeout(), local_keys.list(request)).await;
             answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
         }
+        // A lost draft may hold a write that the other node has acknowledged and then lost.
+        RequestKind::Rebuild if node.participant.has_lost_drafts() => answer.send(Vec::new()),
         RequestKind::Rebuild => {
             let page = rebuild::serve(&peers.membership, replica.clone(), from, RebuildRequest::read(body)?).await;
             // An empty body is not a valid page, so the caller immediately tries another home node.
@@ -284,10 +292,8 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
         }
         failover::Request::ReofferUntil(offer, cutoff_ms) => {
             node.write_gate.note_writer(from.tag());
-            send_later(
-                answer,
-                async move { Some(encode(&voter::vote_again(&node, from.tag(), *offer, cutoff_ms).await)) },
-            );
+            let offer = SecondOffers { drafter: from.tag(), offers: vec![*offer], reads: Vec::new(), cutoff_ms };
+            send_later(answer, async move { Some(encode(&vote_in(&node.participant.vote_again(offer).await))) });
         }
     }
 }

@@ -8,6 +8,7 @@
 //! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The node that [routing] chooses runs the
 //!   transaction in its `executor`, and each home node keeps its locks and votes in its [participant]. If the executor
 //!   fails, a participant starts a `recovery`. Both commit through the rounds in `voting` and `distribution`.
+//! - If the executor is the first home node of all the keys, it skips those rounds, and offers the writes as one draft.
 //! - A transaction that changes nothing first tries to run `unlocked`.
 //!
 //! # Contract
@@ -29,7 +30,6 @@ pub(super) mod calls;
 mod voting;
 mod distribution;
 mod learners;
-mod releases;
 mod recovery;
 mod spreading;
 mod joining;
@@ -104,7 +104,7 @@ impl Transaction {
     /// Whether only a commit would show that the transaction has read the committed state of its keys.
     pub async fn has_unconfirmed_reads(&self) -> bool {
         match &mut *self.open.state.lock().await {
-            State::Member(turn, _) => turn.group().is_shared || turn.group().is_locked_only_here(),
+            State::Member(turn, _) => turn.group().is_shared || turn.group().is_draft(),
             _ => false,
         }
     }
@@ -144,8 +144,14 @@ impl Transaction {
         self.open.ticket.is_some()
     }
 
-    /// Sets the encoded replies that the origin of a forwarded transaction finds if this node fails during the commit.
-    pub fn record_replies(&mut self, replies: impl Iterator<Item = Bytes>, popped: Option<&Popped>) {
+    /// Sets the encoded replies that the origin of a forwarded transaction finds with its writes, and the keyspace hits
+    /// and misses. Release 0.7 ignores the latter.
+    pub fn record_replies(
+        &mut self,
+        replies: impl Iterator<Item = Bytes>,
+        popped: Option<&Popped>,
+        lookups: (u64, u64),
+    ) {
         let Some(ticket) = &self.open.ticket else { return };
         let messages = self.open.messages.lock().iter().map(|(published, _)| published.clone()).collect();
         let reply = RecordedReplies {
@@ -153,7 +159,7 @@ impl Transaction {
             replies: replies.collect(),
             popped: popped.map(|popped| encode(popped).into()),
         };
-        let reply = Some(encode(&reply)).filter(|reply| reply.len() <= REPLY_BYTES_MAX).map(Bytes::from);
+        let reply = Some(encode(&(reply, lookups))).filter(|reply| reply.len() <= REPLY_BYTES_MAX).map(Bytes::from);
         self.records = vec![Record { id: ticket.id, reply }];
     }
 
@@ -196,6 +202,7 @@ impl Transaction {
                 writes.iter_mut().for_each(TransactionWrites::unsettle);
             })?;
             drop(writes);
+            caller.needs_locks.store(false, Relaxed);
             coordinator.stats.transactions.add(is_counted.into());
             publish_remaining(held, &caller);
             Ok(replicas.inspect(|count| caller.acks.note_ended(*count)))
@@ -244,6 +251,9 @@ impl Coordinator {
         let kind = options.kind;
         options.writes_stream |=
             kind == TransactionKind::CommandsWithScript && caller.has_found_stream.swap(false, Relaxed);
+        if caller.needs_locks.swap(false, Relaxed) {
+            (options.may_repeat, options.sharing) = (false, options.sharing.min(Sharing::SameKeys));
+        }
         options.keys.retain(StorageKey::is_storable);
         let named = options.keys.len();
         if named > MANY_KEYS {
@@ -263,9 +273,12 @@ impl Coordinator {
             None => Box::pin(joining::join(self, options, ticket.as_deref())).await?,
         };
         let Some((mut state, mode)) = state else { return Ok(None) };
-        if borrows && let State::Member(turn, _) = &mut state {
-            // Most of the memory is left for the drafts.
-            Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
+        if let State::Member(turn, _) = &mut state {
+            caller.needs_locks.store(turn.group().is_confined, Relaxed);
+            if borrows {
+                // Most of the memory is left for the drafts.
+                Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
+            }
         }
         let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named, ticket, &self.replica));
         caller.set_transaction(Some(open.clone()));

@@ -218,10 +218,22 @@ pub enum Mutation {
     RestartForgetsPops,
     /// A node fails to catch up with its own earlier copy of a counter that has been overwritten since.
     CatchesUpWithItself,
-    /// A node accepts a proposal that carries its lock request, although the executor has read a different copy.
+    /// A node accepts the draft of a transaction, although its node has read a different copy.
     ProposalBaseUnchecked,
-    /// The executor of such a proposal votes although no other node has accepted it.
+    /// The node of such a draft stores it although no other node has accepted it.
     VotesWithoutAcceptance,
+    /// A read does not wait for an open draft that its origin may have acknowledged.
+    ReadsIgnoreLoggedDraft,
+    /// A restart drops the drafts whose writes the node has logged.
+    LoggedDraftsForgotten,
+    /// The second offer of a draft is accepted although a key that it has only read has changed.
+    ReadKeysUnchecked,
+    /// A change to such a key counts as proof that no node has accepted the draft.
+    ReadKeyProvesLoss,
+    /// A node that has one write of a draft does not store the others.
+    DraftStaysPartial,
+    /// A lost draft is withdrawn although a node that may have acknowledged it has lost its data.
+    NeverInsists,
     /// A node confirms a transaction without locks, although another transaction has locked one of its keys.
     ConfirmsLockedCopy,
     /// A node confirms such a transaction, although it has different copies.
@@ -263,7 +275,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 124] = [
+    pub const ALL: [Mutation; 130] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -370,6 +382,12 @@ impl Mutation {
         Mutation::CatchesUpWithItself,
         Mutation::ProposalBaseUnchecked,
         Mutation::VotesWithoutAcceptance,
+        Mutation::ReadsIgnoreLoggedDraft,
+        Mutation::LoggedDraftsForgotten,
+        Mutation::ReadKeysUnchecked,
+        Mutation::ReadKeyProvesLoss,
+        Mutation::DraftStaysPartial,
+        Mutation::NeverInsists,
         Mutation::ConfirmsLockedCopy,
         Mutation::ConfirmsOtherCopy,
         Mutation::OverwritesUnread,

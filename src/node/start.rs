@@ -146,8 +146,9 @@ impl Node {
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         let is_outdated = data_dir.is_outdated()?;
+        let (participant, drops_notes) = (&coordinator.participant, is_outdated && replica.is_rebuilding());
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
-        let restored = coordinator.participant.restore_groups(is_outdated && replica.is_rebuilding());
+        let restored = participant.restore_groups(drops_notes).and_then(|()| participant.restore_drafts(drops_notes));
         restored.map_err(|error| StartError::of_store(&opened, error))?;
         coordinator.locks.drafts.restore(data_dir.dir(), replica.gc_watermark())?;
         coordinator.participant.detect_reboot(&opened).map_err(|error| StartError::of_store(&opened, error))?;

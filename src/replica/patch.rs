@@ -27,7 +27,7 @@ impl Replica {
     }
 
     /// Turns a patch into the sender's encoded object. Returns `None` if this node's copy is not the patch's base.
-    pub(super) fn expand(&self, key: &StorageKey, patch: &[u8]) -> Option<Bytes> {
+    pub fn expand(&self, key: &StorageKey, patch: &[u8]) -> Option<Bytes> {
         // If the record is unreadable, the merge of the whole object reports that.
         let record = self.store.get_without_deltas(key.as_bytes()).ok()??;
         self.store.expect_edit(key.as_bytes());

@@ -191,7 +191,7 @@ impl Supervisor<'_> {
 
     async fn commit(&self, mut transaction: Transaction, replies: &[Reply]) -> Result<Option<usize>, Failure> {
         if transaction.is_forwarded() && may_be_recorded(replies.iter()) {
-            transaction.record_replies(replies.iter().map(|reply| reply.encoded(self.session.protocol)), None);
+            transaction.record_replies(replies.iter().map(|reply| reply.encoded(self.session.protocol)), None, (0, 0));
         }
         transaction.commit().await.await
     }
@@ -335,7 +335,10 @@ impl Supervisor<'_> {
                     // An attempt that has multiplied the number of known keys counts as progress. The memory limit
                     // bounds that number.
                     failures += u32::from(open.discovered_count() < next_batch(open.declared_count));
-                    if keys.len() - self.invocations[0].keys <= MANY_KEYS || failures == OPTIMISTIC_FAILURES_MAX {
+                    let has_few_keys = keys.len() - self.invocations[0].keys <= MANY_KEYS;
+                    if (has_few_keys && !self.session.caller.needs_locks.load(Relaxed))
+                        || failures >= OPTIMISTIC_FAILURES_MAX
+                    {
                         kind = TransactionKind::Script;
                     }
                 }

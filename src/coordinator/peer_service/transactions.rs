@@ -1,8 +1,11 @@
 //! Receives the transaction requests of other nodes, and reports progress to the caller until the response is ready.
 
 use crate::coordinator::Coordinator;
+use crate::coordinator::request::placement::homes;
 use crate::coordinator::transaction::calls::{frame_body, spawn_work};
 use crate::dynamo::message::transaction::{Request, Response, decode, encode};
+use crate::dynamo::quorum::draft::Vote;
+use crate::dynamo::transaction::receipt::{Receipt, Written};
 use crate::peer::listener::Responder;
 use crate::runtime::env::spawn;
 use crate::runtime::offload;
@@ -24,6 +27,18 @@ pub(super) fn serve(coordinator: Arc<Coordinator>, body: Bytes, mut responder: R
         let respond = move |response| drop(respond.send(response));
         match request {
             Request::Run(id, step) => spawn_work(async move { respond(coordinator.run_step(id, step).await) }),
+            Request::Offer(ref draft, true) if !draft.records.is_empty() && !draft.bases.is_empty() => {
+                let (forwards, id, records) = (coordinator.forwards.clone(), draft.id, draft.records.clone());
+                let view = coordinator.glance();
+                let homes = homes(&view, &draft.bases[0].0, 3).map(|node| view.nodes[usize::from(node)].tag).collect();
+                let respond = move |response: Response| {
+                    let is_accepted = response == Response::Voted(Vote::Accepted);
+                    respond(response);
+                    let receipt = Receipt::new(id, &[Written { homes, voters: 3, w: 2 }]);
+                    forwards.take_records(id.executor, records.iter().filter(|_| is_accepted), receipt.as_ref());
+                };
+                coordinator.participant.serve(request, Box::new(respond));
+            }
             request => coordinator.participant.serve(request, Box::new(respond)),
         }
     };

@@ -6,6 +6,7 @@
 //! - If no majority is left to decide the transaction, the command goes ahead, so that a network partition does not
 //!   block writes. With strict majority quorums, it waits as long as its own key has a majority.
 //! - In a cluster, a batch that only reads waits only for [fenced](crate::dynamo::transaction) locks.
+//! - A read also waits for a logged draft of its key, which another node may have acknowledged already.
 //! - On a single node, a batch with a command on several keys has those keys to itself.
 
 use super::locks::{Lock, Pass};
@@ -17,6 +18,7 @@ use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation};
+use futures_util::future::{FusedFuture, FutureExt};
 use std::pin::pin;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -65,17 +67,26 @@ impl Coordinator {
             true => !is_broken(Mutation::PlainReadIgnoresLock),
             false => !is_broken(Mutation::PlainWriteIgnoresLock),
         };
+        let reads = operations.clone().filter(|operation| operation.kind.is_read());
+        if self.locks.drafts.has_fences() && self.locks.drafts.fences(reads.map(|read| read.key.token())) {
+            return None;
+        }
         let keys = operations.clone().filter(waits).map(|operation| operation.key.token());
-        self.try_pass(keys, || operations.clone().all(|operation| operation.kind.is_read()))
+        self.pass_locks(keys, || operations.clone().all(|operation| operation.kind.is_read()))
     }
 
-    /// Admits a batch or a peer's frame, unless it has to wait for one of these keys.
+    /// Admits the reads in a peer's frame, unless they have to wait for one of these keys.
     #[inline]
     pub(in crate::coordinator) fn try_pass(
         &self,
-        keys: impl Iterator<Item = Token>,
+        keys: impl Iterator<Item = Token> + Clone,
         only_reads: impl FnOnce() -> bool,
     ) -> Option<Pass<'_>> {
+        if self.locks.drafts.fences(keys.clone()) { None } else { self.pass_locks(keys, only_reads) }
+    }
+
+    #[inline]
+    fn pass_locks(&self, keys: impl Iterator<Item = Token>, only_reads: impl FnOnce() -> bool) -> Option<Pass<'_>> {
         if self.locks.are_in_use() && self.reads_ignore_locks() && only_reads() {
             return (!self.locks.is_fenced(keys, self.now_ms() + FENCE_MARGIN_MS)).then(Pass::default);
         }
@@ -87,8 +98,8 @@ impl Coordinator {
     pub(in crate::coordinator) fn tokens<'a>(
         &self,
         from: NodeTag,
-        keys: impl Iterator<Item = &'a StorageKey>,
-    ) -> impl Iterator<Item = Token> {
+        keys: impl Iterator<Item = &'a StorageKey> + Clone,
+    ) -> impl Iterator<Item = Token> + Clone {
         keys.map(move |key| lock_token(&self.glance(), from, key))
     }
 
@@ -155,8 +166,15 @@ impl Coordinator {
 
     async fn wait_for_lock(&self, lock: Lock, from: NodeTag, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
         let deadline = Instant::now() + self.lock_wait_max();
+        let mut drafts = pin!(self.locks.drafts.unfenced(self.tokens(from, keys.iter()).collect()).fuse());
         while !self.are_undecidable(from, &keys) {
-            if timeout(POLL_INTERVAL, lock.granted()).await.is_ok() {
+            let granted = async {
+                if !drafts.is_terminated() {
+                    drafts.as_mut().await;
+                }
+                lock.granted().await
+            };
+            if timeout(POLL_INTERVAL, granted).await.is_ok() {
                 return Ok(lock.into());
             }
             if Instant::now() >= deadline {

@@ -47,6 +47,13 @@ impl<'a> Distribution<'a> {
         partial.into_iter().for_each(|node| self.send_writes_to(node));
     }
 
+    /// Sends the writes of a draft to the nodes that lack them. A majority has them already, so none waits for long.
+    pub fn send_to_stragglers(&mut self, has_them: impl Fn(u16) -> bool) {
+        self.missing.retain(|node| !has_them(*node));
+        self.send_writes();
+        self.calls.wait_only_for_stragglers(time_to_process(size_of_writes(&self.proposal.writes)));
+    }
+
     /// A recovering node may have the header from before the executor found that the group needs fsyncs.
     fn needs_fsync(&self) -> bool {
         self.group.needs_fsync || (self.proposal.reply == Reply::Never && self.proposal.writes.len() > 1)

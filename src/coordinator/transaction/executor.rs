@@ -96,7 +96,9 @@ impl Executor {
         options: &TransactionOptions,
         (sharing, homes): (Sharing, Option<u64>),
     ) -> Result<GroupTurn, NotLocked> {
-        let TransactionOptions { writes, writes_stream, may_repeat, first_attempt, .. } = *options;
+        let TransactionOptions { writes, writes_stream, quorums: (_, w), first_attempt, .. } = *options;
+        // A draft is acknowledged as soon as two nodes have it.
+        let may_repeat = options.may_repeat && w.is_none_or(|w| w <= 2);
         let keys = options.keys.clone();
         let (turn, mut taken) = oneshot::channel();
         let wait = self.participant.peers.queue_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
@@ -231,7 +233,7 @@ impl Executor {
                 return None;
             }
         };
-        if count == members.len() && members[0].sharing > Sharing::Never && !group.is_locked_only_here() {
+        if count == members.len() && members[0].sharing > Sharing::Never && !group.is_draft() {
             let fill = |members: &mut Members| {
                 let is_locked = |member: &Member| {
                     member
@@ -252,6 +254,10 @@ impl Executor {
             count = members.len();
         }
         group.is_shared = members.len() > 1;
+        let (first, ours) = (members[0].keys.first(), || members.iter().take(count));
+        group.is_confined = group.is_draft()
+            || (ours().all(|waiting| waiting.member.may_repeat && waiting.homes.is_some())
+                && ours().any(|waiting| waiting.keys.first() != first));
         Some((group, count))
     }
 
@@ -271,10 +277,10 @@ impl Executor {
             for Waiting { member, .. } in members.iter().filter(|waiting| waiting.member.writes) {
                 group.expect_writes(&member.keys);
             }
-            // A larger group shares its rounds anyway, and would have more to repeat.
-            if let ([Waiting { member: Member { may_repeat: true, .. }, .. }], Locking::Try) = (members, locking)
+            if locking == Locking::Try
+                && members.iter().all(|waiting| waiting.member.may_repeat)
                 && !self.always_locks_first.load(Relaxed)
-                && group.lock_only_here(keys).await
+                && group.lock_for_draft(keys).await
             {
                 return Ok(group);
             }

@@ -84,12 +84,16 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
     let is_lost = |node: u16| view.nodes[usize::from(node)].standing().is_lost();
     let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
     let (mut no_majority, mut databases, mut can_lock) = (None, SmallVec::<[u8; 2]>::new(), true);
-    let mut common_homes = None;
+    let (mut common_homes, mut common_first) = (None, None);
     for key in keys {
         let homes = scope.homes(&view, key);
         // Tags are random, so their sum identifies a set of nodes.
         let sum = homes.read.iter().fold(0, |sum: u64, node| sum.wrapping_add(view.nodes[usize::from(*node)].tag.0));
         common_homes.get_or_insert(Some(sum)).take_if(|common| *common != sum);
+        let order = homes.read.iter().fold(0, |order: u64, node| order << 16 | u64::from(*node));
+        common_first
+            .get_or_insert((homes.read.first() == Some(&(view.me as u16))).then_some(order))
+            .take_if(|common| *common != order);
         let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
         // A write that can use fallback nodes does not wait for silent nodes to be marked as unreachable.
         let skips_lost = kind == TransactionKind::PlainWrites && needs_no_majority(&view, policy(key.database()));
@@ -138,7 +142,9 @@ async fn attempt(coordinator: &Coordinator, options: &TransactionOptions) -> (Mo
     if !matches!(chosen, Mode::Isolated | Mode::InPlace) {
         return (chosen, None);
     }
-    match coordinator.executor.take_turn(options, (sharing, common_homes.flatten())).await {
+    // Transactions that can be drafted together stay among themselves.
+    let homes = common_first.flatten().filter(|_| options.may_repeat).or(common_homes.flatten());
+    match coordinator.executor.take_turn(options, (sharing, homes)).await {
         Ok(turn) => (chosen, Some(turn)),
         Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
             (choose(Some(failure), false, has_lost_data), None)

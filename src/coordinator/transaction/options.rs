@@ -19,7 +19,7 @@ pub struct TransactionOptions {
     pub writes: bool,
     /// Whether it is known to write a stream, which in a local database needs the first region.
     pub writes_stream: bool,
-    /// Whether the caller runs the transaction again if it aborts. It may then be committed in one round.
+    /// Whether the caller runs the transaction again if it aborts. It may then be committed as a draft.
     pub may_repeat: bool,
     /// Which other transactions may join the same group.
     pub sharing: Sharing,

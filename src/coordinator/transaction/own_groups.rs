@@ -1,7 +1,7 @@
 //! The progress of the groups that this node executes. Its executor records it, and its participant reports it to others.
 
 use crate::domain::causality::{Hlc, NodeTag};
-use crate::dynamo::message::transaction::{GroupHeader, GroupId, Response};
+use crate::dynamo::message::transaction::{GroupId, Response};
 use crate::dynamo::transaction::receipt::ApplyLog;
 use foldhash::HashSet;
 use parking_lot::Mutex;
@@ -22,14 +22,6 @@ pub struct OwnGroups {
     applied: Notify,
     /// The latest groups that a recovery has aborted.
     aborted: Mutex<VecDeque<GroupId>>,
-    pub late_releases: Mutex<LateReleases>,
-}
-
-/// The [releases](super::releases) of the last few milliseconds that have not been sent yet.
-#[derive(Default)]
-pub struct LateReleases {
-    pub waiting: Vec<(NodeTag, GroupHeader)>,
-    pub has_timer: bool,
 }
 
 impl OwnGroups {

@@ -25,6 +25,8 @@ mod abstention;
 mod bars;
 mod reboot;
 mod comparing;
+pub(in crate::coordinator) mod logged_drafts;
+mod offers;
 mod barriers;
 mod serving;
 
@@ -41,7 +43,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::dynamo::lock_table::Keys;
-use crate::dynamo::message::transaction::{GroupHeader, GroupId, Write};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, LoggedDraft, Write};
 use crate::dynamo::transaction::voter::{Group, Voter};
 use crate::membership::view::View;
 use crate::replica::Replica;
@@ -86,6 +88,8 @@ pub struct Participant {
     pub(super) applying: Applying,
     /// Notified when an executor is barred.
     barred: Notify,
+    lost_drafts: Mutex<Vec<Arc<(LoggedDraft, EpochGuard)>>>,
+    has_lost_draft: Notify,
 }
 
 impl Participant {
@@ -116,12 +120,15 @@ impl Participant {
             boot: Boot::default(),
             applying: Applying::default(),
             barred: Notify::new(),
+            lost_drafts: Mutex::default(),
+            has_lost_draft: Notify::new(),
         })
     }
 
-    /// Whether this node has voted on a group that has not ended, and whose writes may therefore be partly applied.
+    /// Whether this node has voted on a group that has not ended or has a logged draft, so that its copies may lack
+    /// part of a commit.
     pub fn has_open_votes(&self) -> bool {
-        self.state.lock().has_open_votes()
+        self.state.lock().has_open_votes() || self.locks.drafts.has_fences() || self.has_lost_drafts()
     }
 
     /// Whether plain commands may ignore the group that holds a key here, because a majority that its recovery needs is

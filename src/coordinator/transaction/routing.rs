@@ -9,6 +9,7 @@
 use super::executor::Executor;
 use super::participant::Participant;
 use super::scope::homes_of;
+use crate::coordinator::forwards::Early;
 use crate::coordinator::forwards::{Effects, Forwarded, Forwards};
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::request::placement::{homes_at, is_local, unrelated_outages, voter_count};
@@ -16,9 +17,11 @@ use crate::coordinator::stats::CoordinatorStats;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
+use crate::dynamo::message::failover::Fate;
 use crate::dynamo::message::transaction::{RequestId, encode};
 use crate::dynamo::transaction::detours::Detours;
 use crate::dynamo::transaction::homes::{Nodes, majority};
+use crate::dynamo::transaction::receipt::Receipt;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_INTERVAL;
 use crate::peer::link::Link;
@@ -83,7 +86,7 @@ impl Routing {
         let _ = self.execute.set(execute);
     }
 
-    /// Sets whether this node forwards transactions, and commits them in one round. Tests turn both off to choose the
+    /// Sets whether this node forwards transactions, and commits them as drafts. Tests turn both off to choose the
     /// executor, and to interrupt it while other nodes hold its locks.
     pub fn set_enabled(&self, is_enabled: bool) {
         self.is_disabled.store(!is_enabled, Relaxed);
@@ -153,11 +156,19 @@ impl Routing {
     }
 
     /// Whether this node is running other transactions, stores all the keys, and sees no lock on them. Forwarding would
-    /// then avoid no collision, and would scatter transactions that can share a group over several smaller ones.
+    /// then avoid no collision, and would scatter transactions that can share a group over several smaller ones. It is
+    /// still cheaper if it leads to a draft.
     fn is_cheaper_here(&self, view: &View, keys: &[Token], database: u8) -> bool {
         let is_free =
             |key| homes(view, key, database).contains(&(view.me as u16)) && !self.participant.locks.is_locked(key);
-        self.executor.is_busy() && self.participant.replica.is_writable() && keys.iter().copied().all(is_free)
+        let may_draft = || {
+            let first = homes(view, keys[0], database);
+            self.participant.may_log_drafts() && keys[1..].iter().all(|key| homes(view, *key, database) == first)
+        };
+        self.executor.is_busy()
+            && self.participant.replica.is_writable()
+            && !may_draft()
+            && keys.iter().copied().all(is_free)
     }
 
     /// Checks whether other executors hold keys of a transaction that is about to run here, and announces a detour
@@ -184,21 +195,31 @@ impl Routing {
         }
     }
 
-    /// Sends a transaction to its executor, and waits for as long as that node reports progress.
+    /// Sends a transaction to its executor, and waits for as long as that node reports progress. If this node accepts
+    /// its draft, the result is that draft's record, with a receipt.
     pub async fn forward(
         &self,
         executor: &Link,
         body: Vec<u8>,
         effects: Effects,
         (keys, database): (&[Token], u8),
-    ) -> (RequestId, Forwarded) {
+    ) -> (RequestId, Forwarded, Option<Receipt>) {
         self.stats.forwarded.fetch_add(1, Relaxed);
         let ((report, ended), time) =
             (oneshot::channel(), self.participant.peers.request_timeout() + PROGRESS_INTERVAL);
-        let done = Box::new(move |result| drop(report.send(result)));
+        let report = Arc::new(Mutex::new(Some(report)));
+        let end = move |result| drop(report.lock().take().map(|report| report.send(result)));
+        let end_early = end.clone();
+        let early = Arc::new(move |early| {
+            if let Early::Accepted { mut replies, receipt } = early {
+                end_early((Forwarded::Lost(vec![Fate::Ran(replies.swap_remove(0).1)], Vec::new()), receipt));
+            }
+        });
         let absent = unrelated_outages(&self.participant.peers.glance(), keys.iter().map(|key| (*key, database)));
-        let id = self.forwards.send(executor, (Body::from(body).unordered(), 1, effects), absent, time, done);
-        (id, ended.await.unwrap_or_else(|_| Forwarded::Lost(Vec::new(), Vec::new())))
+        let (request, done) = ((Body::from(body).unordered(), 1, effects), Box::new(move |result| end((result, None))));
+        let id = self.forwards.send(executor, request, absent, time, (Some(early), done));
+        let (forwarded, receipt) = ended.await.unwrap_or_else(|_| (Forwarded::Lost(Vec::new(), Vec::new()), None));
+        (id, forwarded, receipt)
     }
 
     /// Executes another node's transaction. A node that is stopping waits for it.

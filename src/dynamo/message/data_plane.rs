@@ -90,6 +90,9 @@ pub enum RequestKind {
     /// Like [`RequestKind::RecordedDraft`]. The trailer also has the Unix millisecond, if any, from which each draft must
     /// be refused.
     RenewingDraft = 38,
+    /// Like [`RequestKind::RenewingDraft`]. The trailer also says whose writes the sender has logged. This needs protocol
+    /// level 8.
+    LoggedDraft = 94,
     /// A [`WakeUp`](super::interest::WakeUp).
     WakeUp = 91,
     /// Like [`RequestKind::ForwardLocked`], with the transaction's Unix millisecond as its trailer.
@@ -138,6 +141,7 @@ const ALL: &[RequestKind] = &[
     RequestKind::TaggedExecute,
     RequestKind::RecordedDraft,
     RequestKind::RenewingDraft,
+    RequestKind::LoggedDraft,
     RequestKind::WakeUp,
     RequestKind::ForwardLockedAt,
     RequestKind::Expired,

@@ -6,9 +6,8 @@
 
 use super::data_plane::{DATA, RequestKind};
 use super::publish::Published;
-use super::transaction::{Record, RequestId, Write, decode};
-use crate::domain::causality::Dot;
-use crate::domain::object::summary::Summary;
+use super::transaction::{RequestId, decode};
+use crate::dynamo::message::transaction::Reoffer;
 use crate::util::codec::Damaged;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
@@ -75,23 +74,6 @@ pub struct Report {
     pub complete_for: Duration,
     /// The fates by request number, in ascending order. The other requests have not run.
     pub fates: Vec<(u64, Fate)>,
-}
-
-/// A draft whose first offer has left it in doubt.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Reoffer {
-    /// The draft.
-    pub write: Write,
-    /// The copy from which it was computed.
-    pub base: Summary,
-    /// A dot or increment by which a copy that contains the draft can be recognized.
-    pub mark: Option<Dot>,
-    /// Whether the base is exact, and the mark is a dot. Unlike an increment, a dot leaves a trace when it is overwritten.
-    pub is_traceable: bool,
-    /// The forwarded requests in the draft.
-    pub records: Vec<Record>,
-    /// Whether the draft is fsynced before it is acknowledged.
-    pub sync: bool,
 }
 
 impl Request {

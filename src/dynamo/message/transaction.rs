@@ -4,11 +4,13 @@
 
 use super::change::Ballot;
 use super::data_plane::{DATA, RequestKind};
+use crate::domain::causality::Dot;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value_patch::ValuePatch;
+use crate::dynamo::quorum::draft::Vote;
 use crate::util::codec::small_bytes;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -252,7 +254,7 @@ pub enum Request {
     ProposeRecorded(GroupHeader, Arc<[Write]>, bool, Arc<[Record]>),
     /// Asks the node to grant no more locks to the groups that these executors have started so far.
     Bar(Vec<NodeTag>),
-    /// Like [`Request::ProposeRecorded`], for a group that has locked its keys only at its executor.
+    /// Only release 0.7 sends this. It is declined, and the executor then locks its keys first.
     LockAndPropose(Box<Conditional>),
     /// Asks a home node to expand a group's [patches](Write::patch), and to log the results until the group ends.
     Stage(GroupHeader, Vec<Write>),
@@ -269,6 +271,11 @@ pub enum Request {
     /// Responds [`Response::Done`] if the node has exactly these copies, without a lock, and nothing in them has expired
     /// since this Unix millisecond. This needs protocol level 8.
     Confirm(Vec<(StorageKey, Digest)>, u64),
+    /// Offers the draft of a transaction. The flag lets a node that accepts it reply to its own clients. This needs
+    /// protocol level 8.
+    Offer(Box<LoggedDraft>, bool),
+    /// Offers a logged draft again.
+    OfferAgain(SecondOffers),
 }
 
 /// Identifies the offers of a draft that its node has [lost](crate::dynamo::plain_write::lost_vote).
@@ -284,7 +291,52 @@ pub struct Withdrawal {
     pub timestamp: Hlc,
 }
 
-/// A proposal that a node accepts only if it can lock the keys, and has the copies that the group has read.
+/// The writes to one or more keys that their first home node has logged, and that take effect together.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LoggedDraft {
+    /// Its node, and a timestamp from before it was evaluated.
+    pub id: GroupId,
+    /// No timestamp in the draft is higher.
+    pub last: Hlc,
+    /// Every key that it has read or written, with the digest of its node's copy.
+    pub bases: Vec<(StorageKey, Digest)>,
+    /// The Unix millisecond from which it is refused, because something that it has found live expires then.
+    pub cutoff_ms: u64,
+    pub writes: Arc<[Write]>,
+    /// The forwarded requests that take effect with them.
+    pub records: Arc<[Record]>,
+}
+
+/// A draft whose first offer has left it in doubt.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Reoffer {
+    /// The draft.
+    pub write: Write,
+    /// The copy from which it was computed.
+    pub base: Summary,
+    /// A dot or increment by which a copy that contains the draft can be recognized.
+    pub mark: Option<Dot>,
+    /// Whether the base is exact, and the mark is a dot. Unlike an increment, a dot leaves a trace when it is overwritten.
+    pub is_traceable: bool,
+    /// The forwarded requests in the draft.
+    pub records: Vec<Record>,
+    /// Whether the draft is fsynced before it is acknowledged.
+    pub sync: bool,
+}
+
+/// The second offer of a draft.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SecondOffers {
+    pub drafter: NodeTag,
+    /// One for each written key. The first has all the records.
+    pub offers: Vec<Reoffer>,
+    /// The keys that it has only read, with their bases.
+    pub reads: Vec<(StorageKey, Summary)>,
+    /// See [`LoggedDraft::cutoff_ms`].
+    pub cutoff_ms: u64,
+}
+
+/// The proposal of a group that an executor of release 0.7 has locked only at its own node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Conditional {
     pub group: GroupHeader,
@@ -345,6 +397,10 @@ pub enum Response {
     /// Like [`Response::Promised`] without a decision, from an acceptor that may have lost one in a power failure. The
     /// flag says that it is still waiting for absent nodes. This needs protocol level 7.
     UnsurePromise(bool),
+    /// The node's vote on a draft.
+    Voted(Vote),
+    /// The node has refused a draft, because its copy of the key at this position is not the base.
+    Differs(u32),
 }
 
 /// A node's copies of some keys.

@@ -9,15 +9,17 @@
 //! ```text
 //! 16 bytes  the digest of the base
 //! u64       the timestamp
-//! u8        1 for a renewal
+//! u8        1 if reads wait too
 //! u8, u64…  the number of voters, and their tags
 //! u16, …    the length of the storage key, and that key
 //! ```
 
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
+use crate::dynamo::quorum::draft::Vote;
 use bytes::{Buf, Bytes};
 use smallvec::SmallVec;
 
@@ -32,8 +34,10 @@ pub struct LostVote {
     pub base: Digest,
     /// No timestamp in the draft is higher. Once the GC watermark reaches it, all home nodes agree about the draft.
     pub timestamp: Hlc,
-    /// Whether the draft may extend a deadline. Reads then wait too, because they might find the key expired.
-    pub is_renewal: bool,
+    /// Whether reads wait too. They might find a key expired whose deadline the draft extends, or miss a logged draft.
+    pub holds_reads: bool,
+    /// Whether this node has logged the draft's writes, and [recovers](recovery) it from them.
+    pub is_offered_again: bool,
     /// The nodes that may have accepted it, apart from those whose copies this node has merged since.
     pub voters: SmallVec<[NodeTag; 2]>,
 }
@@ -57,7 +61,7 @@ impl LostVote {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.base.0.to_le_bytes());
         out.extend_from_slice(&self.timestamp.0.to_le_bytes());
-        out.extend_from_slice(&[self.is_renewal.into(), self.voters.len() as u8]);
+        out.extend_from_slice(&[self.holds_reads.into(), self.voters.len() as u8]);
         self.voters.iter().for_each(|voter| out.extend_from_slice(&voter.0.to_le_bytes()));
         out.extend_from_slice(&(self.key.as_bytes().len() as u16).to_le_bytes());
         out.extend_from_slice(self.key.as_bytes());
@@ -66,10 +70,47 @@ impl LostVote {
     /// Removes one vote from the start of some bytes.
     pub fn read(bytes: &mut Bytes) -> Option<LostVote> {
         let (base, timestamp) = (Digest(bytes.try_get_u128_le().ok()?), Hlc(bytes.try_get_u64_le().ok()?));
-        let (is_renewal, count) = (bytes.try_get_u8().ok()? == 1, bytes.try_get_u8().ok()?);
+        let (holds_reads, count) = (bytes.try_get_u8().ok()? == 1, bytes.try_get_u8().ok()?);
         let voters = (0..count).map(|_| bytes.try_get_u64_le().ok().map(NodeTag)).collect::<Option<_>>()?;
         let length = bytes.try_get_u16_le().ok().map(usize::from).filter(|length| *length <= bytes.len())?;
-        Some(LostVote { key: StorageKey::from_bytes(bytes.split_to(length))?, base, timestamp, is_renewal, voters })
+        Some(LostVote {
+            key: StorageKey::from_bytes(bytes.split_to(length))?,
+            base,
+            timestamp,
+            holds_reads,
+            is_offered_again: false,
+            voters,
+        })
+    }
+}
+
+/// What a node does with a lost draft whose writes it has logged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recovery {
+    /// Store all its writes.
+    Store,
+    /// Forget it, because no node has stored it.
+    Discard,
+    /// Offer it without its records and the keys that it has only read. A voter that has lost its data may have
+    /// acknowledged it, and this node may have the only copy that is left.
+    Insist,
+    /// Withdraw it, and merge the voters' copies.
+    Withdraw,
+    /// Offer it again later.
+    Wait,
+}
+
+/// Decides from the `votes` on one offer. Of all `voters`, some have lost their data and cast no vote.
+pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insisted: bool) -> Recovery {
+    let all_refuse = !votes.is_empty() && votes.iter().all(|vote| *vote == Vote::Refused);
+    // A voter may be deferring to a lost draft of its own. If all copies are at hand, nothing depends on its vote.
+    let are_at_hand = without_data == 0 && votes.len() == voters && !votes.contains(&Vote::Unknown);
+    match () {
+        _ if votes.contains(&Vote::Accepted) => Recovery::Store,
+        _ if votes.contains(&Vote::Superseded) => Recovery::Discard,
+        _ if all_refuse && without_data > 0 && !has_insisted && !is_broken(Mutation::NeverInsists) => Recovery::Insist,
+        _ if all_refuse || are_at_hand || without_data == voters => Recovery::Withdraw,
+        _ => Recovery::Wait,
     }
 }
 
@@ -79,7 +120,7 @@ mod tests {
 
     fn vote() -> LostVote {
         let (key, voters) = (StorageKey::any(3, b"key"), [NodeTag(1), NodeTag(2)].into());
-        LostVote { key, base: Digest(7), timestamp: Hlc(20), is_renewal: true, voters }
+        LostVote { key, base: Digest(7), timestamp: Hlc(20), holds_reads: true, is_offered_again: false, voters }
     }
 
     #[test]

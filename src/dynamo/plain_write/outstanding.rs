@@ -134,6 +134,12 @@ impl<T: Time, W> Outstanding<T, W> {
         self.forwards.get_mut(&id.number).filter(|_| id.stream == self.stream).map(|forward| &mut forward.waiter)
     }
 
+    /// The waiter of the forward that includes a request, and the request's position in it.
+    pub fn waiter_of_request(&self, id: RequestId) -> Option<(&W, u64)> {
+        let (first, forward) = self.forwards.range(..=id.number).next_back().filter(|_| id.stream == self.stream)?;
+        (id.number - first < forward.count).then_some((&forward.waiter, id.number - first))
+    }
+
     /// Ends a forward whose call has ended. Returns `None` if it has ended before, or now needs a fence.
     pub fn call_ended(&mut self, id: RequestId, call: Call, now: impl FnOnce() -> T) -> Option<(W, Forwarded)> {
         let mut forward = self.forwards.remove(&id.number)?;

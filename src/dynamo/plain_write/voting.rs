@@ -1,6 +1,7 @@
 //! Decides how a home node votes on another node's draft.
 
 use crate::domain::causality::Hlc;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::summary::Summary;
 use crate::dynamo::message::data::{Refusal, Response};
 use crate::dynamo::quorum::draft::{Vote, is_superseded, may_accept};
@@ -42,7 +43,7 @@ pub fn vote_of(response: &Response) -> Vote {
     }
 }
 
-/// The second offer of a draft, beside a copy that does not contain the draft.
+/// One key of a draft's second offer, beside the voter's copy.
 #[derive(Clone, Copy, Debug)]
 pub struct SecondOffer<'a> {
     pub base: &'a Summary,
@@ -50,19 +51,43 @@ pub struct SecondOffer<'a> {
     pub ordered: &'a Summary,
     /// The part of the copy that can have superseded the draft.
     pub deciding: &'a Summary,
-    /// See [`Reoffer::is_traceable`](crate::dynamo::message::failover::Reoffer::is_traceable).
+    /// Whether the draft writes the key, rather than only reading it.
+    pub is_written: bool,
+    /// See [`Reoffer::is_traceable`](crate::dynamo::message::transaction::Reoffer::is_traceable).
     pub is_traceable: bool,
+    /// Whether the copy contains the draft's write.
+    pub has_mark: bool,
     /// The GC watermark of the draft's node.
     pub collected: Hlc,
 }
 
-impl SecondOffer<'_> {
-    /// Returns the vote, unless the copy allows an acceptance.
-    pub fn check(self) -> Result<(), Vote> {
-        let SecondOffer { base, ordered, deciding, is_traceable, collected } = self;
-        if is_traceable && ordered.digest != base.digest && is_superseded(deciding, base, collected) {
-            return Err(Vote::Superseded);
+/// What the copies of a voter allow it to do with a second offer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// Store the writes that it lacks. Some node has accepted the draft, and repair has brought part of it.
+    Complete,
+    /// Accept the draft, unless there are [obstacles](Obstacles).
+    Accept,
+    /// Store nothing, and cast this vote.
+    Reject(Vote),
+}
+
+/// Compares all keys of a second offer. Only a written key can prove that the draft has lost, because one that it has
+/// merely read may have changed after another node accepted it.
+pub fn check_all<'a>(keys: impl Iterator<Item = SecondOffer<'a>>) -> Verdict {
+    let mut verdict = Verdict::Accept;
+    for SecondOffer { base, ordered, deciding, is_written, is_traceable, has_mark, collected } in keys {
+        let can_prove = is_traceable && (is_written || is_broken(Mutation::ReadKeyProvesLoss));
+        if has_mark && !is_broken(Mutation::DraftStaysPartial) {
+            return Verdict::Complete;
+        } else if can_prove && ordered.digest != base.digest && is_superseded(deciding, base, collected) {
+            verdict = Verdict::Reject(Vote::Superseded);
+        } else if verdict == Verdict::Accept
+            && !may_accept(ordered, base, collected)
+            && (is_written || !is_broken(Mutation::ReadKeysUnchecked))
+        {
+            verdict = Verdict::Reject(Vote::Refused);
         }
-        may_accept(ordered, base, collected).then_some(()).ok_or(Vote::Refused)
     }
+    verdict
 }

@@ -35,6 +35,8 @@ pub struct Workspace {
     gc_watermark: Hlc,
     /// In a cluster, the node that runs the group.
     executor: Option<NodeTag>,
+    /// Whether the group is a draft, which writes under this node's own actor unless other regions write its keys too.
+    is_draft: bool,
     /// In a cluster, undoes the current transaction of the group.
     undo: Option<UndoLog>,
     /// Undoes the writes since the current transaction's latest savepoint.
@@ -65,6 +67,14 @@ struct Slot {
 }
 
 impl Slot {
+    fn into_write(self, replica: &Replica, key: StorageKey, gc_watermark: Hlc) -> Option<Write> {
+        // Below these sizes, a delta is no cheaper than the whole collection.
+        let sizes = paged_bytes_min() / 4..2 * paged_bytes_min();
+        let is_collection = |record: &Bytes| sizes.contains(&record.len()) && !is_string(record);
+        let base = self.stored.filter(|stored| stored.record.as_ref().is_some_and(is_collection));
+        Some(Write { state: self.draft.into_state(replica, &key, base.as_ref())?, key, gc_watermark })
+    }
+
     /// Starts a draft from the borrowed or stored copy of a key.
     fn load(
         replica: &Replica,
@@ -96,6 +106,7 @@ impl Workspace {
             needs_fsync: false,
             gc_watermark: replica.gc_watermark().max(Hlc(1)),
             executor: None,
+            is_draft: false,
             undo: None,
         }
     }
@@ -103,6 +114,11 @@ impl Workspace {
     /// An empty workspace for a group of cluster transactions.
     pub fn for_group(replica: &Replica, executor: NodeTag) -> Workspace {
         Workspace { executor: Some(executor), undo: Some(UndoLog::default()), ..Workspace::new(replica) }
+    }
+
+    /// Declares, before the first write, that the group commits as a draft or not at all.
+    pub fn write_as_draft(&mut self) {
+        self.is_draft = true;
     }
 
     /// In a cluster, the node that runs the group.
@@ -165,14 +181,14 @@ impl Workspace {
 
     /// The writes of a group. Returns `None` if a stored value cannot be read.
     pub fn into_writes(self, replica: &Replica) -> Option<Vec<Write>> {
-        // Below these sizes, a delta is no cheaper than the whole collection.
-        let sizes = paged_bytes_min() / 4..2 * paged_bytes_min();
-        let is_collection = |record: &Bytes| sizes.contains(&record.len()) && !is_string(record);
-        let write = |(key, Slot { draft, stored, .. }): (StorageKey, Slot)| {
-            let base = stored.filter(|stored| stored.record.as_ref().is_some_and(is_collection));
-            Some(Write { state: draft.into_state(replica, &key, base.as_ref())?, key, gc_watermark: self.gc_watermark })
-        };
-        self.drafts.into_iter().filter(|(_, slot)| slot.draft.is_changed).map(write).collect()
+        let changed = self.drafts.into_iter().filter(|(_, slot)| slot.draft.is_changed);
+        changed.map(|(key, slot)| slot.into_write(replica, key, self.gc_watermark)).collect()
+    }
+
+    /// Like [`Workspace::into_writes`], for a caller that will [apply](Workspace::apply) them itself.
+    pub fn writes(&self, replica: &Replica) -> Option<Vec<Write>> {
+        let changed = self.drafts.iter().filter(|(_, slot)| slot.draft.is_changed);
+        changed.map(|(key, slot)| slot.clone().into_write(replica, key.clone(), self.gc_watermark)).collect()
     }
 
     /// The keys that have a draft.
@@ -262,7 +278,10 @@ impl Workspace {
         // A script that finds a key absent and then sets it does the same as `SET NX`.
         let creates = self.undo.as_mut().is_some_and(|log| log.read.remove(&at))
             && draft.object().is_some_and(|object| object.shown(now_ms).is_none());
-        let outcome = if self.undo.is_none() || is_broken(Mutation::TransactionUnderOwnActor) {
+        let outcome = if self.undo.is_none()
+            || (self.is_draft && region.is_none())
+            || is_broken(Mutation::TransactionUnderOwnActor)
+        {
             draft.write(replica, key, kind, now_ms)
         } else if !creates {
             draft.write_under(transaction_epoch(key, region), replica, (key, kind), now_ms)
@@ -286,7 +305,7 @@ impl Workspace {
     /// copy cannot be read, the other drafts are still applied, unless none has been yet.
     pub fn apply(mut self, replica: &Replica, batch: &mut Batch, now_ms: u64) -> Result<(), Failure> {
         // The savepoint shares the deltas of paged drafts, which would have to be copied.
-        self.savepoint = None;
+        (self.savepoint, self.undo) = (None, None);
         // Each write was admitted when it ran. A disk that has become full since must not split the transaction.
         batch.removing(true);
         let is_large = offload::is_large(self.drafts.len(), self.size.encoded)

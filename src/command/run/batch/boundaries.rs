@@ -40,7 +40,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             return;
         }
         if self.proxied.is_some() {
-            self.isolation.record_replies(self.session, &self.pending);
+            self.isolation.record_replies(self.session, &self.pending, (self.lookups.hits, self.lookups.misses));
         }
         if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
             let RequestBatch { server, session, isolation, pending, delivery, proxied, .. } = self;

@@ -69,9 +69,15 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             self.lost_run = scripts_started
                 .filter(|_| matches!(verdict, Verdict::Declined))
                 .and_then(|started| server.scripts.inherit_run(&self.session.caller, started));
-            if matches!(verdict, Verdict::Declined) && segment.shape == Shape::Mixed {
-                verdict =
-                    if is_runnable { Box::pin(self.run_here(self.copy_of(&segment))).await } else { Verdict::Split };
+            // A draft that is declined gets a second attempt, with locks.
+            for _ in 0..2 {
+                if matches!(verdict, Verdict::Declined) && segment.shape == Shape::Mixed {
+                    verdict = if is_runnable {
+                        Box::pin(self.run_here(self.copy_of(&segment))).await
+                    } else {
+                        Verdict::Split
+                    };
+                }
             }
             self.now_ms = coordinator.now_ms();
             match verdict {
@@ -138,7 +144,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             false => Effects::None,
         };
         self.session.caller.flush_messages(&coordinator.pubsub, executor.peer()).await;
-        let (id, forwarded) = coordinator
+        let (id, forwarded, receipt) = coordinator
             .routing
             .forward(executor, self.encode(segment, shape), effects, (&segment.keys, self.session.stored()))
             .await;
@@ -149,7 +155,10 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             Forwarded::Lost(fates, _) => match &fates[..] {
                 [Fate::NotRun] => Some(Verdict::Declined),
                 [Fate::Ran(record)] => {
-                    self.session.caller.acks.note_ended(usize::from(policy.n / 2));
+                    match receipt {
+                        Some(receipt) => self.session.caller.acks.note_receipt(receipt),
+                        None => self.session.caller.acks.note_ended(usize::from(policy.n / 2)),
+                    }
                     message::decode_record(record, segment.shape).map(Verdict::Ran)
                 }
                 _ => None,

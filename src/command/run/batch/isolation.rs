@@ -178,7 +178,7 @@ impl Isolation {
     }
 
     /// Records the replies of a forwarded segment that is about to commit, unless they are large.
-    pub fn record_replies(&mut self, session: &Session, pending: &[PendingReply]) {
+    pub fn record_replies(&mut self, session: &Session, pending: &[PendingReply], lookups: (u64, u64)) {
         if let Some((positions, transaction)) = self.open.as_mut() {
             let reply = |position: Option<usize>| position.map_or(Some(&Reply::Ok), |at| pending[at].reply.as_ref());
             let replies = reply_order(pending, positions.end).into_iter().filter_map(reply);
@@ -186,7 +186,7 @@ impl Isolation {
                 return;
             }
             let popped = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().clone());
-            transaction.record_replies(replies.map(|reply| reply.encoded(session.protocol)), popped.as_ref());
+            transaction.record_replies(replies.map(|reply| reply.encoded(session.protocol)), popped.as_ref(), lookups);
         }
     }
 

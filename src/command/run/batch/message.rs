@@ -167,9 +167,9 @@ pub fn decode_response(body: &Bytes) -> Option<Verdict> {
 
 /// Decodes the replies that an executor has recorded with its commit.
 pub fn decode_record(record: &[u8], shape: Shape) -> Option<Ran> {
-    let RecordedReplies { messages, replies, popped } = postcard::from_bytes(record).ok()?;
+    let (RecordedReplies { messages, replies, popped }, rest) = postcard::take_from_bytes(record).ok()?;
     let mut ran = Ran { replies: replies.into_iter().map(decode_reply).collect(), ..Ran::default() };
-    ran.relayed.messages = messages;
+    (ran.relayed.messages, ran.lookups) = (messages, postcard::from_bytes(rest).unwrap_or_default());
     if let Some(popped) = popped {
         ran.popped = Some(postcard::from_bytes(&popped).ok()?);
     }

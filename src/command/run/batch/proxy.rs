@@ -212,7 +212,8 @@ impl RequestBatch<'_, Detached> {
 
     fn verdict(&mut self, shape: Shape) -> Verdict {
         let mut ran = Ran { lookups: (self.lookups.hits, self.lookups.misses), ..Ran::default() };
-        if self.isolation.failure == Some(Failure::Aborted) && shape != Shape::Mixed {
+        let needs_locks = self.session.caller.needs_locks.load(Relaxed);
+        if self.isolation.failure == Some(Failure::Aborted) && (shape != Shape::Mixed || needs_locks) {
             return Verdict::Declined;
         }
         match (self.isolation.failure.take().map(failure::reply), std::mem::take(&mut self.attempt)) {

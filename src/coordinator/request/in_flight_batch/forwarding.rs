@@ -2,14 +2,14 @@
 //! [ledger](crate::dynamo::ledger).
 
 use super::InFlightBatch;
-use crate::coordinator::forwards::{Effects, Forwarded, OnEarlyOutcomes};
+use crate::coordinator::forwards::{Early, Effects, Forwarded, OnEarlyOutcomes};
 use crate::coordinator::request::op::{Op, OpState};
 use crate::coordinator::request::placement::{policy, reaches, unrelated_outages};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::{Fate, put_trailer};
-use crate::dynamo::message::forward::{self, EarlyOutcomes};
+use crate::dynamo::message::forward::{self};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::runtime::env::spawn;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ impl InFlightBatch {
             body.end()[1] = RequestKind::ForwardLocked as u8;
         }
         let (in_flight, epoch, count) = (self.clone(), self.epoch.upgrade(), ops.len());
-        let early = is_shared.then(|| self.on_early_outcomes(node, ops.clone()));
+        let early = matches!(effects, Effects::Recorded(_)).then(|| self.on_early_outcomes(node, ops.clone()));
         let done = move |result| match result {
             Forwarded::Answered(body) => {
                 in_flight.view.nodes[usize::from(node)].health.answered();
@@ -78,13 +78,7 @@ impl InFlightBatch {
         let time = self.deadline().saturating_duration_since(Instant::now());
         match link {
             Some(link) => {
-                _ = self.coordinator.forwards.send_with(
-                    link,
-                    (body, count, effects),
-                    absent,
-                    time,
-                    (early, Box::new(done)),
-                )
+                _ = self.coordinator.forwards.send(link, (body, count, effects), absent, time, (early, Box::new(done)))
             }
             None => done(Forwarded::Lost(vec![Fate::NotRun; count], Vec::new())),
         }
@@ -92,8 +86,15 @@ impl InFlightBatch {
 
     fn on_early_outcomes(self: &Arc<Self>, node: u16, ops: Vec<u32>) -> OnEarlyOutcomes {
         let in_flight = Arc::downgrade(self);
-        Arc::new(move |EarlyOutcomes { positions, outcomes, .. }| {
-            let ops: Option<Vec<u32>> = positions.iter().map(|at| ops.get(*at as usize).copied()).collect();
+        Arc::new(move |early| {
+            let (positions, outcomes): (Vec<usize>, Vec<Outcome>) = match early {
+                Early::Outcomes(early) => (early.positions.into_iter().map(|at| at as usize).collect(), early.outcomes),
+                Early::Accepted { replies, .. } => {
+                    let outcome = |(at, reply)| Some((at, forward::read_answer(&reply, 1).ok()?.pop()?));
+                    replies.into_iter().filter_map(outcome).unzip()
+                }
+            };
+            let ops: Option<Vec<u32>> = positions.iter().map(|at| ops.get(*at).copied()).collect();
             if let (Some(in_flight), Some(ops)) = (in_flight.upgrade(), ops) {
                 in_flight.take_outcomes(node, &ops, outcomes);
             }

@@ -7,16 +7,20 @@
 //! - A key has one open draft or any number of direct writers, never both. A vote on another node's draft
 //!   excludes both.
 //! - A draft usually closes within a round trip. One that is in doubt may take as long as a wait for a lock.
+//! - The key of a [logged draft](crate::coordinator::transaction::participant::logged_drafts) is *fenced*: reads wait
+//!   until it closes.
 //! - A key with a [lost vote](crate::dynamo::plain_write::lost_vote) gets neither a draft nor a vote. Each lost vote
 //!   keeps its place in the log, which limits their number.
 
 use crate::coordinator::request::voted::log::{DraftLog, Logged};
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::transaction::Withdrawal;
 use crate::dynamo::plain_write::lost_vote::LostVote;
 use crate::storage::data_dir::checksummed_file::FileError;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
+use futures_util::future::{FutureExt, join_all};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -42,6 +46,8 @@ pub struct DraftGate {
     state: Mutex<State>,
     /// The length of [`State::lost`], for checks without the lock.
     lost_keys: AtomicUsize,
+    /// The length of [`State::fenced`].
+    fenced_keys: AtomicUsize,
     /// Wakes the task that settles the lost votes.
     pub has_lost: Notify,
     /// The votes for the drafts that are open or lost.
@@ -52,6 +58,8 @@ pub struct DraftGate {
 struct State {
     /// Each open key, with a notifier if a task waits for it.
     open: HashMap<Token, Option<Arc<Notify>>>,
+    /// The open keys for which reads wait.
+    fenced: HashSet<Token>,
     /// The number of threads that are writing each key to the store.
     writing: HashMap<Token, usize>,
     lost: BTreeMap<Token, Vec<(LostVote, Logged)>>,
@@ -209,6 +217,34 @@ impl DraftGate {
         }
     }
 
+    #[inline]
+    pub fn has_fences(&self) -> bool {
+        self.fenced_keys.load(SeqCst) > 0
+    }
+
+    /// Whether a read of one of these keys has to wait.
+    #[inline]
+    pub fn fences(&self, keys: impl IntoIterator<Item = Token>) -> bool {
+        let mut keys = keys.into_iter().peekable();
+        self.has_fences() && keys.peek().is_some() && {
+            let state = self.state.lock();
+            keys.any(|key| state.fenced.contains(&key))
+        }
+    }
+
+    /// Waits for the drafts that fence some of these keys now. Later ones are concurrent with the caller.
+    pub fn unfenced(&self, keys: Vec<Token>) -> impl Future<Output = ()> + use<> {
+        let State { open, fenced, .. } = &mut *self.state.lock();
+        let closed = |key| Some(open.get_mut(&key)?.get_or_insert_default().clone().notified_owned());
+        join_all(keys.into_iter().filter(|key| fenced.contains(key)).filter_map(closed)).map(drop)
+    }
+
+    /// Like [`DraftGate::unfenced`], for all keys.
+    pub fn all_unfenced(&self) -> impl Future<Output = ()> + use<> {
+        let keys = Vec::from_iter(self.state.lock().fenced.iter().copied());
+        self.unfenced(keys)
+    }
+
     /// Whether the writes of a key have to lock it first.
     pub fn is_suspended(&self, key: Token, now: Instant) -> bool {
         let state = self.state.lock();
@@ -240,9 +276,26 @@ impl DraftGate {
     }
 }
 
+impl OpenKey {
+    /// Makes reads of the key wait until the draft closes.
+    pub fn fenced(self) -> OpenKey {
+        if !is_broken(Mutation::ReadsIgnoreLoggedDraft) {
+            let fenced = &mut self.0.state.lock().fenced;
+            fenced.insert(self.1);
+            self.0.fenced_keys.store(fenced.len(), SeqCst);
+        }
+        self
+    }
+}
+
 impl Drop for OpenKey {
     fn drop(&mut self) {
-        let waiters = self.0.state.lock().open.remove(&self.1);
+        let mut state = self.0.state.lock();
+        let waiters = state.open.remove(&self.1);
+        if !state.fenced.is_empty() && state.fenced.remove(&self.1) {
+            self.0.fenced_keys.store(state.fenced.len(), SeqCst);
+        }
+        drop(state);
         if let Some(Some(waiters)) = waiters {
             waiters.notify_waiters();
         }

@@ -9,19 +9,22 @@ use crate::coordinator::request::placement::{keeps_its_homes, policy};
 use crate::coordinator::request::voted::gate::OpenKey;
 use crate::coordinator::request::voted::log::Logged;
 use crate::coordinator::request::waits::Cause;
+use crate::coordinator::transaction::participant::logged_drafts::round_note_key;
 use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
-use crate::dynamo::message::transaction::Record;
+use crate::dynamo::message::transaction::{GroupId, LoggedDraft, NewState, Record, Write, decode, encode};
 use crate::dynamo::plain_write::draft::{Draft, Effects, Event, Stage};
 use crate::dynamo::plain_write::lost_vote::LostVote;
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use crate::membership::view::View;
-use crate::replica::write::offer::{Budget, NoOffer, Offer, Offered};
+use crate::replica::gc::in_flight::EpochGuard;
+use crate::replica::write::offer::{Budget, LARGE_BYTES_MIN, NoOffer, Offer, Offered};
 use crate::storage::commit::batch::Batch;
+use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
@@ -114,9 +117,14 @@ pub struct Actions {
     /// The writes that some home node lacks, each with the operations that still need acknowledgements.
     pub unreplicated: Vec<(Unreplicated, Operations)>,
     pub has_closed: bool,
+    /// Whether a logged draft has lost, so that a restart must not offer it again.
+    pub has_void_note: bool,
     /// Whether the batch has to be fsynced.
     pub sync: bool,
 }
+
+/// A round's coordinator and view, its logged votes, and its epoch.
+pub type Surroundings<'a> = (&'a Coordinator, &'a View, &'a Logged, &'a EpochGuard);
 
 /// A draft that is offered to the other home nodes.
 pub struct Proposal {
@@ -133,6 +141,8 @@ pub struct Proposal {
     pub policy: Policy,
     /// Whether some operation has a lower W.
     has_lower_w: bool,
+    /// The encoded [`LoggedDraft`], if an origin may acknowledge it.
+    pub note: Option<Vec<u8>>,
     /// Present until the votes have decided.
     open: Option<OpenKey>,
     /// The operations that have no reply yet.
@@ -200,9 +210,49 @@ impl Proposal {
             records,
             policy: strictest,
             has_lower_w,
+            note: None,
             open: Some(open),
             operations,
         })
+    }
+
+    /// Makes this a [logged draft](crate::coordinator::transaction::participant::logged_drafts), if that saves one of its
+    /// writes a round trip. Returns the key for its note.
+    pub fn log_writes(
+        &mut self,
+        view: &View,
+        (id, gc_watermark): (GroupId, Hlc),
+        patch: Option<&Bytes>,
+    ) -> Option<Bytes> {
+        let votes = |origin| self.draft.votes().nodes().any(|node| view.nodes[usize::from(node)].tag == origin);
+        let mut tickets = self.operations.iter().flat_map(|queued| &queued.ticket);
+        let is_worthwhile = !self.records.is_empty()
+            && (self.policy.w, self.policy.dw) == (2, 0)
+            && tickets.any(|ticket| votes(ticket.origin));
+        let state = match self.offer.state.as_ref().filter(|state| is_worthwhile && state.bytes() < LARGE_BYTES_MIN)? {
+            Offered::Object(object) => NewState::Object(patch.unwrap_or(object).clone()),
+            Offered::Changes(changes) => NewState::Changes(changes.clone()),
+            Offered::Metadata(_) => return None,
+        };
+        let draft = LoggedDraft {
+            id,
+            last: self.timestamp,
+            bases: vec![(self.key.clone(), self.offer.base)],
+            cutoff_ms: self.cutoff_ms.unwrap_or(u64::MAX),
+            writes: [Write { key: self.key.clone(), state, gc_watermark }].into(),
+            records: self.records[..].into(),
+        };
+        (self.note, self.open) = (Some(encode(&draft)), self.open.take().map(OpenKey::fenced));
+        Some(round_note_key(&draft))
+    }
+
+    /// Records that a voter may have a draft that this node lacks.
+    pub fn lose(&self, (coordinator, view, logged, epoch): Surroundings<'_>) {
+        // A draft that was accepted needs no further offer, even if this node could not store it.
+        match self.note.as_ref().filter(|_| self.draft.acknowledged() == 0).and_then(|note| decode(note)) {
+            Some(draft) => coordinator.participant.lose_draft(draft, epoch.clone()),
+            None => coordinator.locks.drafts.lose(self.vote(view, self.draft.holders()), logged.clone()),
+        }
     }
 
     /// This node's vote, for a draft that these nodes may accept.
@@ -211,7 +261,8 @@ impl Proposal {
             key: self.key.clone(),
             base: self.offer.base,
             timestamp: self.timestamp,
-            is_renewal: self.cutoff_ms.is_some(),
+            holds_reads: self.cutoff_ms.is_some() || self.note.is_some(),
+            is_offered_again: false,
             voters: voters.map(|node| view.nodes[usize::from(node)].tag).collect(),
         }
     }
@@ -220,7 +271,7 @@ impl Proposal {
     /// position in its round.
     pub fn step(
         &mut self,
-        (coordinator, view, logged): (&Coordinator, &View, &Logged),
+        round @ (coordinator, view, ..): Surroundings<'_>,
         (at, event): (u32, Event<'_>),
         actions: &mut Actions,
         now_ms: u64,
@@ -229,13 +280,13 @@ impl Proposal {
         // The home nodes of the next ring do not vote. They get the draft as an ordinary write, like distant nodes.
         let is_moving = !keeps_its_homes(view, &self.key);
         if effects.loses_vote {
-            coordinator.locks.drafts.lose(self.vote(view, self.draft.holders()), logged.clone());
+            self.lose(round);
         }
         if let Some(decision) = effects.decision {
             let _open = self.open.take();
             if !self.close(coordinator, decision, at, actions, now_ms) {
                 coordinator.replica.retire_all_actors();
-                self.step((coordinator, view, logged), (at, Event::Stored(false)), actions, now_ms);
+                self.step(round, (at, Event::Stored(false)), actions, now_ms);
             }
             self.offer.discard();
             // The round lasts until the slowest peer has responded, and only those nodes need the base after this.
@@ -293,6 +344,7 @@ impl Proposal {
     ) -> bool {
         let replica = &coordinator.replica;
         actions.has_closed = true;
+        actions.has_void_note |= decision == Decision::Retry && self.note.is_some();
         let has_run = matches!(decision, Decision::Commit | Decision::Retry).then_some(decision == Decision::Commit);
         coordinator.participant.ledger.end_draft(&self.records, has_run);
         match decision {

@@ -3,6 +3,7 @@
 use super::proposal::{KeyQueue, Queued, Replies};
 use super::round::Round;
 use crate::coordinator::Coordinator;
+use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::plan::fits_draft;
 use crate::coordinator::request::voted::gate::NotOpened;
@@ -15,6 +16,7 @@ use crate::runtime::offload::{self, SLOW_COPY_BYTES};
 use crate::runtime::ticks;
 use foldhash::{HashMap, HashMapExt};
 use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -32,6 +34,8 @@ pub(super) struct State {
     evaluating: Arc<tokio::sync::Mutex<()>>,
     /// The last round that began to write to the draft log.
     pub logging: Weak<Round>,
+    /// The rounds whose notes the store has not committed yet, and when each started.
+    pub noting: VecDeque<(Instant, Weak<Round>)>,
 }
 
 impl DraftQueue {
@@ -39,8 +43,11 @@ impl DraftQueue {
     pub(in crate::coordinator) async fn watch(&self) {
         loop {
             ticks::pause(Duration::from_secs(1)).await;
-            let round = self.0.lock().logging.upgrade();
-            round.inspect(|round| _ = round.give_up_if_overdue());
+            let rounds: Vec<_> = {
+                let State { logging, noting, .. } = &*self.0.lock();
+                noting.iter().map(|(_, round)| round).chain([logging]).filter_map(Weak::upgrade).collect()
+            };
+            rounds.iter().for_each(|round| _ = round.give_up_if_overdue());
         }
     }
 }
@@ -51,6 +58,13 @@ impl Coordinator {
         let view = self.glance();
         (!self.participant.is_unsure() || is_broken(Mutation::DraftsAfterReboot))
             && operations.iter().all(|operation| operation.key.is_storable() && fits_draft(&view, operation))
+    }
+
+    /// Whether a round may log the writes of its drafts. That must not make them wait for a store that is behind.
+    pub(super) fn may_log_writes(&self) -> bool {
+        let is_behind =
+            || self.draft_queue.0.lock().noting.front().is_some_and(|(since, _)| since.elapsed() > RETRY_PAUSE);
+        self.participant.may_log_drafts() && self.replica.store().has_capacity() && !is_behind()
     }
 
     /// Queues operations of a batch, each with its position.

@@ -9,7 +9,7 @@ use crate::coordinator::request::direct::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::outbound::{Frame, Outbound};
-use crate::coordinator::request::placement::{has_full_link, homes, policy};
+use crate::coordinator::request::placement::{homes, policy};
 use crate::coordinator::request::plan::fits_draft;
 use crate::coordinator::request::voted::log::{Logged, Records};
 use crate::coordinator::request::voted::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
@@ -20,13 +20,12 @@ use crate::dynamo::message::data::{Refusal, Response, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::put_trailer;
 use crate::dynamo::message::operation::Outcome;
+use crate::dynamo::message::transaction::GroupId;
 use crate::dynamo::plain_write::draft::{Effects, Event, Stage};
 use crate::dynamo::plain_write::voting::vote_of;
 use crate::dynamo::quorum::draft::{Effect, Vote, Votes};
-use crate::dynamo::standing::Standing;
 use crate::membership::view::{Node, View};
 use crate::peer::link::CallError;
-use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::offer::{Budget, Offered};
 use crate::runtime::env::boxed;
@@ -61,6 +60,15 @@ struct State {
     turn: Option<TakeoverGuard>,
     /// This node's votes, until its log has the result of every draft.
     logged: Logged,
+    /// The key of the note that holds the logged drafts, until they are decided and stored.
+    note_key: Option<Bytes>,
+}
+
+/// The note of the logged drafts that may still take effect.
+fn note_of(proposals: &[Proposal]) -> Option<Bytes> {
+    let notes =
+        proposals.iter().filter(|one| one.draft.stage() <= Stage::Storing).filter_map(|one| one.note.as_deref());
+    Some(Vec::from_iter(notes).concat()).filter(|note| !note.is_empty()).map(Bytes::from)
 }
 
 impl Round {
@@ -88,6 +96,8 @@ impl Round {
         let (count, mut leaves_out, mut large) = (keys.len(), false, Vec::new());
         let (mut proposals, mut outbound, mut declined) =
             (Vec::with_capacity(count), Outbound::default(), Replies::default());
+        let (id, mut note_key) = (GroupId { timestamp: started, executor: view.own().tag }, None);
+        let may_log = view.other.is_none() && !view.has_regions() && coordinator.may_log_writes();
         for queue in keys {
             if !queue.operations.iter().all(is_assigned) {
                 declined.decline(queue.operations.into_iter().map(|queued| Queued { is_unassigned: true, ..queued }));
@@ -97,8 +107,9 @@ impl Round {
             let all: SmallVec<[u16; 4]> = homes(&view, queue.key(), n).collect();
             let nodes = || all.iter().copied();
             let is_home = nodes().any(|node| usize::from(node) == view.me);
-            let mut contact =
-                |node: u16| *voters[usize::from(node)].get_or_insert_with(|| contact(coordinator, &view, node));
+            let mut contact = |node: u16| {
+                *voters[usize::from(node)].get_or_insert_with(|| coordinator.first_homes.voter_contact(&view, node))
+            };
             // If a local node refused the draft, the write would have to wait for a distant node's vote.
             let stays_local =
                 view.has_regions() && nodes().any(|node| !view.is_distant(node) && contact(node) != Contact::Skipped);
@@ -130,16 +141,16 @@ impl Round {
                 || !queue.operations.iter().all(|queued| may_run(queued) && has_quorum(queued) && can_record(queued))
             {
                 declined.decline(queue.operations);
-            } else if let Some(proposal) =
+            } else if let Some(mut proposal) =
                 Proposal::evaluate((coordinator, &view), queue, votes, (&mut budget, &mut declined, &mut large), now_ms)
             {
-                budget.bytes = budget.bytes.saturating_sub(add_offer(
-                    &mut outbound,
-                    &coordinator.replica,
-                    &proposal,
-                    proposals.len() as u32,
-                    gc_watermark,
-                ));
+                let is_edit = proposal.draft.effect != Effect::Overwrites;
+                let patch = is_edit.then(|| proposal.offer.patch(&coordinator.replica, &proposal.key)).flatten();
+                if may_log {
+                    note_key = proposal.log_writes(&view, (id, gc_watermark), patch.as_ref()).or(note_key);
+                }
+                let bytes = add_offer(&mut outbound, (&proposal, patch), proposals.len() as u32, gc_watermark);
+                budget.bytes = budget.bytes.saturating_sub(bytes);
                 proposals.push(proposal);
             }
         }
@@ -153,7 +164,11 @@ impl Round {
             let mut body = requests.into_body_as(RequestKind::Draft);
             let records = || ops.iter().map(|at| &proposals[*at as usize].records);
             let cutoffs = || ops.iter().map(|at| proposals[*at as usize].cutoff_ms);
-            if cutoffs().any(|cutoff| cutoff.is_some()) {
+            if note_key.is_some() {
+                let are_logged = Vec::from_iter(ops.iter().map(|at| proposals[*at as usize].note.is_some()));
+                let trailer = (Vec::from_iter(records()), Vec::from_iter(cutoffs()), are_logged);
+                put_trailer(&mut body, RequestKind::LoggedDraft, &trailer);
+            } else if cutoffs().any(|cutoff| cutoff.is_some()) {
                 put_trailer(
                     &mut body,
                     RequestKind::RenewingDraft,
@@ -166,10 +181,12 @@ impl Round {
         };
         let frames: Vec<_> = outbound.frames.into_iter().map(frame).collect();
         let mut records = Records::default();
-        for proposal in proposals.iter().filter(|proposal| proposal.draft.effect != Effect::None) {
+        for proposal in
+            proposals.iter().filter(|proposal| proposal.draft.effect != Effect::None && proposal.note.is_none())
+        {
             records.add(&proposal.vote(&view, proposal.draft.votes().nodes()));
         }
-        let state = Mutex::new(State { proposals, turn, logged: Logged::new() });
+        let state = Mutex::new(State { proposals, turn, logged: Logged::new(), note_key });
         let round = Arc::new(Round {
             coordinator: coordinator.clone(),
             view,
@@ -249,13 +266,28 @@ impl Round {
     ) -> Effects {
         let (mut actions, mut effects) = (Actions::default(), Effects::default());
         let (now_ms, mut state) = (self.coordinator.now_ms(), self.state.lock());
-        let State { proposals, logged, .. } = &mut *state;
+        let State { proposals, logged, note_key, .. } = &mut *state;
+        let is_storing = |proposal: &Proposal| proposal.note.is_some() && proposal.draft.stage() == Stage::Storing;
+        let was_storing = note_key.is_some() && proposals.iter().any(is_storing);
         for &at in positions {
             let proposal = &mut proposals[at as usize];
             let event = event(proposal);
-            effects = proposal.step((&self.coordinator, &self.view, logged), (at, event), &mut actions, now_ms);
+            effects =
+                proposal.step((&self.coordinator, &self.view, logged, &self.epoch), (at, event), &mut actions, now_ms);
             if effects.polls {
                 self.start_settling(at);
+            }
+        }
+        if let Some(key) = note_key {
+            let participant = &self.coordinator.participant;
+            // Another thread may not have submitted its batch yet, and the note must outlast that.
+            let is_needed = proposals.iter().any(|one| one.note.is_some() && one.draft.is_open())
+                || (was_storing && proposals.iter().any(is_storing));
+            if !is_needed {
+                participant.put_note(&mut actions.batch, std::mem::take(key), None);
+                *note_key = None;
+            } else if actions.has_void_note {
+                participant.log_note(key.clone(), note_of(proposals), drop);
             }
         }
         if !logged.is_empty() && proposals.iter().all(|proposal| proposal.draft.stage() > Stage::Storing) {
@@ -265,7 +297,7 @@ impl Round {
             state.turn = None;
         }
         drop(state);
-        let Actions { batch, committing, replies, unreplicated, has_closed, sync } = actions;
+        let Actions { batch, committing, replies, unreplicated, has_closed, sync, .. } = actions;
         if !unreplicated.is_empty() {
             self.replicate(unreplicated);
         }
@@ -311,7 +343,7 @@ impl Drop for Round {
         let State { proposals, logged, .. } = self.state.get_mut();
         for proposal in proposals.iter_mut().filter(|proposal| proposal.draft.is_open()) {
             if proposal.draft.step(Event::Interrupted).loses_vote {
-                self.coordinator.locks.drafts.lose(proposal.vote(&self.view, proposal.draft.holders()), logged.clone());
+                proposal.lose((&self.coordinator, &self.view, logged, &self.epoch));
                 self.coordinator.replica.retire_all_actors();
             }
         }
@@ -323,29 +355,13 @@ fn missing_vote(result: &Result<Bytes, CallError>) -> Vote {
     if matches!(result.as_deref(), Ok([]) | Err(CallError::NotSent)) { Vote::Deferred } else { Vote::Unknown }
 }
 
-/// How well a node can vote. A silent node gets no offer, because its missing vote would leave a draft in doubt whenever
-/// the other node refuses it.
-fn contact(coordinator: &Coordinator, view: &View, node: u16) -> Contact {
-    let peer = &view.nodes[usize::from(node)];
-    match peer.standing() {
-        _ if peer.link.is_none() => Contact::Skipped,
-        Standing::Stalled | Standing::Unreachable | Standing::Lost => Contact::Skipped,
-        Standing::Lagging if has_full_link(view, node) => {
-            coordinator.first_homes.contact(view, node).min(Contact::Overdue)
-        }
-        _ => coordinator.first_homes.contact(view, node),
-    }
-}
-
 /// Adds a proposal to the frames of its voters, and returns its size.
 fn add_offer(
     outbound: &mut Outbound,
-    replica: &Replica,
-    Proposal { key, offer, draft, policy, .. }: &Proposal,
+    (Proposal { key, offer, draft, policy, .. }, patch): (&Proposal, Option<Bytes>),
     at: u32,
     gc_watermark: Hlc,
 ) -> u64 {
-    let patch = if draft.effect == Effect::Overwrites { None } else { offer.patch(replica, key) };
     for node in draft.votes().nodes() {
         let frame = outbound.frame(node);
         frame.ops.push(at);

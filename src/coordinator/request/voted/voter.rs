@@ -5,21 +5,14 @@
 //! response. A locked key is refused, because the transaction may be waiting for this draft at the first home.
 
 use crate::coordinator::Coordinator;
-use crate::coordinator::transaction::scope::{Scope, lock_token};
-use crate::domain::causality::{Dot, NodeTag};
+use crate::coordinator::transaction::scope::lock_token;
+use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::request::{TRANSACTIONS, replacing_epoch, transaction_epoch};
-use crate::domain::object::summary::Summary;
-use crate::domain::object::tracked::TRACKED;
-use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::data::{Refusal, Request, Response, responses_body};
-use crate::dynamo::message::failover::Reoffer;
-use crate::dynamo::message::transaction::{self, NewState, Record, Source};
-use crate::dynamo::plain_write::voting::{Obstacles, SecondOffer, vote_of};
-use crate::dynamo::quorum::draft::{TRACEABLE_VOTERS_MAX, Vote};
-use crate::membership::view::View;
+use crate::dynamo::message::transaction::Record;
+use crate::dynamo::plain_write::voting::Obstacles;
 use crate::peer::listener::Responder;
 use crate::replica::serve::{Serving, Terms};
 use crate::runtime::env::spawn;
@@ -40,6 +33,10 @@ pub struct Trailer {
     pub records: Vec<Vec<Record>>,
     /// The Unix millisecond from which a [renewal](crate::replica::write::renewal) is refused.
     pub cutoffs: Vec<Option<u64>>,
+    /// Whether the first home has [logged](crate::coordinator::transaction::participant::logged_drafts) the draft, so
+    /// that a voter may reply to its own clients.
+    #[serde(skip)]
+    pub are_logged: Vec<bool>,
 }
 
 /// Loads the keys of a frame, and then votes.
@@ -84,12 +81,12 @@ pub fn serve(
 }
 
 /// The key of each draft in a frame.
-pub fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + Send {
+pub fn keys(requests: &[Request]) -> impl Iterator<Item = &StorageKey> + Clone + Send {
     requests.iter().filter_map(|request| if let Request::Read { key, .. } = request { Some(key) } else { None })
 }
 
 fn vote(coordinator: &Coordinator, from: NodeTag, mut requests: Vec<Request>, trailer: Trailer, responder: Responder) {
-    let Trailer { mut records, cutoffs } = trailer;
+    let Trailer { mut records, cutoffs, are_logged } = trailer;
     let (view, now_ms, count) = (coordinator.view(), coordinator.now_ms(), requests.len().div_ceil(2));
     let ignores_locks = is_broken(Mutation::DraftIgnoresLock) || is_broken(Mutation::PlainWriteIgnoresLock);
     // Holding the passes prevents transactions from locking these keys until the writes are visible.
@@ -145,6 +142,7 @@ fn vote(coordinator: &Coordinator, from: NodeTag, mut requests: Vec<Request>, tr
             records.get_mut(at).into_iter().for_each(Vec::clear);
         }
     }
+    let forwards = coordinator.forwards.clone();
     serving.commit(move |votes, _| {
         drop(memory);
         for (records, vote) in records.iter().zip(&votes) {
@@ -152,102 +150,11 @@ fn vote(coordinator: &Coordinator, from: NodeTag, mut requests: Vec<Request>, tr
             ledger.end_draft(records, is_known.then_some(matches!(vote, Response::Applied { .. })));
         }
         responder.send(responses_body(&votes));
+        let is_accepted = |at: &usize| are_logged[*at] && matches!(votes.get(*at), Some(Response::Applied { .. }));
+        forwards.take_records(
+            from,
+            (0..are_logged.len()).filter(is_accepted).flat_map(|at| records.get(at)).flatten(),
+            None,
+        );
     });
-}
-
-/// Votes on a draft that is in doubt. Unlike the first vote, this one queues for the key's lock, and catches up with the
-/// draft's base.
-pub async fn vote_again(coordinator: &Coordinator, from: NodeTag, offer: Reoffer, cutoff_ms: u64) -> Vote {
-    let (Reoffer { write, base, mark, is_traceable, records, sync }, participant) = (offer, &coordinator.participant);
-    let (_epoch, time) = (coordinator.replica.in_flight.enter(), coordinator.lock_wait_max() * 3 / 4);
-    if participant.is_unsure() || coordinator.replica.is_stalled() {
-        return Vote::Refused;
-    }
-    let lock = coordinator.locks.request(Owner::Transaction, vec![lock_token(&coordinator.glance(), from, &write.key)]);
-    if timeout(time, lock.granted()).await.is_err()
-        || participant.recover_votes(std::slice::from_ref(&write.key)).await.is_err()
-    {
-        return Vote::Deferred;
-    }
-    let Some(Some(own)) = participant.inspect(std::slice::from_ref(&write.key)).await.summaries.pop() else {
-        return Vote::Refused;
-    };
-    if mark.is_some_and(|mark| own.seen.covers(&mark)) {
-        let is_logged =
-            participant.merge_writes(Scope::at(from), Vec::new(), sync).await == transaction::Response::Done;
-        return if is_logged { Vote::Accepted } else { Vote::Unknown };
-    }
-    let (ordered, deciding) = ordered_parts(&coordinator.view(), (&write.key, from), &own);
-    let offer = SecondOffer {
-        base: &base,
-        ordered: &ordered,
-        deciding: &deciding,
-        is_traceable,
-        collected: write.gc_watermark,
-    };
-    if let Err(vote) = offer.check() {
-        return vote;
-    }
-    if mark.is_some_and(|mark| mark.hlc <= coordinator.replica.gc_watermark()) || !coordinator.replica.is_writable() {
-        return Vote::Refused;
-    }
-    if matches!(write.state, NewState::Changes(_)) && !own.includes(&base) {
-        let source = Source { key: write.key.clone(), node: from, summary: base };
-        let absent = coordinator.first_homes.absent_for([&write.key]);
-        let caught_up =
-            coordinator.first_homes.unless_replaced(&[from], absent, participant.catch_up_with(vec![source])).await;
-        if caught_up != Some(transaction::Response::Done) {
-            return Vote::Deferred;
-        }
-    }
-    let timestamp = mark.map_or(write.gc_watermark, |mark| mark.hlc);
-    let voting = coordinator
-        .locks
-        .drafts
-        .try_vote(write.key.token(), |named| named.drafter == from && named.timestamp >= timestamp);
-    let obstacles = Obstacles {
-        is_late: cutoff_ms <= coordinator.now_ms(),
-        is_taken: voting.is_none(),
-        is_unsure: false,
-        is_withdrawn: matches!(voting, Some((_, true))),
-    };
-    if let Err(refusal) = obstacles.check() {
-        return vote_of(&Response::Refused(refusal));
-    }
-    if participant.ledger.admit(&records, None).is_err() {
-        return Vote::Refused;
-    }
-    let is_stored = participant.merge_writes(Scope::at(from), vec![write], sync).await == transaction::Response::Done;
-    participant.ledger.end_draft(&records, is_stored.then_some(true));
-    if is_stored { Vote::Accepted } else { Vote::Unknown }
-}
-
-/// The part of a copy that a draft of the node `from` must have seen, and the part that can have superseded that draft.
-/// The writes of other regions are concurrent with the draft, and merge with it.
-fn ordered_parts(view: &View, (key, from): (&StorageKey, NodeTag), copy: &Summary) -> (Summary, Summary) {
-    let policy = view.policies[usize::from(key.database())];
-    if !view.is_regional(policy) {
-        return (copy.clone(), copy.clone());
-    }
-    let region = |node: NodeTag| view.index_of_tag(node).map(|at| &view.nodes[at].region);
-    let [global, own] =
-        [None, Scope::at(from).writing_region(view, key)].map(|region| replacing_epoch(transaction_epoch(key, region)));
-    let (mut ordered, mut deciding) = (Summary { digest: copy.digest, ..Summary::default() }, Summary::default());
-    for &(actor, hlc) in copy.seen.entries() {
-        // This maps both actors of the same transactions to one epoch.
-        let epoch = replacing_epoch(actor.actor_epoch);
-        let is_ordered = match actor.node {
-            TRANSACTIONS => [global, own].contains(&epoch),
-            // The writer's own actor has the same timestamp.
-            TRACKED => false,
-            node => region(node).is_none_or(|writer| Some(writer) == region(from)),
-        };
-        if is_ordered {
-            ordered.seen.add(Dot { hlc, actor });
-        }
-        if is_ordered && (epoch != global || policy.n <= TRACEABLE_VOTERS_MAX) {
-            deciding.seen.add(Dot { hlc, actor });
-        }
-    }
-    (ordered, deciding)
 }

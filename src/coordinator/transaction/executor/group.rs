@@ -5,7 +5,7 @@ mod locking;
 mod optimistic;
 mod durability;
 mod patches;
-mod one_round;
+mod draft;
 mod commit;
 
 use crate::coordinator::ledger::Ticket;
@@ -53,15 +53,18 @@ pub struct RunningGroup {
     participant: Arc<Participant>,
     /// The view that determines the home nodes. A ring change waits for the group's epoch.
     pub view: Arc<View>,
-    _epoch: EpochGuard,
+    epoch: EpochGuard,
     /// Blocks snapshots from the time the group starts to commit until it ends, so any writes in place are covered too.
     commit_guard: Option<CommitGuard>,
     /// The group's header. Its list of acceptors is empty until the first key is locked.
     header: GroupHeader,
     scope: Scope,
     keys: LockedKeys,
-    /// When the keys were locked, in Unix milliseconds, if [only this node](one_round) has locked them so far.
-    locked_here_ms: Option<u64>,
+    /// Present if the group commits as a [draft].
+    drafting: Option<draft::Drafting>,
+    /// Whether its transactions abort rather than use a key with other home nodes. The failure of those nodes would
+    /// otherwise block transactions that have nothing to do with them.
+    pub is_confined: bool,
     /// The keys that the current transaction uses without a lock, with this node's copies from before their first use.
     optimistic: IndexMap<StorageKey, SharedSummary, foldhash::fast::RandomState>,
     /// The nodes that may hold locks or votes for the group.
@@ -127,7 +130,7 @@ impl RunningGroup {
         Ok(Box::new(RunningGroup {
             participant: participant.clone(),
             view,
-            _epoch: epoch,
+            epoch,
             commit_guard: None,
             header: GroupHeader {
                 id,
@@ -137,7 +140,8 @@ impl RunningGroup {
             },
             scope,
             keys: IndexMap::default(),
-            locked_here_ms: None,
+            drafting: None,
+            is_confined: false,
             optimistic: IndexMap::default(),
             asked: BTreeSet::new(),
             full: BTreeSet::new(),

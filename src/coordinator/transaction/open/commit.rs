@@ -41,10 +41,7 @@ impl Open {
         let group = turn.group();
         let is_valid = match group.has_outcome() {
             true => Box::pin(group.has_kept_locks()).await,
-            false => {
-                Box::pin(async { group.add_optimistic_keys().await && group.validate(self.kind.patience()).await })
-                    .await
-            }
+            false => Box::pin(group.validate(self.kind.patience())).await,
         };
         let deadline_ms = self.undeclared_deadline_ms.load(Relaxed);
         if !is_valid || (deadline_ms < u64::MAX && !written.is_empty() && group.has_passed(deadline_ms)) {

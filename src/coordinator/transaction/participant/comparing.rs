@@ -9,7 +9,7 @@
 
 use super::Participant;
 use crate::coordinator::peers::RETRY_PAUSE;
-use crate::coordinator::request::placement::{among_voters, has_lost_majority, homes};
+use crate::coordinator::request::placement::{among_voters, has_lost_majority, homes, is_local};
 use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::scope::Scope;
 use crate::domain::causality::NodeTag;
@@ -46,7 +46,7 @@ const VOTER_POLL: Duration = Duration::from_millis(100);
 type Peers = SmallVec<[(u16, Peer); 4]>;
 
 /// The home nodes that order the plain commands of this node's region.
-fn voters(view: &View, key: &StorageKey) -> Nodes {
+pub(super) fn voters(view: &View, key: &StorageKey) -> Nodes {
     homes(view, key, among_voters(view, view.policies[usize::from(key.database())]).n).collect()
 }
 
@@ -72,7 +72,7 @@ impl Participant {
                 .is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
         };
         let is_doubtful = (self.is_unsure() && !is_compared())
-            || self.locks.drafts.lost_votes_on(key).iter().any(|vote| writes || vote.is_renewal);
+            || self.locks.drafts.lost_votes_on(key).iter().any(|vote| writes || vote.holds_reads);
         is_doubtful && !self.replica.is_incomplete(key) && {
             let voters = voters(view, key);
             voters.contains(&(view.me as u16)) && !has_lost_majority(view, key, voters.len() as u8)
@@ -163,11 +163,18 @@ impl Participant {
         }
     }
 
-    /// Withdraws the drafts that this node has lost, and fetches those that a voter has accepted.
+    /// Settles the lost votes on some keys. Those of logged drafts are left to the task that offers them again.
     pub(in crate::coordinator) async fn recover_votes(self: &Arc<Self>, keys: &[StorageKey]) -> Result<(), Response> {
-        let (view, gate) = (self.peers.view(), &self.locks.drafts);
-        let lost = keys.iter().map(|key| (key.clone(), gate.lost_votes_on(key))).filter(|(_, votes)| !votes.is_empty());
-        let lost: BTreeMap<StorageKey, Vec<LostVote>> = lost.collect();
+        let votes = keys.iter().flat_map(|key| self.locks.drafts.lost_votes_on(key));
+        let (logged, others): (Vec<_>, _) = votes.partition(|vote| vote.is_offered_again);
+        self.withdraw_votes(others).await?;
+        if logged.is_empty() { Ok(()) } else { Err(Response::Uncompared) }
+    }
+
+    /// Withdraws the drafts that this node has lost, and fetches those that a voter has accepted.
+    pub(super) async fn withdraw_votes(self: &Arc<Self>, votes: Vec<LostVote>) -> Result<(), Response> {
+        let (view, gate, mut lost) = (self.peers.view(), &self.locks.drafts, BTreeMap::<_, Vec<_>>::new());
+        votes.into_iter().for_each(|vote| lost.entry(vote.key.clone()).or_default().push(vote));
         if lost.is_empty() {
             return Ok(());
         }
@@ -191,7 +198,9 @@ impl Participant {
         for ((votes, peers), own) in lost.values().zip(found).zip(copies) {
             let absent = peers.iter().filter(|peer| peer.1 == Peer::Down);
             let absent: Vec<NodeTag> = absent.map(|(node, _)| view.nodes[usize::from(*node)].tag).collect();
-            let (own, compared) = (own.unwrap_or_default(), peers.len() - absent.len());
+            // Another region's write proves nothing about a transaction, whose other keys would show only half of it.
+            let may_be_remote = votes[0].is_offered_again && is_local(&view, votes[0].key.database());
+            let (own, compared) = (own.unwrap_or_default(), if may_be_remote { 0 } else { peers.len() - absent.len() });
             // One draft may be the base of the next, so none is settled before all are.
             match votes.iter().all(|vote| vote.is_settled(&own, (compared, &absent), self.replica.gc_watermark())) {
                 true => settled.push(votes),
@@ -265,7 +274,7 @@ impl Participant {
             let is_heard =
                 |tag: &NodeTag| view.index_of_tag(*tag).is_some_and(|at| view.nodes[at].standing().is_heard());
             let mut votes = gate.collect_garbage(self.replica.gc_watermark());
-            votes.retain(|vote| is_recheck || vote.voters.iter().any(is_heard));
+            votes.retain(|vote| !vote.is_offered_again && (is_recheck || vote.voters.iter().any(is_heard)));
             drop(view);
             for keys in Vec::from_iter(votes.into_iter().map(|vote| vote.key)).chunks(256) {
                 // The votes that remain are tried again.

@@ -4,17 +4,15 @@ use super::Participant;
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::scope::Scope;
-use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::field_expiry::earlier;
-use crate::domain::object::gc::GcBounds;
 use crate::domain::object::record::{Record, is_large_collection, is_whole};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Value;
 use crate::domain::object::{Object, paged_bytes_min};
-use crate::dynamo::message::transaction::{Conditional, Copies, Request, Response, Source};
+use crate::dynamo::message::transaction::{Copies, Request, Response, Source};
 use crate::dynamo::transaction::homes::enough_to_end;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
@@ -71,7 +69,8 @@ impl Participant {
     /// The digest of a key, unless this node knows that a transaction or a lost write may have changed it elsewhere.
     pub fn unlocked_digest(&self, key: &StorageKey, now_ms: u64) -> Option<Digest> {
         // The order matters: a transaction applies its write before it unlocks the key.
-        let is_locked = self.locks.are_in_use() && self.locks.is_locked(key.token());
+        let is_locked =
+            (self.locks.are_in_use() && self.locks.is_locked(key.token())) || self.locks.drafts.fences([key.token()]);
         if self.has_doubts() || (is_locked && !is_broken(Mutation::ConfirmsLockedCopy)) {
             return None;
         }
@@ -89,28 +88,6 @@ impl Participant {
         };
         copies.iter().zip(own.summaries).all(is_same)
             && deadline_ms.is_none_or(|at_ms| at_ms > self.replica.clock.now_ms())
-    }
-
-    /// Gives each small copy that differs from a proposal's base the digest that it will have after garbage collection.
-    /// The executor may have collected its own copy a moment earlier.
-    pub(super) fn anticipate_collection(&self, proposal: &Conditional, copies: &mut Copies) {
-        let gc_watermark =
-            proposal.writes.iter().map(|write| write.gc_watermark).fold(self.replica.gc_watermark(), Hlc::max);
-        for ((key, base), own) in proposal.bases.iter().zip(&mut copies.summaries) {
-            if let Some(own) = own.as_mut().filter(|own| own.digest != *base && !self.replica.has_index(key))
-                && let Ok(copy) = self.replica.peek_as_home(key)
-            {
-                let (mut copy, drift_ms_max, never) = (copy.into_metadata(), self.replica.clock.drift_ms_max(), Hlc(0));
-                copy.collect_garbage(&GcBounds {
-                    gc_watermark,
-                    drift_ms_max,
-                    is_member: &|_| false,
-                    ids_from: never,
-                    settled: never,
-                });
-                own.digest = copy.digest(key);
-            }
-        }
     }
 
     /// Returns `None` if this node's copy is incomplete or damaged.
@@ -245,7 +222,7 @@ impl Participant {
     }
 
     /// Responds [`Response::Done`] once the batch is logged.
-    pub(super) async fn commit(&self, batch: Batch, sync: bool) -> Response {
+    pub(in crate::coordinator::transaction) async fn commit(&self, batch: Batch, sync: bool) -> Response {
         let (report, logged) = oneshot::channel();
         self.replica.submit(batch, sync, move |result| drop(report.send(result)));
         if matches!(logged.await, Ok(Ok(_))) { Response::Done } else { Response::Refused }

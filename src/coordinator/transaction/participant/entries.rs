@@ -54,8 +54,9 @@ impl Participant {
 
     /// Whether an [adopted](Participant::adopt) group is known to have been aborted, or `None` while it is undecided.
     pub fn was_aborted(&self, id: GroupId) -> Option<bool> {
-        let is_open =
-            self.own_groups.is_running(id) || self.state.lock().groups.get(&id).is_some_and(|entry| !entry.has_ended());
+        let is_open = self.own_groups.is_running(id)
+            || self.is_lost_draft(id)
+            || self.state.lock().groups.get(&id).is_some_and(|entry| !entry.has_ended());
         (!is_open).then(|| self.own_groups.is_aborted(id))
     }
 

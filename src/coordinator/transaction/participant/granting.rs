@@ -6,11 +6,9 @@ use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::coordinator::transaction::footprint::LOCK_BYTES;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Conditional, Decision, GroupHeader, Response, Write, encode};
-use crate::dynamo::transaction::voter::granting::{Inspection, LockRequest, NotQueued};
+use crate::dynamo::message::transaction::{GroupHeader, Response, encode};
+use crate::dynamo::transaction::voter::granting::{LockRequest, NotQueued};
 use crate::dynamo::transaction::voter::notes::Note;
-use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -24,8 +22,6 @@ pub(super) enum Purpose {
     Report { fetched: Vec<u32>, compares: bool },
     /// It describes its copies without an fsync. The group asks for the lock again before it relies on it.
     Reserve,
-    /// It accepts this proposal if the conditions are met.
-    Accept(Box<Conditional>),
 }
 
 impl Participant {
@@ -37,9 +33,8 @@ impl Participant {
         purpose: Purpose,
         respond: Respond,
     ) {
-        // The executor has to know that only this group is refused, and that the next one can succeed. A proposal that is
-        // declined would count as never accepted, which this node may no longer know.
-        let too_late = if matches!(purpose, Purpose::Accept(_)) { Response::Refused } else { Response::Declined };
+        // The executor has to know that only this group is refused, and that the next one can succeed.
+        let too_late = Response::Declined;
         // The request joins the lock queues before this returns, because the next frame may release the group.
         let tokens = self.tokens(&group, &keys);
         let locks = {
@@ -88,13 +83,12 @@ impl Participant {
                 Purpose::Report { compares, .. } if compares || has_lost_vote => {
                     Box::pin(participant.compare_locked(&group, &keys)).await
                 }
-                Purpose::Accept(_) if has_lost_vote => Err(too_late.clone()),
                 _ => Ok(()),
             };
             if let Err(response) = compared {
                 return respond(response);
             }
-            let (response, inspection) = match &purpose {
+            let response = match &purpose {
                 Purpose::Report { fetched, .. } => {
                     let after_ms = participant.replica.clock.now_ms().saturating_sub(CLOCK_SKEW_MS);
                     let (copies, deadline) = participant.inspect_with_deadline(&keys, after_ms).await;
@@ -103,44 +97,19 @@ impl Participant {
                     if let Some(at_ms) = deadline {
                         locks.iter().for_each(|lock| lock.fence(at_ms));
                     }
-                    (participant.with_small_copies(copies, &keys, fetched), None)
+                    participant.with_small_copies(copies, &keys, fetched)
                 }
-                Purpose::Reserve => (Response::Copies(participant.inspect(&keys).await), None),
-                Purpose::Accept(proposal) => {
-                    if proposal.writes.iter().any(Write::is_patch)
-                        && Box::pin(participant.stage(&group, &proposal.writes)).await != Response::Done
-                    {
-                        return respond(Response::Declined);
-                    }
-                    let (mut copies, deadline_ms) = participant.inspect_with_deadline(&keys, proposal.locked_ms).await;
-                    participant.anticipate_collection(proposal, &mut copies);
-                    let now_ms = participant.replica.clock.now_ms();
-                    (Response::Done, Some(Inspection { proposal, copies, deadline_ms, now_ms }))
-                }
+                Purpose::Reserve => Response::Copies(participant.inspect(&keys).await),
             };
             let keys: Arc<[StorageKey]> = keys.into();
             let note = encode(&Note::Lock(group.clone(), keys.clone()));
             let memory = participant.charge_group(group.id, note.len() + keys.len() * LOCK_BYTES / 2);
             let mut state = participant.state.lock();
-            let (number, held) = match state.grant(group.id, inspection) {
-                Ok(granted) => granted,
-                Err(Response::Refused) => return respond(too_late),
-                Err(response) => return respond(response),
-            };
+            let Some((number, held)) = state.grant(group.id) else { return respond(too_late) };
             held.keys.push(keys);
             held.memory.extend(memory);
             let (key, sync) = (note_key(group.id, number), group.needs_fsync && !matches!(purpose, Purpose::Reserve));
-            let Purpose::Accept(proposal) = purpose else { return participant.log(key, note, sync, response, respond) };
-            // The vote follows in the same log.
-            participant.log(key, note, sync, response, Box::new(drop));
-            drop(state);
-            let decision = Some(Decision::Commit(proposal.writes));
-            participant.vote(Batch::new(), group, Ballot::default(), decision, (true, &proposal.records), respond);
+            participant.log(key, note, sync, response, respond);
         });
-    }
-
-    /// Whether one of these keys or their fields has expired after the given Unix millisecond.
-    pub async fn has_expired_since(&self, keys: &[StorageKey], since_ms: u64) -> bool {
-        self.inspect_with_deadline(keys, since_ms).await.1.is_some_and(|at_ms| at_ms <= self.replica.clock.now_ms())
     }
 }

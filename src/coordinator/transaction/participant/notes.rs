@@ -49,7 +49,7 @@ impl Participant {
         self.replica.submit(batch, sync, |logged| respond(if logged.is_ok() { response } else { Response::Refused }));
     }
 
-    pub(super) fn forget_notes(&self, keys: impl Iterator<Item = Bytes>) {
+    pub(in crate::coordinator) fn forget_notes(&self, keys: impl Iterator<Item = Bytes>) {
         let mut batch = Batch::new();
         keys.for_each(|key| self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, None));
         if !batch.is_empty() {

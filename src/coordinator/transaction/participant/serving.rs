@@ -21,10 +21,9 @@ impl Participant {
                     self.first_homes.cannot_call_homes(keys)
                 }
                 // All its keys have the same home nodes.
-                Request::LockAndPropose(proposal) => proposal
-                    .bases
-                    .first()
-                    .is_some_and(|(key, _)| self.first_homes.cannot_call_homes(std::slice::from_ref(key))),
+                Request::Offer(draft, _) => {
+                    draft.bases.first().is_some_and(|(key, _)| self.first_homes.cannot_call_homes([key]))
+                }
                 Request::IsRunning(_) => self.first_homes.cannot_call(),
                 _ => false,
             },
@@ -56,10 +55,9 @@ impl Participant {
                 self.lock(group, keys, may_wait, Purpose::Report { fetched, compares }, respond)
             }
             Request::Reserve(group, keys) => self.lock(group, keys, true, Purpose::Reserve, respond),
-            Request::LockAndPropose(proposal) => {
-                let keys = proposal.bases.iter().map(|(key, _)| key.clone()).collect();
-                self.lock(proposal.group.clone(), keys, false, Purpose::Accept(proposal), respond)
-            }
+            Request::LockAndPropose(_) => unreachable!("this request is never admitted"),
+            Request::Offer(draft, _) => spawn_work(async move { respond(participant.vote_on(&draft).await) }),
+            Request::OfferAgain(offer) => spawn_work(async move { respond(participant.vote_again(offer).await) }),
             Request::Vote(group, ballot, decision) => {
                 let respond = if ballot == Ballot::default() { respond } else { self.qualify_promise(&group, respond) };
                 self.vote(Batch::new(), group, ballot, decision, (false, &[]), respond)

@@ -1,6 +1,6 @@
 //! Decides which requests a node serves while it is not healthy. The first row that applies wins.
 //!
-//! | The node | Lock | Proposal with its lock | Executor's vote | Recovery's vote |
+//! | The node | Lock | Draft | Executor's vote | Recovery's vote |
 //! |---|---|---|---|---|
 //! | [has lost data](crate::dynamo::transaction::abstention) | fences, and abstains | declines | abstains | abstains |
 //! | has a stalled disk | refuses | declines | refuses | refuses |
@@ -87,8 +87,12 @@ impl<H> Voter<H> {
                     Admission::Serve
                 }
             }
-            Request::LockAndPropose(proposal)
-                if abstains(&proposal.group) || disk != Disk::Writable || is_unsure || is_cut_off =>
+            Request::LockAndPropose(_) => Admission::Deny(Response::Declined),
+            Request::Offer(draft, _)
+                if self.abstention.covers(draft.id, is_rebuilding)
+                    || disk != Disk::Writable
+                    || is_unsure
+                    || is_cut_off =>
             {
                 Admission::Deny(Response::Declined)
             }

@@ -2,8 +2,7 @@
 
 use super::{Group, Voter};
 use crate::domain::causality::Hlc;
-use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::dynamo::message::transaction::{Conditional, Copies, GroupHeader, GroupId, Response};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId};
 
 #[derive(Clone, Copy, Debug)]
 pub struct LockRequest<'a> {
@@ -21,29 +20,6 @@ pub enum NotQueued {
     Ended,
     /// The group is [barred](crate::dynamo::transaction::bars).
     Barred,
-}
-
-/// A proposal that carries its lock request, and what this node has found under the lock.
-#[derive(Clone, Debug)]
-pub struct Inspection<'a> {
-    pub proposal: &'a Conditional,
-    /// This node's copies of its keys.
-    pub copies: Copies,
-    /// The first deadline of those keys or their fields after the executor locked them.
-    pub deadline_ms: Option<u64>,
-    /// The time after the copies were read.
-    pub now_ms: u64,
-}
-
-impl Inspection<'_> {
-    /// Whether this node's copies equal the executor's, and no read can have seen any of them expire since.
-    fn confirms_proposal(&self) -> bool {
-        let digests = self.copies.summaries.iter().map(|copy| copy.as_ref().map(|copy| copy.digest));
-        let has_bases = digests.eq(self.proposal.bases.iter().map(|(_, base)| Some(*base)));
-        self.copies.is_writable
-            && self.deadline_ms.is_none_or(|at_ms| at_ms > self.now_ms)
-            && (has_bases || is_broken(Mutation::ProposalBaseUnchecked))
-    }
 }
 
 impl<H> Voter<H> {
@@ -83,17 +59,12 @@ impl<H> Voter<H> {
         })
     }
 
-    /// Grants a request that is first in line for all its keys. Returns the number of the lock's note and the group's
-    /// resources, or else the response.
-    pub fn grant(&mut self, id: GroupId, inspection: Option<Inspection<'_>>) -> Result<(u32, &mut H), Response> {
-        if inspection.is_some_and(|inspection| !inspection.confirms_proposal()) {
-            return Err(Response::Declined);
-        }
-        let Some(group) = self.groups.get_mut(&id).filter(|group| !group.has_ended && !group.is_unlocked) else {
-            return Err(Response::Refused);
-        };
+    /// Grants a request that is first in line for all its keys, unless its group has ended. Returns the number of the
+    /// lock's note and the group's resources.
+    pub fn grant(&mut self, id: GroupId) -> Option<(u32, &mut H)> {
+        let group = self.groups.get_mut(&id).filter(|group| !group.has_ended && !group.is_unlocked)?;
         (group.notes, group.has_lock) = (group.notes + 1, true);
-        Ok((group.notes, &mut group.held))
+        Some((group.notes, &mut group.held))
     }
 
     /// Lets a running group log the write that one of its patches stands for. Returns the number of that note and the

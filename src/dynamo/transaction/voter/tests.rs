@@ -1,16 +1,15 @@
 use super::accepting::VoteRequest;
 use super::admission::{Admission, Condition, Disk};
-use super::granting::{Inspection, LockRequest, NotQueued};
+use super::granting::{LockRequest, NotQueued};
 use super::notes::{Note, Restored};
 use super::*;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::summary::Summary;
 use crate::dynamo::ledger::Ledger;
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{
-    Conditional, Copies, Ending, NewState, Record, Request, RequestId, Response, Write,
+    Conditional, Ending, LoggedDraft, NewState, Record, Request, RequestId, Response, Write,
 };
 
 const ME: NodeTag = NodeTag(2);
@@ -43,7 +42,7 @@ impl Node {
     fn with_vote() -> Node {
         let mut node = Node::default();
         node.enqueue(false).unwrap();
-        node.voter.grant(ID, None).unwrap();
+        node.voter.grant(ID).unwrap();
         assert_eq!(node.vote(Ballot::default()), Ok(true));
         node
     }
@@ -65,11 +64,13 @@ impl Node {
         self.voter.release((&header(), &ending), ME, Hlc(0), &mut self.ledger)
     }
 
-    /// What becomes of a lock, a proposal with its lock, the two kinds of votes, `IsRunning`, `Bar` and `Remembers`.
+    /// What becomes of a lock, a draft, the two kinds of votes, `IsRunning`, `Bar` and `Remembers`.
     fn admissions(&self, condition: Condition, is_needed: bool) -> String {
+        let Conditional { bases, writes, records, .. } = proposal();
+        let draft = LoggedDraft { id: ID, last: ID.timestamp, bases, cutoff_ms: u64::MAX, writes, records };
         let requests = [
             Request::Lock(header(), Vec::new(), false),
-            Request::LockAndPropose(Box::new(proposal())),
+            Request::Offer(Box::new(draft), false),
             Request::Propose(header(), proposal().writes),
             Request::Vote(header(), RECOVERY, None),
             Request::IsRunning(ID),
@@ -106,22 +107,6 @@ fn admission_follows_the_nodes_condition() {
     ] {
         assert_eq!(node.admissions(condition, is_needed), expected, "{condition:?}");
     }
-}
-
-#[test]
-fn a_proposal_gets_its_lock_only_on_an_equal_live_and_writable_copy() {
-    let response = |digest: Option<u128>, deadline_ms, is_writable| {
-        let (mut node, proposal) = (Node::default(), &proposal());
-        let summaries = vec![digest.map(|digest| Summary { digest: Digest(digest), ..Summary::default() })];
-        node.enqueue(false).unwrap();
-        let inspection = Inspection { proposal, copies: Copies { summaries, is_writable }, deadline_ms, now_ms: 5 };
-        node.voter.grant(ID, Some(inspection)).err()
-    };
-    assert_eq!(response(Some(7), Some(6), true), None);
-    assert_eq!(response(Some(7), Some(5), true), Some(Response::Declined));
-    assert_eq!(response(Some(7), None, false), Some(Response::Declined));
-    assert_eq!(response(Some(8), None, true), Some(Response::Declined));
-    assert_eq!(response(None, None, true), Some(Response::Declined));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Holds back the offers of a round until this node has [logged](crate::coordinator::request::voted::log) its votes.
 
-use super::Round;
+use super::{Round, note_of};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::voted::log::Records;
 use crate::dynamo::plain_write::draft::{Event, Stage};
@@ -16,13 +16,13 @@ impl Round {
     /// Logs the votes and calls `offer`, or else declines all drafts.
     pub(super) fn when_logged(self: Arc<Self>, records: Records, offer: impl FnOnce() + Send + 'static) {
         if let Some(is_logged) = self.try_log(&records) {
-            return self.proceed(is_logged, offer);
+            return self.log_writes(is_logged, offer);
         }
         self.runtime.clone().spawn(boxed(async move {
             while !self.give_up_if_overdue() {
                 sleep(RETRY_PAUSE / 10).await;
                 if let Some(is_logged) = self.try_log(&records) {
-                    return self.proceed(is_logged, offer);
+                    return self.log_writes(is_logged, offer);
                 }
             }
         }));
@@ -41,6 +41,22 @@ impl Round {
             tracing::warn!(%error, "could not log a draft, so its writes take a slower route; check this node's disk");
         });
         Some(logged.map(|logged| self.state.lock().logged.extend(logged)).is_ok())
+    }
+
+    /// Logs the note of the round's logged drafts, if it has any.
+    fn log_writes(self: Arc<Self>, is_logged: bool, offer: impl FnOnce() + Send + 'static) {
+        let state = self.state.lock();
+        let Some(key) = state.note_key.clone().filter(|_| is_logged) else {
+            drop(state);
+            return self.proceed(is_logged, offer);
+        };
+        let (round, note) = (self.clone(), note_of(&state.proposals));
+        drop(state);
+        self.coordinator.draft_queue.0.lock().noting.push_back((self.sent, Arc::downgrade(&self)));
+        self.coordinator.participant.log_note(key, note, move |is_logged| {
+            round.coordinator.draft_queue.0.lock().noting.retain(|(_, other)| other.as_ptr() != Arc::as_ptr(&round));
+            round.proceed(is_logged, offer);
+        });
     }
 
     fn proceed(self: &Arc<Self>, is_logged: bool, offer: impl FnOnce()) {

@@ -1,6 +1,6 @@
 //! Settles a draft that is [in doubt](crate::dynamo::quorum::draft), by offering it again to the nodes that respond.
 
-use super::{Round, contact, missing_vote};
+use super::{Round, missing_vote};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::evidence::Evidence;
 use crate::coordinator::request::placement::{has_lost_majority, homes, voter_count};
@@ -14,7 +14,8 @@ use crate::domain::object::Object;
 use crate::domain::object::summary::Summary;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::lock_table::Owner;
-use crate::dynamo::message::failover::{Reoffer, Request};
+use crate::dynamo::message::failover::Request;
+use crate::dynamo::message::transaction::Reoffer;
 use crate::dynamo::message::transaction::{NewState, Write, decode};
 use crate::dynamo::plain_write::draft::{Event, Poll};
 use crate::dynamo::quorum::draft::TRACEABLE_VOTERS_MAX;
@@ -66,7 +67,7 @@ impl Round {
                 let responsive = Vec::from_iter(
                     self.if_open(at, |proposal| proposal.draft.votes().clone())?
                         .nodes()
-                        .filter(|node| contact(coordinator, view, *node) != Contact::Skipped),
+                        .filter(|node| coordinator.first_homes.voter_contact(view, *node) != Contact::Skipped),
                 );
                 let poll = Poll {
                     elapsed: self.sent.elapsed(),
@@ -111,7 +112,7 @@ impl Round {
     /// Adds the home nodes that got no first offer. They may have been merely late, and the only voter may be the one
     /// that has failed. Returns `None` if the draft is decided.
     fn invite_late_nodes(self: &Arc<Self>, at: u32) -> Option<()> {
-        let is_current = |node: &u16| contact(&self.coordinator, &self.view, *node) == Contact::Current;
+        let is_current = |node: &u16| self.coordinator.first_homes.voter_contact(&self.view, *node) == Contact::Current;
         let (mut invited, mut records) = (Vec::new(), Records::default());
         self.if_open(at, |proposal| {
             if !proposal.draft.votes().nodes().any(|node| is_current(&node)) {

@@ -1,7 +1,6 @@
 //! Commits a group at its executor: proposes the writes, has them applied, and releases the locks.
 
-use super::one_round::Verdict;
-use super::{Committed, QUEUED_MAX, Replication, RunningGroup};
+use super::{Committed, Replication, RunningGroup};
 use crate::coordinator::pubsub::held;
 use crate::coordinator::request::placement::is_local;
 use crate::coordinator::transaction::distribution::Distribution;
@@ -16,7 +15,6 @@ use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::{Ending, Request, Write, size_of_writes};
 use crate::dynamo::transaction::homes::{Homes, Nodes, majority};
-use crate::dynamo::transaction::lock_round::Locking;
 use crate::dynamo::transaction::locked_key::LockedKey;
 use crate::dynamo::transaction::votes::Tally;
 use crate::runtime::offload;
@@ -72,7 +70,7 @@ impl RunningGroup {
     }
 
     /// Publishes the messages. The group must still hold its locks, and every read must already see its writes.
-    async fn publish(&mut self) {
+    pub(super) async fn publish(&mut self) {
         if !self.messages.is_empty() {
             let are_local = self.keys().all(|key| is_local(&self.view, key.database()));
             Box::pin(held::publish(std::mem::take(&mut self.messages), self.has_written, are_local)).await;
@@ -86,7 +84,11 @@ impl RunningGroup {
         self.commit_guard = Some(self.participant.write_gate.commit().await);
         // If this is cancelled, only a recovery may release the locks.
         self.outcome = Some(Err(Failure::InDoubt));
-        let outcome = self.decide_and_apply(keeps_locks, report_early).await;
+        let outcome = match (self.is_draft(), keeps_locks) {
+            (true, true) => Err(Failure::Aborted),
+            (true, false) => self.commit_draft(report_early).await,
+            (false, _) => Box::pin(self.decide_and_apply(keeps_locks, report_early)).await,
+        };
         self.outcome.insert(outcome.map(|missed| Replication::Applied(missed.into()))).clone()
     }
 
@@ -96,8 +98,9 @@ impl RunningGroup {
     }
 
     /// Releases the locks after a commit, or leaves a group that is in doubt to a recovery.
-    fn release(&self) {
+    fn release(&mut self) {
         match &self.outcome {
+            _ if self.is_draft() => self.unlock_draft(),
             Some(Ok(Replication::Applied(missed))) if self.holds_locks() => {
                 self.participant.ledger.lock().end_group(self.header.id, true);
                 self.release_at(self.asked.iter().copied(), missed)
@@ -120,17 +123,12 @@ impl RunningGroup {
             self.holds_locks = true;
             return Ok(Vec::new());
         }
-        let is_one_round = self.is_locked_only_here()
-            && !keeps_locks
-            && !self.header.needs_fsync
-            && self.may_reply_early(&writes)
-            && self.builds_on_locked_copies(&writes);
-        if !is_one_round && !self.prepare_proposal(&writes).await {
+        if self.spread_bases(&writes).await.is_none() || !self.secure_locks(&writes).await {
             self.abort();
             return Err(Failure::Aborted);
         }
         if writes.iter().any(Write::is_patch) {
-            let staged = Box::pin(self.stage_patches(writes, is_one_round)).await;
+            let staged = Box::pin(self.stage_patches(writes)).await;
             writes = staged.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?;
         }
         let (view, header) = (self.view.clone(), self.header.clone());
@@ -148,22 +146,10 @@ impl RunningGroup {
         }
         // From here on, only a decision may release the locks. Even a read-only group needs a decision, as proof that
         // no recovery has released its locks.
-        let is_fenced = if is_one_round {
-            match self.propose_with_locks(&proposal).await {
-                Verdict::Committed => true,
-                Verdict::Declined => {
-                    // This node's ledger would take the release for a commit.
-                    self.participant.ledger.lock().end_group(header.id, false);
-                    self.abort();
-                    return Err(Failure::Aborted);
-                }
-                Verdict::InDoubt => return self.recover_own().await,
-            }
-        } else {
-            match self.participant.propose(&view, &header, Ballot::default(), &proposal).await {
-                (Tally::Agreed(_), is_fenced) => is_fenced,
-                _ => return self.recover_own().await,
-            }
+        let (Tally::Agreed(_), is_fenced) =
+            self.participant.propose(&view, &header, Ballot::default(), &proposal).await
+        else {
+            return self.recover_own().await;
         };
         if is_broken(Mutation::UnlocksBeforeApply) {
             self.abort();
@@ -190,11 +176,6 @@ impl RunningGroup {
             report_early(Ok(Replication::Logged(header.id)));
         }
         let (mut missed, is_on_majority) = distribution.finish(self.w).await;
-        let has_lacked_vote = !distribution.without_vote.is_empty();
-        if is_one_round && has_lacked_vote {
-            // A node that is behind would decline every further group on a busy key.
-            self.suspend_one_round();
-        }
         if let Some(mut learners) = learners {
             if is_early && is_on_majority {
                 // A node without a vote has not unlocked the keys, and must not keep them until another region responds.
@@ -208,19 +189,8 @@ impl RunningGroup {
         if is_early {
             self.participant.own_groups.note_applied(header.id, &missed);
         }
-        if is_one_round && !has_lacked_vote && is_early && missed.is_empty() {
-            // All nodes have unlocked the keys, so nothing waits for the release.
-            self.participant.release_later(&view, std::mem::take(&mut self.asked), &header);
-        }
         self.holds_locks = is_on_majority;
         if is_on_majority { Ok(missed) } else { Err(Failure::InDoubt) }
-    }
-
-    /// Makes sure that a majority has the locks, durably if necessary, and can apply the writes.
-    async fn prepare_proposal(&mut self, writes: &[Write]) -> bool {
-        (!self.is_locked_only_here() || self.lock(&[], Locking::Within(QUEUED_MAX)).await.is_ok())
-            && self.spread_bases(writes).await.is_some()
-            && self.secure_locks(writes).await
     }
 
     fn proposal(&mut self, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {
@@ -263,7 +233,11 @@ impl RunningGroup {
         self.keys.len() <= EARLY_KEYS_MAX
             && !offload::is_large(0, size_of_writes(writes))
             && writes.iter().all(is_majority_enough)
-            && self.participant.own_groups.applies.lock().backlog() < BACKLOG_MAX
+            && self.has_room_in_backlog()
+    }
+
+    pub(super) fn has_room_in_backlog(&self) -> bool {
+        self.participant.own_groups.applies.lock().backlog() < BACKLOG_MAX
     }
 
     /// Finds out what has become of a proposal that too few acceptors have confirmed.

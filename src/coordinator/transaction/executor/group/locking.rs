@@ -9,6 +9,7 @@ use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::Response;
 use crate::dynamo::standing::Standing;
+use crate::dynamo::transaction::homes::are_spread;
 use crate::dynamo::transaction::homes::{Homes, majority};
 use crate::dynamo::transaction::lock_round::{Conditions, LockRound, Locking, NotLocked};
 use crate::dynamo::transaction::queue::SHARED_KEYS_MAX;
@@ -24,13 +25,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 impl RunningGroup {
     /// Locks keys that the group does not hold yet. After an error, some nodes keep their locks until the group ends.
     pub async fn lock(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
-        if self.is_locked_only_here() {
-            return Box::pin(self.complete_locks(keys, locking)).await;
+        if self.is_draft() {
+            return Box::pin(self.lock_here(keys, self.keys[0].homes.clone(), locking.patience())).await;
         }
-        self.lock_at_homes(keys, locking).await
-    }
-
-    pub(super) async fn lock_at_homes(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
+        let own = self.keys.first().filter(|_| self.is_confined).map(|(_, locked)| &locked.homes.read);
+        if own.is_some_and(|own| are_spread(keys.iter().map(|key| self.homes(key).read).chain([own.clone()]))) {
+            return Err(NotLocked::TooFew(Failure::Aborted, false));
+        }
         let mut round = self.plan_round(keys, locking);
         let silences = self.participant.first_homes.silences.load(Relaxed);
         // Locking in order would wait for one node's fsync after another. Reserved keys can be locked at all nodes at once.

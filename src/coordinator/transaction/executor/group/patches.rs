@@ -10,11 +10,7 @@ use std::sync::Arc;
 
 impl RunningGroup {
     /// Returns the writes to propose. A patch that no majority can stage is replaced with its whole write.
-    pub(super) async fn stage_patches(&self, writes: Arc<[Write]>, is_one_round: bool) -> Option<Arc<[Write]>> {
-        if is_one_round {
-            // The other nodes stage the patches when they grant their locks.
-            return (self.participant.stage(&self.header, &writes).await == Response::Done).then_some(writes);
-        }
+    pub(super) async fn stage_patches(&self, writes: Arc<[Write]>) -> Option<Arc<[Write]>> {
         let staged = self.stage_at_homes(writes.iter().filter(|write| write.is_patch()).cloned().collect()).await;
         let mut writes = writes.to_vec();
         for write in &mut writes {
