@@ -1,8 +1,9 @@
 //! Purges flushed data. After FLUSHDB or FLUSHALL no reader sees the data, but its records still take up disk space.
 //!
 //! # Contract
-//! - Each flush causes one pass over its databases; flushes that arrive during a pass share the next one. The end of a
-//!   pass is recorded on disk, so a crash does not repeat a finished pass.
+//! - Each flush causes one pass over its databases; flushes that arrive during a pass share the next one.
+//! - Finished passes are recorded on disk after [`RECORD_AFTER`] without a flush, and at a clean stop. A crash before that
+//!   only repeats a pass, because the flush itself is saved with the cluster state.
 //! - Like all background work, it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each
 //!   page.
 //! - It reclaims space, so a full disk does not stop it. If the store refuses its writes anyway, it retries later, and
@@ -18,9 +19,13 @@ use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 /// How long to wait after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// Recording a pass takes three fsyncs, which the flushes that follow within this time share.
+const RECORD_AFTER: Duration = Duration::from_secs(5);
 
 /// The file that records which flushes have been purged.
 pub const PURGED_FILE: &str = "swept";
@@ -31,6 +36,9 @@ pub async fn run(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
         replica.to_purge().await;
         let purged = async {
             purge(&replica).await?;
+            if timeout(RECORD_AFTER, replica.to_purge()).await.is_ok() {
+                return Ok(());
+            }
             record_purge(&replica, &data_dir).await
         };
         if let Err(error) = purged.await {
