@@ -6,10 +6,12 @@
 
 use super::Coordinator;
 use super::request::acks::AckLog;
+use crate::domain::causality::NodeTag;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::transaction::{Request, Response};
-use crate::membership::view::Node;
+use crate::membership::view::{Node, View};
 use futures_util::StreamExt;
+use futures_util::future::{Either, join_all, select};
 use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -17,6 +19,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long the nodes have for their fsyncs before the coordinator looks for further copies.
 const HEDGE_AFTER: Duration = Duration::from_millis(20);
+
+/// How long `WAIT` lets the home nodes apply a transaction before it asks for their fsyncs, on a network without delay.
+const HURRY_AFTER: Duration = Duration::from_millis(2);
 
 /// A node that was disconnected this long before a write ended cannot have acknowledged it.
 const ABSENT_MS: u64 = 2000;
@@ -32,9 +37,22 @@ impl Coordinator {
                     continue;
                 }
                 let request = Request::ListMissed(receipt.first, receipt.last);
-                let response = match view.index_of_tag(receipt.executor) {
-                    Some(node) => self.participant.call(&view, node as u16, request, 2 * self.request_timeout()).await,
-                    None => Response::Refused,
+                let ask = |node, request| self.ask_participant(&view, node, request);
+                let mut call = Box::pin(ask(receipt.executor, request));
+                let patience = HURRY_AFTER + 3 * self.peers.round_trip();
+                let response = match timeout(patience, &mut call).await {
+                    Ok(response) => response,
+                    Err(_) => {
+                        // Writes that need an fsync are waiting to share one, but a client now waits for them.
+                        let is_spread = view.policies.iter().all(|policy| usize::from(policy.n) < receipt.homes.len());
+                        let may_wait = is_spread || view.policies.iter().any(|policy| policy.dw > 0);
+                        let homes = receipt.homes.iter().filter(|_| may_wait);
+                        let fsyncs = join_all(homes.map(|node| ask(*node, Request::Apply(Vec::new(), true))));
+                        match select(call, fsyncs).await {
+                            Either::Left((response, _)) => response,
+                            Either::Right((_, call)) => call.await,
+                        }
+                    }
                 };
                 let missed = if let Response::Missed(missed) = &response { missed } else { &receipt.homes };
                 acks.settle_receipt(&receipt, receipt.replicas_without(missed));
@@ -45,6 +63,11 @@ impl Coordinator {
             None => confirm.await,
         }
         limit.map(|limit| limit.saturating_sub(started.elapsed()))
+    }
+
+    async fn ask_participant(&self, view: &View, node: NodeTag, request: Request) -> Response {
+        let Some(node) = view.index_of_tag(node) else { return Response::Refused };
+        self.participant.call(view, node as u16, request, 2 * self.request_timeout()).await
     }
 
     /// Waits up to `patience` until `wanted` copies of each of the connection's writes exist, and has them fsynced.

@@ -82,7 +82,13 @@ impl WriteGate {
     /// after the check sees it.
     #[inline]
     fn admit<T>(&self, guard: T) -> Option<T> {
-        (!self.is_closed.load(SeqCst)).then_some(guard)
+        (!self.is_closed()).then_some(guard)
+    }
+
+    /// Whether writes are paused, or a pause has just expired.
+    #[inline]
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(SeqCst)
     }
 
     async fn enter<T>(&self, guard: impl Fn() -> T) -> T {

@@ -17,6 +17,12 @@ use crate::dynamo::transaction::voter::notes::Note;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long applied writes wait to share an fsync. The group stays open meanwhile, so this is well below the time after
+/// which the executor gives up on a node, a recovery asks about the group, or a snapshot stops waiting for commits.
+const SHARED_FSYNC_WAIT: Duration = Duration::from_millis(20);
 
 impl Records for &SharedLedger {
     fn add(&mut self, group: GroupId, records: &[Record]) -> Result<(), RequestId> {
@@ -48,6 +54,7 @@ impl Participant {
         let accepted = |decision| Acceptor { promised: ballot, accepted: Some((ballot, decision)) };
         let note = decision.clone().map(|decision| encode(&Note::Vote(group.clone(), accepted(decision))));
         let memory = self.charge_group(group.id, note.as_ref().map_or(0, Vec::len));
+        let may_lose_vote = replies_early && self.is_mere_witness(&group, decision.as_ref());
         let mut state = self.state.lock();
         let (decision, is_large) = (decision.as_ref(), memory.is_some());
         let request = VoteRequest { header: &group, ballot, decision, replies_early, records, is_large };
@@ -69,10 +76,19 @@ impl Participant {
             batch,
             note_key(group.id, 0),
             note.unwrap_or_else(promise),
-            state.needs_fsync(&group),
+            state.needs_fsync(&group) && !may_lose_vote,
             response,
             respond,
         );
+    }
+
+    /// Whether this node's vote only fences the group's keys, because it is no acceptor and does not count toward a DW.
+    /// After a power failure, the group's fsynced lock fences them instead.
+    fn is_mere_witness(&self, group: &GroupHeader, decision: Option<&Decision>) -> bool {
+        let (true, Some(Decision::Commit(writes))) = (group.needs_fsync, decision) else { return false };
+        let view = self.peers.glance();
+        !group.acceptors.contains(&view.own().tag)
+            && writes.iter().all(|write| view.policies[usize::from(write.key.database())].dw == 0)
     }
 
     /// Whether this node is the group's executor, and the other acceptors will probably decide without its vote.
@@ -116,14 +132,25 @@ impl Participant {
         if unlocks {
             self.finish_unlocking(id, response == Response::Done);
         }
-        // The vote covers the writes until they are fsynced, so the next group's lock can share this fsync.
-        if !sync || response != Response::Done {
+        // The acceptors' votes cover the writes until they are fsynced, so the next group's lock can share this fsync.
+        if !sync || response != Response::Done || (unlocks && (positions.is_empty() || self.shares_fsync().await)) {
             return response;
         }
         self.commit(if unlocks { Batch::unhurried() } else { Batch::new() }, true).await
     }
 
-    fn finish_unlocking(self: &Arc<Self>, id: GroupId, is_applied: bool) {
+    /// Waits briefly for an fsync that other work causes, and returns whether the log is durable as far as it reaches now.
+    /// It does not wait during a snapshot, which pauses all writes until the open groups have ended.
+    async fn shares_fsync(&self) -> bool {
+        let store = self.replica.store();
+        let losses = store.losses();
+        !self.write_gate.is_closed()
+            && timeout(SHARED_FSYNC_WAIT, store.durable(store.last_number())).await.is_ok()
+            && store.losses() == losses
+    }
+
+    /// Unlocks the keys of a group that stays open, if this node has its writes.
+    pub(in crate::coordinator::transaction) fn finish_unlocking(self: &Arc<Self>, id: GroupId, is_applied: bool) {
         let mut state = self.state.lock();
         let next = state.finish_unlocking(id, is_applied);
         self.proceed(&mut state, id, next);

@@ -7,8 +7,12 @@
 //! - A large commit is applied in several records.
 //! - A vote for several writes can survive at a node that has not [staged](super::patches) the patch among them.
 //!
-//! Their locks are fsynced, which saves the state that they build on. So are their votes, from which a recovery
-//! completes them, and their writes, before the votes are forgotten.
+//! Their locks are fsynced, which saves the state that they build on. So are the acceptors' votes, from which a recovery
+//! completes them, and their writes, before the votes are forgotten. Two of these fsyncs are usually saved:
+//!
+//! - No recovery reads a witness's vote, and a restored lock fences its keys as that vote did. A witness therefore skips
+//!   the fsync of a vote that allows an early reply, unless a written database has a DW.
+//! - Once the clients have their replies, the writes wait briefly for the fsync of a later group.
 
 use super::RunningGroup;
 use crate::coordinator::transaction::calls::Calls;
