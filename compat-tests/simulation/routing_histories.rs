@@ -4,13 +4,14 @@
 use crate::clients::PORT;
 use crate::connection::Connection;
 use crate::faults::{End, Fault};
-use crate::histories::{History, run_history};
+use crate::histories::{History, run_history, with_defaults};
 use crate::machine::name;
 use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands, count};
 use crate::run::{Awaited, Run};
 use dynamis::domain::fault_injection::Mutation;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use tokio::task::JoinSet;
 
@@ -222,4 +223,62 @@ fn an_aborted_exec_with_a_pinned_command_is_repeated_once() {
     };
     let host = (0..3).find(|victim| fails("SELECT 0", *victim)).expect("a kill aborts the transaction");
     assert_eq!(["PUBLISH news x", "INFO cluster"].map(|command| fails(command, host)), [false; 2]);
+}
+
+/// The node that runs the writes of a key. No other client may be writing.
+fn first_home(run: &mut Run, key: &str) -> Result<usize, String> {
+    let drafts = |run: &Run| {
+        Vec::from_iter(run.machines.iter().map(|machine| machine.latest_node().expect("a node").stats.drafted.sum()))
+    };
+    let before = drafts(run);
+    run.ask(0, &["APPEND", &format!("{{{key}}}probe"), "x"])?;
+    before.iter().zip(drafts(run)).position(|(before, now)| now > *before).ok_or(format!("no node has drafted {key}"))
+}
+
+#[test]
+fn first_homes_are_shared_and_spread_again_without_losing_an_increment() {
+    const KEYS: usize = 30;
+    let history = || {
+        let mut run = with_defaults(5)?;
+        let (counts, are_busy) = (Rc::new(RefCell::new([0; KEYS])), Rc::new(Cell::new(false)));
+        let shared = (counts.clone(), are_busy.clone());
+        run.spawn_client(async move {
+            let mut clients = JoinSet::new();
+            for client in 0..10 {
+                let (counts, are_busy) = shared.clone();
+                clients.spawn_local(async move {
+                    let mut connection = Connection::open((name(client % 5), PORT)).await.unwrap();
+                    for key in (0..KEYS).cycle() {
+                        while !are_busy.get() {
+                            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+                        }
+                        let reply = connection.ask_all(&commands(&[format!("INCR k{key}")])).await.unwrap();
+                        assert!(!reply.is_error(), "INCR k{key}: {reply}");
+                        counts.borrow_mut()[key] += 1;
+                    }
+                });
+            }
+            clients.join_all().await;
+            Ok(())
+        });
+        for value in ["shared", "spread", "shared"] {
+            are_busy.set(true);
+            run.pass(200)?;
+            run.set_first_homes("0", value)?;
+            run.pass(200)?;
+            are_busy.set(false);
+            run.pass(1_000)?;
+            let mut first_homes = BTreeMap::<_, BTreeSet<usize>>::new();
+            for (key, count) in (0..).map(|key| format!("k{key}")).zip(counts.take()) {
+                assert_eq!(run.ask(1, &["GETSET", &key, "0"])?.text(), count.to_string(), "{key}");
+                let homes = BTreeSet::from_iter(run.preference_list(&key).into_iter().take(3));
+                first_homes.entry(homes).or_default().insert(first_home(&mut run, &key)?);
+            }
+            assert_eq!(first_homes.values().all(|nodes| nodes.len() == 1), value == "shared", "{first_homes:?}");
+            let policy = run.ask(2, &["DYN.DATABASE", "0"])?.to_string();
+            assert_eq!(policy.contains("first-homes"), value == "shared", "{policy}");
+        }
+        Ok(())
+    };
+    run_history(history, None).unwrap();
 }

@@ -11,6 +11,7 @@ use crate::suspension::Processor;
 use crate::{availability, counting, field_expiry, gathering, panics};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
+use dynamis::peer::handshake::PROTOCOL_LEVEL;
 use dynamis::peer::link::Link;
 use dynamis::runtime::env::simulation;
 use dynamis::storage::engine::Engine;
@@ -366,6 +367,16 @@ impl Run {
             Value::Error(line) => Err(format!("{words:?} at n{node}: {line}")),
             reply => Ok(reply),
         }
+    }
+
+    /// Sets a database's `FIRST-HOMES`, and waits until every node that is running has ended the ring change.
+    pub fn set_first_homes(&mut self, database: &str, value: &str) -> Result<(), String> {
+        let nodes = |run: &Run| Vec::from_iter(run.machines.iter().filter_map(|machine| machine.node.borrow().clone()));
+        // A new cluster needs a moment to confirm its release.
+        self.wait(10_000, |run| nodes(run).iter().all(|node| node.membership().all_support(PROTOCOL_LEVEL)))?;
+        self.ask(0, &["DYN.DATABASE", database, "FIRST-HOMES", value])?;
+        let is_stable = self.wait(30_000, |run| nodes(run).iter().all(|node| node.view().other.is_none()))?;
+        is_stable.then_some(()).ok_or_else(|| "the change of FIRST-HOMES did not end".to_owned())
     }
 
     fn step(&mut self) -> Result<(), String> {

@@ -11,7 +11,7 @@ mod executor;
 mod rivals;
 mod routing_table;
 
-use super::request::placement::{has_learners, homes, policy, unrelated_outages, voter_count};
+use super::request::placement::{has_learners, homes, ordered_homes, policy, unrelated_outages, voter_count};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
@@ -202,9 +202,10 @@ impl FirstHomes {
             if !policy.quorums_overlap() {
                 continue;
             }
-            let listed = <[u16; 3]>::try_from(view.ring.homes(view.ring.partitions().of(key.token()), policy.n.into()))
-                .ok()
-                .filter(|_| uses_table && policy.uses_majorities() && !has_learners(&view, key, policy));
+            let listed =
+                <[u16; 3]>::try_from(ordered_homes(&view, view.ring.partitions().of(key.token()), key.database()))
+                    .ok()
+                    .filter(|_| uses_table && policy.uses_majorities() && !has_learners(&view, key, policy));
             if let Some(node) = listed.and_then(|homes| state.table.get(homes)) {
                 writes_here |= assignment.add(key, node);
                 continue;

@@ -57,11 +57,13 @@ mod fallback;
 mod replay;
 mod assignment;
 mod shares;
+mod shared_order;
 #[cfg(test)]
 mod tests;
 
 use crate::domain::causality::NodeId;
 use crate::domain::key::{Partition, Partitions};
+use shared_order::SharedOrders;
 use std::collections::BTreeMap;
 
 pub use assignment::RANKS;
@@ -77,6 +79,7 @@ pub struct Ring {
     width: usize,
     /// The preference lists of all partitions, one after the other, each `width` long.
     lists: Vec<u16>,
+    shared_orders: SharedOrders,
 }
 
 impl Ring {
@@ -117,7 +120,7 @@ impl Ring {
             fallback::complete(&assignment, row, &mut |node| lists.push(index_of[node as usize]));
         }
         let members: Vec<NodeId> = present.iter().map(|&node| history[node].id).collect();
-        Ring { partitions, width: members.len(), members, lists }
+        Ring { partitions, width: members.len(), members, lists, shared_orders: SharedOrders::default() }
     }
 
     /// Reorders each preference list so that the zones take turns: every zone's first node precedes any zone's second,
@@ -142,7 +145,7 @@ impl Ring {
             }
             list.sort_by_key(|node| turns[usize::from(*node)]);
         }
-        self
+        Ring { shared_orders: SharedOrders::default(), ..self }
     }
 
     /// Renumbers the preference lists to index into `members`. `index` returns each current node's position there; a
@@ -152,7 +155,13 @@ impl Ring {
         let lists = self.lists.iter().map(|old| new[usize::from(*old)]).filter(|new| *new < members.len());
         let lists: Vec<u16> = lists.map(|new| new as u16).collect();
         let width = new.iter().filter(|new| **new < members.len()).count();
-        Ring { partitions: self.partitions, members: members.to_vec(), width, lists }
+        Ring {
+            partitions: self.partitions,
+            members: members.to_vec(),
+            width,
+            lists,
+            shared_orders: SharedOrders::default(),
+        }
     }
 
     /// Combines rings so that they take turns in each preference list: a1 b1 a2 b2 and so on. There must be at least one,
@@ -165,7 +174,13 @@ impl Ring {
                 lists.extend(rings.iter().filter_map(|ring| ring.preference(partition).get(rank)));
             }
         }
-        Ring { partitions, members: rings[0].members.clone(), width: widths.sum(), lists }
+        Ring {
+            partitions,
+            members: rings[0].members.clone(),
+            width: widths.sum(),
+            lists,
+            shared_orders: SharedOrders::default(),
+        }
     }
 
     /// Splits the ring into more partitions, each of which inherits its parent's preference list.
@@ -175,7 +190,7 @@ impl Ring {
             return self;
         }
         let lists = self.lists.chunks(self.width).flat_map(|list| std::iter::repeat_n(list, parts)).flatten().copied();
-        Ring { partitions, lists: lists.collect(), ..self }
+        Ring { partitions, lists: lists.collect(), shared_orders: SharedOrders::default(), ..self }
     }
 
     /// The nodes that preference lists index into, sorted by id. These are the current members, unless the ring was

@@ -1,9 +1,11 @@
 //! Pairwise leases that give each key one *first home*: the node that runs all plain Redis writes to the key.
 //!
-//! The first home is the first available node in the key's preference list. Two nodes that know each other's
-//! [`Status`] therefore agree on which of them comes first for every key, and they only have to keep that knowledge
-//! current. Before a node runs such a write, it needs a lease from every other home node of the key. A node grants a
-//! lease once it has recorded the sender's status and has finished the writes that it started under an older one.
+//! The first home is the first available one of the key's home nodes, in an order that the ring determines. Two nodes
+//! that know each other's [`Status`] therefore agree on which of them comes first for every key, and they only have to
+//! keep that knowledge current.
+//!
+//! Before a node runs such a write, it needs a lease from every other home node of the key. A node grants a lease once
+//! it has recorded the sender's status and has finished the writes that it started under an older one.
 //!
 //! # Contract
 //! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.

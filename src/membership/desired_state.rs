@@ -49,8 +49,18 @@ impl Membership {
         let late = "N, R and W are saved and will change, but are not in effect yet; DYN.RING shows what the change is \
              waiting for; the other options were not set, so repeat the command once the ring is stable, or withdraw the \
              change with DYN.CANCEL";
-        let holds = |list: &MemberList| list.quorums.get(usize::from(index)) == Some(&quorums.fitted_to(list));
+        let sizes = |of: &Quorums| Quorums { shares_first_homes: false, ..*of };
+        let holds =
+            |list: &MemberList| list.quorums.get(usize::from(index)).map(sizes) == Some(quorums.fitted_to(list));
         self.complete_change(request(index, quorums), holds, late).await
+    }
+
+    /// Sets by a vote whether a database shares its first homes. Returns once that is in effect.
+    pub async fn set_first_homes(&self, index: u8, are_shared: bool) -> Result<(), NotDone> {
+        let late = "FIRST-HOMES is saved and will change, but is not in effect yet; DYN.RING shows what the change is \
+             waiting for, and DYN.CANCEL withdraws it";
+        let holds = |list: &MemberList| list.quorums[usize::from(index)].shares_first_homes == are_shared;
+        self.complete_change(RingRequest::FirstHomes(index, are_shared), holds, late).await
     }
 
     /// The quorums that a database of this kind gets, or the reason why the cluster cannot have one.
@@ -306,6 +316,9 @@ impl Driver {
             RingRequest::Quorums(index, _) if state.requested_list().quorums[usize::from(*index)].is_local() => {
                 impossible("a local database chooses its own N, R and W; to set them, first give it another KIND")
             }
+            RingRequest::FirstHomes(_, true) if !state.requested_list().regions.is_empty() => {
+                impossible("FIRST-HOMES shared needs a cluster without regions")
+            }
             RingRequest::Cancel if configuration.phase == Phase::Switched => {
                 impossible("reads already use the new ring; request the reverse change once this one has finished")
             }
@@ -398,6 +411,9 @@ fn place_wanted(desired_state: &DesiredState, configuration: &Configuration, id:
 }
 
 pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configuration, me: NodeId, request: RingRequest) {
+    let requested = |index: u8| {
+        desired_state.quorums.get(&index).map_or(configuration.ring.quorums[usize::from(index)], |change| change.wanted)
+    };
     match request {
         RingRequest::Leave { id, .. } => desired_state.place(id, RequestedPosition::None),
         RingRequest::Forget { ids, .. } => {
@@ -415,7 +431,12 @@ pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configurat
             desired_state.place(me, RequestedPosition::Own { zone, weight });
         }
         RingRequest::Quorums(index, quorums) | RingRequest::Kind(index, quorums) => {
-            desired_state.quorums(index, quorums)
+            let shares_first_homes = requested(index).shares_first_homes;
+            desired_state.quorums(index, Quorums { shares_first_homes, ..quorums })
+        }
+        RingRequest::FirstHomes(index, shares_first_homes) => {
+            let quorums = requested(index);
+            desired_state.quorums(index, Quorums { shares_first_homes, ..quorums })
         }
         RingRequest::Regions { regions, .. } => {
             let before = configuration.ring.with(desired_state, &configuration.removed, None);

@@ -35,6 +35,8 @@ pub enum RingRequest {
     Quorums(u8, Quorums),
     /// Gives a stored database the quorums of a kind.
     Kind(u8, Quorums),
+    /// Sets whether a stored database shares its first homes. The two requests above leave that unchanged.
+    FirstHomes(u8, bool),
     /// Names the regions.
     Regions {
         /// The names.

@@ -380,7 +380,7 @@ impl View {
         let ids: Vec<NodeId> = (1..=5).map(|n| NodeId([n; 20])).collect();
         let position =
             |id: &NodeId| RingPosition { joined: 1, id: *id, left: None, node: *id, zone: String::new(), weight: 1 };
-        let quorums = [Quorums { n: 3, r: 2, w: 2, kind: None }; 16];
+        let quorums = [Quorums::new(3, 2, 2); 16];
         let list = MemberList {
             positions: ids.iter().map(position).collect(),
             splits: Vec::new(),
@@ -445,7 +445,7 @@ impl View {
         let (mut view, regions) = (View { me, ..View::five() }, ["a", "a", "a", "b", "b"]);
         let (mut list, quorum) = (view.configuration.ring.clone(), if kind == DatabaseKind::Exact { 3 } else { 2 });
         list.regions.0 = vec!["a".to_owned(), "b".to_owned()];
-        list.quorums.fill(Quorums { n: 5, r: quorum, w: quorum, kind: Some(kind) });
+        list.quorums.fill(Quorums { kind: Some(kind), ..Quorums::new(5, quorum, quorum) });
         for ((node, position), region) in view.nodes.iter_mut().zip(&mut list.positions).zip(regions) {
             (position.zone, node.zone, node.region) = (region.to_owned(), region.to_owned(), region.to_owned());
             node.is_distant = region != regions[me];

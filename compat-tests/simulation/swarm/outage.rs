@@ -46,6 +46,9 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
     if !setup.regions.is_empty() {
         establish_regions(&mut run, setup)?;
     }
+    if setup.shares_first_homes {
+        ["0", "1"].into_iter().try_for_each(|database| run.set_first_homes(database, "shared"))?;
+    }
     let clients = Clients::new(scenario, run.machines.clone());
     let has_fallbacks = setup.sloppy && setup.regions.is_empty() && run.machines.len() > 3;
     clients.terms.borrow_mut().is_sloppy = has_fallbacks || setup.kind != "exact";

@@ -111,6 +111,8 @@ pub struct Setup {
     pub regions: Vec<Range<usize>>,
     /// The kind of the databases, which is `exact` without regions.
     pub kind: &'static str,
+    /// Whether the databases have `FIRST-HOMES shared`.
+    pub shares_first_homes: bool,
 }
 
 impl Setup {
@@ -125,6 +127,7 @@ impl Setup {
             lagging_repair: true,
             regions: Vec::new(),
             kind: "exact",
+            shares_first_homes: false,
         }
     }
 
@@ -151,6 +154,7 @@ impl Setup {
                 true => "local",
             },
             regions,
+            shares_first_homes: false,
         }
     }
 
@@ -188,6 +192,8 @@ impl Scenario {
                 ..setup
             };
         }
+        // It has its own generator, so that it does not change what else a seed draws.
+        setup.shares_first_homes = setup.regions.is_empty() && StdRng::seed_from_u64(!seed).random_ratio(1, 4);
         let steps =
             Walk { setup: &setup, random, steps: Vec::new(), active: Vec::new(), left_ms: OUTAGE_MS_MAX }.draw();
         mix.expiries = !steps.iter().any(|step| matches!(step, Step::Begin(Trouble::WrongClock(..))));

@@ -99,5 +99,8 @@ fn restore_one(
         // Only another kind is sure to remove the stored one.
         cluster.call(0, &command(&["KIND", "exact"]))?;
     }
+    if value(saved, "first-homes") != value(current, "first-homes") && !has_regions(current) {
+        cluster.call(0, &command(&["FIRST-HOMES", value(saved, "first-homes").unwrap_or("spread")]))?;
+    }
     cluster.call(0, &command(&[quorums, options(saved, &["sloppy", "conflict", "best-effort"])].concat())).map(drop)
 }

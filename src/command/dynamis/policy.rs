@@ -84,7 +84,7 @@ impl Quorums {
 }
 
 /// `DYN.DATABASE index [KIND local|regional|exact] [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]
-/// [BEST-EFFORT auto|yes|no]`: shows a database's policy, or sets it for the whole cluster.
+/// [BEST-EFFORT auto|yes|no] [FIRST-HOMES shared|spread]`: shows a database's policy, or sets it for the whole cluster.
 pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let index = match index(&arguments[1]) {
         Ok(index) => index,
@@ -97,9 +97,21 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         if let (Reply::Map(fields), true) = (&mut reply, view.has_regions()) {
             fields.push((Reply::text("kind"), Reply::text(view.kind(stored).map_or("other", DatabaseKind::word))));
         }
+        if let Reply::Map(fields) = &mut reply
+            && view.configuration.ring.quorums[usize::from(stored)].shares_first_homes
+        {
+            fields.push((Reply::text("first-homes"), Reply::text("shared")));
+        }
         return Step::Reply(reply);
     }
     let changed = match &arguments[2..] {
+        [name, value] if is(name, "FIRST-HOMES") => match one_of(value, [("shared", true), ("spread", false)]) {
+            Ok(are_shared) => {
+                let set = async move { coordinator.membership().set_first_homes(stored, are_shared).await };
+                return Step::Wait(Box::pin(async move { set_answer(index, set.await) }));
+            }
+            Err(reply) => Err(reply),
+        },
         [name, kind, rest @ ..] if is(name, "KIND") => of_kind(policy, kind, rest, coordinator.membership()),
         options => changed(policy, options).map(|(policy, best_effort)| (None, policy, best_effort)),
     };
@@ -212,6 +224,9 @@ fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<(Policy, Option<Be
             }
             name if is(name, "CONFLICT") => {
                 policy.conflict = one_of(value, [("siblings", Conflict::Siblings), ("newest", Conflict::Newest)])?;
+            }
+            name if is(name, "FIRST-HOMES") => {
+                return Err(Reply::error("ERR FIRST-HOMES cannot be combined with other options; nothing was changed"));
             }
             _ => return Err(syntax_error()),
         }

@@ -314,7 +314,7 @@ fn parse_planned_change(
         [argument, value] if is(argument, "N") => {
             let n = u8::try_from(integer(value)?).ok().filter(|n| (1..=16).contains(n));
             let n = n.ok_or_else(|| Reply::error("ERR n must be between 1 and 16"))?;
-            (0..DATABASES).for_each(|index| desired_state.quorums(index, Quorums { n, r: 1, w: 1, kind: None }));
+            (0..DATABASES).for_each(|index| desired_state.quorums(index, Quorums::new(n, 1, 1)));
         }
         [argument] if is(argument, "SPLIT") => desired_state.splits(view.configuration.target().splits.len() as u8 + 1),
         _ => return Err(syntax_error()),

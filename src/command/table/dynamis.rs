@@ -167,6 +167,9 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Gets or sets how many replicas this connection's standard commands wait for.")
         .takes_arguments(&[R, W]),
     command("dyn.database", -2, ADMIN, Group::Dynamis)
+        .needs_level(Level::V8, |arguments| {
+            arguments.get(2).is_some_and(|name| name.eq_ignore_ascii_case(b"FIRST-HOMES"))
+        })
         .help(SINCE, "Gets or sets a database's policy, on all nodes.")
         .takes_arguments(&[
             integer("index"),
@@ -183,6 +186,9 @@ pub(super) const COMMANDS: &[Command] = &[
                 .optional(),
             one_of("best-effort", &[token("auto", "AUTO"), token("yes", "YES"), token("no", "NO")])
                 .after("BEST-EFFORT")
+                .optional(),
+            one_of("first-homes", &[token("shared", "SHARED"), token("spread", "SPREAD")])
+                .after("FIRST-HOMES")
                 .optional(),
         ]),
     command("dyn.ring", -1, READONLY | LOADING, Group::Dynamis)

@@ -11,6 +11,9 @@
 //! With two copies per region, these are both local nodes and one distant node, which is needed only if a local one
 //! fails. The other home nodes are *learners*. An operation's [`policy`] has the number of voters as its N, and the
 //! functions that take such an `n` count only the voters as home nodes.
+//!
+//! Home nodes are listed in the order in which they act as the first home. That is the order of the preference list,
+//! unless the database [shares its first homes](shares_first_homes).
 
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -151,13 +154,13 @@ pub fn is_alone(view: &View, key: &StorageKey, n: u8) -> bool {
     homes(view, key, n).eq(me) && other_homes(view, partition, key.database()).is_none_or(|homes| homes == me)
 }
 
-/// Whether no ring change is giving the key other home nodes or another policy.
+/// Whether no ring change is giving the key other home nodes, another order of them, or another policy.
 pub fn keeps_its_homes(view: &View, key: &StorageKey) -> bool {
     view.other.as_ref().is_none_or(|other| {
-        let (partition, database) = (view.ring.partitions().of(key.token()), usize::from(key.database()));
-        let n = usize::from(view.policies[database].n);
-        other.policies[database] == view.policies[database]
-            && other.ring.homes(partition, n) == view.ring.homes(partition, n)
+        let (partition, database) = (view.ring.partitions().of(key.token()), key.database());
+        other.policies[usize::from(database)] == view.policies[usize::from(database)]
+            && is_shared_in(other_list(view), &other.policies, database) == shares_first_homes(view, database)
+            && other_homes(view, partition, database) == Some(ordered_homes(view, partition, database))
     })
 }
 
@@ -170,7 +173,43 @@ pub fn is_switching(view: &View, key: &StorageKey) -> bool {
 /// During a ring change, the partition's home nodes in the ring that takes only writes.
 pub fn other_homes(view: &View, partition: Partition, database: u8) -> Option<&[u16]> {
     let other = view.other.as_ref()?;
-    Some(other.ring.homes(partition, usize::from(other.policies[usize::from(database)].n)))
+    Some(homes_in(&other.ring, other_list(view), &other.policies, (partition, database)))
+}
+
+fn other_list(view: &View) -> &MemberList {
+    view.configuration.other.as_ref().unwrap_or(&view.configuration.ring)
+}
+
+/// All home nodes of a partition in the ring that serves reads, including the learners.
+#[inline]
+pub fn ordered_homes(view: &View, partition: Partition, database: u8) -> &[u16] {
+    homes_in(&view.ring, &view.configuration.ring, &view.policies, (partition, database))
+}
+
+#[inline]
+fn homes_in<'a>(
+    ring: &'a Ring,
+    list: &MemberList,
+    policies: &[Policy],
+    (partition, database): (Partition, u8),
+) -> &'a [u16] {
+    match is_shared_in(list, policies, database) {
+        true => ring.shared_homes(partition, database),
+        false => ring.homes(partition, policies[usize::from(database)].n.into()),
+    }
+}
+
+/// Whether the keys of a database that have the same home nodes have them in the same order, in the ring that serves
+/// reads. The option takes effect only with three copies and without regions.
+#[inline]
+pub fn shares_first_homes(view: &View, database: u8) -> bool {
+    is_shared_in(&view.configuration.ring, &view.policies, database)
+}
+
+#[inline]
+fn is_shared_in(list: &MemberList, policies: &[Policy], database: u8) -> bool {
+    let database = usize::from(database);
+    list.quorums[database].shares_first_homes && policies[database].n == 3 && list.regions.is_empty()
 }
 
 /// The key's `n` home nodes in the ring that serves reads.
@@ -183,7 +222,7 @@ pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> 
 #[inline]
 pub fn homes_at(view: &View, (token, database): (Token, u8), n: u8) -> impl Iterator<Item = u16> {
     let (partition, copies) = (view.ring.partitions().of(token), view.policies[usize::from(database)].n);
-    let all = view.ring.homes(partition, copies.into());
+    let all = ordered_homes(view, partition, database);
     let voters = (n < copies).then(|| own_voters(view, all, n));
     (0..all.len().min(n.into())).map(move |at| voters.as_deref().unwrap_or(all)[at])
 }
@@ -393,6 +432,26 @@ mod tests {
 
     fn keys() -> impl Iterator<Item = StorageKey> {
         (0..50u8).map(|at| StorageKey::new(0, &[at]).unwrap())
+    }
+
+    #[test]
+    fn shared_first_homes_reorder_the_home_nodes_of_one_database() {
+        let mut list = View::five().configuration.ring.clone();
+        list.quorums[0].shares_first_homes = true;
+        let shared = View::five().with_list(list.clone());
+        let changing = View::five().changing_to(&shared, Phase::Transfer);
+        let mut orders = std::collections::BTreeMap::new();
+        for key in keys() {
+            let (order, partition) =
+                (Vec::from_iter(homes(&shared, &key, 3)), shared.ring.partitions().of(key.token()));
+            let set = std::collections::BTreeSet::from_iter(shared.ring.homes(partition, 3));
+            assert_eq!(*orders.entry(set).or_insert(order.clone()), order);
+            assert_eq!(ordered_homes(&shared, partition, 1), shared.ring.homes(partition, 3));
+            assert_eq!(other_homes(&changing, partition, 0), Some(&order[..]));
+            assert!(is_switching(&changing, &key) && !is_switching(&changing, &StorageKey::new(1, b"k").unwrap()));
+        }
+        list.quorums[0].n = 2;
+        assert!(!shares_first_homes(&View::five().with_list(list), 0));
     }
 
     #[test]

@@ -354,3 +354,31 @@ fn heavier_nodes_are_preferred_as_fallbacks() {
     // The heavy nodes have three quarters of the weight, and slightly less among the nodes after the first five ranks.
     assert!((620..820).contains(&heavy), "{heavy}");
 }
+
+#[test]
+fn equal_home_nodes_share_one_order_whose_first_place_is_balanced() {
+    for (nodes, database) in (3..=12).flat_map(|nodes| (0..3).map(move |database| (nodes, database))) {
+        let ring = ring(&Vec::from_iter((1..=nodes).map(|number| member(number, 0, 1))), 256);
+        let (mut orders, mut firsts) = (BTreeMap::new(), vec![0; nodes as usize]);
+        for partition in partitions(&ring) {
+            let (order, set) = (ring.shared_homes(partition, database), BTreeSet::from_iter(ring.homes(partition, 3)));
+            assert_eq!(BTreeSet::from_iter(order), set);
+            assert_eq!(*orders.entry(set).or_insert(order), order);
+            assert_ne!(ring.shared_homes(partition, database + 1)[0], order[0]);
+            firsts[usize::from(order[0])] += 1;
+        }
+        assert!(nodes == 3 || firsts.iter().all(|count| count * nodes <= 256 * 3 / 2), "{firsts:?}");
+    }
+}
+
+#[test]
+fn the_shared_order_survives_a_renumbering_and_a_split() {
+    let ring = ring(&Vec::from_iter((1..=7).map(|number| member(number, number % 3, 1))), 64);
+    let reversed = Vec::from_iter(ring.members().iter().rev().copied());
+    let other = ring.clone().indexed(&reversed, |id| reversed.iter().position(|known| known == id).unwrap());
+    let other = other.refined(Partitions::new(128).unwrap());
+    let ids = |ring: &Ring, at| {
+        Vec::from_iter(ring.shared_homes(Partition(at), 0).iter().map(|node| ring.members()[usize::from(*node)]))
+    };
+    (0..128).for_each(|at| assert_eq!(ids(&other, at), ids(&ring, at / 2)));
+}

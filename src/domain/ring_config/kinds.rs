@@ -40,7 +40,7 @@ impl DatabaseKind {
 
     /// The quorums of this kind in a member list.
     pub fn quorums(self, list: &MemberList) -> Quorums {
-        let majorities = Quorums { n: FULL_COPIES, r: LOCAL_QUORUM, w: LOCAL_QUORUM, kind: None };
+        let majorities = Quorums::new(FULL_COPIES, LOCAL_QUORUM, LOCAL_QUORUM);
         if !self.has_local_quorums() || list.regions.0.len() < 2 {
             return majorities;
         }
@@ -52,7 +52,7 @@ impl DatabaseKind {
 impl Quorums {
     /// The quorums that release 0.5 gives a regional database.
     pub fn two_in_each(regions: &Regions) -> Quorums {
-        Quorums { n: LOCAL_QUORUM * regions.0.len() as u8, r: LOCAL_QUORUM, w: LOCAL_QUORUM, kind: None }
+        Quorums::new(LOCAL_QUORUM * regions.0.len() as u8, LOCAL_QUORUM, LOCAL_QUORUM)
     }
 
     /// These quorums, with the N that their stored kind has in a member list.

@@ -14,11 +14,18 @@ pub struct Quorums {
     pub w: u8,
     /// The [kind](super::kinds) from which the sizes are derived. Release 0.5 refuses a list that has one.
     pub kind: Option<DatabaseKind>,
+    /// Whether keys with the same home nodes have them in [the same order](crate::domain::ring::Ring::shared_homes).
+    /// Release 0.7 refuses a list in which it is set.
+    pub shares_first_homes: bool,
 }
 
 impl Quorums {
+    pub fn new(n: u8, r: u8, w: u8) -> Quorums {
+        Quorums { n, r, w, kind: None, shares_first_homes: false }
+    }
+
     pub fn of(policy: &Policy) -> Quorums {
-        Quorums { n: policy.n, r: policy.r, w: policy.w, kind: None }
+        Quorums::new(policy.n, policy.r, policy.w)
     }
 
     /// Whether each region runs its own transactions.

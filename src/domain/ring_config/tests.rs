@@ -24,7 +24,7 @@ fn list(nodes: std::ops::Range<u8>) -> MemberList {
     MemberList {
         positions: nodes.map(position).collect(),
         splits: Vec::new(),
-        quorums: [Quorums { n: 3, r: 2, w: 2, kind: None }; 16],
+        quorums: [Quorums::new(3, 2, 2); 16],
         is_even: false,
         regions: Default::default(),
     }
@@ -53,7 +53,7 @@ fn requesting_the_current_state_changes_nothing() {
     let list = list(0..4);
     let mut desired_state = DesiredState::default();
     (0..4).for_each(|n| desired_state.place(id(n), own(1)));
-    desired_state.quorums(3, Quorums { n: 3, r: 2, w: 2, kind: None });
+    desired_state.quorums(3, Quorums::new(3, 2, 2));
     assert_eq!(list.with(&desired_state, &BTreeSet::new(), None), list);
 }
 
@@ -108,7 +108,7 @@ fn cancel_resets_the_desired_state_to_the_current_ring() {
     let mut desired_state = DesiredState::default();
     desired_state.place(id(1), RequestedPosition::None);
     desired_state.place(id(7), own(1));
-    desired_state.quorums(0, Quorums { n: 1, r: 1, w: 1, kind: None });
+    desired_state.quorums(0, Quorums::new(1, 1, 1));
     desired_state.splits(1);
     assert_ne!(configuration.ring.with(&desired_state, &BTreeSet::new(), None), configuration.ring);
     desired_state.cancel(&configuration);
@@ -128,7 +128,7 @@ fn any_desired_state() -> impl Strategy<Value = DesiredState> {
         members.into_iter().for_each(|(n, wanted)| desired_state.place(id(n), wanted));
         (0..splits).for_each(|n| desired_state.splits(n + 1));
         if let Some((index, n)) = quorums {
-            desired_state.quorums(index, Quorums { n, r: 1, w: n, kind: None });
+            desired_state.quorums(index, Quorums::new(n, 1, n));
         }
         desired_state
     })
@@ -212,6 +212,13 @@ fn regions_change_the_encodings_only_once_they_are_named() {
     assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&all).unwrap()), Ok(all));
 }
 
+#[test]
+fn shared_first_homes_take_the_highest_bit_of_r() {
+    let shared = Quorums { shares_first_homes: true, ..Quorums::new(3, 2, 2) };
+    assert_eq!(postcard::to_allocvec(&shared).unwrap(), [3, 130, 2]);
+    assert_eq!(postcard::from_bytes(&[3, 130, 2]), Ok(shared));
+}
+
 /// Regions of these sizes, in which database 0 is local.
 fn with_local_database(sizes: &[usize]) -> MemberList {
     let names = &["a", "b", "c", "d", "e", "f", "g", "h"][..sizes.len()];
@@ -260,7 +267,7 @@ fn only_a_stored_kind_follows_the_nodes() {
 
 #[test]
 fn quorums_without_a_kind_are_encoded_as_in_release_0_5() {
-    let plain = Quorums { n: 16, r: 2, w: 3, kind: None };
+    let plain = Quorums::new(16, 2, 3);
     assert_eq!(postcard::to_allocvec(&plain).unwrap(), [16, 2, 3]);
     let all = (plain, regions::DatabaseKind::ALL.map(|kind| Quorums { kind: Some(kind), ..plain }));
     assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&all).unwrap()), Ok(all));

@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn enough_copies_nodes_zones_and_space_must_remain() {
-        let weak = checked("----", |known, _| known.ring.quorums[7] = Quorums { n: 3, r: 1, w: 1, kind: None });
+        let weak = checked("----", |known, _| known.ring.quorums[7] = Quorums::new(3, 1, 1));
         assert!(matches!(weak, Err(Obstacle::Loss(_))), "{weak:?}");
         assert_eq!(checked("---", |_, _| ()), Err(Obstacle::TooFewNodes(3)));
         assert_eq!(checked("abbcc", |_, _| ()), Err(Obstacle::LastOfZone("a".to_owned())));
@@ -331,9 +331,8 @@ mod tests {
 
     #[test]
     fn fewer_than_n_nodes_may_remain_only_if_no_quorum_shrinks() {
-        let with = |zones, n, r, w| {
-            checked_with((true, &[]), zones, |known, _| known.ring.quorums[7] = Quorums { n, r, w, kind: None })
-        };
+        let with =
+            |zones, n, r, w| checked_with((true, &[]), zones, |known, _| known.ring.quorums[7] = Quorums::new(n, r, w));
         assert_eq!(with("abc", 3, 2, 2), Ok(()));
         assert_eq!(with("-----", 5, 3, 3), Ok(()));
         assert_eq!(with("---", 3, 1, 3), Err(Obstacle::TooFewNodes(3)));

@@ -208,6 +208,18 @@ async fn a_change_blocked_by_an_unreachable_node_can_be_cancelled() {
 }
 
 #[tokio::test]
+async fn first_homes_and_quorums_change_independently() {
+    let test_nodes = three_with_data().await;
+    let membership = &test_nodes[1].membership;
+    let in_force = || membership.view().configuration.ring.quorums[7];
+    membership.set_first_homes(7, true).await.unwrap();
+    membership.set_policy(7, Policy { r: 1, w: 3, ..Policy::default() }).await.unwrap();
+    assert_eq!(in_force(), Quorums { shares_first_homes: true, ..Quorums::new(3, 1, 3) });
+    membership.set_first_homes(7, false).await.unwrap();
+    assert_eq!(in_force(), Quorums::new(3, 1, 3));
+}
+
+#[tokio::test]
 async fn quorums_and_weights_change_by_a_vote() {
     let mut test_nodes = three_with_data().await;
     let policy = Policy { r: 1, w: 3, dw: 1, ..Policy::default() };
@@ -217,10 +229,7 @@ async fn quorums_and_weights_change_by_a_vote() {
     })
     .await;
     let view = test_nodes[0].membership.view();
-    assert_eq!(
-        (view.configuration.ring.quorums[7], view.phase),
-        (Quorums { n: 3, r: 1, w: 3, kind: None }, Phase::Stable)
-    );
+    assert_eq!((view.configuration.ring.quorums[7], view.phase), (Quorums::new(3, 1, 3), Phase::Stable));
     // An omitted field keeps its previously requested value.
     let weigh = |zone: Option<&str>, weight| RingRequest::Weigh { zone: zone.map(str::to_owned), weight, force: false };
     test_nodes[0].membership.requested_change(weigh(Some("attic"), None)).await.unwrap();

@@ -21,7 +21,7 @@ fn first(nodes: &[u8]) -> Configuration {
         zone: String::new(),
         weight: 1,
     };
-    let quorums = [Quorums { n: 3, r: 2, w: 2, kind: None }; 16];
+    let quorums = [Quorums::new(3, 2, 2); 16];
     Configuration::first(MemberList {
         positions: nodes.iter().map(position).collect(),
         splits: Vec::new(),
@@ -296,7 +296,7 @@ fn a_ring_is_evened_out_only_by_a_change_that_moves_data() {
         table.configuration.target().is_even
     };
     assert!(is_even_after(&|table| table.join(8)));
-    assert!(is_even_after(&|table| table.desired_state.quorums(0, Quorums { n: 5, r: 3, w: 3, kind: None })));
+    assert!(is_even_after(&|table| table.desired_state.quorums(0, Quorums::new(5, 3, 3))));
     assert!(!is_even_after(&|table| table.desired_state.splits(1)));
     assert!(!is_even_after(&|table| {
         table.join(8);

@@ -13,7 +13,7 @@ fn id(n: u8) -> NodeId {
 fn known(nodes: u8) -> Configuration {
     let position =
         |n: u8| RingPosition { joined: n.into(), id: id(n), left: None, node: id(n), zone: String::new(), weight: 1 };
-    let quorums = [Quorums { n: 3, r: 2, w: 2, kind: None }; 16];
+    let quorums = [Quorums::new(3, 2, 2); 16];
     Configuration::first(MemberList {
         positions: (1..=nodes).map(position).collect(),
         splits: Vec::new(),
