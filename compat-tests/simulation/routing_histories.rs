@@ -3,8 +3,8 @@
 
 use crate::clients::PORT;
 use crate::connection::Connection;
-use crate::faults::{End, Fault};
-use crate::histories::{History, run_history, with_defaults};
+use crate::faults::{End, Fault, Plan};
+use crate::histories::{History, run_history};
 use crate::machine::name;
 use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands, count};
@@ -239,7 +239,9 @@ fn first_home(run: &mut Run, key: &str) -> Result<usize, String> {
 fn first_homes_are_shared_and_spread_again_without_losing_an_increment() {
     const KEYS: usize = 30;
     let history = || {
-        let mut run = with_defaults(5)?;
+        // With the usual eight partitions, no two of them would have the same home nodes.
+        let (settings, faults) = (vec![("partitions", "64")], Vec::new());
+        let mut run = Run::new(Plan { nodes: 5, sloppy: true, doubled: 0, settings, faults, ..Plan::draw(0) })?;
         let (counts, are_busy) = (Rc::new(RefCell::new([0; KEYS])), Rc::new(Cell::new(false)));
         let shared = (counts.clone(), are_busy.clone());
         run.spawn_client(async move {
