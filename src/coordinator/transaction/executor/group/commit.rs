@@ -170,6 +170,10 @@ impl RunningGroup {
             let others =
                 self.asked.iter().copied().filter(|node| usize::from(*node) != view.me || proposal.records.is_empty());
             let idle: Nodes = others.filter(is_idle).collect();
+            if !proposal.records.is_empty() && is_idle(&(view.me as u16)) {
+                // The release waits for the other nodes' fsyncs, which the next group must not do.
+                self.participant.finish_unlocking(header.id, true);
+            }
             self.asked.retain(|node| !idle.contains(node));
             self.release_at(idle.into_iter(), &[]);
             self.participant.own_groups.applies.lock().begin(header.id.timestamp);
