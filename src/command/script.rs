@@ -5,14 +5,12 @@
 //!   keeps its earlier writes if it raises an error. If it is killed or exceeds a limit, it changes nothing.
 //! - A script that one node has cached runs at every node that can reach it.
 //! - A function runs like a script. Its source comes from the `catalog` of libraries.
-//! - Consecutive scripts of a pipeline may [share a transaction](run_together), and so may those of
-//!   [different clients](run_at_once).
+//! - Consecutive scripts of a pipeline may [share a transaction](run_together).
 //!
 //! `run` supervises a script, which runs `inline` or on one of the `threads`, and reaches the store through `calls`.
 
 pub mod catalog;
 mod invocation;
-mod queue;
 pub mod busy_keys;
 pub mod cache;
 pub mod threads;
@@ -22,7 +20,6 @@ pub mod tally;
 pub mod calls;
 mod job;
 mod run;
-mod combine;
 
 use super::arguments::{is, syntax_error};
 use super::observe::executed::Executed;
@@ -35,6 +32,7 @@ use crate::lua::script::{Flags, Script};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::runtime::env::Uncancellable;
+use crate::runtime::offload;
 use crate::session::{PortKind, Session};
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
@@ -72,15 +70,17 @@ pub async fn run(
     }
 }
 
-/// Runs an admitted script inline. On a single node, it shares a transaction with those that other clients have just
-/// sent. In a cluster, it has to be read-only. Returns `None` if it has had no effect and has to run as usual.
+/// Runs an admitted script inline, in a transaction of its own. In a cluster, it has to be read-only. Returns `None` if it
+/// has had no effect and has to run as usual.
 pub async fn run_at_once(server: &Arc<Server>, session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Reply> {
-    match invocation(server, session.port_kind, entry, arguments.into()).await {
-        Ok(invocation) if !server.coordinator.is_single_node() => {
-            Box::pin(Supervisor { server, session, invocations: &[invocation] }.run_unlocked()).await
-        }
-        Ok(invocation) => combine::submit(server, session, &invocation)?.await.ok(),
-        Err(line) => Some(Reply::Error(line)),
+    let invocations = &[match invocation(server, session.port_kind, entry, arguments.into()).await {
+        Ok(invocation) => invocation,
+        Err(line) => return Some(Reply::Error(line)),
+    }];
+    let supervisor = Supervisor { server, session, invocations };
+    match server.coordinator.is_single_node() {
+        true => offload::scope(Box::pin(supervisor.run_without_waiting()).as_mut()).await,
+        false => Box::pin(supervisor.run_unlocked()).await,
     }
 }
 

@@ -85,6 +85,8 @@ pub struct Transaction {
     open: Arc<Open>,
     /// The forwarded requests that take effect if the transaction commits.
     records: Vec<Record>,
+    /// Whether [`Transaction::commit`] has released the locks and the memory.
+    is_released: bool,
 }
 
 impl Transaction {
@@ -188,6 +190,7 @@ impl Transaction {
         *state = State::Ended;
         self.open.messages.lock().clear();
         let mut writes = TransactionWrites::take(&coordinator.interests, &self.open, &caller).filter(|_| !is_visible);
+        self.is_released = true;
         let ticket = self.open.ticket.clone();
         let commit: Commit = Box::pin(async move {
             let replicas = commit.await.inspect_err(|failure| {
@@ -218,6 +221,9 @@ impl Drop for Transaction {
         self.caller.set_transaction(None);
         if self.open.kind == TransactionKind::CommandsWithScript && self.open.has_found_stream() {
             self.caller.has_found_stream.store(true, Relaxed);
+        }
+        if self.is_released {
+            return;
         }
         // The transaction may have written in place.
         drop(TransactionWrites::take(&self.coordinator.interests, &self.open, &self.caller));
@@ -269,7 +275,13 @@ impl Coordinator {
         }
         let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named, ticket, &self.replica));
         caller.set_transaction(Some(open.clone()));
-        let transaction = Transaction { coordinator: self.clone(), caller: caller.clone(), open, records: Vec::new() };
+        let transaction = Transaction {
+            coordinator: self.clone(),
+            caller: caller.clone(),
+            open,
+            records: Vec::new(),
+            is_released: false,
+        };
         if mode == Mode::InPlace {
             Box::pin(transaction.continue_in_place()).await?;
         }
@@ -291,7 +303,13 @@ impl Coordinator {
             &self.replica,
         ));
         caller.set_transaction(Some(open.clone()));
-        Some(Transaction { coordinator: self.clone(), caller: caller.clone(), open, records: Vec::new() })
+        Some(Transaction {
+            coordinator: self.clone(),
+            caller: caller.clone(),
+            open,
+            records: Vec::new(),
+            is_released: false,
+        })
     }
 
     /// The clock reading that a connection's expiry checks use. As in Redis, it is frozen during a transaction.

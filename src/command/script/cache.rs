@@ -5,7 +5,6 @@
 
 use super::busy_keys::BusyKeys;
 use super::catalog::Catalog;
-use super::queue::Queue;
 use super::threads::Threads;
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
@@ -64,8 +63,6 @@ pub struct Scripts {
     /// The membership fingerprint under which this node has last sent each script to the others.
     pub(in crate::command) broadcast: Cache<[u8; 40], u64>,
     pub(in crate::command) threads: Arc<Threads>,
-    /// The scripts waiting to share a transaction. This is `Some` while a task is about to run them.
-    pub(super) queue: Mutex<Option<Queue>>,
     pub(in crate::command) busy_keys: RwLock<BusyKeys>,
     /// The scripts that `SCRIPT KILL` stops, oldest first.
     killable: Mutex<Vec<Weak<LongRun>>>,
@@ -94,7 +91,6 @@ impl Scripts {
         Scripts {
             cache,
             threads: Threads::new(memory_bytes_max),
-            queue: Mutex::default(),
             busy_keys: RwLock::default(),
             killable: Mutex::default(),
             last_kill: Mutex::default(),

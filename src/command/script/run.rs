@@ -134,23 +134,19 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Like [`Supervisor::run_together`], but gives up rather than wait for a lock or a thread. Also returns the result
-    /// of the commit.
-    pub async fn run_without_waiting(self) -> Option<(Vec<Reply>, Option<usize>)> {
+    /// Runs a script on a single node. Returns `None`, and changes nothing, if it would wait for a lock or a thread.
+    pub async fn run_without_waiting(self) -> Option<Reply> {
         let (transaction, open) =
             poll_once(self.begin(self.declared_keys(), TransactionKind::Script, Sharing::Never, None, false))?.ok()?;
-        let replies = self.run_inline(&open, SHORT).await?;
-        Some(match transaction.commit().await.await {
-            Ok(replicas) => (replies, replicas),
-            Err(failed) => (vec![failure::reply(failed); replies.len()], None),
-        })
+        let reply = self.run_inline(&open, SHORT)?.pop()?;
+        Some(transaction.commit().await.await.map_or_else(failure::reply, |_| reply))
     }
 
     /// Runs a read-only script in a cluster without locks. Returns `None` if it has to run as usual.
     pub async fn run_unlocked(self) -> Option<Reply> {
         let (coordinator, Session { caller, read_budget, .. }) = (&self.server.coordinator, self.session);
         let transaction = coordinator.begin_unlocked(caller, read_budget.holder.clone())?;
-        let reply = self.run_inline(&caller.transaction()?, SHORT).await?.pop()?;
+        let reply = self.run_inline(&caller.transaction()?, SHORT)?.pop()?;
         transaction.confirm().await.then_some(reply).inspect(|_| coordinator.stats.transactions.add(1))
     }
 
@@ -351,9 +347,15 @@ impl Supervisor<'_> {
     /// Runs the first script, and as many of the others as the limits allow. If this returns an error, the transaction
     /// has failed or its speculation has.
     async fn run_once(&self, open: &Arc<Open>, attempt: Attempt) -> Result<Vec<Reply>, Interrupted> {
-        let ran = match self.run_inline(open, attempt).await {
+        let savepoint = open.savepoint();
+        let ran = match savepoint.and_then(|_| self.run_inline(open, attempt)) {
             Some(replies) => Ok(replies),
-            None => Box::pin(self.run_on_thread(open, attempt)).await,
+            None => {
+                if let Some(savepoint) = savepoint {
+                    Box::pin(open.roll_back(savepoint)).await;
+                }
+                Box::pin(self.run_on_thread(open, attempt)).await
+            }
         };
         if open.is_speculating() && (open.must_stop() || !Box::pin(open.confirm_reads()).await) {
             return Err(Interrupted::Failed(Failure::Aborted));
@@ -361,19 +363,14 @@ impl Supervisor<'_> {
         ran.inspect_err(|_| open.fail(Failure::ScriptStopped))
     }
 
-    /// Returns `None` if the scripts have had no effect, and need a thread.
-    async fn run_inline(&self, open: &Arc<Open>, attempt: Attempt) -> Option<Vec<Reply>> {
-        let savepoint = self.invocations.iter().all(Invocation::may_run_inline).then(|| open.savepoint())??;
-        let ran = inline::run(open.footprint.limit(), |interpreter| {
+    /// Returns `None` if the scripts need a thread. The caller then has to roll the transaction back, or drop it.
+    fn run_inline(&self, open: &Arc<Open>, attempt: Attempt) -> Option<Vec<Reply>> {
+        self.invocations.iter().all(Invocation::may_run_inline).then_some(())?;
+        inline::run(open.footprint.limit(), |interpreter| {
             let place = Place::Inline(Budget::default());
             let calls = Calls::new(self.server, self.session, open, place, attempt.follows_others);
             job::run(interpreter, calls, self.invocations).ok()
-        });
-        if let Some(Some(replies)) = ran {
-            return Some(replies);
-        }
-        Box::pin(open.roll_back(savepoint)).await;
-        None
+        })?
     }
 
     async fn run_on_thread(&self, open: &Arc<Open>, attempt: Attempt) -> Result<Vec<Reply>, Interrupted> {
