@@ -90,7 +90,7 @@ impl Replica {
                 hash: packed.digest(&key).0 as u64,
                 bytes,
             };
-            let context = packed.kind().is_none().then(|| packed.context());
+            let context = packed.is_plain_string().then(|| packed.context());
             return usage.expiry.is_none_or(|at| at > now_ms).then_some(Candidate { key, usage: Some(usage), context });
         }
         // A damaged record is left to the scrub.

@@ -8,7 +8,6 @@ use crate::domain::object::packed::Packed;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, Sibling};
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::operation::Put;
 use crate::runtime::env::simulation::{Minted, minted};
 
 /// Records a write. `object` is the local copy before the write, and `given` and `written` are the context and the
@@ -32,12 +31,17 @@ pub(super) fn note_minted(
 }
 
 /// Records a write that replaces all local siblings.
-pub(super) fn note_overwritten(key: &StorageKey, dot: Dot, put: &Put, held: Option<&Packed<&[u8]>>) {
+pub(super) fn note_overwritten(
+    key: &StorageKey,
+    dot: Dot,
+    (value, expiry): (&[u8], Option<u64>),
+    held: Option<&Packed<&[u8]>>,
+) {
     minted(Minted {
         key: key.as_bytes().to_vec(),
         dot,
-        value: put.value.as_deref().map(<[u8]>::to_vec),
-        expires: put.expiry.is_some(),
+        value: Some(value.to_vec()),
+        expires: expiry.is_some(),
         replaced: held.into_iter().flat_map(Packed::dots).collect(),
         given: None,
     });

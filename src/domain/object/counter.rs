@@ -35,7 +35,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 /// The initial value of a counter sibling.
-const BASE: &[u8] = b"0";
+pub(super) const BASE: &[u8] = b"0";
 
 /// Amounts to be added one after the other.
 pub type Amounts = SmallVec<[i64; 1]>;
@@ -248,7 +248,10 @@ impl<V: Value> Object<V> {
     /// Adds to the entry of a write's actor in the sibling at this position.
     pub(super) fn add_at(&mut self, at: usize, (write, tracks): (Dot, bool), sum: Sum) -> Result<Entry, NotAdded> {
         let entry = Entry::new(self.siblings[at].dot, write, tracks);
-        self.siblings[at].add(entry.dot(), sum)?;
+        let increments = &mut self.siblings[at].increments;
+        if let Some((at, new)) = add_to_entry(increments, entry.dot(), sum)? {
+            increments.insert(at, new);
+        }
         if tracks {
             // The writer's own dot shows the protocols whose write this is.
             [write, entry.dot()].into_iter().for_each(|dot| self.context.add(dot));
@@ -337,22 +340,26 @@ impl<V: Value> Sibling<V> {
         let base = base.map(Sum::Decimal);
         (!sums.is_empty()).then(|| sums.iter().copied().chain(&base).collect())
     }
+}
 
-    /// Adds to the entry of the write's actor.
-    fn add(&mut self, Dot { hlc, actor }: Dot, sum: Sum) -> Result<(), NotAdded> {
-        match self.increments.binary_search_by_key(&actor, |entry| entry.0) {
-            Ok(at) => {
-                let entry = &mut self.increments[at];
-                *entry = (actor, hlc, entry.2.plus(&sum).ok_or(NotAdded::ActorFull)?);
-            }
-            Err(at) => self.increments.insert(at, (actor, hlc, sum)),
-        }
-        Ok(())
+/// The time of an actor's last increment, and the sum of its increments.
+pub(super) type Counted = (Actor, Hlc, Sum);
+
+/// Adds to the entry of the write's actor. If there is none, returns the entry to insert and its position.
+pub(super) fn add_to_entry(
+    entries: &mut [Counted],
+    Dot { hlc, actor }: Dot,
+    sum: Sum,
+) -> Result<Option<(usize, Counted)>, NotAdded> {
+    match entries.binary_search_by_key(&actor, |entry| entry.0) {
+        Ok(at) => entries[at] = (actor, hlc, entries[at].2.plus(&sum).ok_or(NotAdded::ActorFull)?),
+        Err(at) => return Ok(Some((at, (actor, hlc, sum)))),
     }
+    Ok(None)
 }
 
 /// The value after each amount, and the final value.
-fn add_up(before: i128, amounts: &[i64]) -> (Numbers, i128) {
+pub(super) fn add_up(before: i128, amounts: &[i64]) -> (Numbers, i128) {
     let mut number = before;
     let add = |amount: &i64| {
         let next = i64::try_from(number + i128::from(*amount)).ok();

@@ -32,7 +32,7 @@ impl<V> Object<V> {
             return of_members(self.digests(), self.lifetime, key);
         }
         let increments: usize = self.siblings.iter().map(|sibling| sibling.increments.len()).sum();
-        with_key(self.siblings.len() * SIBLING_BYTES + increments * INCREMENT_BYTES, key, |mut rest| {
+        with_key(self.siblings.len() * SIBLING_BYTES + increments * INCREMENT_BYTES, key.as_bytes(), |mut rest| {
             self.siblings
                 .iter()
                 .for_each(|sibling| put_words(sibling.dot, sibling.expiry, &sibling.increments, &mut rest));
@@ -52,16 +52,21 @@ impl<V> Sibling<V> {
     }
 }
 
-/// The digest of an object whose only sibling is a string without increments.
-pub(super) fn of_string(dot: Dot, expiry: Register, key: &StorageKey) -> Digest {
-    with_key(SIBLING_BYTES, key, |mut rest| put_words(dot, expiry, &[], &mut rest))
+/// The digest of an object whose only sibling is a string.
+pub(super) fn of_string(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, Sum)], key: &StorageKey) -> Digest {
+    of_words(dot, expiry, increments, key.as_bytes())
+}
+
+#[inline(never)]
+fn of_words(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, Sum)], key: &[u8]) -> Digest {
+    let bytes = SIBLING_BYTES + increments.len() * INCREMENT_BYTES;
+    with_key(bytes, key, |mut rest| put_words(dot, expiry, increments, &mut rest))
 }
 
 /// Hashes the `bytes` bytes that `fill` writes, followed by the key. Hashing a small buffer in one pass costs a third
 /// as much as using a streaming hasher.
 #[inline]
-fn with_key(bytes: usize, key: &StorageKey, fill: impl FnOnce(&mut [u8])) -> Digest {
-    let key = key.as_bytes();
+fn with_key(bytes: usize, key: &[u8], fill: impl FnOnce(&mut [u8])) -> Digest {
     let (mut stack, mut heap) = ([0; BYTES_TYPICAL], Vec::new());
     let whole = match stack.get_mut(..bytes + key.len()) {
         Some(whole) => whole,
@@ -83,13 +88,7 @@ pub(super) fn of_sibling(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, 
         put_words(dot, expiry, increments, &mut &mut words[..]);
         return xxh3_128(&words);
     }
-    of_counter(dot, expiry, increments)
-}
-
-fn of_counter(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, Sum)]) -> u128 {
-    let mut words = Vec::with_capacity(SIBLING_BYTES + increments.len() * INCREMENT_BYTES);
-    put_words(dot, expiry, increments, &mut words);
-    xxh3_128(&words)
+    of_words(dot, expiry, increments, &[]).0
 }
 
 #[inline]

@@ -351,7 +351,7 @@ pub fn member_bytes(bytes: usize, increments: &[(Actor, Hlc, Sum)]) -> usize {
 }
 
 #[inline]
-fn increments_bytes(increments: &[(Actor, Hlc, Sum)]) -> usize {
+pub(super) fn increments_bytes(increments: &[(Actor, Hlc, Sum)]) -> usize {
     increments.iter().map(|(_, _, sum)| INCREMENT_BYTES + sum.digits().len()).sum()
 }
 
@@ -394,7 +394,7 @@ pub(super) fn put_increments(out: &mut Vec<u8>, increments: &[(Actor, Hlc, Sum)]
     }
 }
 
-pub(super) fn read_increments(reader: &mut Reader<'_>) -> Result<Vec<(Actor, Hlc, Sum)>, Damaged> {
+pub(super) fn read_increments<C: FromIterator<(Actor, Hlc, Sum)>>(reader: &mut Reader<'_>) -> Result<C, Damaged> {
     let count = reader.count(INCREMENT_BYTES)?;
     let read = |_| {
         let (actor, hlc, number) = (read_actor(reader)?, reader.u64()?, reader.i64()?);

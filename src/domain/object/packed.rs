@@ -2,44 +2,45 @@
 //! [selects](selection) the members that it reads, and an edit decodes only the [part] that it changes.
 //!
 //! # Contract
-//! - A packed object is one string without increments, or a small collection of one kind whose members all have the key's
-//!   expiry register. The collection may have untracked increments, and may end with the tombstone of a removal. No
-//!   write has a request ID as its actor. Every other object has to be decoded.
+//! - A packed object is one [string], or a small collection of one kind whose members all have the key's expiry register.
+//!   Both may have untracked increments, and a collection may end with the tombstone of a removal. No write has a request
+//!   ID as its actor. Every other object has to be decoded.
 //! - Every read and write gives the same result as on the decoded [`Object`].
 
 pub mod part;
 mod selection;
+pub mod string;
 
+use super::counter::Counted;
 use super::digest::{Digest, of_members, of_sibling, of_string};
 use super::encode::{
     COUNTER, ENTRY_BYTES, EXPIRES, FIELD_EXPIRY, INCREMENTS, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN,
-    VALUE, VERSION, VERSION_OF_MEMBERS, WRITER, entry, put_dot, put_header, read_entries, read_increments,
-    read_lifetime,
+    VALUE, VERSION, VERSION_OF_MEMBERS, WRITER, entry, put_dot, read_entries, read_increments, read_lifetime,
 };
 use super::field_expiry::{FieldExpiry, earlier};
 use super::gc::{ENTRIES_SPARE, gone};
 use super::request::TRANSACTIONS;
-use super::sum::Sum;
+use super::sum::Total;
 use super::summary::Summary;
 use super::tracked::{TRACKED, increment_dots, is_descriptive};
 use super::{Object, Register, paged_bytes_min};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
-use crate::util::codec::{Reader, put_bytes, put_u8, put_u64};
+use crate::util::codec::{Reader, put_u8, put_u64};
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::cell::OnceCell;
 use std::ops::Range;
-
-/// An upper bound on the size of an object's fixed fields plus the extra fields of its first sibling.
-const HEADER_BYTES: usize = 45;
 
 /// The size of the length that precedes a name or a value.
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// The bits of a sibling's first field that are not the index of its actor.
 const BITS: u32 = LAST | NAMED | SAME_REGISTER | FIELD_EXPIRY;
+
+/// The increments of one sibling, which few nodes have made.
+type Increments = SmallVec<[Counted; 2]>;
 
 /// An encoded object, and the positions of its siblings.
 #[derive(Debug)]
@@ -66,7 +67,7 @@ pub struct Packed<B> {
 pub struct PackedString {
     pub value: Bytes,
     pub register: Register,
-    /// The timestamp of its write.
+    /// The timestamp of its write, or of its last increment.
     pub written: Hlc,
 }
 
@@ -91,6 +92,12 @@ impl Slot {
     #[inline(always)]
     fn has(&self, bit: u32) -> bool {
         u32::from(self.bits) << 24 & bit != 0
+    }
+
+    /// Whether it is a value whose digest depends only on its dot and on the key's register.
+    #[inline(always)]
+    fn is_plain(&self) -> bool {
+        self.flags & (VALUE | INCREMENTS) == VALUE && !self.has(FIELD_EXPIRY)
     }
 
     /// The position of a member's kind, which its name and its value follow.
@@ -200,8 +207,34 @@ impl<'a> Packed<&'a [u8]> {
     /// The object as a string, which must be a slice of `owner`.
     #[inline]
     pub fn string(&self, owner: &Bytes) -> Option<PackedString> {
-        let value = self.kind.is_none().then(|| owner.slice_ref(self.value(&self.slots[0])))?;
-        Some(PackedString { value, register: self.register, written: self.lowest() })
+        let value = self.kind.is_none().then(|| self.shown_value(owner, &self.slots[0]))?;
+        Some(PackedString { value, register: self.register, written: self.lowest().max(self.counted) })
+    }
+
+    /// Derives the [sum](Packed::sum) from that of another state of the collection, so that only the siblings that differ
+    /// are hashed.
+    pub fn derive_sum(&self, other: &Packed<&[u8]>) {
+        if self.kind.and(other.kind).is_none() || self.register != other.register {
+            return;
+        }
+        let has_same_actors = self.entries().map(|(actor, _)| actor).eq(other.entries().map(|(actor, _)| actor));
+        let is_same = |old: &Slot, new: &Slot| match has_same_actors && old.is_plain() && new.is_plain() {
+            true => (old.hlc, old.actor) == (new.hlc, new.actor),
+            false => other.state(old) == self.state(new),
+        };
+        let (mut sum, mut olds) = (other.digests(), &other.slots[..]);
+        for new in &self.slots {
+            while let [old, later @ ..] = olds
+                && old.hlc < new.hlc
+            {
+                (sum, olds) = (sum.wrapping_sub(other.digest_of(old)), later);
+            }
+            match olds {
+                [old, later @ ..] if is_same(old, new) => olds = later,
+                _ => sum = sum.wrapping_add(self.digest_of(new)),
+            }
+        }
+        self.digests.get_or_init(|| olds.iter().fold(sum, |sum, old| sum.wrapping_sub(other.digest_of(old))));
     }
 }
 
@@ -227,7 +260,25 @@ impl<B: AsRef<[u8]>> Packed<B> {
         earlier(self.register.1, self.fields.first())
     }
 
+    /// Whether a hash field has expired and is still stored.
+    #[inline]
+    pub fn has_expired_fields(&self, now_ms: u64) -> bool {
+        self.fields.first().is_some_and(|at| at <= now_ms)
+    }
+
+    /// Whether a reader at `now_ms` sees any of its values.
+    #[inline]
+    pub fn is_live(&self, now_ms: u64) -> bool {
+        self.end().is_none_or(|at| at > now_ms)
+    }
+
+    /// Whether this is a string that its dot alone identifies, because it has no increments.
+    pub fn is_plain_string(&self) -> bool {
+        self.kind.is_none() && self.slots[0].is_plain()
+    }
+
     /// When the key ceases to exist, because it expires or the last of its fields does.
+    #[inline]
     pub fn end(&self) -> Option<u64> {
         earlier(self.register.1, (self.fields.expiring == self.count).then_some(self.fields.last_ms))
     }
@@ -268,7 +319,7 @@ impl<B: AsRef<[u8]>> Packed<B> {
     pub fn digest(&self, key: &StorageKey) -> Digest {
         match self.kind {
             Some(_) => of_members(self.digests(), self.register, key),
-            None => of_string(self.dot(&self.slots[0]), self.register, key),
+            None => of_string(self.dot(&self.slots[0]), self.register, &self.increments(&self.slots[0]), key),
         }
     }
 
@@ -326,7 +377,10 @@ impl<B: AsRef<[u8]>> Packed<B> {
             let is_older = |old: &Slot| {
                 held.field_expiry(old) <= self.field_expiry(slot) && held.increments(old) == self.increments(slot)
             };
-            shares_register && (is_base || kept.find(|old| held.dot(old) == dot).is_some_and(is_older))
+            match is_base {
+                true => self.register >= held.register,
+                false => shares_register && kept.find(|old| held.dot(old) == dot).is_some_and(is_older),
+            }
         };
         self.kind == held.kind
             && (self.kind.is_none() || shares_register)
@@ -351,7 +405,6 @@ impl<B: AsRef<[u8]>> Packed<B> {
 
     fn digests(&self) -> u128 {
         *self.digests.get_or_init(|| {
-            let is_plain = |slot: &Slot| slot.flags & (VALUE | INCREMENTS) == VALUE && !slot.has(FIELD_EXPIRY);
             let (mut rest, mut sum, register) = (&self.slots[..], 0u128, self.register);
             while let [first, others @ ..] = rest {
                 (rest, sum) = (others, sum.wrapping_add(self.digest_of(first)));
@@ -359,7 +412,7 @@ impl<B: AsRef<[u8]>> Packed<B> {
                 let actor = self.dot(first).actor;
                 while let [next, others @ ..] = rest
                     && next.actor == first.actor
-                    && is_plain(next)
+                    && next.is_plain()
                 {
                     (rest, sum) = (others, sum.wrapping_add(of_sibling(Dot { hlc: next.hlc, actor }, register, &[])));
                 }
@@ -375,6 +428,25 @@ impl<B: AsRef<[u8]>> Packed<B> {
             .wrapping_add(self.field_expiry(slot).digest(slot.hlc))
     }
 
+    /// Everything about a sibling but its register.
+    fn state(&self, slot: &Slot) -> (Dot, u8, bool, &[u8]) {
+        let tail = &self.bytes()[slot.tail as usize..slot.end as usize];
+        (self.dot(slot), slot.flags & !(REGISTER | EXPIRES), slot.has(FIELD_EXPIRY), tail)
+    }
+
+    /// A sibling's value including its increments, if it has any.
+    #[inline]
+    fn counted_value(&self, slot: &Slot) -> Option<Bytes> {
+        let increments = (slot.flags & INCREMENTS != 0).then(|| self.increments(slot))?;
+        Total::from_iter(increments.iter().map(|(_, _, sum)| sum)).added_to(self.kind, self.value(slot))
+    }
+
+    /// The value that a reader sees. Without increments, it is a slice of `owner`.
+    #[inline]
+    fn shown_value(&self, owner: &Bytes, slot: &Slot) -> Bytes {
+        self.counted_value(slot).unwrap_or_else(|| owner.slice_ref(self.value(slot)))
+    }
+
     #[inline(always)]
     fn dot(&self, slot: &Slot) -> Dot {
         Dot { hlc: slot.hlc, actor: entry(&self.encoded_entries()[usize::from(slot.actor)]).0 }
@@ -386,9 +458,9 @@ impl<B: AsRef<[u8]>> Packed<B> {
     }
 
     #[inline]
-    fn increments(&self, slot: &Slot) -> Vec<(Actor, Hlc, Sum)> {
+    fn increments(&self, slot: &Slot) -> Increments {
         if slot.flags & INCREMENTS == 0 {
-            return Vec::new();
+            return Increments::new();
         }
         let start = slot.tail as usize + if slot.flags & WRITER != 0 { size_of::<NodeTag>() } else { 0 };
         read_increments(&mut Reader::new(&self.bytes()[start..])).expect("the scan has read them")
@@ -486,7 +558,7 @@ impl Scan<'_> {
         let (Actor { node, .. }, last) = entry(self.entries.get(usize::from(actor))?);
         let hlc = if head & LAST != 0 { last } else { reader.u64().ok().map(Hlc).filter(|hlc| *hlc <= last)? };
         let own_register = if head & SAME_REGISTER == 0 { REGISTER | EXPIRES } else { 0 };
-        let allowed = VALUE | WRITER | own_register | if is_member { COUNTER | INCREMENTS } else { 0 };
+        let allowed = VALUE | WRITER | COUNTER | INCREMENTS | own_register;
         let flags = reader.u8().ok().filter(|flags| flags & !allowed == 0)?;
         let set = if flags & REGISTER != 0 { Hlc(reader.u64().ok()?) } else { hlc };
         let expiry = if flags & EXPIRES != 0 { Some(reader.u64().ok()?) } else { None };
@@ -548,28 +620,9 @@ fn push_after(slots: &mut Vec<Slot>, slot: Slot, last: &mut (Hlc, u16), at: &mut
 /// [tracked](super::tracked).
 fn newest_untracked(bytes: &[u8]) -> Option<(Hlc, &[u8])> {
     let mut reader = Reader::new(bytes);
-    let increments = read_increments(&mut reader).ok()?;
+    let increments: Increments = read_increments(&mut reader).ok()?;
     let is_untracked = increments.iter().all(|(actor, ..)| actor.node != TRACKED && !is_descriptive(*actor));
     Some((increments.iter().map(|(_, hlc, _)| *hlc).max().filter(|_| is_untracked)?, reader.rest()))
-}
-
-/// The most bytes that [`put_string`] appends.
-pub fn string_bytes(value: &[u8], context: &Context) -> usize {
-    HEADER_BYTES + context.entries().len() * ENTRY_BYTES + value.len()
-}
-
-/// Appends an object with one string, whose dot is the newest in the context.
-pub fn put_string(
-    key: &StorageKey,
-    (dot, value, expiry): (Dot, &[u8], Option<u64>),
-    context: &Context,
-    out: &mut Vec<u8>,
-) -> Totals {
-    put_header(out, None, context, 1);
-    put_head(out, context, (dot, 0, VALUE), Some((dot.hlc, expiry)));
-    put_bytes(out, value);
-    let (digest, spare_entries) = (of_string(dot, (dot.hlc, expiry), key), context.entries().len() - 1);
-    Totals { digest, expiry, end: expiry, highest: context.highest(), spare_entries, ..Totals::default() }
 }
 
 /// Appends the fields that precede a sibling's [tail](Slot::tail). If `register` is `None`, it shares the previous

@@ -107,10 +107,12 @@ impl Replica {
     ) -> Option<Written> {
         match (kind, old.filter(|old| !is_string(old))) {
             (OperationKind::Edit(edit), Some(old)) => self.edit_part((key, old), edit, (reading, terms), note),
-            // A packed string has no room for the writer that goes with a transaction's actor.
-            _ if terms.epoch.is_some() => None,
-            (OperationKind::Put(put), _) => self.put_string(key, old, put, terms.now_ms, note),
-            (OperationKind::Edit(edit), None) => self.update_string((key, old), edit, reading, terms.now_ms, note),
+            (_, Some(_)) => None,
+            (OperationKind::Put(put), None) => self.put_string((key, old), put, terms, note),
+            (OperationKind::Edit(edit), None) => self.update_string((key, old), edit, (reading, terms), note),
+            (OperationKind::Increment(amounts), None) => {
+                self.increment_string((key, old), amounts, (reading, terms), note)
+            }
             _ => None,
         }
     }

@@ -22,7 +22,8 @@ use crate::domain::object::changes::encode_changes;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
-use crate::domain::object::record::{Record, is_whole, object_bytes, packed_unchecked};
+use crate::domain::object::patch::patched_bytes_min;
+use crate::domain::object::record::{Record, is_string, is_whole, object_bytes, packed_unchecked};
 use crate::domain::object::request::replacing_epoch;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
@@ -191,7 +192,10 @@ impl Draft {
         {
             return Ok(Outcome::from_replies(vec![reply]));
         }
-        self.decode(replica, key)?;
+        // A short string stays encoded for the writes that follow.
+        if !self.encoded().is_some_and(|record| is_string(&record) && record.len() < patched_bytes_min()) {
+            self.decode(replica, key)?;
+        }
         if !matches!(kind, OperationKind::Get) {
             // Without an index, each read would copy a large collection.
             self.paged();

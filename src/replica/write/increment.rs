@@ -42,6 +42,12 @@ impl Reading {
     pub fn own(gc_watermark: Hlc) -> Reading {
         Reading { gc_watermark: gc_watermark.max(Hlc(1)), of_home: true, ..Reading::default() }
     }
+
+    /// Whether the read has found nothing but this record.
+    pub(super) fn is_only(&self, record: Option<&Bytes>) -> bool {
+        let is_same = |read: &Bytes| record.is_some_and(|own| std::ptr::eq(&read[..], &own[..]) || read == own);
+        self.object.is_empty() && self.record.as_ref().is_none_or(is_same)
+    }
 }
 
 /// The input of an increment.

@@ -1,27 +1,31 @@
 //! A home node's reads, writes and merges of [packed](crate::domain::object::packed) records, which are not decoded.
 //!
 //! # Contract
-//! Records, outcomes, Merkle trees and key counters are the same as after decoding; the tests run both. If
-//! anything has expired, was flushed or may be garbage-collected, these functions change nothing, and the record is
-//! decoded.
+//! Records, outcomes, Merkle trees and key counters are the same as after decoding; the tests run both. If the
+//! key has expired, or anything was flushed or may be garbage-collected, these functions change nothing, and the record
+//! is decoded.
 
 use super::edit::Change;
 use super::increment::Reading;
 use super::update::unchanged;
 use super::{Stored, WriteTerms, Written};
-use crate::domain::causality::{Actor, Dot, Hlc};
-use crate::domain::collection::{EncodedReply, Kind, Query, Request};
+use crate::domain::causality::{Context, Dot, Hlc};
+use crate::domain::collection::{EncodedReply, Query, Request};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::PatchedDelta;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::packed::part::{Spliced, Untouched};
-use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
+use crate::domain::object::packed::string::SoleString;
+use crate::domain::object::packed::{Packed, Totals};
 use crate::domain::object::record::{self, Record, summed_behind, whole_behind};
+use crate::domain::object::request::actor_of;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held as StoredValue;
 use crate::domain::object::{Object, Sibling, paged_bytes_min, patch};
 use crate::domain::update::{self, Content, Evaluated, Update};
-use crate::dynamo::message::operation::{Basis, Edit, EditResult, Edited, Put, Work};
+use crate::dynamo::message::operation::{Basis, Counted, Edit, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::share::Share;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
@@ -53,6 +57,39 @@ fn share(key: &StorageKey, held: Option<&Packed<&[u8]>>) -> Share {
     held.map(|held| Share::of_packed(&held.totals(key))).unwrap_or_default()
 }
 
+/// A key that is absent or holds one string.
+struct OldString<'a> {
+    held: Option<Packed<&'a [u8]>>,
+    /// The epoch of the actor to write under, if there is one.
+    epoch: Option<Hlc>,
+}
+
+impl OldString<'_> {
+    #[inline]
+    fn highest(&self) -> Hlc {
+        self.held.as_ref().map(Packed::highest).unwrap_or_default()
+    }
+
+    /// Builds the record in which `write` has left `new`. An increment does not enter the context.
+    #[inline]
+    fn replace(
+        &self,
+        key: &StorageKey,
+        (new, write, is_increment): (&SoleString<'_>, Dot, bool),
+        note: impl FnOnce(PackedChange, Copies),
+    ) -> (Stored, KeyValue) {
+        let (mut context, mut totals): (Context, _) =
+            (self.held.as_ref().map(Packed::context).unwrap_or_default(), Totals::default());
+        context.add(if is_increment { new.dot } else { write });
+        let keyed = whole_behind(key.as_bytes(), Some(write.actor.actor_epoch), new.bytes(&context), |out| {
+            totals = new.encode(key, (&context, write.hlc), out);
+        });
+        let keyed = KeyValue::new(keyed, key.as_bytes().len());
+        note(PackedChange::new(share(key, self.held.as_ref()), &totals), Copies::default());
+        (Stored::whole(&keyed, context), keyed)
+    }
+}
+
 impl Replica {
     /// Returns the record that [`Replica::read_as_home`] would decode, if there is one, and the result of calling
     /// `look` on it.
@@ -73,70 +110,120 @@ impl Replica {
         Some((Some(record), found))
     }
 
+    #[inline]
+    fn old_string<'a>(&self, key: &StorageKey, old: Option<&'a Bytes>, terms: WriteTerms) -> Option<OldString<'a>> {
+        let Some(old) = old else { return Some(OldString { held: None, epoch: terms.epoch }) };
+        let (kept, held) = self.current(key, old, terms.now_ms).filter(|(_, held)| held.kind().is_none())?;
+        Some(OldString { held: Some(held), epoch: terms.epoch.or(kept) })
+    }
+
+    /// The timestamp and the actor of the next write to a string.
+    #[inline]
+    fn next_write(&self, old: &OldString<'_>, now_ms: u64) -> Option<Dot> {
+        let (hlc, actor_epoch) = self.name(old.epoch, now_ms, old.highest()).ok()?;
+        Some(Dot { hlc, actor: actor_of(self.tag, actor_epoch) })
+    }
+
     /// Evaluates a plain `SET` of a key that is absent or holds one string.
     #[inline]
     pub(super) fn put_string(
         &self,
-        key: &StorageKey,
-        old: Option<&Bytes>,
+        (key, old): (&StorageKey, Option<&Bytes>),
         put: &Put,
-        now_ms: u64,
+        terms: WriteTerms,
         note: impl FnOnce(PackedChange, Copies),
     ) -> Option<Written> {
         let Put { value: Some(value), expiry, basis: Basis::Local, id: None } = put else { return None };
-        let held = match old {
-            Some(old) => Some(self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_none())?),
-            None => None,
-        };
-        let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
-        let (hlc, actor_epoch) = self.name(kept, now_ms, held.map(Packed::highest).unwrap_or_default()).ok()?;
-        let dot = Dot { hlc, actor: Actor { node: self.tag, actor_epoch } };
-        if is_simulated() {
-            crate::replica::inspection::note_overwritten(key, dot, put, held);
-        }
-        let (mut context, mut totals) = (held.map(Packed::context).unwrap_or_default(), Totals::default());
-        context.add(dot);
-        let new = whole_behind(key.as_bytes(), Some(actor_epoch), string_bytes(value, &context), |out| {
-            totals = put_string(key, (dot, value, *expiry), &context, out);
-        });
-        let new = KeyValue::new(new, key.as_bytes().len());
-        note(PackedChange::new(share(key, held), &totals), Copies::default());
-        Some((Ok(Stored::whole(&new, context)), Some(new)))
+        let old = self.old_string(key, old, terms)?;
+        let write = self.next_write(&old, terms.now_ms)?;
+        let new = self.overwriting((key, &old), write, value, *expiry);
+        let (stored, new) = old.replace(key, (&new, write, false), note);
+        Some((Ok(stored), Some(new)))
     }
 
-    /// Evaluates `SET NX` and similar commands on such a key, if no other copy was read.
+    /// The sibling that a write puts in place of the old one.
+    #[inline]
+    fn overwriting<'a>(
+        &self,
+        (key, old): (&StorageKey, &OldString<'_>),
+        write: Dot,
+        value: &'a [u8],
+        expiry: Option<u64>,
+    ) -> SoleString<'a> {
+        if is_simulated() {
+            crate::replica::inspection::note_overwritten(key, write, (value, expiry), old.held.as_ref());
+        }
+        SoleString::new(write, self.tag, value, expiry)
+    }
+
+    /// Evaluates `SET NX`, `EXPIRE` and similar commands on such a key, if no other copy was read.
     pub(super) fn update_string(
         &self,
         (key, old): (&StorageKey, Option<&Bytes>),
         edit: &Edit,
-        reading: &Reading,
-        now_ms: u64,
+        (reading, terms @ WriteTerms { now_ms, .. }): (&Reading, WriteTerms),
         note: impl FnOnce(PackedChange, Copies),
     ) -> Option<Written> {
-        let (Work::Update(requests), None, None) = (&edit.work, &edit.seen, &reading.record) else { return None };
-        if requests.iter().any(|request| request.needs_value || request.frees_space)
-            || !reading.object.is_empty()
-            || !self.can_evaluate(reading.gc_watermark)
-        {
+        let (Work::Update(requests), None) = (&edit.work, &edit.seen) else { return None };
+        let needs_decoding = |request: &update::Request| {
+            request.needs_value || (request.frees_space && !self.sets_deadline(&request.arguments))
+        };
+        if requests.iter().any(needs_decoding) || !reading.is_only(old) || !self.can_evaluate(reading.gc_watermark) {
             return None;
         }
-        let mut state = update::KeyState::default();
-        if let Some(old) = old {
-            let (_, held) = self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_none())?;
+        let (old, mut state) = (self.old_string(key, old, terms)?, update::KeyState::default());
+        if let Some(held) = &old.held {
             (state.content, state.expiry) = (Content::String(Bytes::new()), held.register().1);
         }
         let Evaluated { replies, update } = self.evaluate_on(state, requests, now_ms).ok()?;
-        let put = match update {
+        // As in a decoded edit, a new actor takes a timestamp of its own.
+        let next_write = || {
+            let actor = self.actor(old.epoch, now_ms, old.highest()).ok()?;
+            Some(Dot { hlc: self.timestamp(now_ms, old.highest()).ok()?, actor })
+        };
+        let (write, new) = match &update {
             Update::Keep => return Some((Err(unchanged(replies)), None)),
-            Update::Put(value, expiry) => Put { value: Some(value), expiry, basis: Basis::Local, id: None },
+            Update::Put(value, expiry) => {
+                next_write().map(|write| (write, self.overwriting((key, &old), write, value, *expiry)))?
+            }
+            Update::Expire(expiry) => {
+                let held = old.held.as_ref()?;
+                if held.value_bytes() >= patch::patched_bytes_min() {
+                    self.store.expect_edit(key.as_bytes());
+                }
+                let (mut new, write) = (held.sole_string(), next_write()?);
+                new.register = (write.hlc, *expiry);
+                (write, new)
+            }
             _ => return None,
         };
-        let mut written = self.put_string(key, old, &put, now_ms, note)?;
-        if let Ok(stored) = &mut written.0 {
-            let result = EditResult::Replies(replies);
-            stored.edited = Some(Box::new(Edited { result, context: stored.context.clone(), entry: None }));
+        let (mut stored, new) = old.replace(key, (&new, write, false), note);
+        let result = EditResult::Replies(replies);
+        stored.edited = Some(Box::new(Edited { result, context: stored.context.clone(), entry: None }));
+        Some((Ok(stored), Some(new)))
+    }
+
+    /// Evaluates `INCR` and similar commands on such a key at a complete home node, if no other copy was read.
+    pub(super) fn increment_string(
+        &self,
+        (key, old): (&StorageKey, Option<&Bytes>),
+        amounts: &[i64],
+        (reading, terms): (&Reading, WriteTerms),
+        note: impl FnOnce(PackedChange, Copies),
+    ) -> Option<Written> {
+        let is_read = terms.at_home && reading.is_only(old) && self.can_evaluate(reading.gc_watermark);
+        let is_tracked = self.tracks_increments(key.database());
+        if !is_read || is_tracked || self.is_incomplete(key) || is_broken(Mutation::CountsUnderOldName) {
+            return None;
         }
-        Some(written)
+        let old = self.old_string(key, old, terms)?;
+        let write = self.next_write(&old, terms.now_ms)?;
+        let mut new = old.held.as_ref().map_or_else(|| SoleString::counter(write, self.tag), Packed::sole_string);
+        let numbers = new.increment(amounts, write)?;
+        let entry = Entry { sibling: new.dot, actor: write.actor, hlc: write.hlc };
+        let (mut stored, new) = old.replace(key, (&new, write, true), note);
+        stored.counted = Some(Box::new(Counted { numbers, context: stored.context.clone(), entry }));
+        Some((Ok(stored), Some(new)))
     }
 
     /// Runs an edit on the [part](crate::domain::object::packed::part) of a packed collection that it needs, if the
@@ -148,18 +235,15 @@ impl Replica {
         (reading, WriteTerms { conflict, at_home, epoch, now_ms }): (&Reading, WriteTerms),
         note: impl FnOnce(PackedChange, Copies),
     ) -> Option<Written> {
-        let is_read = reading.object.is_empty()
-            && reading.record.as_ref().is_none_or(|read| std::ptr::eq(&read[..], &old[..]) || read == old);
         // The limits on collections are checked on the part alone, so the result has to stay far below them.
         let needs_all =
             edit.seen.is_some() || matches!(edit.work, Work::Resolve { .. }) || edit.bytes() >= paged_bytes_min();
-        if !is_read || needs_all || !at_home || self.is_incomplete(key) {
+        if !reading.is_only(Some(old)) || needs_all || !at_home || self.is_incomplete(key) {
             return None;
         }
-        let (actor_epoch, held) = self.current(key, old, now_ms)?;
-        held.kind().filter(|kind| !matches!(kind, Kind::Json | Kind::Bloom))?;
+        let (actor_epoch, held) = self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_some())?;
         let before = share(key, Some(&held));
-        let (object, mut rest) = held.split(old);
+        let (object, mut rest) = held.split(old, now_ms);
         let reading = Reading { gc_watermark: reading.gc_watermark, of_home: reading.of_home, ..Reading::default() };
         let (mut part, change) = (Record { actor_epoch: epoch.or(actor_epoch), object }, Change { edit, reading });
         let made = match self.apply_edit((key, &mut part, Some(&mut rest)), change, conflict, true, now_ms) {
@@ -210,7 +294,7 @@ impl Replica {
         let merge = |old: Bytes| {
             let (actor_epoch, held) = self.current(key, &old, now_ms).filter(|(_, held)| held.kind().is_some())?;
             let before = Some(share(key, Some(&held))).filter(|before| before.digest == base)?;
-            let (object, mut rest) = held.split(&old);
+            let (object, mut rest) = held.split(&old, now_ms);
             let part = Record { actor_epoch, object: rest.apply(object, delta.clone().resolve(&|_| None)?)? };
             let (new, change, _) = self.splice((key, &old), before, &rest, &part)?;
             self.note_packed(key, change);
@@ -232,8 +316,7 @@ impl Replica {
         request: &Request,
         at_ms: u64,
     ) -> Option<EncodedReply> {
-        let is_live = held.first_deadline().is_none_or(|deadline| deadline > at_ms);
-        (is_live && request.query == Query::Command)
+        (held.is_live(at_ms) && request.query == Query::Command)
             .then(|| held.answer(record, request, self.evaluator.get()?, at_ms))?
     }
 
@@ -310,13 +393,16 @@ impl Replica {
                     at.is_none() || set > settled
                 }
             };
-            if !is_newer || unseen.first()?.0 <= settled || !self.is_packed_current(key, copy, now_ms) || !admit() {
+            // A draft may add no sibling, but only an increment or a deadline.
+            let oldest = unseen.first().map(|(hlc, _)| *hlc).or_else(|| base.map(|_| copy.highest()))?;
+            if !is_newer || oldest <= settled || !self.is_packed_current(key, copy, now_ms) || !admit() {
                 return None;
             }
             self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|(_, writer)| *writer));
             for (hlc, writer) in unseen.iter().filter(|(_, writer)| *writer != self.tag) {
                 self.flushes.seen.raise(key.database(), *writer, *hlc);
             }
+            held.inspect(|held| copy.derive_sum(held));
             let change = PackedChange::new(before, &copy.totals(key));
             let (header, bytes) = ((kept, copy.sum().filter(|_| self.is_v8_confirmed())), copy.bytes());
             let new = summed_behind(key.as_bytes(), header, bytes.len(), |out| out.extend_from_slice(bytes));
@@ -376,7 +462,7 @@ impl Replica {
         (!held.has_field_deadlines() && self.flushes.spares(key.database(), held.lowest())).then(|| held.summary(key))
     }
 
-    /// Returns a record's actor epoch and packed object, unless something in it has expired or was flushed.
+    /// Returns a record's actor epoch and packed object, unless the key has expired or something in it was flushed.
     #[inline]
     pub(super) fn current<'a>(
         &self,
@@ -388,7 +474,9 @@ impl Replica {
     }
 
     fn is_packed_current(&self, key: &StorageKey, object: &Packed<&[u8]>, now_ms: u64) -> bool {
-        object.first_deadline().is_none_or(|at| at > now_ms) && self.flushes.spares(key.database(), object.lowest())
+        // Only the change of a decoded record reports the expired fields that it may erase.
+        let reports_expiry = object.has_expired_fields(now_ms) && self.expired.is_watched();
+        object.is_live(now_ms) && !reports_expiry && self.flushes.spares(key.database(), object.lowest())
     }
 
     /// Like [`Replica::note_change`], for a packed record.

@@ -112,7 +112,7 @@ fn a_packed_collection_gives_the_same_replies_and_records_as_a_decoded_one() {
                     (stored.entry(batch[0].0.clone()).or_default(), (random.random_range(1..3), seed % 10 == 9));
                 let (old, mut rival) = (Record { actor_epoch: None, object: whole.clone() }.encode(), whole.clone());
                 let view = || record::packed(&old).map(|(_, view)| view).filter(|view| view.kind().is_some());
-                let mut split = view().map(|view| view.split(&old));
+                let mut split = view().map(|view| view.split(&old, 0));
                 for (at, (_, name, request, drawn)) in batch.iter().enumerate() {
                     now = Hlc(now.0 + 1000);
                     let normal =

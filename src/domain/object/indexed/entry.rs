@@ -176,7 +176,7 @@ impl Entry for IndexEntry {
         let actor = if flags & OWN_ACTOR != 0 { read_actor(reader)? } else { before()?.dot.actor };
         let writer = if flags & OWN_WRITER != 0 { NodeTag(reader.u64()?) } else { before()?.writer };
         let expiry = if flags & OWN_REGISTER != 0 { read_register(reader)? } else { before()?.expiry };
-        let increments = (flags & ADDED != 0).then(|| read_increments(reader)).transpose()?;
+        let increments = (flags & ADDED != 0).then(|| read_increments::<Vec<_>>(reader)).transpose()?;
         let extras = increments
             .map(|increments| Box::new(Extras { increments, counter: flags & COUNTER != 0, ..Extras::default() }));
         let field_expiry = FieldExpiry::read(reader, flags & FIELD_EXPIRY != 0)?;
@@ -191,7 +191,7 @@ impl Entry for IndexEntry {
             (flags & OWN_ACTOR != 0).then(|| read_actor(reader)).transpose()?;
             (flags & OWN_WRITER != 0).then(|| reader.u64()).transpose()?;
             (flags & OWN_REGISTER != 0).then(|| read_register(reader)).transpose()?;
-            (flags & ADDED != 0).then(|| read_increments(reader)).transpose()?;
+            (flags & ADDED != 0).then(|| read_increments::<Vec<_>>(reader)).transpose()?;
             FieldExpiry::read(reader, flags & FIELD_EXPIRY != 0)?;
         }
         Ok((Pair::skip(reader)?.0, flags & (OWN_ACTOR | OWN_WRITER | OWN_REGISTER) != 0))

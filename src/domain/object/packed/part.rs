@@ -9,7 +9,7 @@
 //! # Invariants
 //! - Every sibling is either in the part or untouched.
 //! - When the editor runs, the part has a live member if the collection has one. That member stands for the untouched
-//!   ones, which are live and have the same kind and register.
+//!   ones, which have the same kind and register. If none is live, no member is untouched.
 
 use super::selection::{NAMES_MAX, has_few_names};
 use super::{Packed, Slot, Totals, put_head};
@@ -55,8 +55,8 @@ pub struct Spliced {
 }
 
 impl Packed<&[u8]> {
-    /// Splits a collection in which nothing has expired into a part and the rest. It must be a slice of `owner`.
-    pub fn split(self, owner: &Bytes) -> (Object<Held>, Untouched) {
+    /// Splits a [live](Packed::is_live) collection into a part and the rest. It must be a slice of `owner`.
+    pub fn split(self, owner: &Bytes, now_ms: u64) -> (Object<Held>, Untouched) {
         let (digests, bytes) = (self.digests(), owner.slice_ref(self.bytes));
         let Packed { entries, slots, count, kind, register, fields, counted, digests: known, .. } = self;
         let mut part = Object { context: Default::default(), siblings: Vec::with_capacity(4), lifetime: register };
@@ -66,6 +66,7 @@ impl Packed<&[u8]> {
         let mut rest = Untouched { packed, is_taken, left, register, digests, is_changed: false, copies: None };
         // The last member is the cheapest to take, because its dot usually has to be encoded again anyway.
         (count - 1..left).for_each(|at| rest.take(at, &mut part));
+        rest.keep_one_live(&mut part, now_ms);
         (part, rest)
     }
 
@@ -79,14 +80,10 @@ impl Packed<&[u8]> {
 
     /// The siblings that a collection with the same register lacks, or has in another state.
     fn not_in<'s>(&'s self, other: &'s Self) -> impl Iterator<Item = &'s Slot> {
-        let state = |packed: &'s Self, slot: &Slot| {
-            let tail = &packed.bytes()[slot.tail as usize..slot.end as usize];
-            (packed.dot(slot), slot.flags & !(REGISTER | EXPIRES), slot.has(FIELD_EXPIRY), tail)
-        };
         let mut known = other.slots.iter().peekable();
         self.slots.iter().filter(move |slot| {
             while known.next_if(|next| other.dot(next) < self.dot(slot)).is_some() {}
-            known.peek().is_none_or(|next| state(other, next) != state(self, slot))
+            known.peek().is_none_or(|next| other.state(next) != self.state(slot))
         })
     }
 
@@ -95,10 +92,11 @@ impl Packed<&[u8]> {
         let slot = self.members().last().filter(|_| self.fields.expiring == 0)?;
         let name = self.kind.map(|kind| Name { kind, name: Bytes::new() });
         let sibling = Sibling::new(self.dot(slot), self.writer(slot), Some(Length(slot.end - slot.value)), None);
+        let (increments, counter) = (self.increments(slot).into_vec(), slot.flags & COUNTER != 0);
         let lifetime = if name.is_some() { self.register } else { Register::default() };
         Some(Object {
             context: self.context(),
-            siblings: vec![Sibling { name, expiry: self.register, ..sibling }],
+            siblings: vec![Sibling { name, expiry: self.register, increments, counter, ..sibling }],
             lifetime,
         })
     }
@@ -114,7 +112,7 @@ impl<B: AsRef<[u8]>> Packed<B> {
             name: Some(Name { kind, name: owner.slice_ref(self.name(slot)) }),
             expiry: register,
             field_expiry: self.field_expiry(slot),
-            increments: self.increments(slot),
+            increments: self.increments(slot).into_vec(),
             counter: slot.flags & COUNTER != 0,
             ..tombstone
         }
@@ -137,7 +135,9 @@ impl Untouched {
         if self.is_changed && self.left > 0 {
             self.start_again(part, now_ms);
         }
-        if let Some(selection) = (!self.is_changed).then(|| self.packed.select(&self.packed.bytes, request)).flatten() {
+        // A deletion also removes the expired fields that it names, and looks for them in the part.
+        let needs_all = self.is_changed || (self.packed.has_expired_fields(now_ms) && request.is_deletion());
+        if !needs_all && let Some(selection) = self.packed.select(&self.packed.bytes, request, now_ms) {
             return selection;
         }
         self.take_all(part);
@@ -148,26 +148,32 @@ impl Untouched {
     pub fn prepare(&mut self, part: &mut Object<Held>, writes: &[Write], now_ms: u64) {
         self.is_changed = true;
         self.keep_one_live(part, now_ms);
-        match writes {
+        if let [Write::Replace(collection::Held::Nothing)] = writes {
             // A deletion does not look at what it removes.
-            [Write::Replace(collection::Held::Nothing)] => {
-                self.is_taken.fill(true);
-                (self.left, self.digests) = (0, 0);
-            }
-            [Write::Change(kind, changes)] if Some(*kind) == self.packed.kind => {
-                let names = changes.iter().filter_map(Change::name);
-                // Whether an expired field is dropped depends on all other fields.
-                let expires = changes
-                    .iter()
-                    .filter_map(Change::deadline)
-                    .chain(part.first_field_deadline())
-                    .any(|at| at <= now_ms);
-                match names.clone().count() <= NAMES_MAX && !expires {
-                    true => names.for_each(|name| self.take_named(name, part)),
-                    false => self.take_all(part),
+            self.is_taken.fill(true);
+            (self.left, self.digests) = (0, 0);
+            return;
+        }
+        for write in writes {
+            match write {
+                Write::Change(kind, changes) if Some(*kind) == self.packed.kind => {
+                    let names = changes.iter().filter_map(Change::name);
+                    match names.clone().count() <= NAMES_MAX {
+                        true => names.for_each(|name| self.take_named(name, part)),
+                        false => self.take_all(part),
+                    }
                 }
+                _ => self.take_all(part),
             }
-            _ => self.take_all(part),
+        }
+        let sets_passed = |write: &Write| matches!(write, Write::Change(_, changes) if changes.iter().filter_map(Change::deadline).any(|at| at <= now_ms));
+        // The editor drops the expired fields, and a later write recreates the key, unless a live member remains.
+        if writes.len() > 1
+            || writes.iter().any(sets_passed)
+            || self.packed.has_expired_fields(now_ms)
+            || part.first_field_deadline().is_some_and(|at| at <= now_ms)
+        {
+            self.take_live(part, now_ms);
         }
     }
 
@@ -254,11 +260,17 @@ impl Untouched {
     fn keep_one_live(&mut self, part: &mut Object<Held>, now_ms: u64) {
         // While any member is untouched, all of them have the key's register.
         let is_live = |own: &Sibling<Held>| own.value.is_some() && !own.field_expiry.has_passed(now_ms);
-        if self.is_changed
-            && !part.siblings.iter().any(is_live)
-            && let Some(at) = self.is_taken.iter().rposition(|is_taken| !is_taken)
-        {
-            self.take(at, part);
+        if !part.siblings.iter().any(is_live) {
+            self.take_live(part, now_ms);
+        }
+    }
+
+    /// Takes another live member, or all the expired ones if there is none.
+    fn take_live(&mut self, part: &mut Object<Held>, now_ms: u64) {
+        let is_live = |at: &usize| !self.packed.field_expiry(&self.packed.slots[*at]).has_passed(now_ms);
+        match (0..self.packed.count).rfind(|at| !self.is_taken[*at] && is_live(at)) {
+            Some(at) => self.take(at, part),
+            None => self.take_all(part),
         }
     }
 
@@ -267,11 +279,9 @@ impl Untouched {
         let mut bytes = Vec::with_capacity(self.bytes_with(part));
         let copies = Some(self.encode(part, &mut bytes));
         let bytes = Bytes::from(bytes);
-        if let Some(new) = Packed::with_sum(&bytes, self.sum_with(part))
-            .filter(|new| new.first_deadline().is_none_or(|at| at > now_ms))
-        {
+        if let Some(new) = Packed::with_sum(&bytes, self.sum_with(part)).filter(|new| new.is_live(now_ms)) {
             let rest;
-            (*part, rest) = new.split(&bytes);
+            (*part, rest) = new.split(&bytes, now_ms);
             *self = Untouched { copies, ..rest };
         }
     }

@@ -1,17 +1,15 @@
 //! Selects the members of a packed collection that a command needs, without decoding the others.
 
 use super::LENGTH_BYTES;
-use super::{Packed, Slot};
+use super::{FieldTotals, Packed, Slot};
 use crate::domain::causality::Hlc;
 use crate::domain::collection::{
     Collection, Elements, EncodedReply, Evaluator, FieldDeadlines, Held, Kind, Member, Request, Selection, score,
     score_order, sort_integer_set,
 };
-use crate::domain::kind::Siblings;
 use crate::domain::object::edit::MIDDLE;
 use crate::domain::object::encode::INCREMENTS;
 use crate::domain::object::ranked::Ranked;
-use crate::domain::object::sum::Total;
 use bytes::Bytes;
 use foldhash::fast::FixedState;
 use smallvec::SmallVec;
@@ -28,21 +26,50 @@ pub(super) fn has_few_names(request: &Request) -> bool {
 }
 
 impl<B: AsRef<[u8]>> Packed<B> {
-    /// Selects what a request needs from a collection in which nothing has expired. The members are slices of `owner`.
-    /// Returns `None` for a string, and if the result depends on concurrent writes of one name.
-    pub(super) fn select(&self, owner: &Bytes, request: &Request) -> Option<Selection> {
+    /// Selects what a request needs from a [live](Packed::is_live) collection. The members are slices of `owner`. Returns
+    /// `None` for a string, and if the result depends on concurrent writes of one name.
+    pub(super) fn select(&self, owner: &Bytes, request: &Request, now_ms: u64) -> Option<Selection> {
+        if self.has_expired_fields(now_ms) {
+            return self.without_expired(now_ms).select(owner, request, now_ms);
+        }
         Some(self.shown(owner, request)?.select(request))
     }
 
     /// Evaluates a read-only command on what [`Packed::select`] returns.
     pub fn answer(&self, owner: &Bytes, request: &Request, evaluator: &Evaluator, now_ms: u64) -> Option<EncodedReply> {
+        if self.has_expired_fields(now_ms) {
+            return self.without_expired(now_ms).answer(owner, request, evaluator, now_ms);
+        }
         let shown = self.shown(owner, request)?;
         let in_place = (!has_few_names(request)).then(|| (evaluator.reply_in_place)(request, &shown)).flatten();
         Some(in_place.map_or_else(|| (evaluator.evaluate)(request, &shown.select(request), now_ms).reply, Ok))
     }
 
+    /// A view of the live fields alone. It serves only to select members, because its slots do not cover its bytes.
+    #[inline(never)]
+    fn without_expired(&self, now_ms: u64) -> Packed<&[u8]> {
+        let (mut slots, mut fields) = (Vec::with_capacity(self.count), FieldTotals::default());
+        for slot in self.members().iter().filter(|slot| !self.field_expiry(slot).has_passed(now_ms)) {
+            fields.add(self.field_expiry(slot));
+            slots.push(*slot);
+        }
+        let Packed { kind, register, counted, .. } = *self;
+        let (bytes, entries, count) = (self.bytes(), self.entries.clone(), slots.len());
+        Packed {
+            bytes,
+            entries,
+            slots: slots.into(),
+            count,
+            kind,
+            register,
+            fields,
+            counted,
+            digests: Default::default(),
+        }
+    }
+
     fn shown<'a>(&'a self, owner: &'a Bytes, request: &Request) -> Option<Shown<'a, B>> {
-        let kind = self.kind.filter(|kind| !matches!(kind.siblings(), Siblings::Merged(_)))?;
+        let kind = self.kind?;
         let mut named = SmallVec::<[&Slot; 4]>::new();
         if has_few_names(request) {
             for name in request.names()? {
@@ -110,15 +137,8 @@ impl<'a, B: AsRef<[u8]>> Shown<'a, B> {
     }
 
     fn member_in(&self, slot: &Slot) -> Member {
-        let value = self.counted(slot).unwrap_or_else(|| self.owner.slice_ref(self.packed.value(slot)));
+        let value = self.packed.shown_value(self.owner, slot);
         Member { name: self.owner.slice_ref(self.packed.name(slot)), value }
-    }
-
-    /// A member's value including its increments, if it has any.
-    #[inline]
-    fn counted(&self, slot: &Slot) -> Option<Bytes> {
-        let increments = (slot.flags & INCREMENTS != 0).then(|| self.packed.increments(slot))?;
-        Total::from_iter(increments.iter().map(|(_, _, sum)| sum)).added_to(Some(self.kind), self.packed.value(slot))
     }
 
     fn collection(&self, slots: impl Iterator<Item = &'a Slot> + Clone) -> Held {
@@ -142,7 +162,7 @@ impl<'a, B: AsRef<[u8]>> Shown<'a, B> {
     #[inline(always)]
     fn order(&self, slot: &Slot) -> u64 {
         if self.kind == Kind::SortedSet {
-            let counted = || self.counted(slot).and_then(|sum| score(&sum));
+            let counted = || self.packed.counted_value(slot).and_then(|sum| score(&sum));
             let own = if slot.flags & INCREMENTS == 0 { score(self.packed.value(slot)) } else { counted() };
             return score_order(own.unwrap_or_default());
         }
@@ -256,7 +276,10 @@ impl<B: AsRef<[u8]>> Elements for Shown<'_, B> {
     fn fields(&self) -> Option<Vec<Cow<'_, [u8]>>> {
         let mut fields = (self.kind == Kind::Hash).then(|| Vec::with_capacity(2 * self.packed.count))?;
         for slot in self.packed.members() {
-            let value = self.counted(slot).map_or(Cow::Borrowed(self.packed.value(slot)), |sum| sum.to_vec().into());
+            let value = self
+                .packed
+                .counted_value(slot)
+                .map_or(Cow::Borrowed(self.packed.value(slot)), |sum| sum.to_vec().into());
             fields.extend([self.packed.name(slot).into(), value]);
         }
         Some(fields)
