@@ -32,11 +32,13 @@ fn read_after_early_reply(write: &[&str], restarts: bool) -> Result<(), String> 
     run.begin(&unheard);
     let written = run.send_all(nodes[1], commands(write));
     assert!(run.wait(3 * ROUND_TRIP_MS / 2, |_| written.borrow().is_some())?, "the reply is not early");
+    if restarts {
+        run.end(&unheard);
+    }
     run.begin(&Fault::Split(vec![nodes[1]]));
     if restarts {
         let crash = Fault::Down(nodes[0], End::Crashed(0.0));
         run.begin(&crash);
-        run.end(&unheard);
         run.end(&crash);
         run.pass(5_000)?;
     }
@@ -116,6 +118,8 @@ fn read_after_unseen_write(write: &[&str]) -> Result<(), String> {
     let mut run = cluster(3)?;
     let nodes = run.preference_list("k");
     count(&mut run, nodes[0], &["SET {k}a old", "SET {k}b old"])?;
+    // Only a transaction that locks its keys first leaves a vote.
+    run.machines[nodes[0]].latest_node().expect("the node is running").routing.set_enabled(false);
     run.begin(&Fault::Hold(nodes[0], nodes[2]));
     let written = run.send_all(nodes[0], commands(write));
     assert!(!matches!(run.reply(&written)?, Value::Error(_)));

@@ -62,6 +62,7 @@ enum Bug {
     StoresOneKey,
     ReadIgnoresOpenDraft,
     ReadIgnoresLostDraft,
+    LostDraftFreesReadKey,
     AcceptsWithdrawnOffer,
 }
 
@@ -138,9 +139,9 @@ impl State {
         self.copies.as_flattened().iter().any(|copy| copy & write != 0)
     }
 
-    /// Whether node 0 keeps a key for its draft. A lost draft keeps only those that it writes.
-    fn is_held(&self, at: usize, key: usize) -> bool {
-        at == 0 && (self.open.is_some() || (self.is_lost && key < self.written))
+    /// Whether a node keeps both keys for the draft.
+    fn is_held(&self, at: usize) -> bool {
+        at == 0 && (self.open.is_some() || self.is_lost)
     }
 
     /// A key that the draft has only read gets its base.
@@ -164,13 +165,13 @@ impl OneRound {
 
     /// Whether a read of some two nodes would miss a write of the draft now.
     fn can_miss_write(&self, state: &State) -> bool {
-        let waits = |at: usize, key: usize| {
+        let waits = |at: usize| {
             let is_ignored =
                 self.has(if state.is_lost { Bug::ReadIgnoresLostDraft } else { Bug::ReadIgnoresOpenDraft });
-            !state.has_data(at) || (state.is_held(at, key) && !is_ignored)
+            !state.has_data(at) || (state.is_held(at) && !is_ignored)
         };
         (0..state.written)
-            .any(|key| (0..3).filter(|at| state.copies[*at][key] & DRAFT == 0 && !waits(*at, key)).count() >= 2)
+            .any(|key| (0..3).filter(|at| state.copies[*at][key] & DRAFT == 0 && !waits(*at)).count() >= 2)
     }
 
     /// Votes on an offer that names the first `keys` keys.
@@ -281,6 +282,7 @@ impl OneRound {
 
     fn take(&self, before: &State, step: Step) -> Option<State> {
         let mut state = before.clone();
+        let frees_read_key = state.is_lost && state.written == 1 && self.has(Bug::LostDraftFreesReadKey);
         match step {
             Step::Draft if state.grants[0].is_none() && !state.has_expired => {
                 state.base = Some(state.copies[0]);
@@ -314,7 +316,7 @@ impl OneRound {
             Step::Recover(responding) if responding.iter().all(|at| state.has_data(*at)) => {
                 self.recover(&mut state, responding)
             }
-            Step::Lock(at) if !state.is_held(at, 0) && state.has_data(at) => state.grants[at] = Some(state.copies[at]),
+            Step::Lock(at) if !state.is_held(at) && state.has_data(at) => state.grants[at] = Some(state.copies[at]),
             Step::Commit if state.grants.iter().flatten().count() >= 2 => {
                 let grants = state.grants.into_iter().flatten();
                 state.rival_base = grants.reduce(|one, other| [one[0] | other[0], one[1] | other[1]]);
@@ -325,7 +327,9 @@ impl OneRound {
                 (state.grants[at], state.is_applied[at]) = (None, true);
             }
             Step::DraftRival => (state.rival_base, state.has_rival_draft) = (Some(state.copies[1]), true),
-            Step::AcceptRival(at) if !state.is_held(at, 1) && state.copies[at][1] == state.rival_base?[1] => {
+            Step::AcceptRival(at)
+                if (!state.is_held(at) || frees_read_key) && state.copies[at][1] == state.rival_base?[1] =>
+            {
                 state.rival_is_first |= !state.was_stored;
                 state.copies[at][1] |= PLAIN;
             }
@@ -416,7 +420,7 @@ impl Model for OneRound {
             Property::always(RETRIED_ONCE, |_, state: &State| !state.is_retried || !state.was_stored),
             Property::sometimes("the draft takes effect", |_, state: &State| state.copies[0][0] & DRAFT != 0),
             Property::sometimes("the draft is dropped", |_, state: &State| {
-                state.base.is_some() && !state.is_held(0, 0) && !state.was_stored
+                state.base.is_some() && !state.is_held(0) && !state.was_stored
             }),
         ]
     }
@@ -443,6 +447,7 @@ fn each_broken_rule_has_a_counterexample() {
         (Bug::StoresOneKey, Scenario::Renewal, FRESH_READS),
         (Bug::ReadIgnoresOpenDraft, Scenario::RivalDraft, FRESH_READS),
         (Bug::ReadIgnoresLostDraft, Scenario::RivalDraft, FRESH_READS),
+        (Bug::LostDraftFreesReadKey, Scenario::RivalDraft, ONE_ORDER),
         (Bug::AcceptsWithdrawnOffer, Scenario::RivalTransaction, FRESH_READS),
     ]) {
         let checker = OneRound(scenario, Some(bug)).checker().finish_when(HasDiscoveries::AnyOf([property].into()));

@@ -32,13 +32,15 @@ fn push(run: &mut Run, job: &str) -> Result<Vec<usize>, String> {
     Ok(run.preference_list("jobs"))
 }
 
-/// Starts a pop at the node `worker`, and returns once the other home nodes have accepted the executor's proposal.
+/// Starts a pop at the node `worker`, and returns once the other home nodes have accepted the executor's draft.
 fn pop_until_accepted(run: &mut Run, nodes: &[usize], worker: usize) -> Result<Awaited, String> {
     let reply = run.send(worker, &["BLPOP", "jobs", "0.1"]);
-    let has_voted = |run: &Run, node: usize| {
-        run.machines[node].node.borrow().as_ref().is_some_and(|node| node.participant.has_open_votes())
+    let copy = |run: &Run, node: usize| {
+        let key = StorageKey::any(0, b"jobs");
+        run.machines[node].node.borrow().as_ref().map(|node| node.local(&key).unwrap().digest(&key))
     };
-    assert!(run.wait(1_000, |run| has_voted(run, nodes[1]) && has_voted(run, nodes[2]))?);
+    let before = copy(run, nodes[0]);
+    assert!(run.wait(1_000, |run| copy(run, nodes[1]) != before && copy(run, nodes[2]) != before)?);
     Ok(reply)
 }
 

@@ -75,10 +75,13 @@ fn check_single_commands(nodes: usize) -> Result<(), String> {
     let mut run = cluster(nodes)?;
     let paged = format!("RPUSH paged{}", " element".repeat(20));
     count(&mut run, 0, &[paged])?;
-    let strings = ["SET s v", "APPEND s v", "EXPIRE s 100", "DEL s", "INCR n"];
+    let strings = ["SET s v", "APPEND s v", "EXPIRE s 100", "INCR n"];
     for line in strings.into_iter().chain(["HSET h f v", "LPUSH l v", "LPOP l", "LPUSH paged v", "LPOP paged"]) {
         check(&mut run, line.split(' ').nth(1).expect("a key"), &[line], (1, 1, 2))?;
     }
+    check(&mut run, "s", &["SET s v", "DEL s"], (1, 1, 2))?;
+    // A write that changes nothing is not logged, so its origin has to wait for the reply.
+    check(&mut run, "s", &["DEL s"], (1, 2, 2))?;
     assert_eq!(check(&mut run, "n", &["GET n"], (1, 1, 1))?.text(), "3");
     Ok(())
 }

@@ -116,8 +116,7 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
         (1, format!("EVAL {LIMITER} 1 {{k}}limit#")),
         (1, format!("EVAL {ten_calls} 1 {{k}}n")),
         (1, "EVAL redis.call('INCR',KEYS[1])redis.call('INCR','{k}undeclared') 1 {k}n".to_owned()),
-        (2, pairs("{k}")),
-        (2, format!("MULTI;INCR {{k}}n;EXEC;GET {{k}}n;EVAL {LIMITER} 1 {{k}}n;").repeat(10)),
+        (1, pairs("{k}")),
     ];
     let (preferred, mut wrong) = (run.preference_list("k"), Vec::new());
     for place in [0, 1, nodes - 1] {
@@ -132,6 +131,10 @@ fn check_round_trips(nodes: usize) -> Result<(), String> {
                 wrong.push(format!("{counted} round trips at place {place} of {nodes}: {pipeline:.60}"));
             }
         }
+        let counted = measure(&format!("MULTI;INCR {{k}}n;EXEC;GET {{k}}n;EVAL {LIMITER} 1 {{k}}n;").repeat(10))?;
+        wrong.extend(
+            (counted != 2 + u64::from(place > 0)).then(|| format!("{counted} round trips for a mixed pipeline")),
+        );
         // These keys have different home nodes. They exist in the second pass.
         for counted in [measure(&pairs("spread"))?, measure(&pairs("spread"))?] {
             wrong.extend((counted > 3).then(|| format!("{counted} round trips for keys on all {nodes} nodes")));
@@ -175,8 +178,9 @@ fn check_throughput(run: &mut Run, command: &str, warm_up: u64) -> Result<(), St
     let mut counts = counts.take();
     counts.sort_unstable();
     println!("{command}: {counts:?}");
-    // The six clients of the executor save a round trip, and a lucky one can join extra groups. Their median counts.
-    let is_fair = 4 * counts[0] >= 3 * counts[26];
+    // A command waits for the running group, and then for its own. At the two nodes without a copy, it takes a third
+    // round trip. A lucky client of the executor can join extra groups, so the median of those six counts.
+    let is_fair = 3 * counts[0] >= 2 * counts[26];
     let is_fast = counts.iter().sum::<u64>() >= 6 * ROUND_TRIPS;
     (is_fair && is_fast).then_some(()).ok_or(format!("{command}: {counts:?} commands in {ROUND_TRIPS} round trips"))
 }

@@ -7,7 +7,7 @@
 //!
 //! # Contract
 //! - A logged draft that was abandoned, or was open at a restart, is *lost*. Its keys then have
-//!   [lost votes](crate::dynamo::plain_write::lost_vote) that hold back reads too.
+//!   [lost votes](crate::dynamo::plain_write::lost_vote). Those of the written keys hold back reads too.
 //! - A lost draft is offered again until a voter has it. It is withdrawn only once no voter will accept it.
 //! - A copy that contains one of its writes proves that it was accepted. The node then stores all of them.
 //!
@@ -195,15 +195,20 @@ impl Participant {
         self.has_lost_draft.notify_one();
     }
 
-    /// Keeps the written keys of a draft out of all quorums, because another node may have stored it.
+    /// Keeps the written keys of a draft out of all quorums, because another node may have stored it. While it can still
+    /// be accepted, the keys that it has only read must not change either.
     pub(in crate::coordinator) fn lose_votes(&self, draft: &LoggedDraft, is_offered_again: bool) {
         let view = self.peers.view();
         view.nodes.iter().for_each(|node| self.replica.in_flight.miss(node.tag));
-        for (key, base) in draft.bases.iter().filter(|(key, _)| draft.writes.iter().any(|write| write.key == *key)) {
+        for (key, base) in &draft.bases {
+            let holds_reads = draft.writes.iter().any(|write| write.key == *key);
+            if !holds_reads && !is_offered_again {
+                continue;
+            }
             let others = voters(&view, key).into_iter().map(usize::from).filter(|node| *node != view.me);
             let voters = others.map(|node| view.nodes[node].tag).collect();
             let (key, base, timestamp) = (key.clone(), *base, draft.last);
-            let vote = LostVote { key, base, timestamp, holds_reads: true, is_offered_again, voters };
+            let vote = LostVote { key, base, timestamp, holds_reads, is_offered_again, voters };
             self.locks.drafts.lose(vote, Default::default());
         }
     }
@@ -252,7 +257,10 @@ impl Participant {
                 self.merge_writes(Scope::at(draft.id.executor), draft.writes.to_vec(), false).await == Response::Done
             }
             Recovery::Discard => true,
-            Recovery::Withdraw => self.withdraw_votes(votes()).await.is_ok(),
+            Recovery::Withdraw => {
+                // Only a written key can show that a silent voter has not accepted the draft.
+                self.withdraw_votes(votes().into_iter().filter(|vote| vote.holds_reads).collect()).await.is_ok()
+            }
             Recovery::Wait | Recovery::Insist => false,
         };
         if !is_settled {
