@@ -63,11 +63,23 @@ mod tests;
 
 use crate::domain::causality::NodeId;
 use crate::domain::key::{Partition, Partitions};
-use shared_order::SharedOrders;
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 pub use assignment::RANKS;
 pub use member::RingMember;
+
+/// The [shared order](shared_order) of each partition, computed on first use.
+/// Each repeats its first two nodes, so that every rotation is a slice.
+#[derive(Clone, Debug, Default, Eq)]
+struct SharedOrders(OnceLock<Vec<[u16; 5]>>);
+
+/// The orders follow from the rest of a ring, so they never tell two rings apart.
+impl PartialEq for SharedOrders {
+    fn eq(&self, _: &SharedOrders) -> bool {
+        true
+    }
+}
 
 /// Maps each partition to its preference list, for one member list.
 #[derive(Clone, Debug, PartialEq, Eq)]

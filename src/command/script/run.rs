@@ -1,8 +1,8 @@
 //! Supervises a script: opens its transaction, enforces the time limit, commits, and starts it again if necessary.
 //!
 //! A script has no effect before its commit, so it can always start again. It does so if an undeclared key is locked, if
-//! a node fails, if its [heap](super::heap) needs a reservation, and if it has kept the other transactions of its group
-//! waiting for [`LONG`]. Each attempt declares the keys that the earlier ones have found, and the
+//! a node fails, if its [heap](super::heap) needs a reservation, and if it has run for [`LONG`] as a draft or in a shared
+//! group. Each attempt declares the keys that the earlier ones have found, and the
 //! [busy keys](super::busy_keys) that other runs have found.
 //!
 //! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts), and so are a few more if the
@@ -396,6 +396,10 @@ impl Supervisor<'_> {
                     Unfinished::OutOfMemory(line) => Interrupted::OutOfMemory(line),
                     Unfinished::Aborted(line) => Interrupted::Aborted(line),
                 });
+            }
+            if elapsed.is_zero() && !attempt.must_be_short {
+                // The script holds the transaction's state during each call, which may wait for a lock.
+                let _ = timeout(STOP_MAX, open.abort_if_draft()).await;
             }
             elapsed += LONG;
             if open.discovered_count() > discovered {

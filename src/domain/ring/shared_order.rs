@@ -6,20 +6,8 @@
 use super::Ring;
 use crate::domain::key::Partition;
 use indexmap::IndexMap;
-use std::sync::OnceLock;
 
 const PERMUTATIONS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
-
-/// The order of each partition, computed on first use. Each repeats its first two nodes, so that every rotation is a slice.
-#[derive(Clone, Debug, Default, Eq)]
-pub(super) struct SharedOrders(OnceLock<Vec<[u16; 5]>>);
-
-/// The orders follow from the rest of a ring, so they never tell two rings apart.
-impl PartialEq for SharedOrders {
-    fn eq(&self, _: &SharedOrders) -> bool {
-        true
-    }
-}
 
 impl Ring {
     /// A partition's three home nodes, in the order that all partitions with these nodes have in a database. Each

@@ -10,7 +10,6 @@ use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value_patch::ValuePatch;
-use crate::dynamo::quorum::draft::Vote;
 use crate::util::codec::small_bytes;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -305,6 +304,24 @@ pub struct LoggedDraft {
     pub writes: Arc<[Write]>,
     /// The forwarded requests that take effect with them.
     pub records: Arc<[Record]>,
+}
+
+/// What a home node has done with a draft.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Vote {
+    /// The node has not responded yet.
+    Pending,
+    /// The node has the same base, and has stored the draft.
+    Accepted,
+    /// The node has stored nothing, but may accept a second offer: the key was locked or slow to load, or its copy may
+    /// only be behind.
+    Deferred,
+    /// The node has stored nothing, and never will.
+    Refused,
+    /// The node has a transaction that was chosen instead of the draft, so no node has stored the draft or ever will.
+    Superseded,
+    /// The node may have stored the draft, or may still do so.
+    Unknown,
 }
 
 /// A draft whose first offer has left it in doubt.

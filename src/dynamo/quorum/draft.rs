@@ -12,30 +12,12 @@
 use crate::domain::causality::Hlc;
 use crate::domain::object::request::TRANSACTIONS;
 use crate::domain::object::summary::Summary;
-use serde::{Deserialize, Serialize};
+pub use crate::dynamo::message::transaction::Vote;
 use smallvec::SmallVec;
 
 /// With more voters than this, a transaction can find a majority without a draft's node and one of its voters, and so
 /// cannot [supersede](is_superseded) the draft.
 pub const TRACEABLE_VOTERS_MAX: u8 = 4;
-
-/// What a home node has done with a draft.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Vote {
-    /// The node has not responded yet.
-    Pending,
-    /// The node has the same base, and has stored the draft.
-    Accepted,
-    /// The node has stored nothing, but may accept a second offer: the key was locked or slow to load, or its copy may
-    /// only be behind.
-    Deferred,
-    /// The node has stored nothing, and never will.
-    Refused,
-    /// The node has a transaction that was chosen instead of the draft, so no node has stored the draft or ever will.
-    Superseded,
-    /// The node may have stored the draft, or may still do so.
-    Unknown,
-}
 
 /// How strongly a draft depends on its base (the copy that it was computed from), ordered from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -10,6 +10,7 @@ mod commit;
 
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::pubsub::held::Held;
+use crate::coordinator::transaction::locks::LockSet;
 use crate::coordinator::transaction::participant::Participant;
 use crate::coordinator::transaction::scope::Scope;
 use crate::coordinator::write_gate::CommitGuard;
@@ -48,6 +49,15 @@ pub enum Replication {
     Applied(Arc<[NodeTag]>),
 }
 
+/// The state of a group whose keys are locked only at this node.
+struct Drafting {
+    locks: LockSet,
+    /// When the group started to lock them, in Unix milliseconds.
+    locked_ms: u64,
+    /// The first deadline of those keys or their fields after that time.
+    cutoff_ms: u64,
+}
+
 pub struct RunningGroup {
     /// This node's participant, through which the group reaches all home nodes.
     participant: Arc<Participant>,
@@ -61,7 +71,7 @@ pub struct RunningGroup {
     scope: Scope,
     keys: LockedKeys,
     /// Present if the group commits as a [draft].
-    drafting: Option<draft::Drafting>,
+    drafting: Option<Drafting>,
     /// Whether its transactions abort rather than use a key with other home nodes. The failure of those nodes would
     /// otherwise block transactions that have nothing to do with them.
     pub is_confined: bool,

@@ -25,13 +25,25 @@ impl Open {
     pub async fn confirm_reads(&self) -> bool {
         let State::Member(turn, _) = &mut *self.state.lock().await else { return true };
         offload::begin_if(turn.group().is_large()).await;
-        let is_valid = Box::pin(turn.group().validate(self.kind.patience())).await;
+        // Only its commit can confirm what a draft has read, and only a speculation continues until then.
+        let is_valid = (!turn.group().is_draft() || self.is_speculating.load(Relaxed))
+            && Box::pin(turn.group().validate(self.kind.patience())).await;
         if !is_valid && self.is_speculating.load(Relaxed) {
             self.has_stale_reads.store(true, Relaxed);
         } else if !is_valid {
             self.fail(Failure::Aborted);
         }
         is_valid
+    }
+
+    /// Makes a draft abort, so that it runs again with locks. A slow one may be looping on a stale copy, and any write
+    /// through another node would void its work.
+    pub async fn abort_if_draft(&self) {
+        if let State::Member(turn, _) = &mut *self.state.lock().await
+            && turn.group().is_draft()
+        {
+            self.fail(Failure::Aborted);
+        }
     }
 
     /// Makes the transaction fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept

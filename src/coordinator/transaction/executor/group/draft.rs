@@ -10,7 +10,7 @@
 //! - The writes use this node's actor, which is safe only in a draft. A group that is refused, or turns out not to fit
 //!   into one, therefore aborts. Its callers then run their transactions again, with locks.
 
-use super::{Committed, Replication, RunningGroup};
+use super::{Committed, Drafting, Replication, RunningGroup};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::voted::gate::OpenKey;
 use crate::coordinator::transaction::calls::Calls;
@@ -41,15 +41,6 @@ use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
-
-/// The state of a group whose keys are locked only at this node.
-pub(super) struct Drafting {
-    pub locks: LockSet,
-    /// When the group started to lock them, in Unix milliseconds.
-    locked_ms: u64,
-    /// The first deadline of those keys or their fields after that time.
-    cutoff_ms: u64,
-}
 
 /// A draft that may have been offered. If it is dropped before its note is, this node keeps offering it.
 struct Offered {
