@@ -52,7 +52,7 @@ pub use output::{OutputLimit, OutputLimits};
 pub use table::Config;
 pub use value::{
     AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, Conflict, DebugCommand, EndpointType, LogFormat,
-    LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster, UserLines,
+    LogLevel, PortChoice, Reads, StorageEngine, TlsAuthClients, TlsCluster, UserLines,
 };
 
 use table::{ChangedBy, SETTINGS, Setting};

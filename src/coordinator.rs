@@ -44,6 +44,8 @@
 //! - A node that lacks a majority waits for twice `request-timeout-ms`, unless a peer confirms a network partition.
 //! - A draft waits for its log for 200 ms, or for up to 1.2 s if the disk has blocked its own thread.
 //! - A comparison after a restart waits for a silent node for half of `request-timeout-ms`.
+//! - A reply waits for a silent holder of a [read lease](read_leases) for 110 ms plus about three round trips, and for up to
+//!   1.1 s just after this node has started or joined.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod caller;
@@ -51,6 +53,7 @@ pub mod request;
 pub mod first_homes;
 pub mod backlog;
 pub mod best_effort;
+pub mod read_leases;
 pub mod deliveries;
 pub mod ledger;
 pub mod forwards;
@@ -136,6 +139,8 @@ pub struct Caller<'a> {
     pub frozen_ms: Option<u64>,
     /// Identifies a forwarded batch whose writes have to be recorded.
     pub ticket: Option<&'a Arc<Ticket>>,
+    /// Whether another node passes the outcomes to its client without [confirming](read_leases) them.
+    pub is_leased_read: bool,
 }
 
 impl<'a> Caller<'a> {
@@ -319,6 +324,7 @@ impl Coordinator {
             self.participant.settle_lost_drafts(),
             self.locks.drafts.log.keep_erasing(),
             self.draft_queue.watch(),
+            self.participant.read_leases.keep_renewing(),
             self.pubsub.repeat_announcements(),
             self.interests.watch()
         );
@@ -361,6 +367,9 @@ impl Coordinator {
             return Err(NotDone::NothingChanged(reason.to_owned()));
         }
         let flushed = self.peers.membership.flush(databases).await;
+        if self.participant.read_leases.databases(&self.view()) & databases != 0 {
+            self.participant.read_leases.revoke(None).await;
+        }
         self.interests.report(None, 0);
         flushed?;
         if bytes {

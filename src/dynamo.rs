@@ -16,6 +16,7 @@ pub mod plain_write;
 pub mod settled_pops;
 pub mod lock_table;
 pub mod transaction;
+pub mod read_lease;
 pub mod scan;
 pub mod snapshot;
 pub mod handoff;

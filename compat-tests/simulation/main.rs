@@ -44,6 +44,8 @@ mod one_round_model;
 mod panics;
 mod pop_histories;
 mod read_histories;
+mod read_lease_histories;
+mod read_lease_model;
 mod regions;
 mod ring_change_model;
 mod ring_histories;
@@ -295,6 +297,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
         .chain(collection_histories::HISTORIES)
         .chain(draft_histories::HISTORIES)
         .chain(read_histories::HISTORIES)
+        .chain(read_lease_histories::HISTORIES)
         .chain(regions::local::HISTORIES)
         .chain(suspension::HISTORIES)
         .chain(transaction_histories::HISTORIES)
@@ -336,7 +339,10 @@ fn each_scripted_history_detects_its_mutation() {
 fn every_mutation_has_seeds_a_scripted_history_or_a_model() {
     let has_seeds = |rule: &Mutation| CAUGHT_BY.iter().any(|(caught, _)| caught == rule);
     let has_history = |rule: &Mutation| scripted_histories().any(|(needed, _)| needed == rule);
-    let has_model = |rule: &Mutation| one_round_model::MUTATIONS.iter().any(|(modeled, ..)| modeled == rule);
+    let has_model = |rule: &Mutation| {
+        one_round_model::MUTATIONS.iter().any(|(modeled, ..)| modeled == rule)
+            || read_lease_model::MUTATIONS.iter().any(|(modeled, ..)| modeled == rule)
+    };
     let is_unproven = |rule: &Mutation| !has_seeds(rule) && !has_history(rule) && !has_model(rule);
     let unproven: Vec<_> = Mutation::ALL.into_iter().filter(is_unproven).collect();
     assert_eq!(unproven, []);

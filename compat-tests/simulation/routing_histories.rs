@@ -270,7 +270,7 @@ fn first_homes_are_shared_and_spread_again_without_losing_an_increment() {
         for value in ["shared", "spread", "shared"] {
             are_busy.set(true);
             run.pass(200)?;
-            run.set_first_homes("0", value)?;
+            run.set_option("0", "FIRST-HOMES", value)?;
             run.pass(200)?;
             are_busy.set(false);
             run.pass(1_000)?;

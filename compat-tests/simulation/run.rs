@@ -369,14 +369,14 @@ impl Run {
         }
     }
 
-    /// Sets a database's `FIRST-HOMES`, and waits until every node that is running has ended the ring change.
-    pub fn set_first_homes(&mut self, database: &str, value: &str) -> Result<(), String> {
+    /// Sets a database's `FIRST-HOMES` or `READS`, and waits until every node that is running has ended the ring change.
+    pub fn set_option(&mut self, database: &str, name: &str, value: &str) -> Result<(), String> {
         let nodes = |run: &Run| Vec::from_iter(run.machines.iter().filter_map(|machine| machine.node.borrow().clone()));
         // A new cluster needs a moment to confirm its release.
         self.wait(10_000, |run| nodes(run).iter().all(|node| node.membership().all_support(PROTOCOL_LEVEL)))?;
-        self.ask(0, &["DYN.DATABASE", database, "FIRST-HOMES", value])?;
+        self.ask(0, &["DYN.DATABASE", database, name, value])?;
         let is_stable = self.wait(30_000, |run| nodes(run).iter().all(|node| node.view().other.is_none()))?;
-        is_stable.then_some(()).ok_or_else(|| "the change of FIRST-HOMES did not end".to_owned())
+        is_stable.then_some(()).ok_or_else(|| format!("the change of {name} did not end"))
     }
 
     fn step(&mut self) -> Result<(), String> {

@@ -9,6 +9,7 @@
 //! | `SWARM_SEEDS=7,12` | `fixed_seeds` runs these seeds. For a single one, it prints every operation |
 //! | `SWARM_MINUTES=60` | how long `fresh_seeds` runs |
 //! | `SWARM_REGIONS=1` | `fresh_seeds` skips the seeds without regions |
+//! | `SWARM_LEASES=1` | `fresh_seeds` skips the seeds without read leases |
 //! | `SIMULATION_FROM=1000` | the first seed of `fresh_seeds`, which otherwise comes from the time of day |
 
 mod clients;
@@ -101,10 +102,11 @@ fn run_all(seeds: impl Iterator<Item = u64> + Send) -> BTreeMap<&'static str, u6
                 println!("\nFAILED {scenario}\n  {events}\n{findings}\n{}", replay_command(seed));
                 failed.lock().unwrap().push(seed);
             }
-            for (name, count) in counts
-                .into_iter()
-                .chain([("seeds", 1), (scenario.setup.kind, u64::from(!scenario.setup.regions.is_empty()))])
-            {
+            for (name, count) in counts.into_iter().chain([
+                ("seeds", 1),
+                ("seeds with leases", u64::from(scenario.setup.lease_clocks.is_some())),
+                (scenario.setup.kind, u64::from(!scenario.setup.regions.is_empty())),
+            ]) {
                 *totals.lock().unwrap().entry(name).or_insert(0) += count;
             }
         }
@@ -136,6 +138,7 @@ fn fixed_seeds() {
     }
     let totals = run_all(FIXED_SEEDS);
     assert_most_are_checked(&totals);
+    assert!(totals["leased reads"] > 0, "no node read alone");
     assert!(totals["suspensions"] > 0, "no machine was suspended");
     assert!(totals["transactions in place"] > 0, "no transaction wrote in place");
     assert!(totals["collections with a node down"] > 0, "overlapping restarts stopped garbage collection");
@@ -148,8 +151,11 @@ fn fresh_seeds() {
     let now = UNIX_EPOCH.elapsed().expect("it is after 1970");
     let first = variable("SIMULATION_FROM").unwrap_or(now.as_secs() % 10_000_000 * 100);
     println!("The first seed is {first}.");
-    let is_wanted =
-        |seed: &u64| variable("SWARM_REGIONS").is_none() || !Scenario::draw(*seed, &[]).setup.regions.is_empty();
+    let is_wanted = |seed: &u64| {
+        let setup = Scenario::draw(*seed, &[]).setup;
+        (variable("SWARM_REGIONS").is_none() || !setup.regions.is_empty())
+            && (variable("SWARM_LEASES").is_none() || setup.lease_clocks.is_some())
+    };
     let totals = run_all((first..).filter(is_wanted).take_while(|_| Instant::now() < end));
     // The share of a few seeds says little.
     if totals["seeds"] >= 100 {

@@ -6,7 +6,7 @@
 
 mod overrides;
 
-use super::value::{BestEffort, Conflict};
+use super::value::{BestEffort, Conflict, Reads};
 
 /// One `[[database]]` table. Omitted settings default to the top-level ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,11 +27,13 @@ pub struct DatabaseSettings {
     pub conflict: Option<Conflict>,
     /// Whether a possibly wrong answer is preferred to an error.
     pub best_effort: Option<BestEffort>,
+    /// Whether home nodes read alone.
+    pub reads: Option<Reads>,
 }
 
 impl DatabaseSettings {
     /// The keys of a table: the index, and settings with the same meaning as at the top level.
-    pub const KEYS: &[&str] = &["index", "n", "r", "w", "dw", "sloppy", "conflict", "best-effort"];
+    pub const KEYS: &[&str] = &["index", "n", "r", "w", "dw", "sloppy", "conflict", "best-effort", "reads"];
 
     /// Whether the table contains this setting.
     pub fn names(&self, setting: &str) -> bool {
@@ -43,6 +45,7 @@ impl DatabaseSettings {
             "sloppy" => self.sloppy.is_some(),
             "conflict" => self.conflict.is_some(),
             "best-effort" => self.best_effort.is_some(),
+            "reads" => self.reads.is_some(),
             _ => false,
         }
     }

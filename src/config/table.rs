@@ -11,7 +11,7 @@ use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
 use super::value::{
     AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, ClusterViewEvents, Conflict, DebugCommand,
-    EndpointType, EvictionPolicy, LogFormat, LogLevel, PortChoice, StorageEngine, TlsAuthClients, TlsCluster,
+    EndpointType, EvictionPolicy, LogFormat, LogLevel, PortChoice, Reads, StorageEngine, TlsAuthClients, TlsCluster,
     UserLines, Value,
 };
 use std::collections::BTreeMap;
@@ -618,5 +618,10 @@ settings! {
              with NOREPLICAS. yes: it treats unreachable keys as absent, and transactions run without isolation. \
              auto: yes if R or W is below a majority of N and there are no regions, and otherwise no. Unlike the other \
              policies, yes or no also takes effect at a later start, if the cluster has no value for it yet.";
+        reads("reads"): Reads = "quorum", "", Range::OneOf(Reads::WORDS), by_database,
+            "How Redis commands read. quorum: from R replicas. leased: any home node answers by itself, but writes take \
+             one more round trip and pause for about 110 ms when a node fails, and the clocks must run at nearly the same \
+             rate. It needs two to nine nodes and no regions. leased also takes effect at a later start, unless \
+             DYN.DATABASE has changed the database's quorums, READS or FIRST-HOMES.";
     }
 }

@@ -62,6 +62,16 @@ macro_rules! words {
 }
 
 words! {
+    /// How a database reads.
+    Reads {
+        /// From R replicas.
+        Quorum = "quorum",
+        /// From one home node, under a lease.
+        Leased = "leased",
+    }
+}
+
+words! {
     /// Whether a database prefers a possibly wrong answer to an error while home nodes are down.
     BestEffort {
         /// Only if R or W is below a majority.

@@ -4,9 +4,9 @@ mod stale_copy;
 mod copies;
 mod transactions;
 
-use super::Coordinator;
 use super::ledger::Ticket;
 use super::request::voted::voter::{self, Trailer};
+use super::{Caller, Coordinator};
 use crate::coordinator::transaction::participant::logged_drafts::vote_in;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Token;
@@ -192,8 +192,14 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         }
         Kind::Replicate | Kind::PutLocked => replicate(&node, read_requests(&body)?, kind == Kind::PutLocked, answer),
         Kind::Forward | Kind::ForwardLocked => {
-            run_forwarded(node, forward::read_request(&body)?, (kind == Kind::ForwardLocked, frozen_ms), ticket, answer)
+            let caller = Caller { holds_locks: kind == Kind::ForwardLocked, frozen_ms, ..Caller::default() };
+            run_forwarded(node, forward::read_request(&body)?, caller, ticket, answer)
         }
+        Kind::LeasedRead => {
+            let caller = Caller { is_leased_read: true, ..Caller::default() };
+            run_forwarded(node, forward::read_request(&body)?, caller, None, answer)
+        }
+        Kind::ReadLease => answer.send(node.participant.read_leases.serve(from.tag(), read(&body)?)),
         Kind::SharedRead => read_without_waiting(&node, from.tag(), read_requests(&body)?, answer),
         Kind::SharedForward => {
             node.write_gate.note_writer(from.tag());
@@ -302,7 +308,7 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
 fn run_forwarded(
     coordinator: Arc<Coordinator>,
     mut operations: Vec<Operation>,
-    (holds_locks, frozen_ms): (bool, Option<u64>),
+    caller: Caller<'static>,
     ticket: Option<Arc<Ticket>>,
     mut answer: Responder,
 ) {
@@ -311,7 +317,7 @@ fn run_forwarded(
     spawn(async move {
         let _epoch = epoch;
         coordinator.receive(&mut operations);
-        let running = std::pin::pin!(coordinator.run_here(operations, (holds_locks, frozen_ms), ticket.as_ref()));
+        let running = std::pin::pin!(coordinator.run_here(operations, Caller { ticket: ticket.as_ref(), ..caller }));
         let outcomes = answer.with_progress(running).await;
         let mut response = forward::answer_body(&outcomes);
         ticket.as_ref().inspect(|ticket| ticket.mark(&mut response));

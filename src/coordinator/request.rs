@@ -17,6 +17,7 @@ pub(super) mod large_write_limiter;
 pub(super) mod catch_up;
 pub(super) mod evidence;
 mod remote_writes;
+mod leased;
 pub mod oversized;
 mod reservation;
 pub mod combine;

@@ -271,11 +271,41 @@ pub enum Mutation {
     IdsInContexts,
     /// A retry succeeds as soon as a read finds its ID, without waiting for W replicas.
     RetrySkipsQuorum,
+    /// A grantor counts a lease for no longer than its holder does.
+    LeaseWithoutMargin,
+    /// A node that has just started assumes that it has granted no lease.
+    RestartForgetsLeases,
+    /// A grantor renews the lease that it is waiting out.
+    LateHolderRenewed,
+    /// A holder keeps its trust although a grantor has not waited for it.
+    TermIgnored,
+    /// A holder does not check its lease against the wall clock.
+    SuspensionKeepsLease,
+    /// A holder reads alone with a lease from any node.
+    OneLeaseSuffices,
+    /// A holder trusts a leaf that has changed since it was compared.
+    ChangedLeafTrusted,
+    /// A comparison that began before a revocation restores the trust.
+    OldComparisonTrusted,
+    /// A holder keeps trusting a sum that differs from a claim.
+    ClaimRevokesNothing,
+    /// A holder trusts a sum that only a read quorum has.
+    MajorityIsTrusted,
+    /// A grantor replies while holders trust a sum that no read quorum has.
+    UnconfirmedSumKept,
+    /// A grantor replies without asking the holders.
+    HoldersNotAwaited,
+    /// A leaf with a locked key is compared like any other.
+    LockedLeafCompared,
+    /// A transaction commits without revoking its leaves.
+    TransactionKeepsTrust,
+    /// A holder reads a key alone although it has expired or is about to.
+    LeaseIgnoresExpiry,
 }
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 130] = [
+    pub const ALL: [Mutation; 145] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -406,6 +436,21 @@ impl Mutation {
         Mutation::WriteReturnsWholeContext,
         Mutation::IdsInContexts,
         Mutation::RetrySkipsQuorum,
+        Mutation::LeaseWithoutMargin,
+        Mutation::RestartForgetsLeases,
+        Mutation::LateHolderRenewed,
+        Mutation::TermIgnored,
+        Mutation::SuspensionKeepsLease,
+        Mutation::OneLeaseSuffices,
+        Mutation::ChangedLeafTrusted,
+        Mutation::OldComparisonTrusted,
+        Mutation::ClaimRevokesNothing,
+        Mutation::MajorityIsTrusted,
+        Mutation::UnconfirmedSumKept,
+        Mutation::HoldersNotAwaited,
+        Mutation::LockedLeafCompared,
+        Mutation::TransactionKeepsTrust,
+        Mutation::LeaseIgnoresExpiry,
     ];
 }
 

@@ -154,6 +154,11 @@ impl LockTable {
         ticket
     }
 
+    /// The keys that are held or waited for, or `None` if there are more than `count_max`.
+    pub fn keys(&self, count_max: usize) -> Option<Vec<Token>> {
+        (self.wide.is_empty() && self.queues.len() <= count_max).then(|| self.queues.keys().copied().collect())
+    }
+
     /// Makes reads wait for a request from the given time on, even if it is not granted yet.
     pub fn fence(&mut self, request: &Request, from_ms: u64) {
         let fence = self.fences.entry(request.ticket).or_insert(from_ms);

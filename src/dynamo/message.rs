@@ -21,6 +21,7 @@ pub mod keys;
 pub mod operation;
 pub mod pops;
 pub mod probe;
+pub mod read_lease;
 pub mod publish;
 pub mod audience;
 pub mod script;

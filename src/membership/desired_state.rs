@@ -19,6 +19,7 @@ use crate::dynamo::gossip::loss::Loss;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::change::Proposal;
 use crate::dynamo::message::control::{Control, PlaceRequest, Refusal};
+use crate::dynamo::read_lease;
 use crate::runtime::env::spawn;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -49,7 +50,7 @@ impl Membership {
         let late = "N, R and W are saved and will change, but are not in effect yet; DYN.RING shows what the change is \
              waiting for; the other options were not set, so repeat the command once the ring is stable, or withdraw the \
              change with DYN.CANCEL";
-        let sizes = |of: &Quorums| Quorums { shares_first_homes: false, ..*of };
+        let sizes = |of: &Quorums| of.with_options_of(quorums);
         let holds =
             |list: &MemberList| list.quorums.get(usize::from(index)).map(sizes) == Some(quorums.fitted_to(list));
         self.complete_change(request(index, quorums), holds, late).await
@@ -61,6 +62,14 @@ impl Membership {
              waiting for, and DYN.CANCEL withdraws it";
         let holds = |list: &MemberList| list.quorums[usize::from(index)].shares_first_homes == are_shared;
         self.complete_change(RingRequest::FirstHomes(index, are_shared), holds, late).await
+    }
+
+    /// Sets by a vote whether a database uses read leases. Returns once that is in effect.
+    pub async fn set_reads(&self, index: u8, are_leased: bool) -> Result<(), NotDone> {
+        let late = "READS is saved and will change, but is not in effect yet; DYN.RING shows what the change is waiting \
+             for, and DYN.CANCEL withdraws it";
+        let holds = |list: &MemberList| list.quorums[usize::from(index)].leases_reads == are_leased;
+        self.complete_change(RingRequest::Reads(index, are_leased), holds, late).await
     }
 
     /// The quorums that a database of this kind gets, or the reason why the cluster cannot have one.
@@ -319,6 +328,19 @@ impl Driver {
             RingRequest::FirstHomes(_, true) if !state.requested_list().regions.is_empty() => {
                 impossible("FIRST-HOMES shared needs a cluster without regions")
             }
+            RingRequest::InitialLeases(index) if state.desired_state.quorums.contains_key(index) => Ok(()),
+            RingRequest::Reads(index, true) | RingRequest::InitialLeases(index) => {
+                let (list, nodes) = (state.requested_list(), state.present().count());
+                if !list.regions.is_empty() {
+                    impossible("READS leased needs a cluster without regions")
+                } else if nodes > read_lease::NODES_MAX {
+                    impossible(format!("READS leased needs a cluster of at most nine nodes, and this one has {nodes}"))
+                } else if !list.quorums[usize::from(*index)].put_into(state.policy(*index)).uses_majorities() {
+                    impossible("READS leased needs an N of at least 2, and an R and a W that are majorities of it")
+                } else {
+                    Ok(())
+                }
+            }
             RingRequest::Cancel if configuration.phase == Phase::Switched => {
                 impossible("reads already use the new ring; request the reverse change once this one has finished")
             }
@@ -431,9 +453,15 @@ pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configurat
             desired_state.place(me, RequestedPosition::Own { zone, weight });
         }
         RingRequest::Quorums(index, quorums) | RingRequest::Kind(index, quorums) => {
-            let shares_first_homes = requested(index).shares_first_homes;
-            desired_state.quorums(index, Quorums { shares_first_homes, ..quorums })
+            let quorums = quorums.with_options_of(requested(index));
+            desired_state.quorums(index, quorums)
         }
+        RingRequest::Reads(index, leases_reads) => {
+            let quorums = requested(index);
+            desired_state.quorums(index, Quorums { leases_reads, ..quorums })
+        }
+        RingRequest::InitialLeases(index) if desired_state.quorums.contains_key(&index) => {}
+        RingRequest::InitialLeases(index) => apply(desired_state, configuration, me, RingRequest::Reads(index, true)),
         RingRequest::FirstHomes(index, shares_first_homes) => {
             let quorums = requested(index);
             desired_state.quorums(index, Quorums { shares_first_homes, ..quorums })

@@ -37,6 +37,10 @@ pub enum RingRequest {
     Kind(u8, Quorums),
     /// Sets whether a stored database shares its first homes. The two requests above leave that unchanged.
     FirstHomes(u8, bool),
+    /// Sets whether a stored database uses read leases, which the other requests leave unchanged too.
+    Reads(u8, bool),
+    /// Gives a stored database read leases, unless an operator has already changed its quorums or options.
+    InitialLeases(u8),
     /// Names the regions.
     Regions {
         /// The names.

@@ -55,6 +55,8 @@ pub struct View {
     pub policies: Policies,
     /// The policies as configured, without that cap.
     pub configured: Policies,
+    /// The stored databases that have `READS leased` in either ring: bit 0 is database 0.
+    pub leased_databases: u16,
     pub cluster_name: String,
     /// The cluster's id; 0 while the node is in none.
     pub cluster_id: u64,
@@ -185,6 +187,7 @@ impl View {
             places: Places::default(),
             policies: policies.map(|policy| policy.capped(1)),
             configured: *policies,
+            leased_databases: 0,
             cluster_name: me.cluster_name.clone(),
             cluster_id: 0,
         }
@@ -223,7 +226,10 @@ impl View {
         };
         let configuration = &rings.configuration;
         let other = configuration.other.as_ref().zip(rings.other.as_ref());
+        let quorums =
+            [&configuration.ring].into_iter().chain(&configuration.other).flat_map(|list| (0..).zip(list.quorums));
         Some(View {
+            leased_databases: quorums.fold(0, |mask, (index, own)| mask | u16::from(own.leases_reads) << index),
             me,
             ring: rings.read.clone(),
             other: other.map(|(list, ring)| Placement { ring: ring.clone(), policies: policies(list, ring) }),

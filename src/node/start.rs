@@ -14,6 +14,7 @@ use super::{Node, disk_watch, dismissal, roll_call, upgrade};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
+use crate::command::dynamis::policy;
 use crate::command::observe::{keyspace_events, latency, status};
 use crate::command::run::{batch, collection};
 use crate::command::{self, Server, acl};
@@ -169,6 +170,7 @@ impl Node {
         shared_settings::take(&server, &configured);
         register_callbacks(&server);
         acl::follow(&server);
+        tasks.push(spawn(policy::initialize_reads(coordinator.clone(), Config::clone(&configured))));
         let watched = server.clone();
         tasks.push(spawn_supervised("watching the TLS files", move || {
             let watched = watched.clone();

@@ -75,7 +75,13 @@ impl Replica {
         self.flushes.draw(lines);
     }
 
-    pub(super) fn flush_vectors(&self) -> Arc<FlushVectors> {
+    /// Whether this very result of [`Replica::flush_vectors`] is still in force.
+    #[inline]
+    pub fn applies_flushes(&self, vectors: &Arc<FlushVectors>) -> bool {
+        Arc::ptr_eq(&self.flushes.lines.load(), vectors)
+    }
+
+    pub fn flush_vectors(&self) -> Arc<FlushVectors> {
         self.flushes.lines.load_full()
     }
 

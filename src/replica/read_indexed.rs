@@ -13,6 +13,7 @@ use super::Replica;
 use crate::domain::collection::{AccessPattern, CONTESTED_NAMES_MAX, EncodedReply, Evaluator, Kind, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
+use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::listing::Listing;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
@@ -111,6 +112,20 @@ impl Replica {
             Some(own) => Ok(own),
             None => self.peek_as_home(key).map(|copy| Summary::of(&copy.into_metadata(), key)),
         }
+    }
+
+    /// When a key or the first of its fields expires or has expired, in Unix milliseconds. Returns `None` if this node's copy
+    /// is incomplete or damaged, or if all its members would have to be read.
+    pub fn first_deadline(&self, key: &StorageKey) -> Option<Option<u64>> {
+        if self.has_index(key) {
+            return self.read_indexed(key, 0, |index| earlier(index.expiry(), index.first_field_deadline()));
+        }
+        self.read_packed(key, |_, held| held.first_deadline()).map(|(_, deadline)| deadline).or_else(|| {
+            let copy = self.peek_as_home(key).ok()?.into_metadata();
+            let (deadlines, values) =
+                (copy.deadlines(), copy.siblings.iter().filter(|sibling| sibling.value.is_some()));
+            Some(values.filter_map(|sibling| deadlines.of(sibling)).min())
+        })
     }
 
     /// Reads the index of a large collection, unless it is incomplete, has expired or was flushed.

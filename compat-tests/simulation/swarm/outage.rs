@@ -47,7 +47,11 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
         establish_regions(&mut run, setup)?;
     }
     if setup.shares_first_homes {
-        ["0", "1"].into_iter().try_for_each(|database| run.set_first_homes(database, "shared"))?;
+        ["0", "1"].into_iter().try_for_each(|database| run.set_option(database, "FIRST-HOMES", "shared"))?;
+    }
+    if let Some(rates) = &setup.lease_clocks {
+        run.machines.iter().zip(rates).for_each(|(machine, rate)| machine.host.set_boot_clock_rate(*rate));
+        ["0", "1"].into_iter().try_for_each(|database| run.set_option(database, "READS", "leased"))?;
     }
     let clients = Clients::new(scenario, run.machines.clone());
     let has_fallbacks = setup.sloppy && setup.regions.is_empty() && run.machines.len() > 3;
@@ -57,7 +61,7 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
     clients.terms.borrow_mut().is_durable = setup.is_durable();
     run.start_clients(clients.clone().run());
     let mut outage = Outage {
-        counted: vec![[0; 4]; run.machines.len()],
+        counted: vec![[0; 6]; run.machines.len()],
         run,
         scenario,
         clients,
@@ -103,8 +107,9 @@ struct Outage<'a> {
     last_loss: Option<(usize, Duration)>,
     /// The machine that has resumed with a late wall clock, and when that clock will be corrected.
     clock_correction: Option<(usize, Duration)>,
-    /// Each node's numbers of unisolated transactions, those in place, overtaken locks and pops put back, at the last tick.
-    counted: Vec<[u64; 4]>,
+    /// Each node's numbers of unisolated transactions, those in place, overtaken locks, pops put back, and reads with and
+    /// without a lease, at the last tick.
+    counted: Vec<[u64; 6]>,
     events: Vec<String>,
     counts: BTreeMap<&'static str, u64>,
 }
@@ -308,16 +313,21 @@ impl Outage<'_> {
     }
 
     fn count_transactions(&mut self, node: usize) {
-        let counters = self.run.machines[node].latest_node().map_or([0; 4], |node| {
-            [
+        let counters = self.run.machines[node].latest_node().map_or([0; 6], |node| {
+            let [unisolated, in_place, overtaken, put_back] = [
                 &node.stats.transactions_unisolated,
                 &node.stats.transactions_in_place,
                 &node.stats.locks_overtaken,
                 &node.deliveries.put_back,
             ]
-            .map(|count| count.load(Relaxed))
+            .map(|count| count.load(Relaxed));
+            let leases = &node.participant.read_leases;
+            [unisolated, in_place, overtaken, put_back, leases.reads.sum(), leases.misses.sum()]
         });
-        let [unisolated, in_place, overtaken, put_back] = std::mem::replace(&mut self.counted[node], counters);
+        let [unisolated, in_place, overtaken, put_back, leased, missed] =
+            std::mem::replace(&mut self.counted[node], counters);
+        *self.counts.entry("leased reads").or_default() += counters[4].saturating_sub(leased);
+        *self.counts.entry("leased reads that needed a quorum").or_default() += counters[5].saturating_sub(missed);
         if counters[0] > unisolated {
             self.clients.terms.borrow_mut().unisolated.insert(node, self.run.now());
         }
@@ -407,7 +417,10 @@ impl Outage<'_> {
             Trouble::FullDisk(node) => self.run.machines[node].host.set_disk_full(false),
             Trouble::Pause(_) => {}
             Trouble::Suspended(node, late_ms) => {
-                self.run.machines[node].processor.is_suspended.set(false);
+                let machine = &self.run.machines[node];
+                machine.processor.is_suspended.set(false);
+                // Leases assume that one of the clocks shows a suspension, so each is the only one in some cases.
+                machine.host.count_suspension(if late_ms > 0 { machine.processor.missed_ms.get() } else { 0 });
                 self.clock_correction = Some((node, self.run.now() + Duration::from_millis(late_ms)));
             }
             Trouble::Network(Fault::Cut(a, b) | Fault::CutOneWay(a, b)) => {

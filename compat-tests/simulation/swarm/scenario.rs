@@ -113,6 +113,8 @@ pub struct Setup {
     pub kind: &'static str,
     /// Whether the databases have `FIRST-HOMES shared`.
     pub shares_first_homes: bool,
+    /// If they have `READS leased`, the milliseconds that each machine's boot clock counts in a second.
+    pub lease_clocks: Option<Vec<u64>>,
 }
 
 impl Setup {
@@ -128,6 +130,7 @@ impl Setup {
             regions: Vec::new(),
             kind: "exact",
             shares_first_homes: false,
+            lease_clocks: None,
         }
     }
 
@@ -155,6 +158,7 @@ impl Setup {
             },
             regions,
             shares_first_homes: false,
+            lease_clocks: None,
         }
     }
 
@@ -192,8 +196,12 @@ impl Scenario {
                 ..setup
             };
         }
-        // It has its own generator, so that it does not change what else a seed draws.
-        setup.shares_first_homes = setup.regions.is_empty() && StdRng::seed_from_u64(!seed).random_ratio(1, 4);
+        // The options have their own generator, so that they do not change what else a seed draws.
+        let options = &mut StdRng::seed_from_u64(!seed);
+        setup.shares_first_homes = options.random_ratio(1, 4) && setup.regions.is_empty();
+        // With the seeds that cannot have leases, this makes a third of all.
+        setup.lease_clocks = (options.random_ratio(3, 8) && setup.regions.is_empty() && setup.nodes <= 9)
+            .then(|| (0..setup.nodes).map(|_| [1000, 1025, 1050][options.random_range(0..3)]).collect());
         let steps =
             Walk { setup: &setup, random, steps: Vec::new(), active: Vec::new(), left_ms: OUTAGE_MS_MAX }.draw();
         mix.expiries = !steps.iter().any(|step| matches!(step, Step::Begin(Trouble::WrongClock(..))));

@@ -102,5 +102,12 @@ fn restore_one(
     if value(saved, "first-homes") != value(current, "first-homes") && !has_regions(current) {
         cluster.call(0, &command(&["FIRST-HOMES", value(saved, "first-homes").unwrap_or("spread")]))?;
     }
-    cluster.call(0, &command(&[quorums, options(saved, &["sloppy", "conflict", "best-effort"])].concat())).map(drop)
+    cluster.call(0, &command(&[quorums, options(saved, &["sloppy", "conflict", "best-effort"])].concat()))?;
+    if value(saved, "reads") != value(current, "reads")
+        && let Reply::Error(why) =
+            cluster.try_call(0, &command(&["READS", value(saved, "reads").unwrap_or("quorum")]))?
+    {
+        notice(&format!("database {index} does not read as it did in the backup, because READS has failed: {why}"));
+    }
+    Ok(())
 }

@@ -5,7 +5,7 @@
 use crate::command::CommandContext;
 use crate::command::arguments::{integer, is, parse_integer, quorum, syntax_error};
 use crate::command::step::Step;
-use crate::config::{BestEffort, Config};
+use crate::config::{BestEffort, Config, Reads};
 use crate::coordinator::Coordinator;
 use crate::coordinator::best_effort::register_name;
 use crate::domain::key::DATABASES;
@@ -13,9 +13,13 @@ use crate::domain::policy::{Conflict, Policy};
 use crate::domain::ring_config;
 use crate::domain::ring_config::regions::DatabaseKind;
 use crate::dynamo::gossip::registers::Registers;
+use crate::membership::ring_request::RingRequest;
 use crate::membership::{Membership, NotDone};
+use crate::peer::handshake::Level;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// The configured policy of a stored database. A cluster with fewer than N nodes keeps fewer copies until it grows. A
 /// client may still request R and W up to N, so that an application for many nodes also runs on one.
@@ -84,7 +88,8 @@ impl Quorums {
 }
 
 /// `DYN.DATABASE index [KIND local|regional|exact] [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]
-/// [BEST-EFFORT auto|yes|no] [FIRST-HOMES shared|spread]`: shows a database's policy, or sets it for the whole cluster.
+/// [BEST-EFFORT auto|yes|no] [FIRST-HOMES shared|spread] [READS quorum|leased]`: shows a database's policy, or sets it for the
+/// whole cluster.
 pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let index = match index(&arguments[1]) {
         Ok(index) => index,
@@ -97,10 +102,10 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         if let (Reply::Map(fields), true) = (&mut reply, view.has_regions()) {
             fields.push((Reply::text("kind"), Reply::text(view.kind(stored).map_or("other", DatabaseKind::word))));
         }
-        if let Reply::Map(fields) = &mut reply
-            && view.configuration.ring.quorums[usize::from(stored)].shares_first_homes
-        {
-            fields.push((Reply::text("first-homes"), Reply::text("shared")));
+        if let Reply::Map(fields) = &mut reply {
+            let options = view.configuration.ring.quorums[usize::from(stored)];
+            fields.extend(options.shares_first_homes.then(|| (Reply::text("first-homes"), Reply::text("shared"))));
+            fields.extend(options.leases_reads.then(|| (Reply::text("reads"), Reply::text("leased"))));
         }
         return Step::Reply(reply);
     }
@@ -108,6 +113,13 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         [name, value] if is(name, "FIRST-HOMES") => match one_of(value, [("shared", true), ("spread", false)]) {
             Ok(are_shared) => {
                 let set = async move { coordinator.membership().set_first_homes(stored, are_shared).await };
+                return Step::Wait(Box::pin(async move { set_answer(index, set.await) }));
+            }
+            Err(reply) => Err(reply),
+        },
+        [name, value] if is(name, "READS") => match one_of(value, [("leased", true), ("quorum", false)]) {
+            Ok(are_leased) => {
+                let set = async move { coordinator.membership().set_reads(stored, are_leased).await };
                 return Step::Wait(Box::pin(async move { set_answer(index, set.await) }));
             }
             Err(reply) => Err(reply),
@@ -152,6 +164,19 @@ pub async fn initialize_best_effort(coordinator: &Coordinator, config: &Config) 
     };
     if let Err(NotDone::NothingChanged(why)) = coordinator.registers.change(initialize).await {
         tracing::error!("could not apply best-effort: {why}; set it with DYN.DATABASE");
+    }
+}
+
+/// Gives read leases to the databases that are configured with them, once this node is part of a cluster that can use them.
+pub async fn initialize_reads(coordinator: Arc<Coordinator>, config: Config) {
+    let membership = coordinator.membership();
+    for database in (0..DATABASES).filter(|database| config.for_database(*database).reads == Reads::Leased) {
+        while membership.is_alone() || !membership.all_support(Level::V8) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        if let Err(why) = membership.requested_change(RingRequest::InitialLeases(database)).await {
+            tracing::warn!("could not apply reads = leased to database {database}, which reads quorums instead: {why}");
+        }
     }
 }
 
@@ -224,6 +249,9 @@ fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<(Policy, Option<Be
             }
             name if is(name, "CONFLICT") => {
                 policy.conflict = one_of(value, [("siblings", Conflict::Siblings), ("newest", Conflict::Newest)])?;
+            }
+            name if is(name, "READS") => {
+                return Err(Reply::error("ERR READS cannot be combined with other options; nothing was changed"));
             }
             name if is(name, "FIRST-HOMES") => {
                 return Err(Reply::error("ERR FIRST-HOMES cannot be combined with other options; nothing was changed"));

@@ -168,7 +168,9 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[R, W]),
     command("dyn.database", -2, ADMIN, Group::Dynamis)
         .needs_level(Level::V8, |arguments| {
-            arguments.get(2).is_some_and(|name| name.eq_ignore_ascii_case(b"FIRST-HOMES"))
+            arguments
+                .get(2)
+                .is_some_and(|name| name.eq_ignore_ascii_case(b"FIRST-HOMES") || name.eq_ignore_ascii_case(b"READS"))
         })
         .help(SINCE, "Gets or sets a database's policy, on all nodes.")
         .takes_arguments(&[
@@ -190,6 +192,7 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("first-homes", &[token("shared", "SHARED"), token("spread", "SPREAD")])
                 .after("FIRST-HOMES")
                 .optional(),
+            one_of("reads", &[token("quorum", "QUORUM"), token("leased", "LEASED")]).after("READS").optional(),
         ]),
     command("dyn.ring", -1, READONLY | LOADING, Group::Dynamis)
         .tips(&["nondeterministic_output"])

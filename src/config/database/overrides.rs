@@ -34,6 +34,7 @@ impl DatabaseSettings {
             "dw" => self.dw = Some(parsed.dw),
             "sloppy" => self.sloppy = Some(parsed.sloppy),
             "best-effort" => self.best_effort = Some(parsed.best_effort),
+            "reads" => self.reads = Some(parsed.reads),
             _ => self.conflict = Some(parsed.conflict),
         }
         Ok(())
@@ -49,6 +50,7 @@ impl DatabaseSettings {
             sloppy: self.sloppy.unwrap_or(config.sloppy),
             conflict: self.conflict.unwrap_or(config.conflict),
             best_effort: self.best_effort.unwrap_or(config.best_effort),
+            reads: self.reads.unwrap_or(config.reads),
             ..config.clone()
         }
     }

@@ -12,10 +12,10 @@ use super::read_budget::{ReadBudget, set_allowances};
 use super::reservation::{Reservation, reserved_bytes};
 use super::rounds::Rounds;
 use super::waits::{Times, Waits};
-use super::{combine, large_write_limiter, oversized, uncertain_time};
+use super::{combine, large_write_limiter, leased, oversized, uncertain_time};
 use crate::coordinator::caller::CallerState;
 use crate::coordinator::interest::writes::BatchWrites;
-use crate::coordinator::ledger::Ticket;
+use crate::coordinator::read_leases::ReadLeases;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::runtime::memory_budget::policy::Lane;
@@ -286,8 +286,7 @@ impl Coordinator {
     pub(in crate::coordinator) async fn run_here(
         self: &Arc<Self>,
         operations: Vec<Operation>,
-        (holds_locks, frozen_ms): (bool, Option<u64>),
-        ticket: Option<&Arc<Ticket>>,
+        caller: Caller<'_>,
     ) -> Vec<Outcome> {
         let holder = self.memory.holder(Lane::Forwarded);
         let written = reserved_bytes(self, &operations);
@@ -297,7 +296,7 @@ impl Coordinator {
         }
         let is_read: SmallVec<[bool; 16]> = operations.iter().map(|operation| operation.kind.is_read()).collect();
         let read_budget = ReadBudget::new(holder);
-        let caller = Caller { read_budget: Some(&read_budget), holds_locks, frozen_ms, ticket, ..Caller::default() };
+        let caller = Caller { read_budget: Some(&read_budget), ..caller };
         let deadline = Instant::now() + self.peers.time_for(written);
         let (mut outcomes, _) = self.execute(operations, caller, (Forwarding::Never, deadline)).await;
         read_budget.holder.give_back();
@@ -342,7 +341,28 @@ impl Coordinator {
             (heavy, waited) = Box::pin(self.run_heavy(&mut operations, caller)).await;
             deadline += begun.elapsed();
         }
-        let Some(first) = operations.first() else { return (heavy.insert_into(Vec::new()), waited) };
+        let (leases, is_final) =
+            (&self.participant.read_leases, forwarding == Forwarding::Once || caller.is_leased_read);
+        let (databases, mut alone, mut unconfirmed) = (leases.databases(&self.glance()), Answered::default(), None);
+        if databases != 0 && is_final {
+            let mut outcomes = leased::read_here(self, &operations, caller);
+            if outcomes.iter().all(Option::is_some) {
+                return (heavy.insert_into(outcomes.into_iter().filter_map(std::convert::identity).collect()), waited);
+            }
+            if forwarding == Forwarding::Once && operations.iter().any(|operation| operation.kind.is_read()) {
+                let begun = Instant::now();
+                Box::pin(leased::ask_homes(self, &operations, &mut outcomes, caller)).await;
+                deadline += begun.elapsed();
+            }
+            let mut outcomes = outcomes.into_iter();
+            alone = Answered::take(&mut operations, |_| outcomes.next().flatten());
+            leased::count_misses(self, &operations);
+            let keys =
+                operations.iter().filter(|operation| !operation.is_backup_read()).map(|operation| &operation.key);
+            let writes = operations.iter().any(|operation| !operation.kind.is_read());
+            unconfirmed = Some((ReadLeases::leaves(databases, keys), writes)).filter(|(leaves, _)| !leaves.is_empty());
+        }
+        let Some(first) = operations.first() else { return (heavy.insert_into(alone.insert_into(Vec::new())), waited) };
         let is_local = {
             let view = self.glance();
             policy(&view, first).n == 1 || reads_locally(first, &view)
@@ -352,7 +372,14 @@ impl Coordinator {
             (outcomes, not_started, waits) if not_started.is_empty() => (outcomes, waits),
             first => Box::pin(rounds.plan_again(first)).await,
         };
-        (heavy.insert_into(outcomes), waits.and(waited))
+        if let Some((leaves, writes)) = unconfirmed {
+            Box::pin(leases.confirm(leaves, writes)).await;
+        }
+        if leases.granted() & !databases != 0 && is_final {
+            // A database has got its first lease while the batch ran.
+            Box::pin(leases.revoke(None)).await;
+        }
+        (heavy.insert_into(alone.insert_into(outcomes)), waits.and(waited))
     }
 
     pub(in crate::coordinator) fn needs_loading(&self, operation: &Operation) -> bool {

@@ -163,6 +163,13 @@ impl Locks {
         Lock { locks: self.clone(), request: Some(request), woken }
     }
 
+    /// The keys that are locked or have a logged draft, or `None` if more than `count_max` are locked.
+    pub fn keys_in_use(&self, count_max: usize) -> Option<Vec<Token>> {
+        let mut keys = if self.are_in_use() { self.state.lock().table.keys(count_max)? } else { Vec::new() };
+        self.drafts.add_fenced(&mut keys);
+        Some(keys)
+    }
+
     /// Whether a transaction holds the key or waits for it.
     pub fn is_locked(&self, key: Token) -> bool {
         self.state.lock().table.is_locked(key)

@@ -36,6 +36,7 @@ use super::scope::{Scope, spare_token};
 use crate::coordinator::first_homes::FirstHomes;
 use crate::coordinator::ledger::SharedLedger;
 use crate::coordinator::peers::Peers;
+use crate::coordinator::read_leases::ReadLeases;
 use crate::coordinator::request::catch_up::CatchUps;
 use crate::coordinator::write_gate::WriteGate;
 use crate::domain::causality::NodeTag;
@@ -54,7 +55,7 @@ use foldhash::HashMap;
 use large_commits::Applying;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -72,6 +73,8 @@ pub struct Participant {
     pub(in crate::coordinator) locks: Arc<Locks>,
     pub(in crate::coordinator) write_gate: Arc<WriteGate>,
     pub(in crate::coordinator) ledger: Arc<SharedLedger>,
+    /// The leases that a transaction has to revoke, or that spare it a confirmation.
+    pub read_leases: Arc<ReadLeases>,
     pub(super) own_groups: OwnGroups,
     /// The number of groups whose outcome this node has decided by a recovery.
     pub recovered: AtomicU64,
@@ -101,14 +104,23 @@ impl Participant {
         memory: Arc<Memory>,
         catch_ups: Arc<CatchUps>,
     ) -> Arc<Participant> {
-        Arc::new(Participant {
+        let locks = Arc::<Locks>::default();
+        let has_doubts =
+            |own: Weak<Participant>| move || own.upgrade().is_none_or(|own| own.has_doubts() || own.has_lost_drafts());
+        Arc::new_cyclic(|own| Participant {
+            read_leases: ReadLeases::new(
+                peers.clone(),
+                replica.clone(),
+                locks.clone(),
+                Box::new(has_doubts(own.clone())),
+            ),
             ledger: SharedLedger::new(replica.clone()),
             peers,
             replica,
             first_homes,
             memory,
             catch_ups,
-            locks: Arc::default(),
+            locks,
             write_gate: Arc::default(),
             own_groups: OwnGroups::default(),
             recovered: AtomicU64::new(0),

@@ -4,6 +4,8 @@
 //! them. Finally, this node checks that its own are still the same. A majority therefore held exactly these copies at one
 //! instant, and every transaction that was acknowledged by then would have shown as a lock or as a different copy.
 //!
+//! With a [read lease](crate::coordinator::read_leases), this node confirms the copies by itself.
+//!
 //! # Contract
 //! - The commands may have read a state that never existed, so no reply is valid without the confirmation.
 //! - Nothing here waits for a lock or repairs a copy. If the confirmation fails, the caller takes the usual route.
@@ -11,6 +13,7 @@
 use super::calls::Calls;
 use super::participant::Participant;
 use super::scope::homes_of;
+use crate::coordinator::read_leases::ReadLeases;
 use crate::coordinator::request::placement::{policy, typical_us};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
@@ -89,7 +92,7 @@ impl Unlocked {
     /// Whether the copies were current at one instant, and nothing in them had expired between `read_ms` and then.
     pub async fn confirm(mut self, participant: &Arc<Participant>, read_ms: u64) -> bool {
         let (view, copies) = (&*self.view, Vec::from_iter(self.digests));
-        if copies.is_empty() {
+        if copies.is_empty() || participant.read_leases.prove(&copies) {
             return true;
         }
         self.peers.retain(|node| view.nodes[usize::from(*node)].standing().keeps_up());
@@ -100,8 +103,15 @@ impl Unlocked {
         for node in self.peers {
             calls.send_to_all(&[node], &request);
             match calls.next_before(Instant::now() + patience).await {
-                Some((_, Response::Done)) => return participant.has_unlocked(&copies, read_ms).await,
-                Some((_, Response::Declined)) => return false,
+                Some((_, Response::Done)) if participant.has_unlocked(&copies, read_ms).await => {
+                    let leases = &participant.read_leases;
+                    let leaves = ReadLeases::leaves(leases.databases(view), copies.iter().map(|(key, _)| key));
+                    if !leaves.is_empty() {
+                        Box::pin(leases.confirm(leaves, false)).await;
+                    }
+                    return true;
+                }
+                Some((_, Response::Done | Response::Declined)) => return false,
                 _ => patience = participant.peers.straggler_wait(),
             }
         }

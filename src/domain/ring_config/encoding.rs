@@ -6,7 +6,7 @@
 //! the length of a tuple.
 //!
 //! The kind of a database takes the two highest bits of its N, so [`Quorums`] without one are encoded as in release 0.5.
-//! Likewise, [`Quorums::shares_first_homes`] takes the highest bit of R.
+//! Likewise, [`Quorums::shares_first_homes`] takes the highest bit of R, and [`Quorums::leases_reads`] that of W.
 
 use super::desired_state::{DesiredState, RequestedChange};
 use super::regions::DatabaseKind;
@@ -21,19 +21,25 @@ const REGIONS_FOLLOW: RequestedChange<u8> = RequestedChange { generation: 0, wan
 const KINDS: [Option<DatabaseKind>; 4] =
     [None, Some(DatabaseKind::Regional), Some(DatabaseKind::Exact), Some(DatabaseKind::Local)];
 const KIND_SHIFT: u8 = 6;
-const SHARED_SHIFT: u8 = 7;
+const OPTION_SHIFT: u8 = 7;
 
 impl From<Quorums> for [u8; 3] {
-    fn from(Quorums { n, r, w, kind, shares_first_homes }: Quorums) -> [u8; 3] {
+    fn from(Quorums { n, r, w, kind, shares_first_homes, leases_reads }: Quorums) -> [u8; 3] {
         let code = KINDS.iter().position(|known| *known == kind).unwrap_or_default() as u8;
-        [(code << KIND_SHIFT) | n, (u8::from(shares_first_homes) << SHARED_SHIFT) | r, w]
+        [
+            (code << KIND_SHIFT) | n,
+            (u8::from(shares_first_homes) << OPTION_SHIFT) | r,
+            (u8::from(leases_reads) << OPTION_SHIFT) | w,
+        ]
     }
 }
 
 impl From<[u8; 3]> for Quorums {
-    fn from([first, second, w]: [u8; 3]) -> Quorums {
+    fn from([first, second, third]: [u8; 3]) -> Quorums {
         let (n, kind) = (first % (1 << KIND_SHIFT), KINDS[usize::from(first >> KIND_SHIFT)]);
-        Quorums { n, r: second % (1 << SHARED_SHIFT), w, kind, shares_first_homes: second >> SHARED_SHIFT == 1 }
+        let [(r, shares_first_homes), (w, leases_reads)] =
+            [second, third].map(|byte| (byte % (1 << OPTION_SHIFT), byte >> OPTION_SHIFT == 1));
+        Quorums { n, r, w, kind, shares_first_homes, leases_reads }
     }
 }
 

@@ -17,15 +17,22 @@ pub struct Quorums {
     /// Whether keys with the same home nodes have them in [the same order](crate::domain::ring::Ring::shared_homes).
     /// Release 0.7 refuses a list in which it is set.
     pub shares_first_homes: bool,
+    /// Whether home nodes read alone, under [leases](crate::dynamo::read_lease). Release 0.7 refuses that too.
+    pub leases_reads: bool,
 }
 
 impl Quorums {
     pub fn new(n: u8, r: u8, w: u8) -> Quorums {
-        Quorums { n, r, w, kind: None, shares_first_homes: false }
+        Quorums { n, r, w, kind: None, shares_first_homes: false, leases_reads: false }
     }
 
     pub fn of(policy: &Policy) -> Quorums {
         Quorums::new(policy.n, policy.r, policy.w)
+    }
+
+    /// These sizes, with the options of `other`.
+    pub fn with_options_of(self, other: Quorums) -> Quorums {
+        Quorums { shares_first_homes: other.shares_first_homes, leases_reads: other.leases_reads, ..self }
     }
 
     /// Whether each region runs its own transactions.

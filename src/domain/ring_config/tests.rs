@@ -213,7 +213,10 @@ fn regions_change_the_encodings_only_once_they_are_named() {
 }
 
 #[test]
-fn shared_first_homes_take_the_highest_bit_of_r() {
+fn the_options_take_the_highest_bits_of_r_and_w() {
+    let leased = Quorums { leases_reads: true, ..Quorums::new(3, 2, 2) };
+    assert_eq!(postcard::to_allocvec(&leased).unwrap(), [3, 2, 130]);
+    assert_eq!(postcard::from_bytes(&[3, 2, 130]), Ok(leased));
     let shared = Quorums { shares_first_homes: true, ..Quorums::new(3, 2, 2) };
     assert_eq!(postcard::to_allocvec(&shared).unwrap(), [3, 130, 2]);
     assert_eq!(postcard::from_bytes(&[3, 130, 2]), Ok(shared));

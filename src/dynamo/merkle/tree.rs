@@ -109,6 +109,17 @@ impl Tree {
         sum
     }
 
+    /// The low 64 bits of a leaf's hash.
+    #[inline]
+    pub fn leaf_hash(&self, leaf: u32) -> u64 {
+        self.slots[leaf as usize / SLOT_LEAVES].lock().leaves[leaf as usize % SLOT_LEAVES].hash() as u64
+    }
+
+    /// Like [`Tree::leaf_hash`], for all leaves of that leaf's slot at one instant.
+    pub fn slot_hashes(&self, leaf: u32) -> [u64; SLOT_LEAVES] {
+        self.slots[leaf as usize / SLOT_LEAVES].lock().leaves.map(|sum| sum.hash() as u64)
+    }
+
     /// The change count of a leaf's slot, to pass to [`Tree::correct`].
     pub fn changes(&self, leaf: u32) -> u32 {
         self.slots[leaf as usize / SLOT_LEAVES].lock().changes

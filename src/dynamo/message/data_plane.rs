@@ -99,6 +99,10 @@ pub enum RequestKind {
     ForwardLockedAt = 92,
     /// A list of [published expiries](crate::dynamo::expiry_events::Published). It has no response.
     Expired = 93,
+    /// A request for a lease, or a comparison: [`super::read_lease`].
+    ReadLease = 95,
+    /// Like [`RequestKind::Forward`], for reads whose results the receiver has to confirm with the holders of leases.
+    LeasedRead = 96,
 }
 
 const ALL: &[RequestKind] = &[
@@ -145,6 +149,8 @@ const ALL: &[RequestKind] = &[
     RequestKind::WakeUp,
     RequestKind::ForwardLockedAt,
     RequestKind::Expired,
+    RequestKind::ReadLease,
+    RequestKind::LeasedRead,
 ];
 
 impl RequestKind {

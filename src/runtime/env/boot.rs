@@ -1,8 +1,31 @@
-//! Tells a restart of the process, after which unsynced writes are still in the page cache, from a reboot.
+//! The machine's boot: its ID and its clock. The ID tells a restart of the process, after which unsynced writes are still in
+//! the page cache, from a reboot.
 
-use super::{random_bytes, simulation};
+use super::{Instant, random_bytes, simulation};
 use crate::util::simulated::is_simulated;
 use std::path::Path;
+use std::time::Duration;
+
+/// A monotonic clock that, on Linux, also counts the time in which the machine is suspended.
+pub struct BootClock(Instant);
+
+impl BootClock {
+    pub fn start() -> BootClock {
+        BootClock(Instant::now())
+    }
+
+    /// The time since some moment at or before the start.
+    #[inline]
+    pub fn elapsed(&self) -> Duration {
+        if is_simulated() {
+            return simulation::boot_time(self.0.elapsed());
+        }
+        #[cfg(target_os = "linux")]
+        return rustix::time::clock_gettime(rustix::time::ClockId::Boottime).try_into().unwrap_or_default();
+        #[cfg(not(target_os = "linux"))]
+        self.0.elapsed()
+    }
+}
 
 /// A value that changes whenever the machine boots or the directory's ext4 or XFS volume is mounted again. Where the
 /// system cannot tell, it changes with every call.

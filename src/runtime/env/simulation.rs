@@ -35,6 +35,8 @@ const FULL_FREE_BYTES: u64 = 200 << 20;
 pub struct Host {
     skew_ms: AtomicI64,
     boots: AtomicU64,
+    boot_clock_per_mille: AtomicU64,
+    suspended_ms: AtomicU64,
     is_disk_full: AtomicBool,
     random: Mutex<StdRng>,
 }
@@ -45,6 +47,8 @@ impl Host {
         Arc::new(Host {
             skew_ms: AtomicI64::new(0),
             boots: AtomicU64::new(1),
+            boot_clock_per_mille: AtomicU64::new(1000),
+            suspended_ms: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
         })
@@ -53,6 +57,16 @@ impl Host {
     /// Makes the machine's next node find that it has rebooted.
     pub fn reboot(&self) {
         self.boots.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Sets how many milliseconds the boot clock advances in a second. Call it before the node uses that clock.
+    pub fn set_boot_clock_rate(&self, per_mille: u64) {
+        self.boot_clock_per_mille.store(per_mille, Ordering::Relaxed);
+    }
+
+    /// Advances the boot clock by the time for which the machine was suspended.
+    pub fn count_suspension(&self, ms: u64) {
+        self.suspended_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
     /// Fills the machine's disk, or frees that space again.
@@ -173,6 +187,13 @@ pub fn wall_ms() -> u64 {
     let now = 0_u64;
     let skew_ms = current().map_or(0, |host| host.skew_ms.load(Ordering::Relaxed));
     OWN_RUNTIME_MS.get().unwrap_or(now).saturating_add_signed(skew_ms)
+}
+
+/// The host's boot clock, given the time that has passed on its timers.
+pub fn boot_time(elapsed: Duration) -> Duration {
+    let Some(host) = current() else { return elapsed };
+    let suspended = Duration::from_millis(host.suspended_ms.load(Ordering::Relaxed));
+    (elapsed + suspended) * host.boot_clock_per_mille.load(Ordering::Relaxed) as u32 / 1000
 }
 
 /// The free space on the host's disk.

@@ -27,6 +27,12 @@ impl KeyMutex {
         KeyGuard { mutex: self, hash, shared: Some(held) }
     }
 
+    /// Whether a key may be locked.
+    #[inline]
+    pub(super) fn may_be_locked(&self, hash: u64) -> bool {
+        self.held.try_lock().is_none_or(|held| held.contains(&hash))
+    }
+
     /// Waits until all guards that exist now have been dropped.
     pub(super) fn wait_for_all(&self) {
         let mut held = self.held.lock();

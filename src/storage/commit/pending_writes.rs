@@ -178,6 +178,13 @@ impl PendingWrites {
         KeyLock { stripe, hash, guard: stripe.changing[hash as usize % KEY_LOCKS].lock(hash) }
     }
 
+    /// Whether a writer may hold a key's lock.
+    #[inline]
+    pub(super) fn may_be_locked(&self, key: &[u8]) -> bool {
+        let hash = hash(key);
+        self.stripe(hash).changing[hash as usize % KEY_LOCKS].may_be_locked(hash)
+    }
+
     /// Locks a key for work that may take long, without blocking the other keys of its stripe.
     pub(super) fn lock_narrowly(&self, key: &[u8]) -> KeyLock<'_> {
         let mut lock = self.lock(key);

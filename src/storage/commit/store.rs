@@ -112,6 +112,12 @@ impl Store {
         self.shared.newest(key)
     }
 
+    /// Whether another thread may be changing a record. The summaries show such a change before readers see it.
+    #[inline]
+    pub fn may_be_changing(&self, key: &[u8]) -> bool {
+        self.shared.pending_writes.may_be_locked(key)
+    }
+
     /// Reads a blob that a record refers to. Returns `None` if it is damaged, or deleted because the record was
     /// replaced.
     pub fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {

@@ -6,6 +6,7 @@ use crate::command::Server;
 use crate::command::dynamis::backup::{last_backup_age_s, origin};
 use crate::command::dynamis::regions;
 use crate::command::observe::{background, margins};
+use crate::coordinator::read_leases;
 use crate::domain::ring_config::Phase;
 use crate::peer::handshake::PROTOCOL_LEVEL;
 use crate::repair::stability;
@@ -100,6 +101,16 @@ section! {
         => counter("dynamis_transactions_unisolated_total", "Transactions that ran as plain commands for lack of a majority."),
     "locks_overtaken": stats.locks_overtaken.load(Relaxed)
         => counter("dynamis_locks_overtaken_total", "Plain batches that went ahead of a transaction that no majority could decide."),
+    "leased_reads": server.coordinator.participant.read_leases.reads.sum()
+        => counter("dynamis_leased_reads_total", "Keys that this node has read alone, under a lease."),
+    "leased_read_misses": server.coordinator.participant.read_leases.misses.sum()
+        => counter("dynamis_leased_read_misses_total", "Keys of databases with READS leased that needed a quorum."),
+    "lease_wait_us": server.coordinator.participant.read_leases.waited_us.sum()
+        => counter("dynamis_lease_wait_seconds_total", "Time that writes have waited for the holders of read leases.").per(1_000_000.0),
+    "lease_held": u8::from(server.coordinator.participant.read_leases.is_holder())
+        => gauge("dynamis_lease_held", "1 while this node has a read lease from every other node."),
+    "leases_impossible": u8::from(view.leased_databases != 0 && read_leases::obstacle(&view).is_some())
+        => gauge("dynamis_leases_impossible", "1 while READS leased has no effect, because of regions or over nine nodes."),
     "first_home_takeovers": server.coordinator.first_homes.takeovers.load(Relaxed)
         => counter("dynamis_first_home_takeovers_total", "Times this node took over the writes of an unreachable or silent node."),
     "first_home_stepped_back": u8::from(server.coordinator.first_homes.has_stepped_back())

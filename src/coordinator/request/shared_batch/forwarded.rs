@@ -91,7 +91,12 @@ impl Coordinator {
             Err(operations) => {
                 for (at, operation) in operations.into_iter().enumerate() {
                     alone.push(Box::pin(async move {
-                        (at, self.run_here(vec![operation], (false, None), Some(ticket)).await.pop())
+                        (
+                            at,
+                            self.run_here(vec![operation], Caller { ticket: Some(ticket), ..Caller::default() })
+                                .await
+                                .pop(),
+                        )
                     }));
                 }
                 None

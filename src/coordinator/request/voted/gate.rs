@@ -222,6 +222,13 @@ impl DraftGate {
         self.fenced_keys.load(SeqCst) > 0
     }
 
+    /// Appends the keys for which reads have to wait.
+    pub fn add_fenced(&self, keys: &mut Vec<Token>) {
+        if self.has_fences() {
+            keys.extend(&self.state.lock().fenced);
+        }
+    }
+
     /// Whether a read of one of these keys has to wait.
     #[inline]
     pub fn fences(&self, keys: impl IntoIterator<Item = Token>) -> bool {

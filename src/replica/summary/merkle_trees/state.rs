@@ -2,7 +2,7 @@
 
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::merkle::sum::Sum;
-use crate::dynamo::merkle::tree::{Run, Tree};
+use crate::dynamo::merkle::tree::{Run, SLOT_LEAVES, Tree};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
@@ -66,6 +66,17 @@ impl Trees {
     pub fn sums(&self, database: u8, runs: &[Run]) -> Vec<Sum> {
         let tree = self.databases.get(usize::from(database)).and_then(OnceLock::get);
         runs.iter().map(|run| tree.map_or(Sum::default(), |tree| tree.sum(*run))).collect()
+    }
+
+    /// See [`Tree::leaf_hash`].
+    #[inline]
+    pub fn leaf_hash(&self, database: u8, leaf: u32) -> u64 {
+        self.databases[usize::from(database)].get().map_or(0, |tree| tree.leaf_hash(leaf))
+    }
+
+    /// See [`Tree::slot_hashes`].
+    pub fn slot_hashes(&self, database: u8, leaf: u32) -> [u64; SLOT_LEAVES] {
+        self.databases[usize::from(database)].get().map_or_else(Default::default, |tree| tree.slot_hashes(leaf))
     }
 
     /// The databases that have held anything: bit 0 is database 0.

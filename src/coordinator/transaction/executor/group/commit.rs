@@ -2,6 +2,7 @@
 
 use super::{Committed, Replication, RunningGroup};
 use crate::coordinator::pubsub::held;
+use crate::coordinator::read_leases::ReadLeases;
 use crate::coordinator::request::placement::is_local;
 use crate::coordinator::transaction::distribution::Distribution;
 use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
@@ -86,10 +87,34 @@ impl RunningGroup {
         self.outcome = Some(Err(Failure::InDoubt));
         let outcome = match (self.is_draft(), keeps_locks) {
             (true, true) => Err(Failure::Aborted),
-            (true, false) => self.commit_draft(report_early).await,
+            (true, false) if self.is_proven_by_leases() => Ok(Vec::new()),
+            (true, false) => {
+                self.revoke_leaves().await;
+                self.commit_draft(report_early).await
+            }
             (false, _) => Box::pin(self.decide_and_apply(keeps_locks, report_early)).await,
         };
         self.outcome.insert(outcome.map(|missed| Replication::Applied(missed.into()))).clone()
+    }
+
+    /// Whether a draft has written nothing, and this node's read leases prove that it has read the current state.
+    fn is_proven_by_leases(&self) -> bool {
+        let (leases, me) = (&self.participant.read_leases, self.view.me as u16);
+        let copies = self.keys.iter().map(|(key, locked)| Some((key.clone(), locked.copy_at(me)?.digest)));
+        self.view.leased_databases != 0
+            && !self.is_broken
+            && self.workspace.size().encoded == 0
+            && copies.collect::<Option<Vec<_>>>().is_some_and(|copies| leases.prove(&copies))
+    }
+
+    /// Makes the holders of read leases stop trusting the group's keys. They cannot trust them again while they are locked.
+    async fn revoke_leaves(&self) {
+        let leases = &self.participant.read_leases;
+        let databases = leases.databases(&self.participant.peers.glance());
+        if databases != 0 && !is_broken(Mutation::TransactionKeepsTrust) {
+            let leaves = ReadLeases::leaves(databases, self.keys.keys());
+            Box::pin(leases.revoke(Some(leaves))).await;
+        }
     }
 
     /// Whether the group has kept its locks since the commit.
@@ -127,6 +152,7 @@ impl RunningGroup {
             self.abort();
             return Err(Failure::Aborted);
         }
+        self.revoke_leaves().await;
         if writes.iter().any(Write::is_patch) {
             let staged = Box::pin(self.stage_patches(writes)).await;
             writes = staged.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?;
