@@ -28,16 +28,16 @@ def fill(system: System) -> None:
     connection.pipeline(("HSET", f"hash:{key:012}", *fields) for key in range(KEYS))
 
 
-def send(system: System, command: Sequence[str], writes: int) -> int:
+def send(system: System, command: Sequence[str], requests: int, pipeline: int = PIPELINE) -> int:
     def run(at: int) -> None:
         port = system.ports[at % len(system.ports)]
-        flags = f"-h 127.0.0.1 -p {port} -q -c 16 -P {PIPELINE} -r {KEYS} -n {writes // PROCESSES}".split()
+        flags = f"-h 127.0.0.1 -p {port} -q -c 16 -P {pipeline} -r {KEYS} -n {requests // PROCESSES}".split()
         # redis-benchmark prints the first error reply and exits with a failure.
-        subprocess.run(["redis-benchmark", *flags, *command], stdout=subprocess.DEVNULL, check=True, timeout=60 + writes / 1000)
+        subprocess.run(["redis-benchmark", *flags, *command], stdout=subprocess.DEVNULL, check=True, timeout=60 + requests / 1000)
 
     with ThreadPoolExecutor(PROCESSES) as pool:
         list(pool.map(run, range(PROCESSES)))
-    return writes
+    return requests
 
 
 def drafted(system: System) -> int:

@@ -9,7 +9,7 @@ WIDTH, LEFT, RIGHT = 760, 64, 736
 # The space for the legend, for each panel's title, and for the horizontal axis.
 LEGEND_HEIGHT, TITLE_HEIGHT, AXIS_HEIGHT = 30, 36, 48
 # Readers with colour blindness can tell these apart.
-COLOURS = ("#0072b2", "#d55e00", "#009e73")
+COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7")
 
 Points = Sequence[tuple[float, float]]
 
@@ -64,7 +64,7 @@ def draw(names: Sequence[str], panels: Sequence[Panel], x_title: str, event: tup
     marks = ticks(max(x for panel in panels for points in panel.lines for x, _ in points), 10)
     x_scale, bottom, parts = (RIGHT - LEFT) / marks[-1], LEGEND_HEIGHT, []
     for at, name in enumerate(names):
-        left = LEFT + 210 * at
+        left = LEFT + min(210, (RIGHT - LEFT) // len(names)) * at
         parts += [line([(left, 18), (left + 24, 18)], COLOURS[at], 3), text(left + 32, 22, name)]
     for panel in panels:
         top = bottom + TITLE_HEIGHT

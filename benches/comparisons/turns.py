@@ -14,21 +14,24 @@ from comparisons.cpu_races import System, wait_until_idle
 @dataclass(frozen=True)
 class Contestant:
     system: System
-    # Sends the writes of one turn, and returns their number.
+    # Sends the commands of one turn, and returns their number.
     send: Callable[[], int]
+    # Runs before each turn, and its CPU time is not counted.
+    prepare: Callable[[], None] = lambda: None
 
 
 def cpu_us(contestants: Sequence[Contestant], rounds: int) -> list[list[float]]:
-    """Returns the CPU microseconds per write of each contestant's turns. A turn lasts until its servers are idle."""
+    """Returns the CPU microseconds per command of each contestant's turns. A turn lasts until its servers are idle."""
     costs: list[list[float]] = [[] for _ in contestants]
     order = list(zip(contestants, costs, strict=True))
     wait_until_idle([contestant.system for contestant in contestants])
     for _ in range(rounds):
         for contestant, own in order:
+            contestant.prepare()
             before = contestant.system.cpu_s()
-            writes = contestant.send()
+            commands = contestant.send()
             [after] = wait_until_idle([contestant.system])
-            own.append((after - before) / writes * 1e6)
+            own.append((after - before) / commands * 1e6)
         order.reverse()
     return costs
 
