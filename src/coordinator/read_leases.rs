@@ -496,7 +496,7 @@ impl ReadLeases {
         let ask = |node| {
             let sender = sender.clone();
             self.compare(view, node, body.clone(), comparison, move |has_responded| {
-                drop(sender.send((node, has_responded)))
+                let _ = sender.send((node, has_responded));
             });
         };
         holders.iter().chain(others).copied().for_each(ask);
