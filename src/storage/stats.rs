@@ -82,7 +82,7 @@ pub(super) struct Counters {
     sync_last_us: AtomicU64,
     /// The duration of the longest fsync since this value was last taken.
     pub sync_most_us: AtomicU64,
-    pub number: AtomicU64,
+    number: AtomicU64,
     disk_bytes: AtomicU64,
     /// The net change in hints since the store was opened, plus the initial count once it is known.
     hints: AtomicU64,

@@ -44,10 +44,11 @@ impl Batch {
     }
 
     /// Creates an empty batch for which no client is waiting. If it needs an fsync, it waits briefly for a chance to
-    /// share one, because an urgent batch that just misses the start of an fsync has to wait for two.
-    pub fn unhurried() -> Batch {
+    /// share one, because an urgent batch that just misses the start of an fsync has to wait for two. Even on a fast
+    /// disk, it waits for `least_ms`.
+    pub fn unhurried(least_ms: u8) -> Batch {
         let mut batch = Batch::default();
-        batch.parts.is_unhurried = true;
+        batch.parts.fsync_delay_ms = Some(least_ms);
         batch
     }
 

@@ -108,7 +108,7 @@ impl GroupCommit {
     pub(super) fn commit(&mut self, shared: &Shared, group: &mut Vec<Submission>, starter: Starter) {
         self.gather(shared, group);
         if shared.fsync() == Fsync::Always {
-            group.iter_mut().for_each(|submission| (submission.sync, submission.parts.is_unhurried) = (true, false));
+            group.iter_mut().for_each(|submission| (submission.sync, submission.parts.fsync_delay_ms) = (true, None));
         }
         let sync = group.iter().any(|submission| submission.sync);
         let failures = shared.counters.failures.load(Ordering::Acquire);
@@ -157,7 +157,8 @@ impl GroupCommit {
         for Submission { parts, done, .. } in group.extract_if(.., waits) {
             shared.meta.end(&parts.meta);
             let since = *now.get_or_insert_with(Instant::now);
-            let due = if parts.is_unhurried && self.io_worker.has_threads() { since + self.sync_delay } else { since };
+            let least_ms = parts.fsync_delay_ms.filter(|_| self.io_worker.has_threads());
+            let due = least_ms.map_or(since, |ms| since + self.sync_delay.max(Duration::from_millis(ms.into())));
             self.waiters.push(Waiter { number: committed.number, bytes: parts.bytes, since, due, done });
         }
         shared.dequeued(group.iter().map(|submission| submission.parts.bytes).sum());

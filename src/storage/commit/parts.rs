@@ -23,8 +23,8 @@ pub(super) struct Parts {
     pub failures_seen: Option<u64>,
     /// Whether the batch frees space, which exempts it from the minimum free space.
     pub frees_space: bool,
-    /// Whether its fsync may be [delayed](super::batch::Batch::unhurried).
-    pub is_unhurried: bool,
+    /// If its fsync may be [delayed](super::batch::Batch::unhurried), the least delay in milliseconds.
+    pub fsync_delay_ms: Option<u8>,
     /// The error of an invalid change, which fails the whole batch.
     pub refused: Option<Box<StorageError>>,
 }

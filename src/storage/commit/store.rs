@@ -344,11 +344,6 @@ impl Store {
             || shared.disk_stalled.load(Ordering::Acquire)
     }
 
-    /// The number of the latest engine batch.
-    pub fn last_number(&self) -> u64 {
-        self.shared.counters.number.load(Ordering::Acquire)
-    }
-
     /// Waits until engine batch `number` is fsynced. With [`Fsync::No`], that happens only if a caller requests an
     /// fsync.
     pub fn durable(&self, number: u64) -> impl Future<Output = ()> + Send + '_ {

@@ -17,12 +17,10 @@ use crate::dynamo::transaction::voter::notes::Note;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::timeout;
 
 /// How long applied writes wait to share an fsync. The group stays open meanwhile, so this is well below the time after
 /// which the executor gives up on a node, a recovery asks about the group, or a snapshot stops waiting for commits.
-const SHARED_FSYNC_WAIT: Duration = Duration::from_millis(20);
+const SHARED_FSYNC_WAIT_MS: u8 = 20;
 
 impl Records for &SharedLedger {
     fn add(&mut self, group: GroupId, records: &[Record]) -> Result<(), RequestId> {
@@ -133,20 +131,12 @@ impl Participant {
             self.finish_unlocking(id, response == Response::Done);
         }
         // The acceptors' votes cover the writes until they are fsynced, so the next group's lock can share this fsync.
-        if !sync || response != Response::Done || (unlocks && (positions.is_empty() || self.shares_fsync().await)) {
+        if !sync || response != Response::Done || (unlocks && positions.is_empty()) {
             return response;
         }
-        self.commit(if unlocks { Batch::unhurried() } else { Batch::new() }, true).await
-    }
-
-    /// Waits briefly for an fsync that other work causes, and returns whether the log is durable as far as it reaches now.
-    /// It does not wait during a snapshot, which pauses all writes until the open groups have ended.
-    async fn shares_fsync(&self) -> bool {
-        let store = self.replica.store();
-        let losses = store.losses();
-        !self.write_gate.is_closed()
-            && timeout(SHARED_FSYNC_WAIT, store.durable(store.last_number())).await.is_ok()
-            && store.losses() == losses
+        // A snapshot pauses all writes until the open groups have ended.
+        let may_wait = unlocks && !self.write_gate.is_closed();
+        self.commit(if may_wait { Batch::unhurried(SHARED_FSYNC_WAIT_MS) } else { Batch::new() }, true).await
     }
 
     /// Unlocks the keys of a group that stays open, if this node has its writes.

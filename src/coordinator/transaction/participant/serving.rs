@@ -68,7 +68,7 @@ impl Participant {
             Request::ProposeRecorded(group, writes, replies_early, records) => {
                 // The executor votes last, so its fsync would still be running when the next group asks for its locks.
                 let is_spare = group.needs_fsync && replies_early && self.has_spare_vote(&group);
-                let batch = if is_spare { Batch::unhurried() } else { Batch::new() };
+                let batch = if is_spare { Batch::unhurried(0) } else { Batch::new() };
                 self.vote(
                     batch,
                     group,

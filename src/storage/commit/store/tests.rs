@@ -334,7 +334,7 @@ fn an_unhurried_batch_gets_its_fsync_from_an_idle_or_closing_store() {
     let engine = GatedEngine::new();
     let store = store(engine.clone(), Fsync::No, false);
     let write = |value| {
-        let mut batch = Batch::unhurried();
+        let mut batch = Batch::unhurried(20);
         put(&store, &mut batch, "a", value);
         submit(&store, batch, true)
     };
