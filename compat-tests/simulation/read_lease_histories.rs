@@ -4,7 +4,7 @@ use crate::faults::{End, Fault, Plan};
 use crate::histories::{History, run_history, three, with_defaults};
 use crate::moves::Move;
 use crate::resp::Value;
-use crate::round_trips::{self, commands, count};
+use crate::round_trips::{self, count};
 use crate::run::Run;
 use dynamis::domain::fault_injection::Mutation;
 
@@ -105,10 +105,7 @@ fn a_home_node_reads_without_a_round_trip_and_a_write_takes_one_more() {
         run.set_option("0", "READS", "leased")?;
         let members = Vec::from_iter((0..1_000).map(|number| format!("member{number}"))).join(" ");
         let writes = ["SET {k}s v EX 600", "HSET {k}h f v", "RPUSH {k}l a", "ZADD {k}z 1 a", "XADD {k}x 1-1 f v"];
-        run.send_all(
-            0,
-            commands(&[&writes[..], &["JSON.SET {k}j $ 1", &format!("SADD {{k}}paged {members}")]].concat()),
-        );
+        count(&mut run, 0, &[&writes[..], &["JSON.SET {k}j $ 1", &format!("SADD {{k}}paged {members}")]].concat())?;
         let (all, homes) = (Vec::from_iter(0..nodes), run.preference_list("k"));
         let singles =
             ["GET {k}s", "GET {k}none", "TTL {k}s", "HGETALL {k}h", "LLEN {k}l", "ZSCORE {k}z a", "XLEN {k}x"];
@@ -125,6 +122,9 @@ fn a_home_node_reads_without_a_round_trip_and_a_write_takes_one_more() {
         }
         become_holders(&mut run, &all)?;
         assert_eq!(count(&mut run, homes[0], &["EVAL return(redis.call('GET',KEYS[1])) 1 {k}s"])?.0, 0);
+        // After a long time without writes, the first home node has to renew its own role.
+        count(&mut run, homes[0], &["INCR {k}n"])?;
+        become_holders(&mut run, &all)?;
         round_trips::check(&mut run, "k", &["INCR {k}n"], (2, 2, 3))?;
         run.pass(6_000)?;
         round_trips::check(&mut run, "k", &["INCR {k}n"], (1, 1, 2))?;

@@ -5,7 +5,7 @@
 //! `forward`, or as one of three commits: [`direct`], [`voted`] or [`locked`].
 //!
 //! Single commands of different connections take their first round in a `shared_batch`, and [`combine`] merges their writes
-//! to one key. `hedge_timer` and `overdue` handle the operations that take too long.
+//! to one key. `hedge_timer` and `overdue` handle the operations that take too long. A `leased` read needs no round.
 //!
 //! A module imports only those that are listed before it.
 
@@ -17,7 +17,6 @@ pub(super) mod large_write_limiter;
 pub(super) mod catch_up;
 pub(super) mod evidence;
 mod remote_writes;
-mod leased;
 pub mod oversized;
 mod reservation;
 pub mod combine;
@@ -42,5 +41,6 @@ pub mod hedge_timer;
 pub(super) mod overdue;
 mod rounds;
 pub(super) mod shared_batch;
+mod leased;
 mod uncertain_time;
 mod run;

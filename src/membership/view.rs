@@ -413,6 +413,7 @@ impl View {
         };
         let policies = [Policy { n: 3, ..Policy::default() }; 16];
         View {
+            leased_databases: 0,
             me: 0,
             ring: Arc::new(list.ring(founded, &ids)),
             nodes: ids.into_iter().map(node).collect(),

@@ -347,7 +347,7 @@ impl Coordinator {
         if databases != 0 && is_final {
             let mut outcomes = leased::read_here(self, &operations, caller);
             if outcomes.iter().all(Option::is_some) {
-                return (heavy.insert_into(outcomes.into_iter().filter_map(std::convert::identity).collect()), waited);
+                return (heavy.insert_into(outcomes.into_iter().flatten().collect()), waited);
             }
             if forwarding == Forwarding::Once && operations.iter().any(|operation| operation.kind.is_read()) {
                 let begun = Instant::now();
