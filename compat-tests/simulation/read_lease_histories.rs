@@ -122,17 +122,20 @@ fn a_home_node_reads_without_a_round_trip_and_a_write_takes_one_more() {
         }
         become_holders(&mut run, &all)?;
         assert_eq!(count(&mut run, homes[0], &["EVAL return(redis.call('GET',KEYS[1])) 1 {k}s"])?.0, 0);
-        // After a long time without writes, the first home node has to renew its own role.
-        count(&mut run, homes[0], &["INCR {k}n"])?;
+        let check_write = |run: &mut Run, expected| {
+            // The role of a first home node lapses after two seconds without a write, and the next write renews it.
+            count(run, homes[0], &["INCR {k}n"])?;
+            round_trips::check(run, "k", &["INCR {k}n"], expected).map(drop)
+        };
         become_holders(&mut run, &all)?;
-        round_trips::check(&mut run, "k", &["INCR {k}n"], (2, 2, 3))?;
+        check_write(&mut run, (2, 2, 3))?;
         run.pass(6_000)?;
-        round_trips::check(&mut run, "k", &["INCR {k}n"], (1, 1, 2))?;
+        check_write(&mut run, (1, 1, 2))?;
         become_holders(&mut run, &all)?;
         run.set_option("0", "READS", "quorum")?;
         run.pass(1_000)?;
         round_trips::check(&mut run, "k", &["GET {k}s"], (1, 1, 1))?;
-        round_trips::check(&mut run, "k", &["INCR {k}n"], (1, 1, 2)).map(drop)
+        check_write(&mut run, (1, 1, 2))
     }
     run_history(|| history(3), None).unwrap();
     run_history(|| history(5), None).unwrap();
