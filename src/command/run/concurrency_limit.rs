@@ -161,6 +161,8 @@ impl ConcurrencyLimit {
             state.capacity = change(state.capacity).clamp(scale * BATCHES_MIN, scale * BATCHES_MAX);
             state.admit_waiting();
         };
+        // On long links, even the least capacity is above the first one.
+        resize(|capacity| capacity);
         for _ in 0..PINGS_PER_PERIOD {
             let started = Instant::now();
             sleep(PING_PAUSE).await;
@@ -170,7 +172,8 @@ impl ConcurrencyLimit {
             }
             *turn += 1;
             let Some(link) = turn.checked_rem(links.len()).map(|at| links[at]) else { continue };
-            drop(link.ask(Control::Ping.encode_probe(), PING_TIME_MAX).await);
+            // A peer that has just failed must not take up the whole period, because most batches do not need it.
+            drop(timeout(link.round_trip() + DELAY_MAX, link.ask(Control::Ping.encode_probe(), PING_TIME_MAX)).await);
             if started.elapsed() < link.round_trip() + DELAY_MAX / 4 {
                 resize(|capacity| capacity + capacity / 8);
             }
