@@ -220,3 +220,25 @@ fn key_that_was_seen_expired_is_not_extended_by_a_late_proposal() {
     };
     run_history(history, None).unwrap();
 }
+
+/// The first home node has missed a write, so the draft of its first attempt finds nothing and is refused.
+#[test]
+fn a_blocking_pop_whose_draft_is_refused_runs_again_at_once_and_has_not_blocked() {
+    fn pop_after(write: &[&str]) -> Result<String, String> {
+        let mut run = crate::histories::with_defaults(3)?;
+        let homes = run.preference_list("k");
+        run.begin(&Fault::Cut(homes[0], homes[1]));
+        run.pass(4_000)?;
+        run.ask(homes[1], write)?;
+        let pop = run.send(homes[0], &["BLPOP", "k", "1"]);
+        let is_quick = run.wait(90, |_| pop.borrow().is_some())?;
+        let reply = run.reply(&pop)?.to_string();
+        if is_quick { Ok(reply) } else { Err(format!("BLPOP returned {reply} only after a pause")) }
+    }
+    let history = || {
+        assert!(pop_after(&["SET", "k", "v"])?.contains("WRONGTYPE"));
+        assert!(pop_after(&["RPUSH", "k", "element"])?.contains("element"));
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}

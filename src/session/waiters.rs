@@ -112,8 +112,9 @@ pub struct Waiter {
     deadline: Option<Instant>,
     /// When the command's attempts began to fail, and when the next one is due.
     failing: Option<(Instant, Instant)>,
-    /// Set from the first attempt that found nothing.
+    /// Set from the first attempt that found nothing or failed.
     blocked: Option<Unblockable>,
+    has_found_nothing: bool,
     /// Set when the command must reply without another attempt.
     pub ended: Option<Unblock>,
     /// The elements that the command's current attempt has removed.
@@ -155,6 +156,7 @@ impl Waiters {
             deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
             failing: None,
             blocked: None,
+            has_found_nothing: false,
             ended: None,
             popped: Arc::default(),
             last_ids: Arc::default(),
@@ -282,7 +284,7 @@ impl Waiter {
 
     /// Whether an earlier attempt has found nothing.
     pub fn has_blocked(&self) -> bool {
-        self.blocked.is_some()
+        self.has_found_nothing
     }
 
     /// Starts an attempt, which sees every change that has woken the client so far.
@@ -295,7 +297,14 @@ impl Waiter {
         self.end_wake_ups(!has_failed);
         let now = Instant::now();
         let since = self.failing.map_or(now, |(since, _)| since);
-        self.failing = has_failed.then(|| (since, now + ((now - since) / 4).clamp(RETRY_INTERVAL, SWEEP_INTERVAL)));
+        // The first failure is usually a refused draft, which succeeds at once with locks.
+        let pause = self.failing.map_or(Duration::ZERO, |_| ((now - since) / 4).clamp(RETRY_INTERVAL, SWEEP_INTERVAL));
+        self.failing = has_failed.then_some((since, now + pause));
+        self.has_found_nothing |= !has_failed;
+        if !self.has_found_nothing {
+            // A failed attempt may have read stale copies.
+            self.last_ids = Arc::default();
+        }
         if self.blocked.is_none() {
             self.waiters.blocked.fetch_add(1, Relaxed);
             self.blocked = Some(client.unblockable());
@@ -344,7 +353,7 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.waiters.blocked.fetch_sub(u64::from(self.has_blocked()), Relaxed);
+        self.waiters.blocked.fetch_sub(u64::from(self.blocked.is_some()), Relaxed);
         let waiters = self.waiters.clone();
         let state = &mut *waiters.state.lock();
         // After a timeout, the next client would find nothing either, so it is woken only if a change has arrived
