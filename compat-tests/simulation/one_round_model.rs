@@ -12,11 +12,10 @@ use crate::model_node::{Writes, summary, with_mutation};
 use dynamis::domain::causality::{Hlc, NodeTag};
 use dynamis::domain::fault_injection::Mutation;
 use dynamis::domain::key::StorageKey;
-use dynamis::dynamo::message::data::Response;
 use dynamis::dynamo::plain_write::attempts::Limits;
 use dynamis::dynamo::plain_write::draft::{Draft, Event, Poll};
 use dynamis::dynamo::plain_write::lost_vote::{LostVote, Recovery, recovery};
-use dynamis::dynamo::plain_write::voting::{Obstacles, SecondOffer, Verdict, check_all, vote_of};
+use dynamis::dynamo::plain_write::voting::{Obstacles, SecondOffer, Verdict, check_all};
 use dynamis::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::time::Duration;
@@ -152,6 +151,11 @@ impl State {
         self.was_stored = true;
     }
 
+    /// Merges a voter's copies of the written keys into those of node 0.
+    fn merge_written(&mut self, voter: usize) {
+        (0..self.written).for_each(|key| self.copies[0][key] |= self.copies[voter][key] & !GARBAGE);
+    }
+
     fn stop_waiting(&mut self, voter: usize) {
         self.responses[voter] = None;
         self.offers.iter_mut().filter(|offer| offer.to == voter).for_each(|offer| offer.is_awaited = false);
@@ -210,8 +214,8 @@ impl OneRound {
             is_unsure: false,
             is_withdrawn: state.is_withdrawn[at] && !self.has(Bug::AcceptsWithdrawnOffer),
         };
-        if let Err(refusal) = obstacles.check() {
-            return vote_of(&Response::Refused(refusal));
+        if let Some(vote) = obstacles.objection(is_second) {
+            return vote;
         }
         state.store(at, if self.has(Bug::StoresOneKey) { 1 } else { keys });
         Vote::Accepted
@@ -250,10 +254,16 @@ impl OneRound {
             Recovery::Insist => decide(written, true),
             next => next,
         };
+        if next == Recovery::WithdrawIfChanged {
+            responding.iter().for_each(|at| state.merge_written(*at));
+            if state.copies[0][..written] == state.base.unwrap()[..written] {
+                return;
+            }
+        }
         match next {
             Recovery::Store => state.store(0, state.written),
             Recovery::Discard => state.is_retried = true,
-            Recovery::Withdraw if self.withdraw(state, responding) => {}
+            Recovery::Withdraw | Recovery::WithdrawIfChanged if self.withdraw(state, responding) => {}
             _ => return,
         }
         state.is_lost = false;
@@ -263,7 +273,7 @@ impl OneRound {
     fn withdraw(&self, state: &mut State, responding: &[usize]) -> bool {
         for &at in responding {
             state.is_withdrawn[at] = true;
-            (0..state.written).for_each(|key| state.copies[0][key] |= state.copies[at][key] & !GARBAGE);
+            state.merge_written(at);
         }
         let absent = (1..3).filter(|at| state.has_data(*at) && !responding.contains(at));
         let absent = Vec::from_iter(absent.map(|at| NodeTag(at as u64)));

@@ -96,6 +96,9 @@ pub enum Recovery {
     Insist,
     /// Withdraw it, and merge the voters' copies.
     Withdraw,
+    /// Merge the copies of the voters that respond, and withdraw it only if a key has changed. Otherwise that would settle
+    /// nothing, and would rule out insisting if the silent voter returns without its data.
+    WithdrawIfChanged,
     /// Offer it again later.
     Wait,
 }
@@ -109,6 +112,7 @@ pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insi
         _ if votes.contains(&Vote::Accepted) => Recovery::Store,
         _ if votes.contains(&Vote::Superseded) => Recovery::Discard,
         _ if all_refuse && without_data > 0 && !has_insisted && !is_broken(Mutation::NeverInsists) => Recovery::Insist,
+        _ if all_refuse && votes.len() + without_data < voters => Recovery::WithdrawIfChanged,
         _ if all_refuse || are_at_hand || without_data == voters => Recovery::Withdraw,
         _ => Recovery::Wait,
     }
@@ -143,5 +147,14 @@ mod tests {
         assert!(!is_settled(7, 15, 2));
         assert!(is_settled(8, 15, 2));
         assert!(!is_settled(8, 5, 2), "only garbage was collected");
+    }
+
+    #[test]
+    fn a_draft_stays_on_offer_while_a_silent_voter_may_have_acknowledged_it() {
+        use super::super::voting::Obstacles;
+        let next = |vote, without_data, has_insisted| recovery(&[vote], (2, without_data), has_insisted);
+        assert_eq!(next(Vote::Refused, 0, false), Recovery::WithdrawIfChanged);
+        let withdrawn = Obstacles { is_withdrawn: true, ..Obstacles::default() }.objection(true).unwrap();
+        assert_eq!([next(withdrawn, 1, false), next(withdrawn, 1, true)], [Recovery::Insist, Recovery::Withdraw]);
     }
 }

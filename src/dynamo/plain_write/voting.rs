@@ -31,6 +31,13 @@ impl Obstacles {
             _ => Ok(()),
         }
     }
+
+    /// The vote against an offer, if there is an obstacle. A withdrawal is final for a second offer, whose node would
+    /// otherwise wait forever for this one to accept it.
+    pub fn objection(self, is_second: bool) -> Option<Vote> {
+        let refusal = self.check().err()?;
+        Some(if is_second && self.is_withdrawn { Vote::Refused } else { vote_of(&Response::Refused(refusal)) })
+    }
 }
 
 /// The vote for which the response to an offer stands.

@@ -214,6 +214,16 @@ impl Participant {
         if settled.len() == keys.len() { Ok(()) } else { Err(Response::Uncompared) }
     }
 
+    /// Merges the voters' copies without withdrawing anything, and returns whether a key differs from its draft's base.
+    pub(super) async fn has_changed(self: &Arc<Self>, votes: &[LostVote]) -> bool {
+        let (view, keys) = (self.peers.view(), Vec::from_iter(votes.iter().map(|vote| vote.key.clone())));
+        let asked = keys.iter().map(|key| voters(&view, key)).collect();
+        // After a failure, the caller tries again.
+        let _ = self.merge_copies(&view, &keys, asked, &|keys| Request::Withdraw(Vec::new(), keys)).await;
+        let copies = self.inspect(&keys).await.summaries;
+        votes.is_empty() || votes.iter().zip(copies).any(|(vote, own)| own.is_none_or(|own| own.digest != vote.base))
+    }
+
     /// Serves [`Request::Withdraw`].
     pub(super) async fn withdraw(&self, withdrawals: Vec<Withdrawal>, keys: &[StorageKey]) -> Response {
         if self.locks.drafts.withdraw(withdrawals) {

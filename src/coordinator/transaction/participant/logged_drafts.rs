@@ -257,9 +257,11 @@ impl Participant {
                 self.merge_writes(Scope::at(draft.id.executor), draft.writes.to_vec(), false).await == Response::Done
             }
             Recovery::Discard => true,
-            Recovery::Withdraw => {
+            Recovery::Withdraw | Recovery::WithdrawIfChanged => {
                 // Only a written key can show that a silent voter has not accepted the draft.
-                self.withdraw_votes(votes().into_iter().filter(|vote| vote.holds_reads).collect()).await.is_ok()
+                let written = Vec::from_iter(votes().into_iter().filter(|vote| vote.holds_reads));
+                (next == Recovery::Withdraw || self.has_changed(&written).await)
+                    && self.withdraw_votes(written).await.is_ok()
             }
             Recovery::Wait | Recovery::Insist => false,
         };

@@ -19,10 +19,9 @@ use crate::domain::object::request::{TRANSACTIONS, replacing_epoch, transaction_
 use crate::domain::object::summary::Summary;
 use crate::domain::object::tracked::TRACKED;
 use crate::dynamo::lock_table::Owner;
-use crate::dynamo::message::data;
 use crate::dynamo::message::transaction::size_of_writes;
 use crate::dynamo::message::transaction::{LoggedDraft, NewState, Record, Response, SecondOffers, Source, Write};
-use crate::dynamo::plain_write::voting::{Obstacles, SecondOffer, Verdict, check_all, vote_of};
+use crate::dynamo::plain_write::voting::{Obstacles, SecondOffer, Verdict, check_all};
 use crate::dynamo::quorum::draft::{TRACEABLE_VOTERS_MAX, Vote};
 use crate::membership::view::View;
 use crate::storage::commit::batch::Batch;
@@ -55,7 +54,14 @@ impl Participant {
         if draft.id.timestamp <= replica.gc_watermark() {
             return Response::Voted(Vote::Refused);
         }
-        let offer = Acceptance { from, keys: &keys, timestamp: draft.last, cutoff_ms: draft.cutoff_ms, sync: false };
+        let offer = Acceptance {
+            from,
+            keys: &keys,
+            timestamp: draft.last,
+            cutoff_ms: draft.cutoff_ms,
+            sync: false,
+            is_second: false,
+        };
         Response::Voted(self.accept_writes(offer, (writes, &draft.records), lock).await)
     }
 
@@ -142,14 +148,14 @@ impl Participant {
             }
         }
         let timestamp = oldest.unwrap_or(first.write.gc_watermark);
-        let offer = Acceptance { from, keys: &keys, timestamp, cutoff_ms, sync: first.sync };
+        let offer = Acceptance { from, keys: &keys, timestamp, cutoff_ms, sync: first.sync, is_second: true };
         Response::Voted(self.accept_writes(offer, (writes, &first.records), lock).await)
     }
 
     /// Stores the writes of a draft whose bases this node has, unless something else stands in its way.
     async fn accept_writes(
         self: &Arc<Self>,
-        Acceptance { from, keys, timestamp, cutoff_ms, sync }: Acceptance<'_>,
+        Acceptance { from, keys, timestamp, cutoff_ms, sync, is_second }: Acceptance<'_>,
         (writes, records): (Vec<Write>, &[Record]),
         lock: Lock,
     ) -> Vote {
@@ -167,8 +173,8 @@ impl Participant {
             is_unsure: false,
             is_withdrawn: voting.iter().flatten().any(|(_, is_named)| *is_named),
         };
-        if let Err(refusal) = obstacles.check() {
-            return vote_of(&data::Response::Refused(refusal));
+        if let Some(vote) = obstacles.objection(is_second) {
+            return vote;
         }
         if writes.is_empty() {
             return Vote::Accepted;
@@ -216,6 +222,7 @@ struct Acceptance<'a> {
     timestamp: Hlc,
     cutoff_ms: u64,
     sync: bool,
+    is_second: bool,
 }
 
 /// The part of a copy that a draft of the node `from` must have seen, and the part that can have superseded that draft.
