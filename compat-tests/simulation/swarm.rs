@@ -34,6 +34,10 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const FIXED_SEEDS: Range<u64> = 2..24;
 
+/// Seeds with rare events: the voter of a lost draft returns after a power cut, and a paged hash is read while a
+/// transaction writes it in place.
+const RARE_SEEDS: [u64; 2] = [905_835_824, 905_911_557];
+
 /// A seed takes seconds, unless it blocks the simulation's only thread.
 const SEED_TIME_MAX: Duration = Duration::from_secs(600);
 
@@ -136,7 +140,7 @@ fn fixed_seeds() {
         run_all(seeds.into_iter());
         return;
     }
-    let totals = run_all(FIXED_SEEDS);
+    let totals = run_all(FIXED_SEEDS.chain(RARE_SEEDS));
     assert_most_are_checked(&totals);
     assert!(totals["leased reads"] > 0, "no node read alone");
     assert!(totals["suspensions"] > 0, "no machine was suspended");

@@ -53,6 +53,18 @@ impl Ctx<'_> {
         policy.r > 1 && policy.quorums_overlap() && own().is_ok_and(|own| Some(own.digest) != agreed)
     }
 
+    /// Answers a read of a paged collection, after the replicas have compared their copies with this node's.
+    pub fn read_compared(
+        &self,
+        key: &StorageKey,
+        kind: &OperationKind,
+        others: Option<Object>,
+        started_ms: u64,
+    ) -> Outcome {
+        let at_ms = self.coordinator.replica.time_of_indexed_read(key, started_ms);
+        self.read_local_at(key, kind, others, Some(at_ms)).unwrap_or(Outcome::Failed(Failure::Damaged))
+    }
+
     /// Answers a read from this node's copy, and decodes no more of the copy than necessary. Returns `None` if the copy
     /// is incomplete or cannot be read.
     pub fn read_local(&self, Operation { key, kind, local, .. }: &Operation) -> Option<Outcome> {

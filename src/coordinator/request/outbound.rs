@@ -4,6 +4,7 @@
 use super::catch_up::Waiting;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::data::Requests;
 use crate::dynamo::message::operation::{Operation, Outcome};
@@ -40,6 +41,8 @@ pub enum Next {
     },
     /// Read the values, because the metadata differed.
     ReadWhole,
+    /// Answer a read that began at this Unix time from this node's copy and the others, once its key is unlocked.
+    Answer(Option<Object>, u64),
     /// Return this outcome once a quorum has the state that it was computed from.
     Confirm(Outcome),
     /// Start over after a pause, because the read has reached too few home nodes.

@@ -484,8 +484,12 @@ impl ReadOp {
             Purpose::Read(kind) => kind,
         };
         let others = reading.map(|reading| reading.object);
-        let at_ms = ctx.coordinator.replica.time_of_indexed_read(key, self.started_ms);
-        let outcome = ctx.read_local_at(key, &kind, others, Some(at_ms)).unwrap_or(Outcome::Failed(Failure::Damaged));
+        // A transaction that has begun during the read may be writing in place, and so have stored half of its writes.
+        if ctx.coordinator.locks.is_changing(key.token()) && ctx.needs_confirming(key, self.policy, agreed) {
+            outbound.continue_with(self.again(key, kind), Next::Answer(others, self.started_ms));
+            return None;
+        }
+        let outcome = ctx.read_compared(key, &kind, others, self.started_ms);
         if matches!(outcome, Outcome::Deferred | Outcome::Failed(_))
             || self.machine.needed() == 1
             || !ctx.needs_confirming(key, self.policy, agreed)

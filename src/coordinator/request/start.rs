@@ -155,6 +155,12 @@ impl Dispatch<'_> {
             }
             Next::Wait => self.block(Op::needing(operation, Need::Contact)),
             Next::ReadWhole => self.read_whole_first(at, operation, policy),
+            Next::Answer(others, started_ms) => {
+                match self.ctx.read_compared(&operation.key, &operation.kind, others, started_ms) {
+                    outcome @ (Outcome::Deferred | Outcome::Failed(_)) => Op::over(operation.key, outcome),
+                    outcome => self.read_again(at, operation.key, Purpose::Confirm(Box::new(outcome)), policy, true),
+                }
+            }
             Next::Confirm(outcome) => {
                 self.read_again(at, operation.key, Purpose::Confirm(Box::new(outcome)), policy, true)
             }

@@ -150,6 +150,11 @@ impl Locks {
         keys.any(|key| state.table.fences(key, now_ms).next().is_some())
     }
 
+    /// Whether a transaction that holds this key may have changed it.
+    pub fn is_changing(&self, key: Token) -> bool {
+        self.are_in_use() && self.is_fenced(std::iter::once(key), u64::MAX)
+    }
+
     fn add(self: &Arc<Self>, owner: Owner, request: impl FnOnce(&mut LockTable) -> Request) -> Lock {
         self.requests.fetch_add(1, SeqCst);
         self.transactions.fetch_add(usize::from(owner == Owner::Transaction), SeqCst);
