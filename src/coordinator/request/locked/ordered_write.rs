@@ -86,11 +86,24 @@ pub async fn run(
 /// where the majority was lost.
 async fn run_together(coordinator: &Arc<Coordinator>, operations: &[Operation], caller: Caller<'_>) -> Vec<Outcome> {
     let (mut outcomes, mut count) = (Vec::new(), operations.len());
-    while let Some(next) = operations[outcomes.len()..].get(..count)
-        && let Some((ran, _)) = coordinator.run_isolated_as(TransactionKind::PlainWrites, next, caller).await
-    {
-        match ran[..] {
+    // The origin of a forwarded operation sends it elsewhere after these failures, so no later one on its key may run here.
+    let mut sent_back = foldhash::HashMap::<_, Outcome>::default();
+    while let Some(next) = operations[outcomes.len()..].get(..count) {
+        if let Some(outcome) = next.first().and_then(|first| sent_back.get(&first.key)) {
+            outcomes.push(outcome.clone());
+            continue;
+        }
+        let Some((ran, _)) = coordinator.run_isolated_as(TransactionKind::PlainWrites, next, caller).await else {
+            break;
+        };
+        match &ran[..] {
             [Outcome::Failed(Failure::TransactionTooLarge | Failure::Storage(_)), _, ..] => count = 1,
+            [outcome @ Outcome::Failed(Failure::Storage(_) | Failure::NoReplicas { .. } | Failure::Aborted)]
+                if caller.ticket.is_some() =>
+            {
+                sent_back.insert(&next[0].key, outcome.clone());
+                outcomes.extend(ran);
+            }
             _ => outcomes.extend(ran),
         }
     }
