@@ -17,6 +17,7 @@ use dynamis::storage::engine::{Engine, Keyspace};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,6 +25,11 @@ use std::sync::Arc;
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::SpreadCommitNotSynced, all_nodes_lose_power_after_renames),
+    (Mutation::SharedFsyncSkipped, the_home_nodes_of_one_key_lose_their_logs),
+    (Mutation::AcceptorSkipsFsync, the_acceptors_lose_power_before_the_writes_arrive),
+    (Mutation::RefusedDraftKeepsNote, || power_fails_after_a_refused_draft(0, &["SETNX", "k", "refused"])),
+    (Mutation::RefusedDraftKeepsNote, || power_fails_after_a_refused_draft(1, &["APPEND", "k", "refused"])),
+    (Mutation::WrongTimeCommitted, a_clock_is_corrected_while_a_script_waits),
     (Mutation::VotesAfterReboot, the_only_copy_of_a_lock_is_far_away),
     (Mutation::OnePeerVouches, a_stale_node_boots_beside_one_that_has_lost_power),
     (Mutation::DraftsAfterReboot, a_rebooted_node_edits_beside_a_lagging_one),
@@ -104,6 +110,95 @@ fn all_nodes_lose_power_after_renames() -> Result<(), String> {
         let count = run.ask(0, &["EXISTS", first, second, third])?.integer();
         ensure(count == 1, &format!("the value of {first} exists {count} times"))
     })
+}
+
+/// Two keys that have this many home nodes in common, each with its home nodes.
+fn spread_pair(run: &Run, common: usize) -> ([String; 2], [BTreeSet<usize>; 2]) {
+    let homes = |key: &String| BTreeSet::from_iter(run.preference_list(key).into_iter().take(3));
+    let pairs = (0..30).flat_map(|one| (0..one).map(move |other| [one, other].map(|at| format!("k{at}"))));
+    let mut pairs = pairs.map(|keys| (keys.clone(), keys.each_ref().map(homes)));
+    pairs.find(|(_, [one, other])| (one & other).len() == common).expect("there is such a pair")
+}
+
+fn exists_once(run: &mut Run, node: usize, [one, other]: &[String; 2]) -> Result<(), String> {
+    let count = run.ask(node, &["EXISTS", one, other])?.integer();
+    ensure(count == 1, &format!("the value exists {count} times"))
+}
+
+/// All nodes lose power after the acceptors have forgotten their votes.
+fn the_home_nodes_of_one_key_lose_their_logs() -> Result<(), String> {
+    (0..2).try_for_each(|unlucky| {
+        let mut run = with_defaults(7)?;
+        let (keys, homes) = spread_pair(&run, 0);
+        run.ask(0, &["SET", &keys[0], "v"])?;
+        run.sync_disks()?;
+        run.ask(0, &["RENAME", &keys[0], &keys[1]])?;
+        run.pass(100)?;
+        (0..7).for_each(|at| cut_power(&mut run, at, if homes[unlucky].contains(&at) { usize::MAX } else { 0 }));
+        settle(&mut run, &keys)?;
+        exists_once(&mut run, 0, &keys)
+    })
+}
+
+/// The other key's home nodes have applied the commit, and the executor does not return.
+fn the_acceptors_lose_power_before_the_writes_arrive() -> Result<(), String> {
+    (0..2).try_for_each(|unlucky| {
+        let mut run = with_defaults(5)?;
+        let (keys, homes) = spread_pair(&run, 1);
+        let executor = (&homes[0] & &homes[1]).pop_first().expect("a common node");
+        let distant = Vec::from_iter(homes[unlucky].iter().copied().filter(|node| *node != executor));
+        run.ask(executor, &["SET", &keys[0], "v"])?;
+        distant.iter().for_each(|node| run.begin(&Fault::Slow(executor, *node, 20)));
+        run.machines[executor].latest_node().expect("the node is running").routing.set_enabled(false);
+        run.sync_disks()?;
+        run.ask(executor, &["RENAME", &keys[0], &keys[1]])?;
+        run.pass(5)?;
+        homes[unlucky].iter().for_each(|node| cut_power(&mut run, *node, usize::MAX));
+        boot(&mut run, &distant)?;
+        run.pass(40_000)?;
+        exists_once(&mut run, distant[0], &keys)
+    })
+}
+
+/// The only voter refuses every draft, because it has lost power. The first home then loses the end of its log.
+fn power_fails_after_a_refused_draft(origin: usize, write: &[&str]) -> Result<(), String> {
+    (1..=3).try_for_each(|kept_commits| {
+        let mut run = without_fsyncs(3)?;
+        let homes = run.preference_list("k");
+        run.begin(&Fault::Down(homes[2], End::Stopped));
+        run.pass(4_000)?;
+        cut_power(&mut run, homes[1], 0);
+        boot(&mut run, &homes[1..2])?;
+        run.pass(3_000)?;
+        let (before, written) = (run.machines[homes[0]].disk.commits(), run.send(homes[origin], write));
+        let reply = run.reply(&written)?.to_string();
+        assert!(reply.contains("nothing was changed"), "{reply}");
+        let lost_commits = (run.machines[homes[0]].disk.commits() - before).saturating_sub(kept_commits);
+        cut_power(&mut run, homes[0], lost_commits as usize);
+        settle(&mut run, &["k"])?;
+        run.pass(2_000)?;
+        ensure(run.ask(homes[2], &["GET", "k"])? == Value::Nil, "a write that was refused has taken effect")
+    })
+}
+
+/// A node that is alone cannot check its clock, by which the key has expired when the script starts.
+fn a_clock_is_corrected_while_a_script_waits() -> Result<(), String> {
+    let mut run = with_defaults(3)?;
+    let homes = run.preference_list("k");
+    run.ask(0, &["SET", "k", "kept", "EX", "1800"])?;
+    run.sync_disks()?;
+    homes[1..].iter().for_each(|node| run.begin(&Fault::Down(*node, End::Crashed(0.0))));
+    let hold = Fault::Hold(homes[0], homes[1]);
+    run.begin(&hold);
+    run.begin(&Fault::Jump(homes[1], 86_400_000));
+    boot(&mut run, &homes[1..2])?;
+    let appended = run.send(homes[1], &["EVAL", "return redis.call('APPEND', 'k', '+')", "0"]);
+    run.pass(100)?;
+    run.begin(&Fault::Jump(homes[1], 0));
+    run.end(&hold);
+    let reply = run.reply(&appended)?;
+    let value = run.ask(homes[1], &["GET", "k"])?.text();
+    ensure(value == if reply.is_error() { "kept" } else { "kept+" }, &format!("the script has left {value}: {reply}"))
 }
 
 fn the_only_copy_of_a_lock_is_far_away() -> Result<(), String> {

@@ -32,11 +32,12 @@ const LOCKED: Writes = 4;
 const GARBAGE: Writes = 8;
 
 /// The mutations that this model detects.
-pub const MUTATIONS: [(Mutation, Scenario, &str); 4] = [
+pub const MUTATIONS: [(Mutation, Scenario, &str); 5] = [
     (Mutation::ReadKeysUnchecked, Scenario::RivalTransaction, ONE_ORDER),
     (Mutation::ReadKeyProvesLoss, Scenario::RivalTransaction, RETRIED_ONCE),
     (Mutation::DraftStaysPartial, Scenario::LostOrigin, FRESH_READS),
     (Mutation::NeverInsists, Scenario::LostOrigin, FRESH_READS),
+    (Mutation::WithdrawsUnchanged, Scenario::LostOrigin, FRESH_READS),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -114,6 +115,8 @@ enum Step {
     Lose,
     /// Node 0 offers its lost draft again, and these nodes respond.
     Recover(&'static [usize]),
+    /// Likewise, but only node 2 responds, and refuses because its disk has stalled.
+    RecoverAtStalledVoter,
     Lock(usize),
     Commit,
     Apply(usize),
@@ -241,13 +244,15 @@ impl OneRound {
         Some(())
     }
 
-    fn recover(&self, state: &mut State, responding: &[usize]) {
+    fn recover(&self, state: &mut State, responding: &[usize], is_stalled: bool) {
         let written = state.written;
         let mut decide = |keys: usize, has_insisted: bool| {
             if state.copies[0].iter().any(|copy| copy & DRAFT != 0) {
                 return Recovery::Store;
             }
-            let votes = Vec::from_iter(responding.iter().map(|at| self.vote(state, *at, true, keys)));
+            let votes = Vec::from_iter(
+                responding.iter().map(|at| if is_stalled { Vote::Refused } else { self.vote(state, *at, true, keys) }),
+            );
             recovery(&votes, (2, state.is_wiped.into()), has_insisted)
         };
         let next = match decide(2, false) {
@@ -324,8 +329,9 @@ impl OneRound {
             }
             Step::Lose => self.drive(&mut state, Event::Interrupted)?,
             Step::Recover(responding) if responding.iter().all(|at| state.has_data(*at)) => {
-                self.recover(&mut state, responding)
+                self.recover(&mut state, responding, false)
             }
+            Step::RecoverAtStalledVoter if !state.is_wiped => self.recover(&mut state, &[2], true),
             Step::Lock(at) if !state.is_held(at) && state.has_data(at) => state.grants[at] = Some(state.copies[at]),
             Step::Commit if state.grants.iter().flatten().count() >= 2 => {
                 let grants = state.grants.into_iter().flatten();
@@ -384,6 +390,7 @@ impl Model for OneRound {
         }
         if state.is_lost {
             steps.extend([&[1][..], &[2], &[1, 2]].map(Step::Recover));
+            steps.extend((self.0 == Scenario::LostOrigin).then_some(Step::RecoverAtStalledVoter));
         }
         for (key, to) in (0..2).flat_map(|key| (0..3).map(move |to| (key, to))) {
             let is_ahead = |from: &usize| state.copies[*from][key] & !state.copies[to][key] & !GARBAGE != 0;

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RepeatsLostForward, the_executor_dies_before_its_response_arrives),
     (Mutation::CatchesUpWithItself, a_counter_is_overwritten_while_its_lost_increment_is_recovered),
+    (Mutation::FirstHomesStaySpread, first_homes_are_shared_and_spread_again_under_load),
 ];
 
 /// Commands are split at spaces, so scripts use tabs.
@@ -239,52 +240,50 @@ fn first_home(run: &mut Run, key: &str) -> Result<usize, String> {
     before.iter().zip(drafts(run)).position(|(before, now)| now > *before).ok_or(format!("no node has drafted {key}"))
 }
 
-#[test]
-fn first_homes_are_shared_and_spread_again_without_losing_an_increment() {
+fn first_homes_are_shared_and_spread_again_under_load() -> Result<(), String> {
     const KEYS: usize = 30;
-    let history = || {
-        // With the usual eight partitions, no two of them would have the same home nodes.
-        let (settings, faults) = (vec![("partitions", "64")], Vec::new());
-        let mut run = Run::new(Plan { nodes: 5, sloppy: true, doubled: 0, settings, faults, ..Plan::draw(0) })?;
-        let (counts, are_busy) = (Rc::new(RefCell::new([0; KEYS])), Rc::new(Cell::new(false)));
-        let shared = (counts.clone(), are_busy.clone());
-        run.spawn_client(async move {
-            let mut clients = JoinSet::new();
-            for client in 0..10 {
-                let (counts, are_busy) = shared.clone();
-                clients.spawn_local(async move {
-                    let mut connection = Connection::open((name(client % 5), PORT)).await.unwrap();
-                    for key in (0..KEYS).cycle() {
-                        while !are_busy.get() {
-                            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-                        }
-                        let reply = connection.ask_all(&commands(&[format!("INCR k{key}")])).await.unwrap();
-                        assert!(!reply.is_error(), "INCR k{key}: {reply}");
-                        counts.borrow_mut()[key] += 1;
+    // With the usual eight partitions, no two of them would have the same home nodes.
+    let (settings, faults) = (vec![("partitions", "64")], Vec::new());
+    let mut run = Run::new(Plan { nodes: 5, sloppy: true, doubled: 0, settings, faults, ..Plan::draw(0) })?;
+    let (counts, are_busy) = (Rc::new(RefCell::new([0; KEYS])), Rc::new(Cell::new(false)));
+    let shared = (counts.clone(), are_busy.clone());
+    run.spawn_client(async move {
+        let mut clients = JoinSet::new();
+        for client in 0..10 {
+            let (counts, are_busy) = shared.clone();
+            clients.spawn_local(async move {
+                let mut connection = Connection::open((name(client % 5), PORT)).await.unwrap();
+                for key in (0..KEYS).cycle() {
+                    while !are_busy.get() {
+                        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
                     }
-                });
-            }
-            clients.join_all().await;
-            Ok(())
-        });
-        for value in ["shared", "spread", "shared"] {
-            are_busy.set(true);
-            run.pass(200)?;
-            run.set_option("0", "FIRST-HOMES", value)?;
-            run.pass(200)?;
-            are_busy.set(false);
-            run.pass(1_000)?;
-            let mut first_homes = BTreeMap::<_, BTreeSet<usize>>::new();
-            for (key, count) in (0..).map(|key| format!("k{key}")).zip(counts.take()) {
-                assert_eq!(run.ask(1, &["GETSET", &key, "0"])?.text(), count.to_string(), "{key}");
-                let homes = BTreeSet::from_iter(run.preference_list(&key).into_iter().take(3));
-                first_homes.entry(homes).or_default().insert(first_home(&mut run, &key)?);
-            }
-            assert_eq!(first_homes.values().all(|nodes| nodes.len() == 1), value == "shared", "{first_homes:?}");
-            let policy = run.ask(2, &["DYN.DATABASE", "0"])?.to_string();
-            assert_eq!(policy.contains("first-homes"), value == "shared", "{policy}");
+                    let reply = connection.ask_all(&commands(&[format!("INCR k{key}")])).await.unwrap();
+                    assert!(!reply.is_error(), "INCR k{key}: {reply}");
+                    counts.borrow_mut()[key] += 1;
+                }
+            });
         }
+        clients.join_all().await;
         Ok(())
-    };
-    run_history(history, None).unwrap();
+    });
+    for value in ["shared", "spread", "shared"] {
+        are_busy.set(true);
+        run.pass(200)?;
+        run.set_option("0", "FIRST-HOMES", value)?;
+        run.pass(200)?;
+        are_busy.set(false);
+        run.pass(1_000)?;
+        let mut first_homes = BTreeMap::<_, BTreeSet<usize>>::new();
+        for (key, count) in (0..).map(|key| format!("k{key}")).zip(counts.take()) {
+            assert_eq!(run.ask(1, &["GETSET", &key, "0"])?.text(), count.to_string(), "{key}");
+            let homes = BTreeSet::from_iter(run.preference_list(&key).into_iter().take(3));
+            first_homes.entry(homes).or_default().insert(first_home(&mut run, &key)?);
+        }
+        if first_homes.values().all(|nodes| nodes.len() == 1) != (value == "shared") {
+            return Err(format!("FIRST-HOMES {value} gave these first homes: {first_homes:?}"));
+        }
+        let policy = run.ask(2, &["DYN.DATABASE", "0"])?.to_string();
+        assert_eq!(policy.contains("first-homes"), value == "shared", "{policy}");
+    }
+    Ok(())
 }

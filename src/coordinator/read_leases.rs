@@ -20,7 +20,7 @@ use crate::dynamo::merkle::tree::{Run, SLOT_LEAVES};
 use crate::dynamo::message::read_lease::{Answer, Claim, Leaf, Request};
 use crate::dynamo::message::transaction::{decode, encode};
 use crate::dynamo::read_lease::comparison::Comparison;
-use crate::dynamo::read_lease::grantor::Grantor;
+use crate::dynamo::read_lease::grantor::{Grantor, late_after};
 use crate::dynamo::read_lease::holder::{Holder, Moment};
 use crate::dynamo::read_lease::{NODES_MAX, databases_in, duration, renewal_interval};
 use crate::membership::view::View;
@@ -43,9 +43,6 @@ const EXPIRY_MARGIN_MS: u64 = 1000;
 
 /// Beyond this many leaves, the holders are told to trust nothing. Beyond this many locked keys, all leaves count as locked.
 const LEAVES_MAX: usize = 4096;
-
-/// A holder is late if it takes this much longer than twice its link's round trip, and twice the first node to respond.
-const LATE_AFTER: Duration = Duration::from_millis(20);
 
 /// How often a node without readers looks for new nodes and for leases that have ended.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -506,8 +503,7 @@ impl ReadLeases {
         loop {
             let late_at = |node| {
                 let link = view.index_of_tag(node).and_then(|at| view.nodes[at].link.as_ref()?.least_round_trip());
-                let after = |first: Duration| LATE_AFTER + 2 * first.max(link.unwrap_or_default());
-                sent + first.map_or(Duration::MAX, after).min(self.duration() / 2)
+                sent + late_after(first, link.unwrap_or_default(), self.duration())
             };
             let (now, boot) = (Instant::now(), self.clock.elapsed());
             for (node, end) in awaited.iter_mut().filter(|(node, end)| end.is_none() && late_at(*node) <= now) {

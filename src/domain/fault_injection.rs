@@ -194,6 +194,12 @@ pub enum Mutation {
     BarsNotLogged,
     /// A transaction whose keys have different home nodes is not fsynced.
     SpreadCommitNotSynced,
+    /// An acceptor skips the fsync of its vote, as a witness does.
+    AcceptorSkipsFsync,
+    /// The writes of a spread commit do not wait for the fsync that they share with a later group.
+    SharedFsyncSkipped,
+    /// A database with `FIRST-HOMES shared` keeps the ring's order of its home nodes.
+    FirstHomesStaySpread,
     /// A node grants locks after a power failure as if it had lost nothing.
     VotesAfterReboot,
     /// A node offers drafts after a power failure, before it has compared its copy.
@@ -234,6 +240,12 @@ pub enum Mutation {
     DraftStaysPartial,
     /// A lost draft is withdrawn although a node that may have acknowledged it has lost its data.
     NeverInsists,
+    /// A lost draft is withdrawn while a voter is silent, although none of its keys has changed.
+    WithdrawsUnchanged,
+    /// The commands of a refused draft run again before an fsync has removed its note.
+    RefusedDraftKeepsNote,
+    /// A command takes effect although the time that it has used has proved wrong.
+    WrongTimeCommitted,
     /// A node confirms a transaction without locks, although another transaction has locked one of its keys.
     ConfirmsLockedCopy,
     /// A node confirms such a transaction, although it has different copies.
@@ -305,7 +317,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 145] = [
+    pub const ALL: [Mutation; 151] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -398,6 +410,9 @@ impl Mutation {
         Mutation::SilentExecutorNotBarred,
         Mutation::BarsNotLogged,
         Mutation::SpreadCommitNotSynced,
+        Mutation::AcceptorSkipsFsync,
+        Mutation::SharedFsyncSkipped,
+        Mutation::FirstHomesStaySpread,
         Mutation::VotesAfterReboot,
         Mutation::DraftsAfterReboot,
         Mutation::OnePeerVouches,
@@ -418,6 +433,9 @@ impl Mutation {
         Mutation::ReadKeyProvesLoss,
         Mutation::DraftStaysPartial,
         Mutation::NeverInsists,
+        Mutation::WithdrawsUnchanged,
+        Mutation::RefusedDraftKeepsNote,
+        Mutation::WrongTimeCommitted,
         Mutation::ConfirmsLockedCopy,
         Mutation::ConfirmsOtherCopy,
         Mutation::OverwritesUnread,

@@ -103,11 +103,14 @@ fn restore_one(
         cluster.call(0, &command(&["FIRST-HOMES", value(saved, "first-homes").unwrap_or("spread")]))?;
     }
     cluster.call(0, &command(&[quorums, options(saved, &["sloppy", "conflict", "best-effort"])].concat()))?;
-    if value(saved, "reads") != value(current, "reads")
-        && let Reply::Error(why) =
-            cluster.try_call(0, &command(&["READS", value(saved, "reads").unwrap_or("quorum")]))?
-    {
-        notice(&format!("database {index} does not read as it did in the backup, because READS has failed: {why}"));
+    match (value(saved, "reads"), value(current, "reads")) {
+        (None, Some(_)) => cluster.call(0, &command(&["READS", "quorum"])).map(drop),
+        // A large cluster refuses leases, and must still be able to take the data. Quorum reads give the same answers.
+        (Some(reads), None) => cluster.try_call(0, &command(&["READS", reads])).map(|reply| {
+            if let Reply::Error(why) = reply {
+                notice(&format!("database {index} had leased reads in the backup, but reads quorums: {why}"));
+            }
+        }),
+        _ => Ok(()),
     }
-    Ok(())
 }

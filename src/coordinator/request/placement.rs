@@ -193,7 +193,7 @@ fn homes_in<'a>(
     policies: &[Policy],
     (partition, database): (Partition, u8),
 ) -> &'a [u16] {
-    match is_shared_in(list, policies, database) {
+    match is_shared_in(list, policies, database) && !is_broken(Mutation::FirstHomesStaySpread) {
         true => ring.shared_homes(partition, database),
         false => ring.homes(partition, policies[usize::from(database)].n.into()),
     }

@@ -19,7 +19,6 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::value::Metadata;
 use crate::dynamo::message::operation::{Failure, LocalOptions, Operation, OperationKind, Outcome, Work};
 use crate::replica::Replica;
-use crate::replica::clock::cluster_time::JUMP_MS_MIN;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -62,7 +61,7 @@ async fn while_unchecked(
         policy if operation.kind.is_read() => policy.r,
         policy => policy.w,
     };
-    let used_ms = replica.clock.time.correction_ms();
+    let offset_ms = replica.clock.time.offset_ms();
     if operations.iter().any(|operation| quorum(operation) > 1) {
         coordinator.membership().clock_checked(coordinator.request_timeout()).await;
     }
@@ -77,9 +76,7 @@ async fn while_unchecked(
         return operations.iter().map(refusal).collect();
     }
     // The commands have already used the wrong time if the wall clock was off at the start, or was right to jump.
-    let correction_ms = replica.clock.time.correction_ms();
-    let error_ms_max = if correction_ms == 0 { JUMP_MS_MIN } else { replica.clock.drift_ms_max() };
-    if correction_ms.abs_diff(used_ms) > error_ms_max.min(replica.clock.drift_ms_max()) {
+    if replica.clock.time.is_corrected_since(offset_ms) {
         return vec![Some(Failure::ClocksDisagree); operations.len()];
     }
     while_disputed(coordinator, operations, caller).await

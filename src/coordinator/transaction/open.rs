@@ -59,6 +59,8 @@ pub struct Open {
     pub kind: TransactionKind,
     /// The fixed time that the transaction uses for expiry checks, in Unix milliseconds.
     pub now_ms: u64,
+    /// The offset of the cluster time at that moment, if the time was uncertain.
+    uncertain_offset_ms: Option<i64>,
     /// Whether the transaction may abort after it has run commands, and so has to hold its messages back.
     pub may_abort: bool,
     /// The messages that the transaction publishes if it commits.
@@ -134,6 +136,7 @@ impl Open {
         Open {
             kind,
             now_ms,
+            uncertain_offset_ms: (!replica.clock.time.is_certain()).then(|| replica.clock.time.offset_ms()),
             may_abort,
             footprint,
             declared_count,

@@ -106,13 +106,14 @@ pub enum Recovery {
 /// Decides from the `votes` on one offer. Of all `voters`, some have lost their data and cast no vote.
 pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insisted: bool) -> Recovery {
     let all_refuse = !votes.is_empty() && votes.iter().all(|vote| *vote == Vote::Refused);
+    let is_one_silent = votes.len() + without_data < voters;
     // A voter may be deferring to a lost draft of its own. If all copies are at hand, nothing depends on its vote.
     let are_at_hand = without_data == 0 && votes.len() == voters && !votes.contains(&Vote::Unknown);
     match () {
         _ if votes.contains(&Vote::Accepted) => Recovery::Store,
         _ if votes.contains(&Vote::Superseded) => Recovery::Discard,
         _ if all_refuse && without_data > 0 && !has_insisted && !is_broken(Mutation::NeverInsists) => Recovery::Insist,
-        _ if all_refuse && votes.len() + without_data < voters => Recovery::WithdrawIfChanged,
+        _ if all_refuse && is_one_silent && !is_broken(Mutation::WithdrawsUnchanged) => Recovery::WithdrawIfChanged,
         _ if all_refuse || are_at_hand || without_data == voters => Recovery::Withdraw,
         _ => Recovery::Wait,
     }

@@ -12,6 +12,14 @@ const PROBATION: Duration = Duration::from_secs(30);
 const PENALTY_MIN: Duration = Duration::from_secs(1);
 const PENALTY_MAX: Duration = Duration::from_secs(32);
 
+const LATE_AFTER: Duration = Duration::from_millis(20);
+
+/// When a holder is late: `LATE_AFTER` beyond twice its link's round trip and twice the `first` response of any node, but
+/// at most after half of the lease.
+pub fn late_after(first: Option<Duration>, round_trip: Duration, lease: Duration) -> Duration {
+    first.map_or(Duration::MAX, |first| LATE_AFTER + 2 * first.max(round_trip)).min(lease / 2)
+}
+
 /// All times are those of this node's boot clock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Grantor {

@@ -243,6 +243,19 @@ impl ClusterTime {
         self.clamped(wall_ms, self.steady_ms()) as i64 - wall_ms as i64
     }
 
+    /// The cluster time minus the monotonic clock, in milliseconds. It changes only when the time is corrected.
+    pub fn offset_ms(&self) -> i64 {
+        offset(self.now_ms(), self.steady_ms())
+    }
+
+    /// Whether the time has proved wrong since [`ClusterTime::offset_ms`] returned this.
+    pub fn is_corrected_since(&self, offset_ms: i64) -> bool {
+        // If the wall clock was right to jump, the old time is wrong however little it differs.
+        let error_ms_max = if self.correction_ms() == 0 { JUMP_MS_MIN } else { u64::MAX };
+        self.offset_ms().abs_diff(offset_ms) > error_ms_max.min(self.drift_ms_max.load(Ordering::Relaxed))
+            && !is_broken(Mutation::WrongTimeCommitted)
+    }
+
     /// Sets the other nodes whose clocks are tracked.
     pub fn follow(&self, others: impl IntoIterator<Item = NodeId>) {
         let mut state = self.state.lock();

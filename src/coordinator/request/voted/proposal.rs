@@ -107,6 +107,25 @@ impl Replies {
     }
 }
 
+/// A logged draft that no voter has accepted. It keeps its key until it is void.
+pub struct Refused {
+    _open: Option<OpenKey>,
+    operations: Operations,
+    records: Vec<Record>,
+}
+
+impl Refused {
+    /// Lets the operations run again, or else reports that a restart may still offer their draft.
+    pub fn end(self, coordinator: &Coordinator, is_void: bool, replies: &mut Replies) {
+        coordinator.participant.ledger.end_draft(&self.records, is_void.then_some(false));
+        if is_void {
+            return replies.decline(self.operations);
+        }
+        self.operations.iter().flat_map(|queued| &queued.ticket).for_each(|ticket| ticket.set_in_doubt());
+        replies.fail(self.operations, &Failure::InDoubt);
+    }
+}
+
 /// The work that results from one event of a round.
 #[derive(Default)]
 pub struct Actions {
@@ -117,8 +136,8 @@ pub struct Actions {
     /// The writes that some home node lacks, each with the operations that still need acknowledgements.
     pub unreplicated: Vec<(Unreplicated, Operations)>,
     pub has_closed: bool,
-    /// Whether a logged draft has lost, so that a restart must not offer it again.
-    pub has_void_note: bool,
+    /// The logged drafts that have lost, and that a restart must not offer again.
+    pub refused: Vec<Refused>,
     /// Whether the batch has to be fsynced.
     pub sync: bool,
 }
@@ -283,8 +302,11 @@ impl Proposal {
             self.lose(round);
         }
         if let Some(decision) = effects.decision {
-            let _open = self.open.take();
-            if !self.close(coordinator, decision, at, actions, now_ms) {
+            let open = self.open.take();
+            if decision == Decision::Retry && self.note.is_some() {
+                let (operations, records) = (std::mem::take(&mut self.operations), std::mem::take(&mut self.records));
+                actions.refused.push(Refused { _open: open, operations, records });
+            } else if !self.close(coordinator, decision, at, actions, now_ms) {
                 coordinator.replica.retire_all_actors();
                 self.step(round, (at, Event::Stored(false)), actions, now_ms);
             }
@@ -344,7 +366,6 @@ impl Proposal {
     ) -> bool {
         let replica = &coordinator.replica;
         actions.has_closed = true;
-        actions.has_void_note |= decision == Decision::Retry && self.note.is_some();
         let has_run = matches!(decision, Decision::Commit | Decision::Retry).then_some(decision == Decision::Commit);
         coordinator.participant.ledger.end_draft(&self.records, has_run);
         match decision {

@@ -12,7 +12,7 @@ use crate::coordinator::request::outbound::{Frame, Outbound};
 use crate::coordinator::request::placement::{homes, policy};
 use crate::coordinator::request::plan::fits_draft;
 use crate::coordinator::request::voted::log::{Logged, Records};
-use crate::coordinator::request::voted::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Replies};
+use crate::coordinator::request::voted::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Refused, Replies};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
 use crate::dynamo::first_home::Contact;
@@ -29,6 +29,9 @@ use crate::peer::link::CallError;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::offer::{Budget, Offered};
 use crate::runtime::env::boxed;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::Committed;
+use crate::storage::error::StorageError;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
@@ -86,8 +89,10 @@ impl Round {
         let is_assigned = |Queued { generation, operation, .. }: &Queued| {
             operation.kind.is_read() || (turn.is_some() && *generation == newest)
         };
+        // A voter that has just returned could otherwise accept a draft that an unchecked clock has computed.
+        let knows_time = !coordinator.replica.clock.time.is_unchecked();
         let may_run = |Queued { operation, .. }: &Queued| {
-            fits_draft(&view, operation) && coordinator.replica.takes(&operation.kind)
+            knows_time && fits_draft(&view, operation) && coordinator.replica.takes(&operation.kind)
         };
         let mut voters: SmallVec<[Option<Contact>; 16]> = smallvec![None; view.nodes.len()];
         // A command such as `GETSET` returns one large value and stores another.
@@ -278,16 +283,18 @@ impl Round {
                 self.start_settling(at);
             }
         }
+        let participant = &self.coordinator.participant;
         if let Some(key) = note_key {
-            let participant = &self.coordinator.participant;
             // Another thread may not have submitted its batch yet, and the note must outlast that.
             let is_needed = proposals.iter().any(|one| one.note.is_some() && one.draft.is_open())
                 || (was_storing && proposals.iter().any(is_storing));
             if !is_needed {
                 participant.put_note(&mut actions.batch, std::mem::take(key), None);
                 *note_key = None;
-            } else if actions.has_void_note {
-                participant.log_note(key.clone(), note_of(proposals), drop);
+            } else if !actions.refused.is_empty() {
+                let mut batch = Batch::new();
+                participant.put_note(&mut batch, key.clone(), note_of(proposals));
+                self.end_refused(std::mem::take(&mut actions.refused), participant.void_drafts(batch, drop));
             }
         }
         if !logged.is_empty() && proposals.iter().all(|proposal| proposal.draft.stage() > Stage::Storing) {
@@ -297,22 +304,36 @@ impl Round {
             state.turn = None;
         }
         drop(state);
-        let Actions { batch, committing, replies, unreplicated, has_closed, sync, .. } = actions;
+        let Actions { batch, committing, replies, unreplicated, has_closed, refused, sync } = actions;
         if !unreplicated.is_empty() {
             self.replicate(unreplicated);
         }
         if !committing.is_empty() || !batch.is_empty() {
             let (round, peer) = (self.clone(), causes[0]);
-            self.coordinator.replica.submit(batch, sync, move |result| {
+            let done = move |result: Result<Committed, StorageError>| {
                 let own = Cause::Own { fsync_us: result.as_ref().map_or(0, |committed| committed.fsync_us) };
                 round.event(&committing, &[peer, own], &mut |_| Event::Stored(result.is_ok()));
-            });
+            };
+            match refused.is_empty() {
+                true => self.coordinator.replica.submit(batch, sync, done),
+                false => self.end_refused(refused, participant.void_drafts(batch, done)),
+            }
         }
         replies.deliver(causes);
         if has_closed {
             self.coordinator.schedule_drafts();
         }
         effects
+    }
+
+    fn end_refused(&self, refused: Vec<Refused>, are_void: impl Future<Output = bool> + Send + 'static) {
+        let coordinator = self.coordinator.clone();
+        self.runtime.spawn(boxed(async move {
+            let (are_void, mut replies) = (are_void.await, Replies::default());
+            refused.into_iter().for_each(|draft| draft.end(&coordinator, are_void, &mut replies));
+            replies.deliver(&[]);
+            coordinator.schedule_drafts();
+        }));
     }
 
     /// Sends stored drafts as ordinary writes to the home nodes that lack them, or to their fallback nodes.

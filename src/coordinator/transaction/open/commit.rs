@@ -47,13 +47,17 @@ impl Open {
     }
 
     /// Makes the transaction fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept
-    /// its locks while it wrote in place. If it writes, none of its undeclared keys may have expired without a lock.
+    /// its locks while it wrote in place. If it writes, none of its undeclared keys may have expired without a lock. Its
+    /// time must not have proved wrong, because it may have found live keys expired.
     pub(in crate::coordinator::transaction) async fn validate(&self, state: &mut State) {
         let (State::Member(turn, written), None) = (state, self.failure()) else { return };
         let group = turn.group();
         let is_valid = match group.has_outcome() {
             true => Box::pin(group.has_kept_locks()).await,
-            false => Box::pin(group.validate(self.kind.patience())).await,
+            false => {
+                Box::pin(group.validate(self.kind.patience())).await
+                    && !self.uncertain_offset_ms.is_some_and(|offset_ms| group.is_time_corrected_since(offset_ms))
+            }
         };
         let deadline_ms = self.undeclared_deadline_ms.load(Relaxed);
         if !is_valid || (deadline_ms < u64::MAX && !written.is_empty() && group.has_passed(deadline_ms)) {

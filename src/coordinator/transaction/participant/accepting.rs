@@ -85,7 +85,7 @@ impl Participant {
     fn is_mere_witness(&self, group: &GroupHeader, decision: Option<&Decision>) -> bool {
         let (true, Some(Decision::Commit(writes))) = (group.needs_fsync, decision) else { return false };
         let view = self.peers.glance();
-        !group.acceptors.contains(&view.own().tag)
+        (!group.acceptors.contains(&view.own().tag) || is_broken(Mutation::AcceptorSkipsFsync))
             && writes.iter().all(|write| view.policies[usize::from(write.key.database())].dw == 0)
     }
 
@@ -136,7 +136,8 @@ impl Participant {
         }
         // A snapshot pauses all writes until the open groups have ended.
         let may_wait = unlocks && !self.write_gate.is_closed();
-        self.commit(if may_wait { Batch::unhurried(SHARED_FSYNC_WAIT_MS) } else { Batch::new() }, true).await
+        let batch = if may_wait { Batch::unhurried(SHARED_FSYNC_WAIT_MS) } else { Batch::new() };
+        self.commit(batch, !(may_wait && is_broken(Mutation::SharedFsyncSkipped))).await
     }
 
     /// Unlocks the keys of a group that stays open, if this node has its writes.

@@ -10,6 +10,8 @@
 //!   [lost votes](crate::dynamo::plain_write::lost_vote). Those of the written keys hold back reads too.
 //! - A lost draft is offered again until a voter has it. It is withdrawn only once no voter will accept it.
 //! - A copy that contains one of its writes proves that it was accepted. The node then stores all of them.
+//! - A refused draft is void only once an fsync has removed it from its note. Until then a restart could offer it again,
+//!   so its commands neither run again nor report that nothing was changed.
 //!
 //! # Format
 //! The `Meta` keyspace holds one or more [`LoggedDraft`]s, encoded with postcard, under `draft/` and a unique suffix.
@@ -36,7 +38,7 @@ use crate::dynamo::transaction::homes::Nodes;
 use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::Fsync;
+use crate::storage::commit::store::{Committed, Fsync};
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
@@ -44,7 +46,8 @@ use futures_util::future::join_all;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
 
 const PREFIX: &[u8] = b"draft/";
 
@@ -131,6 +134,7 @@ impl Participant {
         self.replica.is_v8_confirmed()
             && self.replica.is_writable()
             && !self.is_unsure()
+            && !self.replica.clock.time.is_unchecked()
             && self.replica.store().fsync() != Fsync::Always
     }
 
@@ -148,6 +152,20 @@ impl Participant {
         let mut batch = Batch::new();
         self.put_note(&mut batch, key, note);
         self.replica.submit(batch, false, |result| done(result.is_ok()));
+    }
+
+    /// Submits a batch that removes refused drafts from their note. The result tells whether they are void in time.
+    pub(in crate::coordinator) fn void_drafts(
+        &self,
+        batch: Batch,
+        done: impl FnOnce(Result<Committed, StorageError>) + Send + 'static,
+    ) -> impl Future<Output = bool> + Send + 'static {
+        let ((report, logged), limit) = (oneshot::channel(), self.peers.request_timeout());
+        self.replica.submit(batch, !is_broken(Mutation::RefusedDraftKeepsNote), move |result| {
+            let _ = report.send(result.is_ok());
+            done(result);
+        });
+        async move { timeout(limit, logged).await == Ok(Ok(true)) }
     }
 
     /// Restores the drafts that were open before a restart. Those in an outdated store were decided long ago.

@@ -61,6 +61,7 @@ impl Round {
 
     fn proceed(self: &Arc<Self>, is_logged: bool, offer: impl FnOnce()) {
         if !is_logged {
+            self.state.lock().proposals.iter_mut().for_each(|proposal| proposal.note = None);
             return self.step_all(Event::NotLogged);
         }
         // The drafts leave their first stage together, so either all of them were given up meanwhile, or none.

@@ -137,7 +137,7 @@ impl RunningGroup {
         let (participant, view) = (self.participant.clone(), self.view.clone());
         let workspace = std::mem::replace(&mut self.workspace, Workspace::new(&participant.replica));
         let (turn, voters) = (participant.first_homes.hold(), self.voters());
-        let mut offered = self.log_draft(&workspace, &voters).await.ok_or(Failure::Aborted)?;
+        let mut offered = self.log_draft(&workspace, &voters).await?;
         let (draft, id) = (offered.draft.clone(), self.header.id);
 
         let time = participant.peers.time_for(size_of_writes(&draft.writes));
@@ -155,7 +155,7 @@ impl RunningGroup {
                 .own_groups
                 .note_applied(id, if decision == Decision::Abandon { &self.header.acceptors } else { &[] });
             if decision == Decision::Retry && offered.epoch.take().is_some() {
-                self.withdraw_note(&draft);
+                return Err(self.withdraw_note(&draft).await);
             }
             return match (decision, effect) {
                 (Decision::Commit, _) => Ok(Vec::new()),
@@ -189,8 +189,27 @@ impl RunningGroup {
         contacts.into_iter().filter(|(_, contact)| *contact == best).map(|(node, _)| node).collect()
     }
 
-    /// Makes reads of the written keys wait, and logs the draft. Returns `None` if it cannot be offered.
-    async fn log_draft(&mut self, workspace: &Workspace, voters: &[u16]) -> Option<Offered> {
+    /// Makes reads of the written keys wait, and logs the draft.
+    async fn log_draft(&mut self, workspace: &Workspace, voters: &[u16]) -> Result<Offered, Failure> {
+        let mut offered = self.open_draft(workspace, voters).ok_or(Failure::Aborted)?;
+        let (participant, draft, mut batch) = (&self.participant, &*offered.draft, Batch::new());
+        if draft.writes.is_empty() {
+            return Ok(offered);
+        }
+        participant.put_note(&mut batch, note_key(draft), Some(encode(draft).into()));
+        match timeout(participant.peers.straggler_wait(), participant.commit(batch, false)).await {
+            Ok(Response::Done) => offered.epoch = Some(self.epoch.clone()),
+            Ok(_) => {
+                participant.ledger.end_draft(&draft.records, Some(false));
+                return Err(Failure::Aborted);
+            }
+            Err(_) => return Err(self.withdraw_note(draft).await),
+        }
+        Ok(offered)
+    }
+
+    /// Returns `None` if the draft cannot be offered.
+    fn open_draft(&mut self, workspace: &Workspace, voters: &[u16]) -> Option<Offered> {
         let (participant, me, now) = (&self.participant, self.view.me as u16, Instant::now());
         let (replica, cutoff_ms) = (&participant.replica, self.drafting.as_ref()?.cutoff_ms);
         if voters.is_empty() || self.is_broken || offload::is_large(0, workspace.size().encoded) {
@@ -214,24 +233,16 @@ impl RunningGroup {
             writes: writes.into(),
         });
         participant.ledger.admit(&draft.records, None).ok()?;
-        let mut epoch = None;
-        if !draft.writes.is_empty() {
-            let mut batch = Batch::new();
-            participant.put_note(&mut batch, note_key(&draft), Some(encode(&*draft).into()));
-            if timeout(participant.peers.straggler_wait(), participant.commit(batch, false)).await != Ok(Response::Done)
-            {
-                self.withdraw_note(&draft);
-                return None;
-            }
-            epoch = Some(self.epoch.clone());
-        }
-        Some(Offered { participant: participant.clone(), draft, epoch, _keys: keys })
+        Some(Offered { participant: participant.clone(), draft, epoch: None, _keys: keys })
     }
 
-    /// Forgets a draft that no node has stored, or ever will.
-    fn withdraw_note(&self, draft: &LoggedDraft) {
-        self.participant.forget_notes([note_key(draft)].into_iter());
-        self.participant.ledger.end_draft(&draft.records, Some(false));
+    /// Voids a logged draft that no node has accepted, and returns the failure of its transactions.
+    async fn withdraw_note(&self, draft: &LoggedDraft) -> Failure {
+        let mut batch = Batch::new();
+        self.participant.put_note(&mut batch, note_key(draft), None);
+        let is_void = self.participant.void_drafts(batch, drop).await;
+        self.participant.ledger.end_draft(&draft.records, is_void.then_some(false));
+        if is_void { Failure::Aborted } else { Failure::InDoubt }
     }
 
     fn first_offer(&self, draft: &LoggedDraft) -> Request {

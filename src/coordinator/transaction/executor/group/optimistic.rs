@@ -88,6 +88,11 @@ impl RunningGroup {
         at_ms <= self.participant.replica.clock.now_ms()
     }
 
+    /// Whether this node's time has proved wrong since it had this offset.
+    pub fn is_time_corrected_since(&self, offset_ms: i64) -> bool {
+        self.participant.replica.clock.time.is_corrected_since(offset_ms)
+    }
+
     /// Locks the optimistic keys, and returns whether the transaction has read their current state.
     pub async fn validate(&mut self, patience: Duration) -> bool {
         let mut read: Vec<_> = std::mem::take(&mut self.optimistic).into_iter().collect();
