@@ -32,7 +32,7 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-const FIXED_SEEDS: Range<u64> = 2..24;
+const FIXED_SEEDS: Range<u64> = 2..36;
 
 /// Seeds with rare events: the voter of a lost draft returns after a power cut, a paged hash is read while a
 /// transaction writes it in place, and a full disk gets room between two forwarded writes of one key.
