@@ -11,8 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from operations.client import Client, Refused
-from operations.connection import Connection
+from operations.client import Client, Connection, Refused
 
 from comparisons import plot, spread
 

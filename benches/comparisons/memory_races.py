@@ -15,8 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from operations.client import Refused
-from operations.connection import Connection
+from operations.client import Connection, Refused
 
 from comparisons import cpu_races, plot
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from operations.connection import Connection
+from operations.client import Connection
 
 from comparisons import turns
 from comparisons.cpu_races import PIPELINE, System

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from operations.connection import Connection
+from operations.client import Connection
 
 from comparisons.cpu_races import PIPELINE, Load, System, cpu_us, seed
 from comparisons.transaction_races import cpu_row

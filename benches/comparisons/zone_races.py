@@ -20,8 +20,7 @@ from functools import partial
 from itertools import pairwise
 from multiprocessing.pool import Pool
 
-from operations.client import Refused, encode
-from operations.connection import Connection
+from operations.client import Connection, Refused, encode
 
 from comparisons import pipelined_races, plot, relay, spread, turns
 from comparisons.cpu_races import PIPELINE, System

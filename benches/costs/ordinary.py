@@ -22,8 +22,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2] / "compat-tests"))
 
 from loads import LIMITER, Command, value
-from operations.client import Refused, encode
-from operations.connection import Connection
+from operations.client import Connection, Refused, encode
 from operations.stage import Stage
 
 KEYS, CONNECTIONS, PIPELINE, ROUNDS = 1024, 8, 16, 5

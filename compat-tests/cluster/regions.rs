@@ -249,6 +249,9 @@ fn a_layout_that_cannot_keep_its_promise_is_refused() {
     refuses(&cluster, "CONFIG SET zone mars", "no region");
     refuses(&cluster, "DYN.DATABASE 0 KIND regional", "us has one");
     refuses(&cluster, "DYN.DATABASE 0 KIND exact W 1", "only with DW and CONFLICT");
+    refuses(&cluster, "DYN.DATABASE 0 FIRST-HOMES shared", "needs a cluster without regions");
+    refuses(&cluster, "DYN.DATABASE 0 R 2 FIRST-HOMES shared", "cannot be combined");
+    refuses(&cluster, "DYN.DATABASE 0 READS leased", "needs a cluster without regions");
     cluster.set_policy(0, 0, "KIND exact");
     refuses(&cluster, "DYN.REGIONS us eu", "two nodes in the first");
 

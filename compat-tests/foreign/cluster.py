@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 from operations import panics
+from operations.client import Client, Refused
 
 # Client ports; the cluster view, the bus and the port for TLS lie at fixed distances above, all below the ports of outgoing connections.
 FIRST_PORT, PORTS, VIEW_ABOVE, BUS_ABOVE, TLS_ABOVE = 14_000, 900, 1_000, 2_000, 3_000
@@ -76,25 +77,14 @@ class Cluster:
             if self.ended():
                 raise RuntimeError(self.ended())
             try:
-                members = ask(port, "DYN.MEMBERS")
-                reachable = members.count(b"reachable\r\n$3\r\nyes\r\n") == len(self.ports)
-                if reachable and ask(port, "SET", "ready", "1") == b"+OK\r\n" and ask(port, "DEL", "ready") == b":1\r\n":
+                client = Client("127.0.0.1", port, patience=5)
+                reachable = f"members_up:{len(self.ports)}\r\n" in client("INFO", "dynamo")
+                if reachable and client("SET", "ready", "1") == "OK" and client("DEL", "ready") == 1:
                     return
-            except OSError:
+            except (OSError, Refused):
                 pass
             time.sleep(0.05)
         raise RuntimeError(f"the node on port {port} is not ready after {READY_SECONDS} s:\n{self.log(port)}")
-
-
-def ask(port: int, *words: str) -> bytes:
-    """One request on a connection of its own; the reply as it came, all of it, as QUIT's own reply ends the stream."""
-    request = b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word.encode()) for word in words)
-    with socket.create_connection(("127.0.0.1", port), timeout=5) as connection:
-        connection.sendall(request + b"*1\r\n$4\r\nQUIT\r\n")
-        reply = b""
-        while chunk := connection.recv(65536):
-            reply += chunk
-    return reply.removesuffix(b"+OK\r\n")
 
 
 def free_port() -> int:

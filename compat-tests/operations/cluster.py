@@ -3,7 +3,7 @@
 import shutil
 import signal
 
-from operations.connection import Connection
+from operations.client import Connection
 from operations.lab import wait_until
 from operations.nodes import Node, wait_until_met
 from operations.stage import Stage

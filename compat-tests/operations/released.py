@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 
 from operations.backups import contents
-from operations.connection import Connection
+from operations.client import Connection
 from operations.drop_in.server import Server
 from operations.runner import Scenario
 from operations.stage import Stage

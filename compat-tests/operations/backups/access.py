@@ -3,9 +3,8 @@
 from operations.backups import contents, data, documentation
 from operations.backups.subcommands import Subcommand, expect, restore
 from operations.certificates import Authority
-from operations.client import Refused
+from operations.client import Connection, Refused
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.stage import Stage
 
 

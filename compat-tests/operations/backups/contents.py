@@ -2,8 +2,7 @@
 
 from typing import NamedTuple
 
-from operations.client import Refused
-from operations.connection import Connection
+from operations.client import Connection, Refused
 
 # The database number under which the function libraries are listed.
 FUNCTIONS = -1

@@ -3,7 +3,7 @@
 import random
 
 from operations.backups.contents import Contents, Entry
-from operations.connection import Connection
+from operations.client import Connection
 
 YEAR_2100_MS = 4_102_444_800_000
 LIBRARY = "#!lua name=greetings\nredis.register_function('greet', function() return '%s' end)"

@@ -2,8 +2,8 @@
 
 from operations.backups import contents, real_servers
 from operations.backups.subcommands import backup, expect, export, import_files, restore
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.lab import wait_until
 from operations.stage import Stage
 

@@ -8,8 +8,8 @@ from pathlib import Path
 from operations.backups import contents, data
 from operations.backups.contents import Entry
 from operations.backups.subcommands import backup, expect, manage, restore
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.lab import wait_until
 from operations.stage import Stage
 

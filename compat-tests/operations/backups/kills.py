@@ -13,8 +13,8 @@ from operations.backups import contents, data, real_servers
 from operations.backups.mock_s3 import MockS3
 from operations.backups.relay import Relay
 from operations.backups.subcommands import Subcommand, backup, expect, manage, restore
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.drop_in import append_only, first_start, server
 from operations.lab import wait_until
 from operations.migrations import sources

@@ -9,8 +9,8 @@ from operations.backups.subcommands import (
     manage,
     restore,
 )
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.stage import Stage
 
 MEMBERS = 3000

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from operations import conda
 from operations.backups import contents
-from operations.connection import Connection
+from operations.client import Connection
 from operations.lab import wait_until
 from operations.stage import Stage
 

@@ -53,6 +53,20 @@ def same_cluster(stage: Stage) -> None:
     contents.assert_same(contents.read(cluster.connect(2)), expected, "the restore after the tombstones were removed")
 
 
+def database_options(stage: Stage) -> None:
+    cluster = Cluster(stage, 3)
+    connection = cluster.connect()
+    connection("DYN.DATABASE", 1, "FIRST-HOMES", "shared")
+    connection("DYN.DATABASE", 2, "READS", "leased")
+    saved = data.read_settings(connection)
+    backup(cluster).summary()
+    for options in ((1, "FIRST-HOMES", "spread"), (1, "READS", "leased"), (2, "FIRST-HOMES", "shared"), (2, "READS", "quorum")):
+        connection("DYN.DATABASE", *options)
+    assert data.read_settings(connection) != saved
+    expect(restore(cluster, "--settings").summary(), settings=True)
+    contents.assert_same(data.read_settings(connection), saved, "the restored options")
+
+
 def live_cluster(stage: Stage) -> None:
     cluster = Cluster(stage, 3)
     connection = cluster.connect()
@@ -118,4 +132,4 @@ def lost_keys(stage: Stage) -> None:
     assert restored[0, b"plain"] == Entry("string", b"value") and (0, b"brief") not in restored
 
 
-SCENARIOS = [other_sizes, same_cluster, live_cluster, lost_keys]
+SCENARIOS = [other_sizes, same_cluster, database_options, live_cluster, lost_keys]

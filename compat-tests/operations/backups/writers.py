@@ -4,9 +4,8 @@ import threading
 import time
 
 from operations.backups import contents
-from operations.client import Refused
+from operations.client import Connection, Refused
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.lab import wait_until
 
 PREFIX = b"counting:"

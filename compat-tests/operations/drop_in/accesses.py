@@ -3,8 +3,8 @@
 import random
 import time
 
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.drop_in.eviction import (
     FULL,
     SMALL_DISK,

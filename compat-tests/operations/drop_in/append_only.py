@@ -8,8 +8,8 @@ from operations.backups import contents, real_servers
 from operations.backups.files import FOLDER, require_folder
 from operations.backups.real_servers import REDIS_7, REDIS_8, VALKEY
 from operations.backups.subcommands import expect, import_files
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.drop_in import mixed_load
 from operations.drop_in.server import fingerprints, new_folder
 from operations.lab import wait_until

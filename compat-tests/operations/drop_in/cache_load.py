@@ -8,7 +8,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from operations.connection import Connection
+from operations.client import Connection
 from operations.drop_in.eviction import evicted
 from operations.drop_in.server import Server, disk_use, new_folder
 from operations.stage import Stage

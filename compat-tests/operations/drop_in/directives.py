@@ -6,8 +6,7 @@ import tomllib
 from pathlib import Path
 
 from operations.backups import contents
-from operations.client import Refused
-from operations.connection import Connection
+from operations.client import Connection, Refused
 from operations.drop_in.first_start import debian_file
 from operations.drop_in.server import Server, new_folder
 from operations.stage import Stage

@@ -5,8 +5,8 @@ import time
 
 from operations.backups import contents
 from operations.backups.data import YEAR_2100_MS
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.lab import wait_until
 from operations.stage import Stage
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from operations import conda, packages
 from operations.backups import contents, real_servers
-from operations.connection import Connection
+from operations.client import Connection
 from operations.drop_in import append_only, mixed_load
 from operations.drop_in.server import Server, disk_use, fingerprints, new_folder
 from operations.stage import Skipped, Stage

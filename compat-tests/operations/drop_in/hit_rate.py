@@ -6,8 +6,8 @@ import time
 from statistics import mean
 
 from operations.backups import real_servers
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.stage import Stage
 
 KEYS = 50_000

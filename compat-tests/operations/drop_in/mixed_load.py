@@ -4,7 +4,7 @@ import random
 import time
 
 from operations.backups.data import LIBRARY, YEAR_2100_MS
-from operations.connection import Connection
+from operations.client import Connection
 
 SHORT_LIFE_MS = 30
 

@@ -2,7 +2,7 @@
 
 from operations import conda
 from operations.backups import real_servers
-from operations.connection import Connection
+from operations.client import Connection
 from operations.drop_in.directives import assert_settings, settings, write_file
 from operations.drop_in.server import Server, new_folder
 from operations.lab import wait_until

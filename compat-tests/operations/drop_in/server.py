@@ -5,7 +5,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from operations.connection import Connection
+from operations.client import Connection
 from operations.lab import wait_until
 from operations.stage import Stage
 

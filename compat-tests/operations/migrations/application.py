@@ -6,8 +6,8 @@ from pathlib import Path
 
 from operations.backups import real_servers
 from operations.backups.subcommands import Subcommand, expect
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.journals import Journals
 from operations.lab import wait_until
 from operations.migrations import documentation

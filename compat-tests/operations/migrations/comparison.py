@@ -3,7 +3,7 @@
 from operations.backups import contents
 from operations.backups.data import YEAR_2100_MS
 from operations.backups.subcommands import expect
-from operations.connection import Connection
+from operations.client import Connection
 from operations.migrations.migration import Migration, assert_equal, compare, new_target
 from operations.migrations.sources import Server
 from operations.stage import Stage

@@ -7,7 +7,7 @@ from functools import partial
 from operations.backups import contents
 from operations.backups.data import LIBRARY
 from operations.backups.real_servers import REDIS_7, REDIS_8, VALKEY
-from operations.connection import Connection
+from operations.client import Connection
 from operations.migrations.migration import Migration, follow, new_target
 from operations.migrations.sources import USER, Server, Shards
 from operations.migrations.writers import GROUPS, Writer, fill

@@ -3,7 +3,7 @@
 from operations.backups import contents
 from operations.backups.real_servers import REDIS_8
 from operations.backups.subcommands import expect
-from operations.connection import Connection
+from operations.client import Connection
 from operations.migrations.migration import (
     Migration,
     follow,

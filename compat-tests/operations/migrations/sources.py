@@ -3,8 +3,7 @@
 import time
 
 from operations.backups import contents, real_servers
-from operations.client import Refused
-from operations.connection import Connection
+from operations.client import Connection, Refused
 from operations.lab import wait_until
 from operations.migrations import documentation
 from operations.stage import Stage

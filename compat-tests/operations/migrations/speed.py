@@ -6,8 +6,8 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.migrations.migration import Migration, assert_equal
 from operations.migrations.sources import Server
 from operations.stage import Stage

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 from operations.backups import contents, data, real_servers
 from operations.backups.subcommands import Subcommand, expect
+from operations.client import Connection
 from operations.cluster import Cluster
-from operations.connection import Connection
 from operations.lab import wait_until
 from operations.migrations import documentation
 from operations.migrations.application import PYTHON, Application, assert_results, end
