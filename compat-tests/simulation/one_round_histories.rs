@@ -19,6 +19,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ReadsIgnoreLoggedDraft, || read_after_early_reply(TRANSACTION, false)),
     (Mutation::LoggedDraftsForgotten, || read_after_early_reply(&["SET k new"], true)),
     (Mutation::LoggedDraftsForgotten, || read_after_early_reply(TRANSACTION, true)),
+    (Mutation::DraftsNearDeadline, || [30, 45, 60].into_iter().try_for_each(a_voter_fails_just_before_a_deadline)),
 ];
 
 const TRANSACTION: &[&str] = &["MULTI", "SET {k}other new", "SET k new", "EXEC"];
@@ -195,6 +196,22 @@ fn key_that_expires_before_its_confirmation_is_read_again() {
         Ok(())
     };
     run_history(history, None).unwrap();
+}
+
+/// The transaction would reach the other voter only after the deadline.
+fn a_voter_fails_just_before_a_deadline(lead_ms: u64) -> Result<(), String> {
+    let mut run = cluster(3)?;
+    let nodes = run.preference_list("k");
+    count(&mut run, nodes[0], &["SET k v PX 1000"])?;
+    let left = run.ask(nodes[0], &["PTTL", "k"])?.integer() as u64;
+    // Some of that time has passed before the reply of `PTTL`.
+    run.pass(left - lead_ms)?;
+    [nodes[0], nodes[2]].into_iter().for_each(|other| run.begin(&Fault::Hold(other, nodes[1])));
+    let extended = run.send_all(nodes[0], commands(&["MULTI", "PERSIST k", "EXEC"]));
+    match run.reply(&extended)? {
+        Value::Error(why) => Err(format!("one failed node has caused {why}")),
+        _ => Ok(()),
+    }
 }
 
 /// The transaction finds the key live, but its proposal reaches the other nodes only after they have reported it absent.

@@ -242,6 +242,8 @@ pub enum Mutation {
     NeverInsists,
     /// A lost draft is withdrawn while a voter is silent, although none of its keys has changed.
     WithdrawsUnchanged,
+    /// A transaction writes as a draft although one of its keys is about to expire.
+    DraftsNearDeadline,
     /// The commands of a refused draft run again before an fsync has removed its note.
     RefusedDraftKeepsNote,
     /// A command takes effect although the time that it has used has proved wrong.
@@ -317,7 +319,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 151] = [
+    pub const ALL: [Mutation; 152] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -434,6 +436,7 @@ impl Mutation {
         Mutation::DraftStaysPartial,
         Mutation::NeverInsists,
         Mutation::WithdrawsUnchanged,
+        Mutation::DraftsNearDeadline,
         Mutation::RefusedDraftKeepsNote,
         Mutation::WrongTimeCommitted,
         Mutation::ConfirmsLockedCopy,

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// A draft may renew only what has at least this long to live.
-const DRAFT_MARGIN_MS: u64 = 1000;
+pub const DRAFT_MARGIN_MS: u64 = 1000;
 
 /// The cutoff is this long before the deadline, because the first home node has yet to store the draft, and a reader's
 /// clock may be ahead of the voter's.

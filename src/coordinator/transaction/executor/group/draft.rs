@@ -35,6 +35,7 @@ use crate::dynamo::transaction::lock_round::NotLocked;
 use crate::dynamo::transaction::locked_key::{LockedKey, share};
 use crate::dynamo::transaction::queue::SHARED_KEYS_MAX;
 use crate::replica::gc::in_flight::EpochGuard;
+use crate::replica::write::renewal::DRAFT_MARGIN_MS;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
@@ -216,6 +217,11 @@ impl RunningGroup {
             return None;
         }
         let writes = workspace.writes(replica).filter(|writes| !offload::is_large(0, size_of_writes(writes)))?;
+        // If one voter failed and the offer reached the other too late, the draft would stay in doubt.
+        let is_near_deadline = cutoff_ms < replica.clock.now_ms() + DRAFT_MARGIN_MS;
+        if is_near_deadline && !writes.is_empty() && !is_broken(Mutation::DraftsNearDeadline) {
+            return None;
+        }
         let base = |key: &StorageKey| Some(self.keys.get(key)?.copy_at(me)?.digest);
         let mut keys = Vec::with_capacity(writes.len());
         for Write { key, .. } in &writes {
