@@ -35,8 +35,9 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const FIXED_SEEDS: Range<u64> = 2..36;
 
 /// Seeds with rare events: the voter of a lost draft returns after a power cut, a paged hash is read while a
-/// transaction writes it in place, and a full disk gets room between two forwarded writes of one key.
-const RARE_SEEDS: [u64; 3] = [905_835_824, 905_911_557, 905_987_400];
+/// transaction writes it in place, a full disk gets room between two forwarded writes of one key, and a script meets a
+/// full disk between two undeclared keys.
+const RARE_SEEDS: [u64; 4] = [905_835_824, 905_911_557, 905_987_400, 906_998_986];
 
 /// A seed takes seconds, unless it blocks the simulation's only thread.
 const SEED_TIME_MAX: Duration = Duration::from_secs(600);

@@ -224,13 +224,25 @@ impl RunningGroup {
     }
 
     /// Whether a majority of a locked key's home nodes have room for it to grow.
-    pub fn has_room(&self, key: &StorageKey) -> bool {
+    fn has_room(&self, key: &StorageKey) -> bool {
         let has_room =
             |locked: &LockedKey, node| !self.full.contains(&node) && locked.grants.iter().any(|grant| grant.0 == node);
         self.full.is_empty()
             || self.keys.get_full(key).is_some_and(|(at, _, key)| {
                 at < self.keys_before_full || key.homes.has_majority(|node| has_room(key, node))
             })
+    }
+
+    /// Checks that a key may grow. An optimistic key is checked once it is locked.
+    pub fn check_room(&self, key: &StorageKey) -> Result<(), Failure> {
+        let may_have_room =
+            |node: u16| !self.full.contains(&node) && self.view.nodes[usize::from(node)].is_in_service();
+        match () {
+            _ if self.has_room(key) || self.optimistic.contains_key(key) => Ok(()),
+            // A node that was too slow to grant its lock may take the place of the full one in the next attempt.
+            _ if self.homes(key).has_majority(may_have_room) => Err(Failure::Aborted),
+            _ => Err(Failure::Storage("the disks of most home nodes are full".to_owned())),
+        }
     }
 
     fn tag(&self, node: u16) -> NodeTag {

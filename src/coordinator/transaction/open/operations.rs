@@ -133,12 +133,10 @@ impl Open {
                     self.has_found_stream.store(true, Relaxed);
                     return Err(Failure::Aborted);
                 }
-                let has_room = |Operation { key, kind, .. }: &Operation| {
-                    kind.is_read() || kind.frees_space() || group.has_room(key)
-                };
-                if !operations.iter().all(has_room) {
-                    return Err(Failure::Storage("the disks of most home nodes are full".to_owned()));
-                }
+                let mut growing = operations.iter().filter(|one| !one.kind.is_read() && !one.kind.frees_space());
+                growing
+                    .try_for_each(|operation| group.check_room(&operation.key))
+                    .map_err(|failure| self.fail_with(failure))?;
             }
             _ => return Ok(()),
         }
