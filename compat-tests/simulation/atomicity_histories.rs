@@ -29,6 +29,8 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::AcceptorSkipsFsync, the_acceptors_lose_power_before_the_writes_arrive),
     (Mutation::RefusedDraftKeepsNote, || power_fails_after_a_refused_draft(0, &["SETNX", "k", "refused"])),
     (Mutation::RefusedDraftKeepsNote, || power_fails_after_a_refused_draft(1, &["APPEND", "k", "refused"])),
+    (Mutation::NeverInsists, || both_voters_lose_power(vec![split("SET k new")])),
+    (Mutation::NeverInsists, || both_voters_lose_power(multi("SET k new, SET {k}2 new"))),
     (Mutation::WrongTimeCommitted, a_clock_is_corrected_while_a_script_waits),
     (Mutation::VotesAfterReboot, the_only_copy_of_a_lock_is_far_away),
     (Mutation::OnePeerVouches, a_stale_node_boots_beside_one_that_has_lost_power),
@@ -179,6 +181,23 @@ fn power_fails_after_a_refused_draft(origin: usize, write: &[&str]) -> Result<()
         run.pass(2_000)?;
         ensure(run.ask(homes[2], &["GET", "k"])? == Value::Nil, "a write that was refused has taken effect")
     })
+}
+
+/// One voter has lost power before a draft, and refuses it. The other acknowledges it, and then loses it.
+fn both_voters_lose_power(write: Vec<Vec<String>>) -> Result<(), String> {
+    let mut run = without_fsyncs(3)?;
+    let homes = run.preference_list("k");
+    run.begin(&Fault::Slow(homes[0], homes[1], 20));
+    cut_power(&mut run, homes[2], 0);
+    boot(&mut run, &homes[2..])?;
+    run.ask(homes[1], &["SET", "{k}warm", "v"])?;
+    run.sync_disks()?;
+    let written = run.send_all(homes[1], write);
+    succeed(&mut run, &written)?;
+    cut_power(&mut run, homes[1], usize::MAX);
+    settle(&mut run, &["k"])?;
+    run.pass(3_000)?;
+    ensure(run.ask(homes[2], &["GET", "k"])? != Value::Nil, "an acknowledged write was lost")
 }
 
 /// A node that is alone cannot check its clock, by which the key has expired when the script starts.

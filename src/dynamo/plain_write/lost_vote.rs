@@ -99,6 +99,8 @@ pub enum Recovery {
     /// Merge the copies of the voters that respond, and withdraw it only if a key has changed. Otherwise that would settle
     /// nothing, and would rule out insisting if the silent voter returns without its data.
     WithdrawIfChanged,
+    /// Merge the voters' copies, and store it unless a key has changed. Like [`Recovery::Insist`], but no voter can vote.
+    StoreIfUnchanged,
     /// Offer it again later.
     Wait,
 }
@@ -114,6 +116,7 @@ pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insi
         _ if votes.contains(&Vote::Superseded) => Recovery::Discard,
         _ if all_refuse && without_data > 0 && !has_insisted && !is_broken(Mutation::NeverInsists) => Recovery::Insist,
         _ if all_refuse && is_one_silent && !is_broken(Mutation::WithdrawsUnchanged) => Recovery::WithdrawIfChanged,
+        _ if without_data == voters && !is_broken(Mutation::NeverInsists) => Recovery::StoreIfUnchanged,
         _ if all_refuse || are_at_hand || without_data == voters => Recovery::Withdraw,
         _ => Recovery::Wait,
     }

@@ -14,6 +14,7 @@ use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::scope::Scope;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
+use crate::domain::object::summary::Summary;
 use crate::dynamo::completeness::Source as Peer;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Source, Withdrawal};
 use crate::dynamo::plain_write::lost_vote::LostVote;
@@ -215,13 +216,16 @@ impl Participant {
     }
 
     /// Merges the voters' copies without withdrawing anything, and returns whether a key differs from its draft's base.
-    pub(super) async fn has_changed(self: &Arc<Self>, votes: &[LostVote]) -> bool {
+    /// Returns `None` if none does, but a voter has not responded.
+    pub(super) async fn has_changed(self: &Arc<Self>, votes: &[LostVote]) -> Option<bool> {
         let (view, keys) = (self.peers.view(), Vec::from_iter(votes.iter().map(|vote| vote.key.clone())));
         let asked = keys.iter().map(|key| voters(&view, key)).collect();
-        // After a failure, the caller tries again.
-        let _ = self.merge_copies(&view, &keys, asked, &|keys| Request::Withdraw(Vec::new(), keys)).await;
+        let found = self.merge_copies(&view, &keys, asked, &|keys| Request::Withdraw(Vec::new(), keys)).await;
         let copies = self.inspect(&keys).await.summaries;
-        votes.is_empty() || votes.iter().zip(copies).any(|(vote, own)| own.is_none_or(|own| own.digest != vote.base))
+        let differs = |(vote, own): (&LostVote, Option<Summary>)| own.is_none_or(|own| own.digest != vote.base);
+        let has_changed = votes.is_empty() || votes.iter().zip(copies).any(differs);
+        let is_complete = found.is_ok_and(|found| found.iter().flatten().all(|peer| peer.1 != Peer::Down));
+        (has_changed || is_complete).then_some(has_changed)
     }
 
     /// Serves [`Request::Withdraw`].

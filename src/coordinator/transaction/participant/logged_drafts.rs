@@ -270,18 +270,28 @@ impl Participant {
             let all = keys.iter().flat_map(|key| self.locks.drafts.lost_votes_on(key));
             Vec::from_iter(all.filter(|vote| vote.is_offered_again && vote.timestamp == draft.last))
         };
+        // Only a written key can show that a voter has not accepted the draft.
+        let written = Vec::from_iter(votes().into_iter().filter(|vote| vote.holds_reads));
+        let next = match next {
+            // Only the origin of a forwarded request can have acknowledged it.
+            Recovery::StoreIfUnchanged if draft.records.is_empty() => Recovery::Withdraw,
+            Recovery::StoreIfUnchanged | Recovery::WithdrawIfChanged => match self.has_changed(&written).await {
+                Some(true) => Recovery::Withdraw,
+                Some(false) if next == Recovery::StoreIfUnchanged => {
+                    self.send_to_voters(&view, draft).await;
+                    Recovery::Store
+                }
+                _ => Recovery::Wait,
+            },
+            next => next,
+        };
         let is_settled = match next {
             Recovery::Store => {
                 self.merge_writes(Scope::at(draft.id.executor), draft.writes.to_vec(), false).await == Response::Done
             }
             Recovery::Discard => true,
-            Recovery::Withdraw | Recovery::WithdrawIfChanged => {
-                // Only a written key can show that a silent voter has not accepted the draft.
-                let written = Vec::from_iter(votes().into_iter().filter(|vote| vote.holds_reads));
-                (next == Recovery::Withdraw || self.has_changed(&written).await)
-                    && self.withdraw_votes(written).await.is_ok()
-            }
-            Recovery::Wait | Recovery::Insist => false,
+            Recovery::Withdraw => self.withdraw_votes(written).await.is_ok(),
+            _ => false,
         };
         if !is_settled {
             return;
@@ -295,6 +305,13 @@ impl Participant {
         votes().iter().for_each(|vote| self.locks.drafts.settle(vote));
         self.lost_drafts.lock().retain(|other| !Arc::ptr_eq(other, &lost));
         self.settled.notify_waiters();
+    }
+
+    /// Sends a draft that nobody has voted on as a committed one, because repair would spread its keys one by one.
+    async fn send_to_voters(self: &Arc<Self>, view: &View, draft: &LoggedDraft) {
+        let mut calls = Calls::new(self, view, self.peers.request_timeout());
+        calls.send_to_all(&voters(view, &draft.writes[0].key), &Request::Apply(draft.writes.to_vec(), false));
+        while calls.next().await.is_some() {}
     }
 
     async fn has_mark(&self, marked: &[(StorageKey, Dot)]) -> bool {
