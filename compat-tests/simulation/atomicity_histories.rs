@@ -31,6 +31,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RefusedDraftKeepsNote, || power_fails_after_a_refused_draft(1, &["APPEND", "k", "refused"])),
     (Mutation::NeverInsists, || both_voters_lose_power(vec![split("SET k new")])),
     (Mutation::NeverInsists, || both_voters_lose_power(multi("SET k new, SET {k}2 new"))),
+    (Mutation::FencedVoterAbstains, a_voter_loses_power_after_a_request_was_refused),
     (Mutation::WrongTimeCommitted, a_clock_is_corrected_while_a_script_waits),
     (Mutation::VotesAfterReboot, the_only_copy_of_a_lock_is_far_away),
     (Mutation::OnePeerVouches, a_stale_node_boots_beside_one_that_has_lost_power),
@@ -198,6 +199,26 @@ fn both_voters_lose_power(write: Vec<Vec<String>>) -> Result<(), String> {
     settle(&mut run, &["k"])?;
     run.pass(3_000)?;
     ensure(run.ask(homes[2], &["GET", "k"])? != Value::Nil, "an acknowledged write was lost")
+}
+
+/// The first home dies with a draft that no voter has. Its origin cannot repeat the request, because the other voter is
+/// unsure.
+fn a_voter_loses_power_after_a_request_was_refused() -> Result<(), String> {
+    let mut run = without_fsyncs(3)?;
+    let homes = run.preference_list("k");
+    run.begin(&Fault::Slow(homes[0], homes[1], 20));
+    cut_power(&mut run, homes[2], 0);
+    boot(&mut run, &homes[2..])?;
+    run.ask(homes[1], &["SET", "{k}warm", "v"])?;
+    let written = run.send(homes[1], &["APPEND", "k", "refused"]);
+    run.pass(32)?;
+    run.begin(&Fault::Down(homes[0], End::Crashed(0.0)));
+    let is_refused = run.reply(&written)?.to_string().contains("nothing was changed");
+    cut_power(&mut run, homes[2], 0);
+    boot(&mut run, &homes[2..])?;
+    settle(&mut run, &["k"])?;
+    run.pass(3_000)?;
+    ensure(!is_refused || run.ask(homes[1], &["GET", "k"])? == Value::Nil, "a write that was refused has taken effect")
 }
 
 /// A node that is alone cannot check its clock, by which the key has expired when the script starts.

@@ -20,9 +20,9 @@ use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -100,20 +100,27 @@ pub struct SharedLedger {
     state: Mutex<(Ledger, Instant)>,
     /// The fences that are on disk. The lock is held while they are saved.
     saved: tokio::sync::Mutex<Vec<(u64, u64)>>,
+    /// The fences that were on disk when this node started.
+    restored: OnceLock<Vec<(u64, u64)>>,
 }
 
 impl SharedLedger {
     pub(super) fn new(replica: Arc<Replica>) -> Arc<SharedLedger> {
         let state = Mutex::new((Ledger::default(), Instant::now()));
-        Arc::new(SharedLedger { replica, state, saved: Default::default() })
+        Arc::new(SharedLedger { replica, state, saved: Default::default(), restored: OnceLock::new() })
     }
 
     /// Restores the fences from before a restart.
     pub(super) fn restore(&self) -> Result<(), StorageError> {
         let saved = self.replica.store().get_other(Keyspace::Meta, FENCES)?;
         let fences: Vec<(u64, u64)> = saved.and_then(|saved| decode(&saved)).unwrap_or_default();
-        fences.into_iter().for_each(|(stream, number)| self.lock().fence(stream, number));
+        self.restored.get_or_init(|| fences).iter().for_each(|(stream, number)| self.lock().fence(*stream, *number));
         Ok(())
+    }
+
+    /// Whether a request was fenced here before this node started. The fence's fsync has then saved any write with its record.
+    pub(super) fn was_fenced_before_start(&self, id: RequestId) -> bool {
+        self.restored.get().into_iter().flatten().any(|(stream, number)| *stream == id.stream && *number >= id.number)
     }
 
     pub(super) fn lock(&self) -> MappedMutexGuard<'_, Ledger> {

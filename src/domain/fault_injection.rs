@@ -242,6 +242,8 @@ pub enum Mutation {
     NeverInsists,
     /// A lost draft is withdrawn while a voter is silent, although none of its keys has changed.
     WithdrawsUnchanged,
+    /// After a power failure, a node abstains from a draft although it had fenced its request before.
+    FencedVoterAbstains,
     /// A transaction writes as a draft although one of its keys is about to expire.
     DraftsNearDeadline,
     /// The commands of a refused draft run again before an fsync has removed its note.
@@ -319,7 +321,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// Every mutation.
-    pub const ALL: [Mutation; 152] = [
+    pub const ALL: [Mutation; 153] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -436,6 +438,7 @@ impl Mutation {
         Mutation::DraftStaysPartial,
         Mutation::NeverInsists,
         Mutation::WithdrawsUnchanged,
+        Mutation::FencedVoterAbstains,
         Mutation::DraftsNearDeadline,
         Mutation::RefusedDraftKeepsNote,
         Mutation::WrongTimeCommitted,

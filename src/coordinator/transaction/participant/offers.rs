@@ -93,7 +93,13 @@ impl Participant {
         let written = offers.iter().map(|offer| (&offer.write.key, &offer.base));
         let (keys, bases): (Vec<_>, Vec<_>) =
             written.chain(reads.iter().map(|(key, base)| (key, base))).map(|(key, base)| (key.clone(), base)).unzip();
-        let Some(first) = offers.first().filter(|_| !self.is_unsure()) else { return Response::Abstained };
+        let Some(first) = offers.first() else { return Response::Abstained };
+        if self.is_unsure() {
+            // An abstention would make the draft's node insist on a request that its origin may have reported as failed.
+            let has_lost_nothing = first.records.iter().any(|record| self.ledger.was_fenced_before_start(record.id))
+                && !is_broken(Mutation::FencedVoterAbstains);
+            return if has_lost_nothing { Response::Voted(Vote::Refused) } else { Response::Abstained };
+        }
         if self.replica.is_stalled() {
             return Response::Voted(Vote::Refused);
         }
