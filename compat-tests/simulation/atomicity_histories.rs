@@ -184,14 +184,20 @@ fn power_fails_after_a_refused_draft(origin: usize, write: &[&str]) -> Result<()
     })
 }
 
-/// One voter has lost power before a draft, and refuses it. The other acknowledges it, and then loses it.
-fn both_voters_lose_power(write: Vec<Vec<String>>) -> Result<(), String> {
+/// Three nodes, and the home nodes of `k`. The first two are far apart, and the third has just lost power.
+fn with_an_unsure_voter() -> Result<(Run, Vec<usize>), String> {
     let mut run = without_fsyncs(3)?;
     let homes = run.preference_list("k");
     run.begin(&Fault::Slow(homes[0], homes[1], 20));
     cut_power(&mut run, homes[2], 0);
     boot(&mut run, &homes[2..])?;
     run.ask(homes[1], &["SET", "{k}warm", "v"])?;
+    Ok((run, homes))
+}
+
+/// One voter has lost power before a draft, and refuses it. The other acknowledges it, and then loses it.
+fn both_voters_lose_power(write: Vec<Vec<String>>) -> Result<(), String> {
+    let (mut run, homes) = with_an_unsure_voter()?;
     run.sync_disks()?;
     let written = run.send_all(homes[1], write);
     succeed(&mut run, &written)?;
@@ -204,12 +210,7 @@ fn both_voters_lose_power(write: Vec<Vec<String>>) -> Result<(), String> {
 /// The first home dies with a draft that no voter has. Its origin cannot repeat the request, because the other voter is
 /// unsure.
 fn a_voter_loses_power_after_a_request_was_refused() -> Result<(), String> {
-    let mut run = without_fsyncs(3)?;
-    let homes = run.preference_list("k");
-    run.begin(&Fault::Slow(homes[0], homes[1], 20));
-    cut_power(&mut run, homes[2], 0);
-    boot(&mut run, &homes[2..])?;
-    run.ask(homes[1], &["SET", "{k}warm", "v"])?;
+    let (mut run, homes) = with_an_unsure_voter()?;
     let written = run.send(homes[1], &["APPEND", "k", "refused"]);
     run.pass(32)?;
     run.begin(&Fault::Down(homes[0], End::Crashed(0.0)));
