@@ -2,8 +2,14 @@
 
 use super::*;
 use crate::domain::causality::{Actor, Dot};
-use crate::domain::object::Sibling;
+use crate::domain::collection::Kind;
+use crate::domain::object::changes::encode_changes;
+use crate::domain::object::delta::{Delta, Removed};
+use crate::domain::object::sum::Sum;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::{Name, Sibling};
 use crate::dynamo::message::operation::Counted;
+use crate::dynamo::message::transaction::{self, NewState};
 use crate::replica::write::increment::{Addition, Reading};
 
 fn try_add(
@@ -199,4 +205,27 @@ fn an_increment_ignores_a_flushed_value() {
         Some(1),
         "a node that never held the value ignores it too"
     );
+}
+
+/// A catch-up can bring the result of a committed transaction before its changes arrive.
+#[test]
+fn a_copy_that_has_overwritten_an_increment_accepts_the_committed_changes_that_did_so() {
+    let dot = |node, hlc| Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } };
+    let hash = |dot: Dot, increments| {
+        let name = Some(Name { kind: Kind::Hash, name: Bytes::from_static(b"field") });
+        let field = Sibling { name, increments, ..Sibling::new(dot, NodeTag(1), Some(Bytes::from_static(b"1")), None) };
+        Object { context: Context::from_iter([(dot.actor, dot.hlc)]), siblings: vec![field], ..Object::default() }
+    };
+    let base = hash(dot(1, 10), vec![(dot(2, 20).actor, Hlc(20), Sum::Integer(5))]);
+    let result = hash(dot(1, 30), Vec::new());
+    let removed = base.clone().into_held().siblings.iter().map(Removed::of).collect();
+    let delta = Delta { actor_epoch: Hlc(0), removed, written: result.clone().into_held() };
+    let changes = encode_changes(&Summary::of(&base, &key()), &[delta]);
+    let write = transaction::Write { key: key(), state: NewState::Changes(changes), gc_watermark: Hlc(1) };
+    let (replica, mut batch) = (replica(), Batch::new());
+    assert_eq!(replica.force_committed(&mut batch, &write, Conflict::Siblings), Err(Refusal::Lacks));
+    replica.merge(&mut batch, &key(), result.clone(), Hlc(1), Conflict::Siblings, None).unwrap();
+    assert_eq!(replica.force_committed(&mut batch, &write, Conflict::Siblings), Ok(()));
+    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    assert_eq!(read(&replica), result);
 }

@@ -4,9 +4,11 @@
 //! Keys stay locked until a majority has their writes. A node must therefore accept a committed write even when it
 //! would refuse an ordinary copy; see [`Replica::force_committed`].
 
-use crate::domain::causality::Hlc;
+use crate::domain::causality::{Dot, Hlc};
+use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::changes::read_changes;
+use crate::domain::object::delta::Delta;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
@@ -77,12 +79,23 @@ impl Replica {
         let NewState::Changes(changes) = &write.state else { return None };
         let (before, deltas) = read_changes(changes).ok()?;
         let own = self.read_indexed(&write.key, 0, |index| index.summary(&write.key))?;
-        if !own.includes_above(&before, self.collectable_up_to()) {
+        if !self.has_base(&write.key, &own, (&before, &deltas)) {
             return Some(false);
         }
         deltas.iter().all(|delta| own.includes(&Summary::of(&delta.written, &write.key))).then_some(())?;
         // The batch that has brought them may not be in the log yet, and an empty edit makes this one wait for it.
         self.store.edit_indexed(batch, write.key.as_bytes(), |_| Some((true, Vec::new()))).ok()?
+    }
+
+    /// Whether a copy has seen the state that committed deltas were made from. An increment leaves the summary when its
+    /// number is overwritten, so a copy that is ahead may not include that state. One of the deltas then proves it.
+    fn has_base(&self, key: &StorageKey, own: &Summary, (before, deltas): (&Summary, &[Delta])) -> bool {
+        let is_seen = |delta: &Delta| {
+            let seen = Summary::of(&delta.written, key).seen;
+            let mut dots = seen.entries().iter().map(|&(actor, hlc)| Dot { actor, hlc });
+            dots.any(|dot| !before.seen.covers(&dot) && own.seen.covers(&dot))
+        };
+        own.includes_above(before, self.collectable_up_to()) || deltas.iter().any(is_seen)
     }
 
     /// Merges a write that an ordinary merge has refused, in time proportional to the key's size. The local copy must
@@ -94,7 +107,7 @@ impl Replica {
             NewState::Object(object) => Object::decode(object).map_err(|_| Refusal::Malformed)?,
             NewState::Changes(changes) => {
                 let (before, deltas) = read_changes(changes).map_err(|_| Refusal::Malformed)?;
-                if !Summary::of(&own, key).includes_above(&before, self.collectable_up_to()) {
+                if !self.has_base(key, &Summary::of(&own, key), (&before, &deltas)) {
                     return Err(Refusal::Lacks);
                 }
                 own.clone().into_held().changed_by(deltas).with(|value| value.shared().ok_or(Refusal::Malformed))?
