@@ -12,6 +12,7 @@
 //! - A node with an open draft or a lost vote grants no lock on its key, and accepts no rival draft.
 //! - A draft is offered only after it has been logged, and stored only after an acceptance or a claim.
 //! - A write runs again only if no node has stored it, and none ever will.
+//! - A batch's operations on one key take effect in order, however many rounds and nodes they need.
 
 pub mod time;
 pub mod attempts;

@@ -14,7 +14,7 @@ use crate::coordinator::transaction::locks::Pass;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::dynamo::plain_write::attempts::{Attempts, Delay, Event, NextRound, Stage};
+use crate::dynamo::plain_write::attempts::{Access, Attempts, Delay, Event, NextRound, Stage};
 use foldhash::HashSet;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
@@ -270,11 +270,26 @@ impl<'a> Rounds<'a> {
         self.attempts.allow(Delay::Waited(since.elapsed()));
     }
 
-    /// Runs further rounds for the operations that have not started.
-    pub async fn plan_again(&mut self, (mut outcomes, mut not_started, mut waits): Written) -> (Vec<Outcome>, Waits) {
+    /// Removes the operations that could no longer run in their key's order.
+    fn keep_order(&self, batch: &[Access], not_started: &mut Vec<(usize, Operation, Stage)>, outcomes: &mut [Outcome]) {
+        if batch.len() > 1 && !not_started.is_empty() {
+            let waiting = Vec::from_iter(not_started.iter().map(|(at, ..)| *at));
+            let ended = self.attempts.out_of_order(batch, &waiting, outcomes);
+            not_started.retain(|(at, ..)| ended.binary_search(at).is_err());
+        }
+    }
+
+    /// Runs further rounds for the operations that have not started. A `batch` of one operation may be left empty.
+    pub async fn plan_again(
+        &mut self,
+        batch: &[Access],
+        (mut outcomes, mut not_started, mut waits): Written,
+    ) -> (Vec<Outcome>, Waits) {
         let coordinator = self.coordinator;
         while !not_started.is_empty() {
+            self.keep_order(batch, &mut not_started, &mut outcomes);
             self.advance(&mut not_started, &mut outcomes).await;
+            self.keep_order(batch, &mut not_started, &mut outcomes);
             let next = self.attempts.next_round(
                 not_started.iter().map(|one| &one.2),
                 Instant::now(),

@@ -367,10 +367,11 @@ impl Coordinator {
             let view = self.glance();
             policy(&view, first).n == 1 || reads_locally(first, &view)
         };
+        let batch = SmallVec::<[_; 4]>::from_iter(operations.iter().map(|one| (one.key.token(), !one.kind.is_read())));
         let mut rounds = Rounds::new(self, caller, is_local, forwarding, deadline);
         let (outcomes, waits) = match rounds.run_round(operations).await {
             (outcomes, not_started, waits) if not_started.is_empty() => (outcomes, waits),
-            first => Box::pin(rounds.plan_again(first)).await,
+            first => Box::pin(rounds.plan_again(&batch, first)).await,
         };
         if let Some((leaves, writes)) = unconfirmed {
             Box::pin(leases.confirm(leaves, writes)).await;

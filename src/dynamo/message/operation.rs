@@ -471,6 +471,14 @@ pub enum Outcome {
     Failed(Failure),
 }
 
+impl Failure {
+    /// Whether the origin of a forwarded operation may send it to another node after this failure.
+    pub fn may_try_elsewhere(&self) -> bool {
+        use Failure::{Aborted, ClockSpent, Damaged, NoReplicas, NotHome, Storage};
+        matches!(self, NotHome | ClockSpent | Storage(_) | Damaged | NoReplicas { .. } | Aborted)
+    }
+}
+
 impl Outcome {
     /// The memory that its values or replies take.
     pub fn bytes(&self) -> u64 {

@@ -2,8 +2,10 @@
 
 use super::time::Time;
 use crate::domain::causality::NodeTag;
+use crate::domain::key::Token;
 use crate::dynamo::first_home::TICK;
-use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::operation::{Failure, Outcome};
+use foldhash::HashMap;
 use smallvec::SmallVec;
 use std::time::Duration;
 
@@ -123,6 +125,9 @@ pub enum NextRound {
     /// After this pause and the open drafts of its keys. It then starts over.
     After(Duration),
 }
+
+/// The key of an operation, and whether the operation writes it.
+pub type Access = (Token, bool);
 
 /// The state that the rounds of a batch share.
 #[derive(Debug)]
@@ -248,6 +253,31 @@ impl<T: Time> Attempts<T> {
         stage
     }
 
+    /// Of the `waiting` operations, returns the positions of those that could no longer run in their key's order. Their
+    /// outcomes are final. One that a later operation has overtaken keeps its provisional failure. One that follows an
+    /// operation that goes back to the origin goes back too.
+    pub fn out_of_order(&self, batch: &[Access], waiting: &[usize], outcomes: &mut [Outcome]) -> Vec<usize> {
+        let (mut last_success, mut first_sent_back) = (HashMap::default(), HashMap::default());
+        for (at, (access, outcome)) in batch.iter().zip(&*outcomes).enumerate() {
+            match outcome {
+                Outcome::Failed(failure) if failure.may_try_elsewhere() && waiting.binary_search(&at).is_err() => {
+                    first_sent_back.entry(access.0).or_insert(at);
+                }
+                Outcome::Failed(_) | Outcome::Raced | Outcome::Deferred => {}
+                _ => _ = last_success.insert(*access, at),
+            }
+        }
+        let ends = |at: &usize| {
+            let (key, writes) = batch[*at];
+            if self.has_origin && first_sent_back.get(&key).is_some_and(|first| first < at) {
+                outcomes[*at] = Outcome::Failed(Failure::NotHome);
+                return true;
+            }
+            last_success.get(&(key, true)) > Some(at) || (writes && last_success.get(&(key, false)) > Some(at))
+        };
+        waiting.iter().copied().filter(ends).collect()
+    }
+
     /// Decides when the operations in these stages run again.
     pub fn next_round<'a>(&mut self, stages: impl Iterator<Item = &'a Stage>, now: T, limits: Limits) -> NextRound {
         let (waited, mut is_placing, mut lacks_memory) = (now - *self.since.get_or_insert(now), false, false);
@@ -301,6 +331,26 @@ mod tests {
         ] {
             assert_eq!(persist(event.clone(), has_origin), expected, "{event:?}");
         }
+    }
+
+    #[test]
+    fn an_operation_never_runs_after_a_later_one_on_its_key() {
+        let (read, write, other) = ((Token(1), false), (Token(1), true), (Token(2), true));
+        let ended = |batch: [Access; 2]| {
+            let mut outcomes = [Outcome::Failed(Failure::Busy), Outcome::Sequence(Vec::new())];
+            Attempts::new(SECOND, false).out_of_order(&batch, &[0], &mut outcomes) == [0]
+        };
+        assert!(ended([write, write]) && ended([write, read]) && ended([read, write]));
+        assert!(!ended([read, read]) && !ended([write, other]));
+    }
+
+    #[test]
+    fn an_operation_follows_an_earlier_one_on_its_key_back_to_the_origin() {
+        let batch = [(Token(1), true), (Token(2), true), (Token(1), true)];
+        let mut outcomes = [Failure::Storage("full".into()), Failure::Busy, Failure::Busy].map(Outcome::Failed);
+        assert!(Attempts::new(SECOND, false).out_of_order(&batch, &[1, 2], &mut outcomes).is_empty());
+        assert_eq!(Attempts::new(SECOND, true).out_of_order(&batch, &[1, 2], &mut outcomes), [2]);
+        assert!(matches!(outcomes[2], Outcome::Failed(Failure::NotHome)));
     }
 
     #[test]

@@ -98,9 +98,7 @@ async fn run_together(coordinator: &Arc<Coordinator>, operations: &[Operation], 
         };
         match &ran[..] {
             [Outcome::Failed(Failure::TransactionTooLarge | Failure::Storage(_)), _, ..] => count = 1,
-            [outcome @ Outcome::Failed(Failure::Storage(_) | Failure::NoReplicas { .. } | Failure::Aborted)]
-                if caller.ticket.is_some() =>
-            {
+            [outcome @ Outcome::Failed(failure)] if failure.may_try_elsewhere() && caller.ticket.is_some() => {
                 sent_back.insert(&next[0].key, outcome.clone());
                 outcomes.extend(ran);
             }

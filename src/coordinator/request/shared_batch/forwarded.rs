@@ -141,7 +141,7 @@ impl Coordinator {
         Box::pin(async move {
             let mut rounds = Rounds::new(self, caller, false, Forwarding::Never, deadline);
             let first = rounds.collect([ended], Waits::default());
-            (at, rounds.plan_again(first).await.0.pop())
+            (at, rounds.plan_again(&[], first).await.0.pop())
         })
     }
 }
