@@ -34,10 +34,16 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const FIXED_SEEDS: Range<u64> = 2..36;
 
-/// Seeds with rare events: the voter of a lost draft returns after a power cut, a paged hash is read while a
-/// transaction writes it in place, a full disk gets room between two forwarded writes of one key (twice), a script meets a
-/// full disk between two undeclared keys, and a joining node receives a transaction's result before its changes.
-const RARE_SEEDS: [u64; 6] = [905_835_824, 905_911_557, 905_987_400, 908_026_511, 906_998_986, 907_370_919];
+/// Seeds with rare events.
+const RARE_SEEDS: [u64; 7] = [
+    905_835_824, // The voter of a lost draft returns after a power cut.
+    905_911_557, // A paged hash is read while a transaction writes it in place.
+    905_987_400, // A full disk gets room between two forwarded writes of one key.
+    906_998_986, // A script meets a full disk between two undeclared keys.
+    907_370_919, // A joining node receives a transaction's result before its changes.
+    908_026_511, // A full disk sends a write back while the next one waits for another round.
+    908_026_574, // A catch-up brings the result of a lost draft that is a patch.
+];
 
 /// A seed takes seconds, unless it blocks the simulation's only thread.
 const SEED_TIME_MAX: Duration = Duration::from_secs(600);

@@ -262,10 +262,11 @@ impl Participant {
         let keys = Vec::from_iter(draft.bases.iter().map(|(key, _)| key.clone()));
         let mut offers = second_offers(&view, draft, self.inspect(&keys).await.summaries.into_iter());
         let marked = Vec::from_iter(offers.offers.iter().filter_map(|one| Some((one.write.key.clone(), one.mark?))));
-        let next = match self.has_mark(&marked).await {
-            true => Recovery::Store,
-            false if draft.writes.is_empty() => Recovery::Withdraw,
-            false => self.offer_again(&view, &mut offers).await,
+        let arrived = self.keys_with_mark(&marked).await;
+        let next = match arrived.is_empty() {
+            false => Recovery::Store,
+            true if draft.writes.is_empty() => Recovery::Withdraw,
+            true => self.offer_again(&view, &mut offers).await,
         };
         let votes = || {
             let all = keys.iter().flat_map(|key| self.locks.drafts.lost_votes_on(key));
@@ -288,7 +289,11 @@ impl Participant {
         };
         let is_settled = match next {
             Recovery::Store => {
-                self.merge_writes(Scope::at(draft.id.executor), draft.writes.to_vec(), false).await == Response::Done
+                let merge = |writes| self.merge_writes(Scope::at(draft.id.executor), writes, false);
+                // A patch may no longer fit a copy that already has its result.
+                let missing = || draft.writes.iter().filter(|write| !arrived.contains(&write.key)).cloned().collect();
+                merge(draft.writes.to_vec()).await == Response::Done
+                    || (!arrived.is_empty() && merge(missing()).await == Response::Done)
             }
             Recovery::Discard => true,
             Recovery::Withdraw => self.withdraw_votes(written).await.is_ok(),
@@ -297,7 +302,7 @@ impl Participant {
         if !is_settled {
             return;
         }
-        if !marked.is_empty() && next != Recovery::Store && !self.has_mark(&marked).await {
+        if !marked.is_empty() && next != Recovery::Store && self.keys_with_mark(&marked).await.is_empty() {
             self.own_groups.note_aborted(draft.id);
         }
         view.nodes.iter().for_each(|node| self.replica.in_flight.miss(node.tag));
@@ -315,9 +320,12 @@ impl Participant {
         while calls.next().await.is_some() {}
     }
 
-    async fn has_mark(&self, marked: &[(StorageKey, Dot)]) -> bool {
+    /// The keys whose copies contain the draft's write.
+    async fn keys_with_mark(&self, marked: &[(StorageKey, Dot)]) -> Vec<StorageKey> {
         let copies = self.inspect(&Vec::from_iter(marked.iter().map(|(key, _)| key.clone()))).await.summaries;
-        copies.iter().zip(marked).any(|(own, (_, mark))| own.as_ref().is_some_and(|own| own.seen.covers(mark)))
+        let with_mark =
+            |(own, (key, mark)): (Option<Summary>, &(StorageKey, Dot))| own?.seen.covers(mark).then(|| key.clone());
+        copies.into_iter().zip(marked).filter_map(with_mark).collect()
     }
 
     async fn offer_again(self: &Arc<Self>, view: &View, offers: &mut SecondOffers) -> Recovery {
