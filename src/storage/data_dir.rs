@@ -42,7 +42,7 @@ use crate::util::simulated::is_simulated;
 
 use super::error::OpenError;
 use super::io_gauge::IoGauge;
-use checksummed_file::{At, FORMAT, FileError, RAISED_FORMAT};
+use checksummed_file::{At, FORMAT, FileError, RAISED_FORMAT, if_present};
 use commit_id::CommitId;
 use double_buffered_file::DoubleBufferedFile;
 
@@ -186,11 +186,8 @@ impl DataDir {
     pub fn begin(&self) -> Result<(), FileError> {
         self.write_identity(&self.dir, self.start_number)?;
         let clean = self.dir.join(CLEAN);
-        match fs::remove_file(&clean) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(FileError::failed(&clean, error)),
-            Ok(()) => checksummed_file::sync_dir(&self.dir).map_err(|error| FileError::failed(&self.dir, error)),
-        }
+        let removed = if_present(fs::remove_file(&clean)).at(&clean)?;
+        removed.map_or(Ok(()), |()| checksummed_file::sync_dir(&self.dir).at(&self.dir))
     }
 
     fn write_identity(&self, dir: &Path, start_number: u64) -> Result<(), FileError> {
@@ -372,12 +369,8 @@ impl DataDir {
     pub fn set_aside(&self, now_ms: u64) -> Result<Option<PathBuf>, FileError> {
         let folder = self.engine_folder();
         let aside = self.dir.join(format!("{ENGINE}.corrupt-{now_ms}"));
-        let moved = match fs::rename(&folder, &aside) {
-            Ok(()) => Some(aside),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(FileError::failed(&folder, error)),
-        };
-        checksummed_file::sync_dir(&self.dir).map_err(|error| FileError::failed(&self.dir, error))?;
+        let moved = if_present(fs::rename(&folder, &aside)).at(&folder)?.map(|()| aside);
+        checksummed_file::sync_dir(&self.dir).at(&self.dir)?;
         *self.commit_id.lock() = Some(DoubleBufferedFile::create(&self.dir, COMMIT_ID, CommitId::default().encode())?);
         Ok(moved)
     }

@@ -76,6 +76,14 @@ pub enum StorageError {
 }
 
 impl StorageError {
+    pub(super) fn read(why: impl ToString) -> StorageError {
+        StorageError::Read { why: why.to_string() }
+    }
+
+    pub(super) fn write(why: impl ToString) -> StorageError {
+        StorageError::Write { why: why.to_string() }
+    }
+
     /// Whether the failed write may have been stored anyway.
     pub fn is_in_doubt(&self) -> bool {
         matches!(self, StorageError::Write { .. } | StorageError::Overtaken)

@@ -259,12 +259,13 @@ impl DiskEngine {
         let needed_from = self.state.needed_from();
         let flushed = self.state.tables.get(Keyspace::Meta, &FLUSHED_KEY)?;
         let flushed = flushed.and_then(|bytes| bytes[..].try_into().ok()).map_or(0, u64::from_be_bytes);
-        let wanted = flushed.max(wal::outdated(folder).map_err(read_failed)?) + 1..self.log.lock().next_sequence();
+        let wanted =
+            flushed.max(wal::outdated(folder).map_err(StorageError::read)?) + 1..self.log.lock().next_sequence();
         let mut bytes = 0;
         let is_intact = wal_replay::is_intact(folder, wanted, &mut bytes);
         // A flush deletes segments, and a failed write leaves a gap. Neither is damage.
         let is_settled = self.state.needed_from() == needed_from && self.state.check().is_ok();
-        if is_settled && !is_intact.map_err(read_failed)? && !self.is_log_damaged.swap(true, Ordering::Relaxed) {
+        if is_settled && !is_intact.map_err(StorageError::read)? && !self.is_log_damaged.swap(true, Ordering::Relaxed) {
             damage_log::record(folder, "flushing the memtables, which hold the same data");
         }
         Ok(bytes)
@@ -454,7 +455,7 @@ impl Engine for DiskEngine {
     }
 
     fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {
-        self.state.blobs.read(apart).map_err(|error| StorageError::Read { why: error.to_string() })
+        self.state.blobs.read(apart).map_err(StorageError::read)
     }
 
     fn expect_edit(&self, key: &[u8]) {
@@ -524,7 +525,7 @@ impl Engine for DiskEngine {
     }
 
     fn check_table(&self, id: u64) -> Result<Option<TableCheck>, StorageError> {
-        self.state.tables.objects().check(id).map_err(read_failed)
+        self.state.tables.objects().check(id).map_err(StorageError::read)
     }
 
     fn mark_table_damaged(&self, id: u64) {
@@ -537,13 +538,13 @@ impl Engine for DiskEngine {
             tables.set_suspect(true);
         }
         for folder in [log_folder, &log_folder.with_file_name(OBJECTS_FOLDER)] {
-            checksummed_file::check_all(folder).map_err(read_failed)?;
+            checksummed_file::check_all(folder).map_err(StorageError::read)?;
         }
         Ok(self.check_log()? + tables.fjall_bytes())
     }
 
     fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
-        let is_intact = self.state.blobs.is_intact(apart).map_err(read_failed)?;
+        let is_intact = self.state.blobs.is_intact(apart).map_err(StorageError::read)?;
         if !is_intact {
             self.state.blobs.forget_cached();
         }
@@ -562,10 +563,6 @@ impl Engine for DiskEngine {
     fn retained_bytes(&self) -> u64 {
         self.state.tables.objects().obsolete_bytes() + self.state.blobs.postponed_bytes()
     }
-}
-
-fn read_failed(error: impl std::fmt::Display) -> StorageError {
-    StorageError::Read { why: error.to_string() }
 }
 
 pub(super) fn log_folder(folder: &Path) -> std::path::PathBuf {

@@ -12,11 +12,11 @@
 //! 7..   the body
 //! ```
 
-use crate::storage::data_dir::checksummed_file::FileError;
+use crate::storage::data_dir::checksummed_file::{At, FileError, if_present};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -62,10 +62,7 @@ fn body_of(slot: &[u8]) -> Option<Bytes> {
 impl SlotFile {
     /// Opens the file, and passes each of its records to `found`.
     pub fn open(path: PathBuf, mut found: impl FnMut(Slot, Bytes)) -> Result<Arc<SlotFile>, FileError> {
-        let bytes = match std::fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => read.map_err(|error| FileError::failed(&path, error))?,
-        };
+        let bytes = if_present(std::fs::read(&path)).at(&path)?.unwrap_or_default();
         let slots = Mutex::new(Slots { count: bytes.len().div_ceil(SLOT_BYTES), ..Slots::default() });
         let file = Arc::new(SlotFile { path, file: OnceLock::new(), slots });
         for (at, slot) in bytes.chunks(SLOT_BYTES).enumerate() {

@@ -20,8 +20,7 @@ impl Store {
         let engine = Arc::new(ReadOnlyEngine(self.shared.engine.snapshot()?));
         let index_bytes = self.shared.settings.index_bytes / INDEX_SHARE;
         let settings = StoreSettings { inline: true, index_bytes, ..StoreSettings::default() };
-        let store = Store::new(engine, settings, None, CommitId::default())
-            .map_err(|error| StorageError::Read { why: error.to_string() })?;
+        let store = Store::new(engine, settings, None, CommitId::default()).map_err(StorageError::read)?;
         store.shared.announce_stop();
         Ok(store)
     }

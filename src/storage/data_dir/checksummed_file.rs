@@ -100,6 +100,14 @@ impl<T> At<T> for io::Result<T> {
     }
 }
 
+/// Turns the error for a missing file or directory into `None`.
+pub(in crate::storage) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Treats a damaged file as absent, for files whose content can be computed again. An I/O error stays an error.
 pub fn absent_if_damaged(read: Result<Option<Vec<u8>>, FileError>) -> Result<Option<Vec<u8>>, FileError> {
     match read {
@@ -116,15 +124,10 @@ pub fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, FileError> {
 /// Like [`read`], but also returns the file's format.
 pub(super) fn read_with_format(dir: &Path, name: &str) -> Result<Option<(u16, Vec<u8>)>, FileError> {
     let path = dir.join(name);
-    let failed = |error| FileError::failed(&path, error);
-    let file = match File::open(&path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(error)),
-    };
+    let Some(file) = if_present(File::open(&path)).at(&path)? else { return Ok(None) };
     let mut bytes = Vec::new();
     let most = 2 * (HEADER_BYTES + BODY_BYTES_MAX + 4) as u64;
-    (&file).take(most + 1).read_to_end(&mut bytes).map_err(failed)?;
+    (&file).take(most + 1).read_to_end(&mut bytes).at(&path)?;
     let (first, second) = bytes.split_at(bytes.len() / 2);
     for (copy, other, other_at) in [(first, second, first.len()), (second, first, 0)] {
         let Ok(unsealed) = unseal(&path, name, copy.to_vec()) else { continue };
@@ -196,24 +199,19 @@ pub(super) fn write_with_format(dir: &Path, name: &str, format: u16, body: &[u8]
     if body.len() > BODY_BYTES_MAX {
         return Err(FileError::failed(&path, io::Error::other(format!("a body of {} bytes is too long", body.len()))));
     }
-    replace(dir, name, &content(name, format, body)).map_err(|error| FileError::failed(&path, error))
+    replace(dir, name, &content(name, format, body)).at(&path)
 }
 
 /// Like [`write`](fn@write), but without an fsync. The file survives a process crash but not a power failure.
 pub(in crate::storage) fn write_unsynced(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     let (path, temporary) = (dir.join(name), temporary(dir, name));
-    let jotted = fs::write(&temporary, content(name, FORMAT, body)).and_then(|()| fs::rename(&temporary, &path));
-    jotted.map_err(|error| FileError::failed(&path, error))
+    fs::write(&temporary, content(name, FORMAT, body)).and_then(|()| fs::rename(&temporary, &path)).at(&path)
 }
 
 /// Durably removes the file `name`. A missing file is not an error.
 pub fn remove(dir: &Path, name: &str) -> Result<(), FileError> {
     let path = dir.join(name);
-    let removed = match std::fs::remove_file(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        removed => removed,
-    };
-    removed.and_then(|()| File::open(dir)?.sync_all()).map_err(|error| FileError::failed(&path, error))
+    if_present(fs::remove_file(&path)).at(&path)?.map_or(Ok(()), |()| sync_dir(dir).at(&path))
 }
 
 /// Replaces the contents of the file `name`, atomically and durably.
@@ -245,7 +243,8 @@ pub(in crate::storage) fn free_bytes_of(path: &Path) -> impl Fn() -> Option<u64>
     }
 }
 
-fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
+/// The CRC32 of a file's name and of `bytes`.
+pub(super) fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(name.as_bytes());
     hasher.update(bytes);

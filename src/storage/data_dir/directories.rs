@@ -1,4 +1,5 @@
-//! Makes directories durable. A new directory survives a power failure only after its parent has been fsynced.
+//! Lists directories and makes them durable. A new directory survives a power failure only after its parent has been
+//! fsynced.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -13,6 +14,17 @@ pub(in crate::storage) fn create(dir: &Path) -> Result<(), FileError> {
     fs::create_dir_all(dir).at(dir)?;
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     sync_dir(parent).at(parent)
+}
+
+/// Lists the numbers of the files in `dir` that are named with a number and `suffix`, in ascending order.
+pub(in crate::storage) fn numbered_files(dir: &Path, suffix: &str) -> std::io::Result<Vec<u64>> {
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        numbers.extend(name.to_str().and_then(|name| name.strip_suffix(suffix)?.parse::<u64>().ok()));
+    }
+    numbers.sort_unstable();
+    Ok(numbers)
 }
 
 /// The disk space that the readable files below `dir` take.

@@ -18,7 +18,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::checksummed_file::{self, FileError};
+use super::checksummed_file::{self, At, FileError, checksum, if_present};
 use crate::storage::damage_log;
 
 const MAGIC: &[u8; 8] = b"dynslot\n";
@@ -45,28 +45,22 @@ impl<const N: usize> DoubleBufferedFile<N> {
         let mut bytes = vec![0; 2 * SLOT_BYTES];
         let slot = encode(name, 0, body);
         bytes[..slot.len()].copy_from_slice(&slot);
-        checksummed_file::replace(dir, name, &bytes).map_err(|error| FileError::failed(&path, error))?;
-        let file = open_file(&path).map_err(|error| FileError::failed(&path, error))?;
+        checksummed_file::replace(dir, name, &bytes).at(&path)?;
+        let file = open_file(&path).at(&path)?;
         Ok(DoubleBufferedFile { file, path, name, counter: 0, body, unsynced: false, forgotten: false })
     }
 
     /// Opens the file and reads the newer slot. Returns `None` if there is no such file.
     pub(super) fn open(dir: &Path, name: &'static str) -> Result<Option<(DoubleBufferedFile<N>, [u8; N])>, FileError> {
         let path = dir.join(name);
-        let failed = |error| FileError::failed(&path, error);
-        let file = match open_file(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(failed(error)),
-        };
+        let Some(file) = if_present(open_file(&path)).at(&path)? else { return Ok(None) };
         let mut newest: Option<(u64, [u8; N])> = None;
         let (mut newer, mut is_damaged) = (None, false);
         for at in [0, SLOT_BYTES] {
             let mut bytes = vec![0; BODY_AT + N + 4];
             match file.read_exact_at(&mut bytes, at as u64) {
-                Ok(()) => (),
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => continue,
-                Err(error) => return Err(failed(error)),
+                read => read.at(&path)?,
             }
             // A flipped bit can look like a newer format, so that error counts only if the other slot is unusable too.
             let slot = decode(&path, name, &bytes).map_err(|error| newer = Some(error)).unwrap_or_default();
@@ -84,9 +78,7 @@ impl<const N: usize> DoubleBufferedFile<N> {
     pub(super) fn write(&mut self, body: [u8; N]) -> Result<(), FileError> {
         let counter = self.counter + 1;
         let at = (counter % 2) * SLOT_BYTES as u64;
-        self.file
-            .write_all_at(&encode(self.name, counter, body), at)
-            .map_err(|error| FileError::failed(&self.path, error))?;
+        self.file.write_all_at(&encode(self.name, counter, body), at).at(&self.path)?;
         (self.counter, self.body) = (counter, body);
         (self.unsynced, self.forgotten) = (true, false);
         Ok(())
@@ -108,19 +100,12 @@ impl<const N: usize> DoubleBufferedFile<N> {
 
     pub(super) fn end_sync(&mut self, synced: std::io::Result<()>) -> Result<(), FileError> {
         self.forgotten |= synced.is_err();
-        synced.map_err(|error| FileError::failed(&self.path, error))
+        synced.at(&self.path)
     }
 }
 
 fn open_file(path: &Path) -> std::io::Result<Arc<File>> {
     OpenOptions::new().read(true).write(true).open(path).map(Arc::new)
-}
-
-fn checksum(name: &str, bytes: &[u8]) -> [u8; 4] {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(name.as_bytes());
-    hasher.update(bytes);
-    hasher.finalize().to_be_bytes()
 }
 
 fn encode<const N: usize>(name: &str, counter: u64, body: [u8; N]) -> Vec<u8> {

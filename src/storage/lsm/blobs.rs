@@ -49,7 +49,7 @@ use crate::domain::object::record::{self, Record};
 use crate::domain::object::value::{BlobRef, BlobValue, Held};
 use crate::runtime::env::Instant;
 use crate::storage::damage_log;
-use crate::storage::data_dir::checksummed_file::{At, FileError};
+use crate::storage::data_dir::checksummed_file::{At, FileError, if_present, sync_dir};
 use crate::storage::data_dir::directories;
 use crate::storage::engine::{Keyspace, Write};
 use crate::storage::error::StorageError;
@@ -372,13 +372,11 @@ impl Blobs {
             drop(alone);
             return sync_log();
         }
-        let sync = |number: &u64| match File::options().write(true).open(path(&self.folder, *number)) {
-            // The file has been garbage-collected.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            file => file?.sync_data(),
-        };
+        // A file that is missing has been garbage-collected.
+        let open = |number: &u64| if_present(File::options().write(true).open(path(&self.folder, *number)));
+        let sync = |number: &u64| open(number)?.map_or(Ok(()), |file| file.sync_data());
         // Make the directory entries durable too.
-        let sync_folder = || File::open(&self.folder)?.sync_all();
+        let sync_folder = || sync_dir(&self.folder);
         let sync_files = || parallel_fsync::each(&files, THREADS, &sync);
         let synced = parallel_fsync::both(sync_files, || parallel_fsync::both(sync_folder, sync_log));
         synced.inspect_err(|_| self.unsynced.lock().extend(files))
@@ -419,10 +417,7 @@ impl Blobs {
 
     /// Whether a value is on the disk as it was written. Reads it in chunks, bypassing the caches.
     pub(super) fn is_intact(&self, blob: &BlobRef) -> io::Result<bool> {
-        let mut file = match UncachedFile::open(&path(&self.folder, blob.file)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            file => file?,
-        };
+        let Some(mut file) = if_present(UncachedFile::open(&path(&self.folder, blob.file)))? else { return Ok(false) };
         let (mut crc, mut at, end) = (crc32fast::Hasher::new(), blob.offset, blob.offset + u64::from(blob.bytes));
         while at < end {
             let chunk = file.read_at(at, end - at)?;
@@ -449,9 +444,7 @@ impl Blobs {
     ) -> Result<Option<Bytes>, StorageError> {
         let mut found = get()?;
         while let Some((prefix, blob)) = found.as_ref().filter(|entry| is_stub(entry)).and_then(blob_stubs::open) {
-            if let Some(entry) =
-                self.read_blob(&blob, 0).map_err(|error| StorageError::Read { why: error.to_string() })?
-            {
+            if let Some(entry) = self.read_blob(&blob, 0).map_err(StorageError::read)? {
                 return Ok(Some(entry.into()));
             }
             // The blob is damaged, unless the entry has just been replaced.
@@ -500,10 +493,7 @@ impl Blobs {
     }
 
     fn read_file(&self, blob: &BlobRef, capacity: u32) -> io::Result<Option<Vec<u8>>> {
-        let mut file = match File::open(path(&self.folder, blob.file)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            file => file?,
-        };
+        let Some(mut file) = if_present(File::open(path(&self.folder, blob.file)))? else { return Ok(None) };
         file.seek(SeekFrom::Start(blob.offset))?;
         let mut value = Vec::with_capacity(blob.bytes.max(capacity) as usize);
         file.take(blob.bytes.into()).read_to_end(&mut value)?;

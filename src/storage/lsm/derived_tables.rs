@@ -5,7 +5,7 @@
 
 use super::sstables::{Compactor, Settings, SsTables};
 use crate::storage::damage_log;
-use crate::storage::data_dir::checksummed_file::{free_bytes_of, sync_dir};
+use crate::storage::data_dir::checksummed_file::{free_bytes_of, if_present, sync_dir};
 use crate::storage::derived::last_number;
 use crate::storage::engine::{DerivedRequest, Visit};
 use crate::storage::error::{OpenError, StorageError};
@@ -15,7 +15,6 @@ use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -89,8 +88,8 @@ impl DerivedTables {
 
     fn install(&self, tree: SsTables, compactor: &mut Option<Compactor>) -> Result<Arc<SsTables>, StorageError> {
         let tree = Arc::new(tree);
-        *compactor =
-            Some(Compactor::start(tree.clone(), Box::new(free_bytes_of(&self.engine_folder))).map_err(failed)?);
+        let free_bytes = Box::new(free_bytes_of(&self.engine_folder));
+        *compactor = Some(Compactor::start(tree.clone(), free_bytes).map_err(StorageError::write)?);
         self.tree.store(Some(tree.clone()));
         Ok(tree)
     }
@@ -158,7 +157,8 @@ impl DerivedTables {
 
     fn ingest(&self, entries: &mut dyn Iterator<Item = KeyValue>) -> Result<(), StorageError> {
         let mut compactor = self.compactor.lock();
-        let create = || SsTables::create(&self.engine_folder.join(FOLDER), settings(), &[]).map_err(failed);
+        let create =
+            || SsTables::create(&self.engine_folder.join(FOLDER), settings(), &[]).map_err(StorageError::write);
         let tree = self.tree.load_full().map_or_else(|| self.install(create()?, &mut compactor), Ok)?;
         tree.ingest(entries, |entry| (entry.key(), entry.value()))
     }
@@ -167,10 +167,10 @@ impl DerivedTables {
         let mut compactor = self.compactor.lock();
         self.tree.store(None);
         *compactor = None;
-        match std::fs::remove_dir_all(self.engine_folder.join(FOLDER)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and_then(|()| sync_dir(&self.engine_folder)).map_err(failed),
-        }
+        let removed = if_present(std::fs::remove_dir_all(self.engine_folder.join(FOLDER)));
+        removed
+            .and_then(|removed| removed.map_or(Ok(()), |()| sync_dir(&self.engine_folder)))
+            .map_err(StorageError::write)
     }
 
     pub(super) fn compact_all(&self) {
@@ -180,8 +180,4 @@ impl DerivedTables {
     pub(super) fn disk_bytes(&self) -> u64 {
         self.tree.load_full().map_or(0, |tree| tree.disk_bytes())
     }
-}
-
-fn failed(error: impl std::fmt::Display) -> StorageError {
-    StorageError::Write { why: error.to_string() }
 }

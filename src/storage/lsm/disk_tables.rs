@@ -137,8 +137,7 @@ impl DiskTables {
 
     /// Reads all tables of hints or metadata, and returns the first that does not match its checksum.
     pub(super) fn damaged_table(&self, space: Keyspace) -> Result<Option<PathBuf>, StorageError> {
-        let found = self.views(space).map_or(Ok(None), Views::damaged_table);
-        found.map_err(|error| StorageError::Read { why: error.to_string() })
+        self.views(space).map_or(Ok(None), Views::damaged_table).map_err(StorageError::read)
     }
 
     /// The size of the tables of hints and metadata.
@@ -164,7 +163,7 @@ impl DiskTables {
             kept.insert([&last[..], &[0]].concat().into(), Some(Bytes::new()));
             views.ingest(kept.iter(), |(key, value)| (key, value.as_deref()))?;
         }
-        views.keyspace.tree.drop_range::<Vec<u8>, _>(..=last).map_err(write_error)?;
+        views.keyspace.tree.drop_range::<Vec<u8>, _>(..=last).map_err(StorageError::write)?;
         views.shown.renew(&views.keyspace);
         Ok(())
     }
@@ -217,7 +216,7 @@ impl DiskTables {
         if runs > RUNS_MAX / 2 {
             self.set_suspect(true);
         }
-        if runs > RUNS_MAX { Err(write_error("fjall has stopped compacting")) } else { Ok(()) }
+        if runs > RUNS_MAX { Err(StorageError::write("fjall has stopped compacting")) } else { Ok(()) }
     }
 
     /// The size of all tables on disk.
@@ -243,15 +242,15 @@ impl Views {
         if entries.peek().is_none() {
             return Ok(());
         }
-        let mut ingestion = keyspace.start_ingestion().map_err(write_error)?;
+        let mut ingestion = keyspace.start_ingestion().map_err(StorageError::write)?;
         for entry in entries {
             let written = match read(&entry) {
                 (key, Some(value)) => ingestion.write(key, value),
                 (key, None) => ingestion.write_tombstone(key),
             };
-            written.map_err(write_error)?;
+            written.map_err(StorageError::write)?;
         }
-        ingestion.finish().map_err(write_error)?;
+        ingestion.finish().map_err(StorageError::write)?;
         shown.renew(keyspace);
         Ok(())
     }
@@ -363,12 +362,8 @@ fn suspect(is_suspect: &AtomicBool, error: &StorageError) {
 fn read_error(error: ::fjall::Error) -> StorageError {
     match error {
         ::fjall::Error::Storage(error) => table_errors::read_error(error),
-        other => StorageError::Read { why: other.to_string() },
+        other => StorageError::read(other),
     }
-}
-
-fn write_error(error: impl std::fmt::Display) -> StorageError {
-    StorageError::Write { why: error.to_string() }
 }
 
 #[cfg(test)]

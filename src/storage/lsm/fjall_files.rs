@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use super::table_errors;
-use crate::storage::data_dir::checksummed_file::{At, CHECK_THE_DISK, FileError, sync_dir};
+use crate::storage::data_dir::checksummed_file::{At, CHECK_THE_DISK, FileError, if_present, sync_dir};
 use crate::storage::error::OpenError;
 
 const LOCK: &str = "lock";
@@ -123,11 +123,4 @@ fn find_inaccessible(path: &Path) -> Option<PathBuf> {
 fn entries(dir: &Path) -> Result<Vec<PathBuf>, FileError> {
     let entries = if_present(fs::read_dir(dir)).at(dir)?.into_iter().flatten();
     entries.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<_>>().at(dir)
-}
-
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }

@@ -64,7 +64,7 @@ impl ObjectSnapshot for DiskSnapshot {
     }
 
     fn value(&self, blob: &BlobValue) -> Result<Option<Bytes>, StorageError> {
-        self.state()?.blobs.read(blob).map_err(|error| StorageError::Read { why: error.to_string() })
+        self.state()?.blobs.read(blob).map_err(StorageError::read)
     }
 }
 

@@ -491,7 +491,7 @@ impl EngineState {
     pub(super) fn fail(&self, error: &dyn std::fmt::Display) -> StorageError {
         self.failed.store(true, Ordering::Release);
         self.wake();
-        StorageError::Write { why: error.to_string() }
+        StorageError::write(error)
     }
 
     pub(super) fn note_log_bytes(&self, bytes: u64) {

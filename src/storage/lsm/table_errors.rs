@@ -34,7 +34,7 @@ pub(super) fn open_error(path: &Path, error: lsm_tree::Error) -> OpenError {
 pub(super) fn read_error(error: lsm_tree::Error) -> StorageError {
     match error {
         error if is_corruption(&error) => StorageError::Corrupt { why: error.to_string() },
-        lsm_tree::Error::Io(error) => StorageError::Read { why: error.to_string() },
-        other => StorageError::Read { why: other.to_string() },
+        lsm_tree::Error::Io(error) => StorageError::read(error),
+        other => StorageError::read(other),
     }
 }

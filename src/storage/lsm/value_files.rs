@@ -23,7 +23,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::storage::data_dir::checksummed_file::{At, FileError};
+use crate::storage::data_dir::checksummed_file::{At, FileError, if_present};
+use crate::storage::data_dir::directories::numbered_files;
 use crate::storage::engine::Write;
 use crate::storage::key_value::KeyValue;
 
@@ -68,10 +69,7 @@ impl ValueFiles {
     /// Deletes files from earlier incarnations that no segment refers to.
     pub(super) fn tidy(&self) -> io::Result<()> {
         let claimed = self.claimed.lock();
-        for entry in std::fs::read_dir(&self.folder)? {
-            let name = entry?.file_name();
-            let digits = name.to_str().and_then(|name| name.strip_suffix(".value"));
-            let Some(number) = digits.and_then(|digits| digits.parse::<u64>().ok()) else { continue };
+        for number in numbered_files(&self.folder, ".value")? {
             if !claimed.values().flatten().any(|claimed| *claimed == number) {
                 std::fs::remove_file(path(&self.folder, number))?;
             }
@@ -145,10 +143,7 @@ impl ValueFiles {
 /// Reads a value. Returns `None` if it is missing or corrupted.
 pub(super) fn read(folder: &Path, value_ref: ValueRef, bytes: usize) -> Result<Option<Bytes>, FileError> {
     let path = path(folder, value_ref.number);
-    let value = match std::fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.at(&path)?,
-    };
+    let Some(value) = if_present(std::fs::read(&path)).at(&path)? else { return Ok(None) };
     Ok((value.len() == bytes && crc32fast::hash(&value) == value_ref.crc).then(|| value.into()))
 }
 

@@ -21,6 +21,7 @@ use super::wal_record::{self, RECORD_HEAD_BYTES};
 use super::wal_salvage::Salvager;
 use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{At, FileError};
+use crate::storage::data_dir::directories::numbered_files;
 use crate::storage::engine::Write;
 use crate::storage::uncached_file::evict_from_page_cache;
 
@@ -139,14 +140,7 @@ pub(super) fn is_intact(folder: &Path, wanted: Range<u64>, bytes: &mut u64) -> R
 
 /// Lists the segment numbers in a directory, in ascending order.
 pub(super) fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
-    let mut numbers = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
-        let name = entry?.file_name();
-        let digits = name.to_str().and_then(|name| name.strip_suffix(".log"));
-        numbers.extend(digits.and_then(|digits| digits.parse::<u64>().ok()));
-    }
-    numbers.sort_unstable();
-    Ok(numbers)
+    numbered_files(folder, ".log")
 }
 
 /// The format and the first sequence number of a segment whose header is intact.

@@ -15,7 +15,8 @@ use super::blocks::{Blocks, Entry, entry_at, stored};
 use super::compression::{Dictionaries, Stored};
 use crate::storage::damage::TableCheck;
 use crate::storage::damage_log;
-use crate::storage::data_dir::checksummed_file::At;
+use crate::storage::data_dir::checksummed_file::{At, if_present};
+use crate::storage::data_dir::directories::numbered_files;
 use crate::storage::error::OpenError;
 use crate::storage::lsm::table_errors;
 use lsm_tree::table::filter::{BloomConstructionPolicy, standard_bloom};
@@ -272,22 +273,13 @@ impl TableFolder {
     /// Removes a table's file, and closes it.
     pub(super) fn remove(&self, table: &SsTable) -> std::io::Result<()> {
         self.descriptors.remove_for_table(&(TREE_ID, table.facts.id).into());
-        match std::fs::remove_file(&table.path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        if_present(std::fs::remove_file(&table.path)).map(drop)
     }
 
     /// Removes the table files that are not `wanted`, which a failed merge or a crash left behind.
     pub(super) fn remove_others(&self, wanted: impl Fn(u64) -> bool) -> std::io::Result<()> {
-        for entry in std::fs::read_dir(&self.path)? {
-            let name = entry?.file_name();
-            let id = name.to_str().and_then(|name| name.strip_suffix(".sst")?.parse::<u64>().ok());
-            if let Some(id) = id.filter(|id| !wanted(*id)) {
-                std::fs::remove_file(self.table_path(id))?;
-            }
-        }
-        Ok(())
+        let mut unwanted = numbered_files(&self.path, ".sst")?.into_iter().filter(|id| !wanted(*id));
+        unwanted.try_for_each(|id| std::fs::remove_file(self.table_path(id)))
     }
 
     /// Reads a table's entries in `from..to` (unbounded if `to` is `None`) for a merge.

@@ -187,7 +187,7 @@ impl SsTables {
                 |entries| std::thread::Builder::new().name("flush".into()).spawn_scoped(scope, || write(entries));
             let threads: Vec<_> = parts.map(spawn).collect();
             let join = |thread: std::io::Result<ScopedJoinHandle<'_, _>>| {
-                thread.map_err(write_error)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                thread.map_err(StorageError::write)?.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             };
             Vec::from_iter(first.map(write).into_iter().chain(threads.into_iter().map(join)))
         });
@@ -224,9 +224,9 @@ impl SsTables {
                     .flatten()
                     .unwrap_or_else(|| Stored::Plain(value.into()))
             });
-            shares[at].add(writer.append(key.into(), stored).map_err(write_error)?, value.is_none());
+            shares[at].add(writer.append(key.into(), stored).map_err(StorageError::write)?, value.is_none());
         }
-        Ok(RunPart { tables: writer.finish().map_err(write_error)?, shares })
+        Ok(RunPart { tables: writer.finish().map_err(StorageError::write)?, shares })
     }
 
     fn add_run(&self, seen: &Version, parts: Vec<RunPart>) -> Result<(), StorageError> {
@@ -254,7 +254,7 @@ impl SsTables {
         let mut obsolete = self.obsolete.lock();
         let now = self.current.load_full();
         let next = next(&now);
-        manifest::write(&self.folder, &next).map_err(write_error)?;
+        manifest::write(&self.folder, &next).map_err(StorageError::write)?;
         let tables = next.tables();
         self.current.store(Arc::new(next));
         // The new manifest lists none of these tables.
@@ -497,8 +497,4 @@ fn shares_in(now: &Version, seen: &Version, shares: &[RunSize]) -> Vec<RunSize> 
         }
     }
     out
-}
-
-fn write_error(error: impl std::fmt::Display) -> StorageError {
-    StorageError::Write { why: error.to_string() }
 }
