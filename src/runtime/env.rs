@@ -51,6 +51,15 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     })
 }
 
+/// Waits for a thread, if there is one, when it is dropped. Its owner first tells the thread to stop.
+pub struct Joined<T = ()>(pub Option<std::thread::JoinHandle<T>>);
+
+impl<T> Drop for Joined<T> {
+    fn drop(&mut self) {
+        let _ = self.0.take().map(std::thread::JoinHandle::join);
+    }
+}
+
 /// The wall clock, in Unix milliseconds.
 pub fn wall_ms() -> u64 {
     static BEHIND_MS: LazyLock<u64> =

@@ -53,7 +53,6 @@ mod snapshot;
 mod write_delay;
 mod memtable_shard;
 mod read_ahead;
-mod readers;
 mod settings;
 mod wal_record;
 mod wal_replay;
@@ -88,7 +87,7 @@ use blob_stubs::scan_entries;
 use blobs::Blobs;
 use derived_tables::DerivedTables;
 use disk_tables::{DiskTables, FLUSHED_KEY, OBJECTS_FOLDER};
-use readers::Readers;
+use read_ahead::Readers;
 pub use settings::DiskSettings;
 use settings::MIB;
 use state::{EngineState, Flusher, is_misplaced};
@@ -173,9 +172,11 @@ impl DiskEngine {
         }
         state.is_replayed.store(true, Ordering::Relaxed);
         let state = Arc::new(state);
+        let reader = state.clone();
+        let read = move |key: &[u8]| drop(reader.get_object(key, true));
         Ok(DiskEngine {
             _flusher: Flusher::start(state.clone()).at(folder)?,
-            _readers: Readers::start(state.clone()).at(folder)?,
+            _readers: Readers::start(state.read_ahead.clone(), read).at(folder)?,
             state,
             log: Mutex::new(log),
             blob_edits: BlobEdits::default(),

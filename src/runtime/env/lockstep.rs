@@ -4,6 +4,7 @@
 //! - The thread runs only while the simulation polls [`run`] and waits for it, so a seed still has one history.
 //! - The thread sees the clock, the random numbers and the injected faults of its host. It must not use a socket.
 
+use super::Joined;
 use super::simulation::Surroundings;
 use crate::util::simulated::is_simulated;
 use std::cell::RefCell;
@@ -11,7 +12,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::task::{Context, Poll, Waker};
-use std::thread::{Builder, JoinHandle};
+use std::thread::Builder;
 use tokio::runtime::Handle;
 
 /// Permission to run until the next wait.
@@ -37,18 +38,9 @@ impl Follower {
     }
 }
 
-/// Waits for a thread when it is dropped, so that the thread does not outlive a killed node.
-struct Joined<T>(Option<JoinHandle<T>>);
-
-impl<T> Drop for Joined<T> {
-    fn drop(&mut self) {
-        let _ = self.0.take().map(JoinHandle::join);
-    }
-}
-
 /// Runs work on a new thread, which takes turns with the simulation.
 pub async fn run<T: Send + 'static>(builder: Builder, work: impl FnOnce() -> T + Send + 'static) -> T {
-    // This is declared first, so that the channels close before it waits.
+    // The thread must not outlive a killed node. This is declared first, so that the channels close before it waits.
     let mut thread = Joined(None);
     let ((give, turns), (pauses, paused), runtime) = (channel(), channel(), Handle::current());
     let follow = move || {

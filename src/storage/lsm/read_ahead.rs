@@ -10,23 +10,27 @@
 //! - The queue is bounded, because each batch in it has a caller that is waiting for that batch.
 
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::thread::{Builder, Scope};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
+use crate::runtime::env::Joined;
 use crate::storage::engine::Pending;
 
 /// The most records that are read in parallel.
-pub(super) const READERS: usize = 64;
+const READERS: usize = 64;
 
 /// The number of keys that a reader takes at a time.
-pub(super) const KEYS_PER_TURN: usize = 4;
+const KEYS_PER_TURN: usize = 4;
 
 /// Keys to be read.
-pub(super) struct ReadJob {
-    pub(super) keys: Vec<Bytes>,
+struct ReadJob {
+    keys: Vec<Bytes>,
     /// Dropped by the last reader, which completes the [`Pending`].
     _done: oneshot::Sender<()>,
 }
@@ -62,7 +66,7 @@ impl ReadAhead {
     }
 
     /// Waits for the next keys to read. Returns `None` when the engine closes.
-    pub(super) fn next(&self) -> Option<(Arc<ReadJob>, usize)> {
+    fn next(&self) -> Option<(Arc<ReadJob>, usize)> {
         let mut queue = self.queue.lock();
         loop {
             if queue.is_closed {
@@ -79,12 +83,63 @@ impl ReadAhead {
     }
 
     /// Stops the readers.
-    pub(super) fn close(&self) {
+    fn close(&self) {
         let mut queue = self.queue.lock();
         queue.is_closed = true;
         queue.batches.clear();
         drop(queue);
         self.work_arrived.notify_all();
+    }
+}
+
+/// Owns the threads that read ahead, and stops them when dropped. Another one starts whenever all of them are busy.
+pub(super) struct Readers {
+    queue: Arc<ReadAhead>,
+    /// The first thread, which joins the others.
+    _thread: Joined,
+}
+
+impl Readers {
+    /// `read` loads one record into memory.
+    pub(super) fn start(
+        queue: Arc<ReadAhead>,
+        read: impl Fn(&[u8]) + Send + Sync + 'static,
+    ) -> std::io::Result<Readers> {
+        let pool = Pool { queue: queue.clone(), read, threads: AtomicUsize::new(1), busy: AtomicUsize::new(0) };
+        let thread = Builder::new().name("read".into()).spawn(move || std::thread::scope(|scope| pool.run(scope)))?;
+        Ok(Readers { queue, _thread: Joined(Some(thread)) })
+    }
+}
+
+impl Drop for Readers {
+    fn drop(&mut self) {
+        self.queue.close();
+    }
+}
+
+struct Pool<Read> {
+    queue: Arc<ReadAhead>,
+    read: Read,
+    threads: AtomicUsize,
+    busy: AtomicUsize,
+}
+
+impl<Read: Fn(&[u8]) + Sync> Pool<Read> {
+    fn run<'a>(&'a self, scope: &'a Scope<'a, '_>) {
+        while let Some((batch, from)) = self.queue.next() {
+            let busy = self.busy.fetch_add(1, Relaxed) + 1;
+            if busy < READERS
+                && self.threads.compare_exchange(busy, busy + 1, Relaxed, Relaxed).is_ok()
+                && Builder::new().name("read".into()).spawn_scoped(scope, move || self.run(scope)).is_err()
+            {
+                self.threads.fetch_sub(1, Relaxed);
+            }
+            for key in batch.keys[from..].iter().take(KEYS_PER_TURN) {
+                // An error is reported when the command reads the key itself.
+                let _ = catch_unwind(AssertUnwindSafe(|| (self.read)(&key[..])));
+            }
+            self.busy.fetch_sub(1, Relaxed);
+        }
     }
 }
 

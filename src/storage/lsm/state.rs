@@ -71,7 +71,7 @@ pub(super) struct EngineState {
     pub(super) edited: EditedKeys,
     /// Keys whose next commit decides which blobs of their current record become garbage.
     pending_edits: Mutex<BTreeSet<Bytes>>,
-    pub(super) read_ahead: ReadAhead,
+    pub(super) read_ahead: Arc<ReadAhead>,
     pub(super) slow_reads: SlowReads,
     /// Keys of records with large values that an older release left in its tables.
     misplaced: Mutex<BTreeSet<Bytes>>,
@@ -153,7 +153,7 @@ impl EngineState {
             stubs: LiveStubs::default(),
             edited: EditedKeys::default(),
             pending_edits: Mutex::default(),
-            read_ahead: ReadAhead::default(),
+            read_ahead: Arc::default(),
             slow_reads: SlowReads::default(),
             misplaced: Mutex::default(),
             is_replayed: AtomicBool::new(false),

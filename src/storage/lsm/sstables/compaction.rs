@@ -22,7 +22,6 @@ use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -34,6 +33,7 @@ use super::policy::{self, RunSize};
 use super::table::{Entries, Tier};
 use super::tree::{RunWriter, SsTables};
 use super::version::{Partition, Run, Version};
+use crate::runtime::env::Joined;
 
 /// The initial and maximum delay before a failed merge is retried.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
@@ -78,7 +78,7 @@ pub(in crate::storage) type FreeBytes = Box<dyn Fn() -> Option<u64> + Send>;
 /// Owns the compaction thread, and stops it when dropped.
 pub(in crate::storage) struct Compactor {
     tree: Arc<SsTables>,
-    thread: Option<JoinHandle<()>>,
+    _thread: Joined,
 }
 
 impl Compactor {
@@ -91,7 +91,7 @@ impl Compactor {
             survey_at: Instant::now(),
         };
         let thread = std::thread::Builder::new().name("compact".into()).spawn(move || worker.run())?;
-        Ok(Compactor { tree, thread: Some(thread) })
+        Ok(Compactor { tree, _thread: Joined(Some(thread)) })
     }
 }
 
@@ -99,9 +99,6 @@ impl Drop for Compactor {
     fn drop(&mut self) {
         self.tree.closing.store(true, Ordering::Release);
         self.tree.wake();
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
     }
 }
 

@@ -3,10 +3,10 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::{EngineState, LoggedTable};
+use crate::runtime::env::Joined;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use crate::storage::lsm::wal;
@@ -32,14 +32,14 @@ fn threads_for(bytes: u64) -> usize {
 /// Owns the thread that flushes memtables.
 pub struct Flusher {
     state: Arc<EngineState>,
-    thread: Option<JoinHandle<()>>,
+    _thread: Joined,
 }
 
 impl Flusher {
     pub fn start(state: Arc<EngineState>) -> std::io::Result<Flusher> {
         let works_for = state.clone();
         let thread = std::thread::Builder::new().name("flush".into()).spawn(move || run(&works_for))?;
-        Ok(Flusher { state, thread: Some(thread) })
+        Ok(Flusher { state, _thread: Joined(Some(thread)) })
     }
 }
 
@@ -48,9 +48,6 @@ impl Drop for Flusher {
     fn drop(&mut self) {
         self.state.closing.store(true, Ordering::Release);
         self.state.wake();
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
     }
 }
 
