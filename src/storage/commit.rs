@@ -1,9 +1,9 @@
 //! The commit path: takes a changed record and acknowledges it once it is stored.
 //!
 //! A caller submits a [`batch`] of changes to the [`store`], which adds it to the `queue`. The `committer` decides
-//! whether the commit thread or the `inline_committer` takes the queued batches, and `group_commit` passes them to the
-//! engine as one write. Until then, readers find the changes in `pending_writes` and `pending_meta`. The `io_worker`
-//! performs the slow disk operations, and `fsync_waiters` holds back the outcomes that need an fsync.
+//! whether the commit thread or an inline task takes the queued batches, and `group_commit` passes them to the engine
+//! as one write and holds back the outcomes that need an fsync. Until then, readers find the changes in
+//! `pending_writes`. The `io_worker` performs the slow disk operations.
 //!
 //! # Waits
 //! - A submitter waits for as long as the disk takes. If the committer dies, running and queued batches fail and later
@@ -16,12 +16,8 @@
 //!   the reopen is retried later.
 
 pub mod settings;
-mod key_mutex;
 mod pending_writes;
-mod pending_meta;
-mod parts;
 mod queue;
-mod outcomes;
 mod stall;
 pub mod paged;
 mod reservations;
@@ -30,10 +26,8 @@ mod shared;
 mod hint_count;
 mod io_worker;
 pub mod recovery;
-mod fsync_waiters;
 mod group_commit;
 mod committer;
-mod inline_committer;
 pub mod batch;
 pub mod store;
 mod object_scan;

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use super::committer::Committer;
-use super::parts::Parts;
+use super::queue::Parts;
 use crate::storage::key_value::KeyValue;
 
 /// What an edit does to a record.

@@ -3,13 +3,19 @@
 //! | Committed by | When | Why |
 //! |---|---|---|
 //! | the submitting caller | always, if there are no threads ([`StoreSettings::inline`](super::settings::StoreSettings::inline)) | simulation |
-//! | a task on the serving runtime ([`inline_committer`](super::inline_committer)) | for light work, while the engine would not block | two thread switches are a third of the cost of a single `SET` |
+//! | a task on the serving runtime (the *inline committer*) | for light work, while the engine would not block | two thread switches are a third of the cost of a single `SET`, and waking a task costs a hundredth of that |
 //! | the commit thread | for all other work, and always if that task is not running | it is allowed to block on the disk |
 //!
 //! # Contract
-//! - Only [`Committer::choose_committer`] and [`Committer::may_commit_inline`] make this choice.
+//! - Only [`Committer::enqueue`] and [`Committer::may_commit_inline`] make this choice.
 //! - A thread or task holds the group commit lock while it takes submissions from the queue, commits all of them and
 //!   queues their outcomes. Commits therefore stay in submission order, and so do the outcomes that need no fsync.
+//! - The inline committer first yields to all ready tasks, so that their batches form one group, as in one iteration of
+//!   Redis's event loop. If it may not commit that group, it wakes the commit thread.
+//! - If every commit needs an fsync (`appendfsync always`), the task writes a group, hands the fsync to another thread,
+//!   and completes the group when that thread signals it. Batches that arrive in the meantime form the next group.
+//! - An inline commit that still takes [`SLOW`] or longer was blocked by the disk, so the commit thread does all the
+//!   work for the next second. It also does so when there is no runtime, or once the task ends.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -21,28 +27,30 @@ use tokio::sync::Notify;
 
 use super::group_commit::GroupCommit;
 use super::io_worker::{self, IoWorker, Next, Starter};
-use super::parts::Parts;
-use super::queue::{Completion, Queue, Submission};
+use super::queue::{Completion, Parts, Queue, Submission};
 use super::settings::{Done, Fsync};
 use super::shared::Shared;
+use crate::runtime::env::{Instant, yield_to_ready};
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::error::StorageError;
 
 /// A group exceeds this size by at most one submission, so that one commit does not fill a memtable.
 const GROUP_BYTES_MAX: u64 = 8 << 20;
 
-/// The thread or task that commits a submission.
-enum CommitBy {
-    Submitter,
-    Task,
-    Thread,
-}
+/// A commit that takes this long was blocked by the disk. Other commits are faster, even on a busy machine.
+const SLOW: Duration = Duration::from_millis(20);
+
+/// How long the inline committer pauses after a slow commit.
+const REST: Duration = Duration::from_secs(1);
+
+/// The maximum number of times that the task yields to ready tasks before it commits their batches.
+const PASSES_MAX: usize = 4;
 
 /// Whether the inline committer runs, and what wakes it.
 #[derive(Default)]
 pub(super) struct InlineState {
-    pub is_running: AtomicBool,
-    pub wake: Notify,
+    is_running: AtomicBool,
+    wake: Notify,
     /// Held while a serving thread writes to a file, so that a hung disk blocks only one of them.
     writing: Mutex<()>,
 }
@@ -80,20 +88,9 @@ impl Committer {
         }
     }
 
-    /// Chooses the thread or task that commits a submission.
-    fn choose_committer(&self, submission: &Submission) -> CommitBy {
-        if self.shared.settings.inline {
-            CommitBy::Submitter
-        } else if submission.is_light() && self.has_inline() {
-            CommitBy::Task
-        } else {
-            CommitBy::Thread
-        }
-    }
-
     /// Whether the inline committer may commit now: the engine expects not to block, no fsync is running, and an I/O
     /// thread is available if the commit needs an fsync.
-    pub(super) fn may_commit_inline(&self, group_commit: &GroupCommit, fsync: Fsync) -> bool {
+    fn may_commit_inline(&self, group_commit: &GroupCommit, fsync: Fsync) -> bool {
         group_commit.is_undisturbed()
             && self.shared.engine.can_commit_inline()
             && (fsync != Fsync::Always || self.io_worker.has_threads())
@@ -108,15 +105,16 @@ impl Committer {
         }
     }
 
+    /// Passes a submission to the thread or task that should commit it.
     fn enqueue(&self, submission: Submission) {
-        let refused = match self.choose_committer(&submission) {
-            CommitBy::Submitter => self.commit_here(submission),
-            CommitBy::Task => {
-                let refused = self.queue.push_light(submission);
-                self.wake_inline();
-                refused
-            }
-            CommitBy::Thread => self.queue.push(submission),
+        let refused = if self.shared.settings.inline {
+            self.commit_here(submission)
+        } else if submission.is_light() && self.has_inline() {
+            let refused = self.queue.push_light(submission);
+            self.wake_inline();
+            refused
+        } else {
+            self.queue.push(submission)
         };
         if let Some(refused) = refused {
             self.shared.counters.queued_bytes.fetch_sub(refused.parts.bytes, Ordering::AcqRel);
@@ -137,12 +135,12 @@ impl Committer {
     }
 
     /// Whether the inline committer runs.
-    pub(super) fn has_inline(&self) -> bool {
+    fn has_inline(&self) -> bool {
         self.inline.is_running.load(Ordering::Acquire)
     }
 
     /// Wakes the inline committer, or the commit thread if the inline committer is not running.
-    pub(super) fn wake_inline(&self) {
+    fn wake_inline(&self) {
         self.inline.wake.notify_one();
         // The inline committer may have exited just before this work arrived, so the commit thread has to take over.
         if !self.has_inline() {
@@ -292,3 +290,106 @@ impl Committer {
         }
     }
 }
+
+/// Marks the inline committer as running until this guard is dropped.
+struct Running<'a>(&'a Committer);
+
+impl Running<'_> {
+    fn begin(committer: &Committer) -> Running<'_> {
+        committer.inline.is_running.store(true, Ordering::Release);
+        Running(committer)
+    }
+}
+
+impl Drop for Running<'_> {
+    /// Hands the queued submissions to the commit thread.
+    fn drop(&mut self) {
+        self.0.inline.is_running.store(false, Ordering::Release);
+        if std::thread::panicking() {
+            tracing::error!(
+                "a commit panicked; this node cannot write until it is restarted; restart it and report this bug"
+            );
+            self.0.shared.broken.store(true, Ordering::Relaxed);
+        }
+        self.0.queue.wake();
+    }
+}
+
+impl Committer {
+    /// Runs the inline committer until the future is dropped.
+    pub(super) async fn run_inline(self: Arc<Self>) {
+        loop {
+            self.run_until_slow().await;
+            tokio::time::sleep(REST).await;
+        }
+    }
+
+    async fn run_until_slow(&self) {
+        let _running = Running::begin(self);
+        let mut group = Vec::new();
+        let mut took = Duration::ZERO;
+        while took < SLOW {
+            self.inline.wake.notified().await;
+            if !self.end_synced() {
+                continue;
+            }
+            self.gather().await;
+            let begun = Instant::now();
+            if !self.commit_light(&mut group) {
+                self.queue.wake();
+            }
+            took = begun.elapsed();
+            self.shared.outcomes.deliver();
+        }
+    }
+
+    /// Completes the group whose fsync this task has started, if any. Returns false if that fsync is still running.
+    fn end_synced(&self) -> bool {
+        // If another thread holds the lock, that thread completes the group.
+        let Some(mut group_commit) =
+            self.group_commit.try_lock().filter(|group_commit| group_commit.has_inline_fsync())
+        else {
+            return true;
+        };
+        group_commit.end_fsync(&self.shared, false);
+        if group_commit.has_inline_fsync() {
+            return false;
+        }
+        drop(group_commit);
+        self.shared.outcomes.deliver();
+        true
+    }
+
+    /// Yields to ready tasks for as long as they submit more batches.
+    async fn gather(&self) {
+        let mut waiting = 0;
+        for _ in 0..PASSES_MAX {
+            yield_to_ready().await;
+            let now = self.queue.waiting();
+            if now == std::mem::replace(&mut waiting, now) {
+                return;
+            }
+        }
+    }
+
+    /// Commits the queued submissions if they are light. Returns false if the commit thread must be woken.
+    fn commit_light(&self, group: &mut Vec<Submission>) -> bool {
+        let Some(_writing) = self.inline.try_write() else { return false };
+        let Some(mut group_commit) = self.group_commit.try_lock() else { return false };
+        let fsync = self.shared.fsync();
+        if !self.may_commit_inline(&group_commit, fsync) || !self.queue.take_light(group) {
+            return false;
+        }
+        if group.is_empty() {
+            return true;
+        }
+        let due = group_commit.wake_at(&self.shared);
+        group_commit.commit(&self.shared, group, Starter::InlineCommitter);
+        // The commit thread is sleeping until the old deadline, so it must be woken if this commit changed the
+        // deadline.
+        group_commit.has_inline_fsync() || group_commit.wake_at(&self.shared) == due
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -7,7 +7,7 @@
 //! - If a group fails, its entries are removed from the pending writes. Every batch started before the failure fails
 //!   too, because it may depend on a value that is now gone.
 //! - One fsync runs at a time, and covers the groups that were written before it started. Later groups are written
-//!   meanwhile, and only the batches that need an fsync [wait](super::fsync_waiters) for one. With [`Fsync::Always`],
+//!   meanwhile, and only the batches that need an fsync [wait](FsyncWaiters) for one. With [`Fsync::Always`],
 //!   all of them do, so the next group forms in the queue instead.
 //! - Data committed by an earlier incarnation counts as durable only once this incarnation has fsynced it. Being
 //!   readable does not prove that it is on disk.
@@ -16,6 +16,7 @@
 //!   written to a file outside the engine, so that data lost by the engine can be detected.
 
 use foldhash::HashMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,11 +25,9 @@ use bytes::Bytes;
 
 use crate::runtime::env::Instant;
 
-use super::fsync_waiters::{FsyncWaiters, Waiter};
 use super::io_worker::{self, FsyncTask, IoWorker, Starter};
-use super::parts::Parts;
 use super::pending_writes::{EntryId, Place, Version};
-use super::queue::Submission;
+use super::queue::{Completion, Parts, Submission};
 use super::recovery::{OnReopened, Recovery};
 use super::settings::{Committed, Fsync};
 use super::shared::Shared;
@@ -104,7 +103,7 @@ impl GroupCommit {
     }
 
     /// Commits `group` as one engine batch, empties it, and queues the outcomes that need not wait for an fsync. The
-    /// caller must then call [`Outcomes::deliver`](super::outcomes::Outcomes::deliver).
+    /// caller must then call [`Outcomes::deliver`](super::queue::Outcomes::deliver).
     pub(super) fn commit(&mut self, shared: &Shared, group: &mut Vec<Submission>, starter: Starter) {
         self.gather(shared, group);
         if shared.fsync() == Fsync::Always {
@@ -159,7 +158,7 @@ impl GroupCommit {
             let since = *now.get_or_insert_with(Instant::now);
             let least_ms = parts.fsync_delay_ms.filter(|_| self.io_worker.has_threads());
             let due = least_ms.map_or(since, |ms| since + self.sync_delay.max(Duration::from_millis(ms.into())));
-            self.waiters.push(Waiter { number: committed.number, bytes: parts.bytes, since, due, done });
+            self.waiters.0.push_back(Waiter { number: committed.number, bytes: parts.bytes, since, due, done });
         }
         shared.dequeued(group.iter().map(|submission| submission.parts.bytes).sum());
         shared.outcomes.add(group.drain(..).map(|submission| {
@@ -494,5 +493,57 @@ impl GroupCommit {
             return upkeep;
         }
         [self.waiters.due(), self.sync_due_at(shared), upkeep, self.recovery.due()].into_iter().flatten().min()
+    }
+}
+
+/// A batch that waits for an fsync.
+struct Waiter {
+    /// The engine batch that has to be durable.
+    number: u64,
+    bytes: u64,
+    since: Instant,
+    /// When an fsync has to start for this batch.
+    due: Instant,
+    done: Completion,
+}
+
+/// The batches that are in the log, but whose outcomes wait for an fsync, in the order of the log. Their bytes still
+/// count as queued, which bounds their number.
+#[derive(Default)]
+struct FsyncWaiters(VecDeque<Waiter>);
+
+impl FsyncWaiters {
+    /// When the next fsync has to start, or `None` if no batch is waiting.
+    fn due(&self) -> Option<Instant> {
+        self.0.iter().map(|waiter| waiter.due).min()
+    }
+
+    /// Queues the outcomes of the batches up to engine batch `number`, which is now durable.
+    fn complete(&mut self, shared: &Shared, number: u64) {
+        let (count, now) = (self.0.partition_point(|waiter| waiter.number <= number), Instant::now());
+        self.release(shared, count, |waiter| {
+            Ok(Committed { durable: true, number: waiter.number, fsync_us: (now - waiter.since).as_micros() as u64 })
+        });
+    }
+
+    /// Fails all batches. That includes those written during a failed fsync, because the log may have a gap before them.
+    fn fail(&mut self, shared: &Shared, error: &StorageError) {
+        if self.0.iter().any(|waiter| waiter.bytes > 0) {
+            shared.counters.losses.fetch_add(1, Ordering::Release);
+            shared.counters.failures.fetch_add(1, Ordering::Release);
+        }
+        // The writes are readable, so the error must not claim that nothing has changed.
+        self.release(shared, self.0.len(), |waiter| match error.is_in_doubt() || waiter.bytes == 0 {
+            true => Err(error.clone()),
+            false => Err(StorageError::Write { why: "the log could not be fsynced".to_owned() }),
+        });
+    }
+
+    fn release(&mut self, shared: &Shared, count: usize, outcome: impl Fn(&Waiter) -> Result<Committed, StorageError>) {
+        shared.dequeued(self.0.range(..count).map(|waiter| waiter.bytes).sum());
+        shared.outcomes.add(self.0.drain(..count).map(|waiter| {
+            let outcome = outcome(&waiter);
+            (waiter.done, outcome)
+        }));
     }
 }

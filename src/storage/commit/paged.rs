@@ -21,7 +21,6 @@
 
 pub(super) mod delta_chain;
 pub(super) mod pages;
-pub(super) mod write_back;
 pub(super) mod delta_writer;
 pub(super) mod indexes;
 pub(super) mod catalog;

@@ -1,4 +1,5 @@
-//! Uncommitted writes of objects: the newest version of each key, visible to readers before it is committed.
+//! Uncommitted writes: the newest version of each object, which is visible to readers before it is committed, and the
+//! [keys of hints and metadata](PendingMeta) that are about to change.
 //!
 //! # Contract
 //! - A writer holds the key's [`lock`](PendingWrites::lock) from its read until its [`put`](KeyLock::put_with). Locks
@@ -8,14 +9,16 @@
 //!   pending writes to those keys are dropped.
 //!
 //! # Invariant
-//! A key has no entry only if the engine holds its newest value, or if its commit failed and the failure was counted.
+//! An object has no entry only if the engine holds its newest value, or if its commit failed and that was counted.
 
 use bytes::Bytes;
+use foldhash::HashMap;
 use hashbrown::HashTable;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::key_mutex::{KeyGuard, KeyMutex};
+use crate::runtime::offload;
 use crate::storage::derived::{Notes, notes_in};
+use crate::storage::engine::{Keyspace, Write};
 use crate::storage::key_value::KeyValue;
 
 /// Enough stripes that a few threads rarely contend, but few enough to stay in the CPU cache.
@@ -112,12 +115,6 @@ impl KeyLock<'_> {
         let entries = self.stripe.entries.lock();
         let entry = entries.find(self.hash, key)?;
         Some((entry.keyed.shared_value(), EntryId { hash: self.hash, first: entry.first }))
-    }
-
-    /// Stores a pending value and returns its entry's id.
-    #[cfg(test)]
-    pub(super) fn put(self, keyed: KeyValue) -> EntryId {
-        self.put_with(keyed, Vec::new())
     }
 
     /// Stores a pending value and returns its entry's id. The `gone` keys are removed in the same commit.
@@ -310,15 +307,131 @@ impl PendingWrites {
     }
 }
 
+/// A mutex that several keys share, and that a slow writer can narrow to its own key.
+#[derive(Default)]
+struct KeyMutex {
+    /// The hashes of the keys whose guards have been narrowed.
+    held: Mutex<Vec<u64>>,
+    released: Condvar,
+}
+
+struct KeyGuard<'a> {
+    mutex: &'a KeyMutex,
+    hash: u64,
+    /// The guard of the shared mutex, or `None` once the lock has been narrowed to one key.
+    shared: Option<MutexGuard<'a, Vec<u64>>>,
+}
+
+impl KeyMutex {
+    #[inline]
+    fn lock(&self, hash: u64) -> KeyGuard<'_> {
+        let mut held = offload::lock(&self.held);
+        if !held.is_empty() {
+            self.wait_for(hash, &mut held);
+        }
+        KeyGuard { mutex: self, hash, shared: Some(held) }
+    }
+
+    /// Whether a key may be locked.
+    #[inline]
+    fn may_be_locked(&self, hash: u64) -> bool {
+        self.held.try_lock().is_none_or(|held| held.contains(&hash))
+    }
+
+    /// Waits until all guards that exist now have been dropped.
+    fn wait_for_all(&self) {
+        let mut held = self.held.lock();
+        for hash in held.clone() {
+            self.wait_for(hash, &mut held);
+        }
+    }
+
+    #[cold]
+    fn wait_for(&self, hash: u64, held: &mut MutexGuard<'_, Vec<u64>>) {
+        if self.released.wait_while_for(held, |held| held.contains(&hash), offload::LOCK_PATIENCE).timed_out() {
+            offload::wait_if(true, || self.released.wait_while(held, |held| held.contains(&hash)));
+        }
+    }
+}
+
+impl KeyGuard<'_> {
+    /// Releases the shared mutex, and keeps only this guard's key locked.
+    fn narrow(&mut self) {
+        if let Some(mut held) = self.shared.take() {
+            held.push(self.hash);
+        }
+    }
+}
+
+impl Drop for KeyGuard<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if self.shared.is_none() {
+            let mut held = self.mutex.held.lock();
+            held.retain(|hash| *hash != self.hash);
+            // Unlock fairly, so that a writer that immediately locks again cannot starve the waiters.
+            self.mutex.released.notify_all();
+            MutexGuard::unlock_fair(held);
+        }
+    }
+}
+
+/// The keys of hints and metadata with pending writes, for readers that must not miss them. A key is pending from
+/// [`Store::put_meta`](super::store::Store::put_meta) until its batch is committed or fails. As with the commit queue,
+/// the submitters keep this bounded.
+#[derive(Default)]
+pub(super) struct PendingMeta(Mutex<HashMap<(Keyspace, Bytes), Pending>>);
+
+/// The pending changes to one key.
+#[derive(Default)]
+struct Pending {
+    batches: u32,
+    /// Whether the latest change is a write rather than a removal.
+    writes: bool,
+}
+
+impl PendingMeta {
+    /// Records that a batch writes or removes a key.
+    pub(super) fn begin(&self, space: Keyspace, key: Bytes, writes: bool) {
+        let mut keys = self.0.lock();
+        let under_way = keys.entry((space, key)).or_default();
+        under_way.batches += 1;
+        under_way.writes = writes;
+    }
+
+    /// Records that a batch was committed or has failed.
+    pub(super) fn end(&self, writes: &[Write]) {
+        if writes.is_empty() {
+            return;
+        }
+        let mut keys = self.0.lock();
+        for write in writes {
+            let name = (write.space, write.keyed.shared_key());
+            if let Some(under_way) = keys.get_mut(&name) {
+                under_way.batches -= 1;
+                if under_way.batches == 0 {
+                    keys.remove(&name);
+                }
+            }
+        }
+    }
+
+    /// Whether the key's latest pending change is a write. Returns `None` if no change is pending.
+    pub(super) fn writes(&self, space: Keyspace, key: &Bytes) -> Option<bool> {
+        self.0.lock().get(&(space, key.clone())).map(|under_way| under_way.writes)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
     #[test]
     fn a_newer_version_outlives_the_commit_of_an_older_one() {
         let pending_writes = PendingWrites::new();
         let keyed = |text: &str| KeyValue::copied("k", text);
-        let put = |text| pending_writes.lock(b"k").put(keyed(text));
+        let put = |text| pending_writes.lock(b"k").put_with(keyed(text), Vec::new());
         let entry_id = put("old");
         let taken = pending_writes.take(entry_id, Place { group: 1, index: 3 }).unwrap();
         assert_eq!((taken.index, taken.keyed), (3, keyed("old")));
@@ -338,5 +451,36 @@ mod tests {
             pending_writes.take(entry_id, Place { group: 3, index: 0 }).is_none(),
             "the entry with that id has been written"
         );
+    }
+
+    #[test]
+    fn a_narrowed_guard_excludes_only_its_own_key() {
+        let (mutex, count) = (KeyMutex::default(), AtomicU64::new(0));
+        let mut other = mutex.lock(1);
+        other.narrow();
+        let increment = || {
+            let mut guard = mutex.lock(2);
+            guard.narrow();
+            let before = count.load(Relaxed);
+            std::thread::yield_now();
+            count.store(before + 1, Relaxed);
+        };
+        std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(|| (0..50).for_each(|_| increment())))));
+        assert_eq!(count.into_inner(), 200);
+    }
+
+    #[test]
+    fn a_key_is_pending_until_its_last_batch_completes() {
+        let others = PendingMeta::default();
+        let key = Bytes::from_static(b"k");
+        let write = Write::remove(Keyspace::Hints, &key);
+        others.begin(Keyspace::Hints, key.clone(), true);
+        assert_eq!(others.writes(Keyspace::Hints, &key), Some(true));
+        others.begin(Keyspace::Hints, key.clone(), false);
+        assert_eq!((others.writes(Keyspace::Hints, &key), others.writes(Keyspace::Meta, &key)), (Some(false), None));
+        others.end(std::slice::from_ref(&write));
+        assert_eq!(others.writes(Keyspace::Hints, &key), Some(false));
+        others.end(&[write]);
+        assert_eq!(others.writes(Keyspace::Hints, &key), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The commit queue: submitted batches in first-in, first-out order.
+//! The commit queue: submitted batches in first-in, first-out order, and their [outcomes](Outcomes) on the way back.
 //!
 //! # Contract
 //! - Submissions leave in arrival order. A thread or task that takes submissions commits them before any more are
@@ -9,21 +9,84 @@
 //! - Submitters keep the queue bounded by awaiting
 //!   [`Store::wait_for_capacity`](super::store::Store::wait_for_capacity).
 
-use crate::runtime::env::Instant;
-use crate::storage::engine::Keyspace;
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use parking_lot::{Condvar, Mutex};
+use smallvec::SmallVec;
 
-use super::parts::Parts;
+use super::pending_writes::EntryId;
 use super::settings::{Committed, Done};
+use crate::runtime::env::Instant;
+use crate::storage::engine::{Keyspace, Write, check_key};
 use crate::storage::error::StorageError;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// The maximum total size of light work. Committing this much takes two milliseconds.
 const LIGHT_BYTES_MAX: u64 = 1 << 20;
 
 /// A larger record takes milliseconds to write, so the I/O worker writes it before the commit.
 pub(super) const INLINE_RECORD_BYTES_MAX: usize = 1 << 20;
+
+/// The contents of a batch: the object entries that it touched, and its changes to the other keyspaces.
+#[derive(Default)]
+pub(super) struct Parts {
+    /// The objects that the batch changed, or read while they were uncommitted.
+    pub touched: SmallVec<[EntryId; 1]>,
+    /// Changes to the other keyspaces.
+    pub meta: Vec<Write>,
+    /// The total size, for backpressure.
+    pub bytes: u64,
+    /// The part of that size which edits have copied from the previous values.
+    pub unchanged_bytes: u64,
+    /// The size of the largest object.
+    pub largest_bytes: usize,
+    /// The store's count of failed groups before the first edit.
+    pub failures_seen: Option<u64>,
+    /// Whether the batch frees space, which exempts it from the minimum free space.
+    pub frees_space: bool,
+    /// If its fsync may be [delayed](super::batch::Batch::unhurried), the least delay in milliseconds.
+    pub fsync_delay_ms: Option<u8>,
+    /// The error of an invalid change, which fails the whole batch.
+    pub refused: Option<Box<StorageError>>,
+}
+
+/// The overhead of a change, in addition to its key and value.
+const OVERHEAD_BYTES: u64 = 96;
+
+impl Parts {
+    pub(super) fn is_empty(&self) -> bool {
+        self.touched.is_empty() && self.meta.is_empty() && self.refused.is_none()
+    }
+
+    /// Estimates the work of the commit. Unchanged bytes count too, because a new log segment needs whole values.
+    pub(super) fn logged_bytes(&self) -> u64 {
+        self.bytes - self.unchanged_bytes / 4 * 3
+    }
+
+    /// Adds an object. `bytes` is the size of its key and value.
+    pub(super) fn touch(&mut self, entry_id: EntryId, bytes: usize) {
+        self.bytes += OVERHEAD_BYTES + bytes as u64;
+        self.largest_bytes = self.largest_bytes.max(bytes);
+        self.touched.push(entry_id);
+    }
+
+    /// Makes the batch wait until another batch's object, of size `bytes`, is committed.
+    pub(super) fn wait_for(&mut self, entry_id: EntryId, bytes: usize) {
+        self.bytes += bytes as u64;
+        self.touched.push(entry_id);
+    }
+
+    /// Adds a write of a hint or metadata. Returns false if its key is invalid.
+    pub(super) fn put_meta(&mut self, write: Write) -> bool {
+        if let Err(error) = check_key(write.key()) {
+            self.refused = Some(error.into());
+            return false;
+        }
+        self.bytes += OVERHEAD_BYTES + write.keyed.bytes() as u64;
+        self.meta.push(write);
+        true
+    }
+}
 
 /// A submitted batch.
 pub(super) struct Submission {
@@ -185,6 +248,46 @@ impl Queue {
         drop(state);
         if asleep {
             self.wake.notify_one();
+        }
+    }
+}
+
+/// A submitter's callback and its result, to be delivered after all locks are released.
+pub(super) type Outcome = (Completion, Result<Committed, StorageError>);
+
+/// The outcomes that have not reached their submitters yet. One thread at a time delivers them, first in, first out,
+/// without holding any lock that a commit needs.
+#[derive(Default)]
+pub(super) struct Outcomes {
+    waiting: Mutex<VecDeque<Outcome>>,
+    /// The outcomes being delivered, locked by the delivering thread. Empty at other times.
+    delivering: Mutex<VecDeque<Outcome>>,
+}
+
+impl Outcomes {
+    /// Queues the outcomes of a group. The caller must then call [`Outcomes::deliver`].
+    pub(super) fn add(&self, outcomes: impl Iterator<Item = Outcome>) {
+        self.waiting.lock().extend(outcomes);
+    }
+
+    /// Delivers the queued outcomes in order. If another thread is already delivering, this returns at once,
+    /// because that thread checks the queue again before it stops.
+    pub(super) fn deliver(&self) {
+        while let Some(mut delivering) = self.delivering.try_lock() {
+            std::mem::swap(&mut *delivering, &mut *self.waiting.lock());
+            for (done, outcome) in delivering.drain(..) {
+                // A panic in one callback must not stop the thread that all commits depend on.
+                if catch_unwind(AssertUnwindSafe(|| done.deliver(outcome))).is_err() {
+                    tracing::error!(
+                        "a completion callback panicked after a commit; the commit is not affected; \
+                        please report this bug"
+                    );
+                }
+            }
+            drop(delivering);
+            if self.waiting.lock().is_empty() {
+                return;
+            }
         }
     }
 }

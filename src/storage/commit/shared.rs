@@ -8,11 +8,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::exemptions::Exemptions;
-use super::outcomes::Outcomes;
 use super::paged::indexes::Indexes;
 use super::paged::pages::PageStore;
-use super::pending_meta::PendingMeta;
-use super::pending_writes::{EntryId, PendingWrites};
+use super::pending_writes::{EntryId, PendingMeta, PendingWrites};
+use super::queue::Outcomes;
 use super::reservations::Reservations;
 use super::settings::{Fsync, StoreSettings};
 use super::stall::WriteStall;

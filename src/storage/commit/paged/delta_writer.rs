@@ -1,5 +1,5 @@
 //! Writes the changes to a large collection: appends them to a delta block, and advances a
-//! [write-back](super::write_back) by a small step.
+//! [write-back](WriteBack) by a small step.
 //!
 //! # Contract
 //! - One change writes at most a small multiple of its own size plus [`piece_bytes`], and up to
@@ -10,16 +10,17 @@
 
 use super::delta_chain::{Chain, Strays, block_key, note, note_key};
 use super::pages::PagesOf;
-use super::write_back::WriteBack;
 use crate::domain::object::delta::{self, Block, Delta};
 use crate::domain::object::indexed::Indexed;
-use crate::domain::object::indexed::root::Layout;
+use crate::domain::object::indexed::root::{Layout, Shadow};
 use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::is_large_collection;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::key_value::KeyValue;
+use crate::util::btree::{Size, Unwritten};
 use crate::util::simulated::is_simulated;
 use bytes::Bytes;
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -157,7 +158,9 @@ impl Open {
 
     /// Returns the memory that can be [evicted](Open::evict).
     pub(in crate::storage::commit) fn evictable_bytes(&self) -> usize {
-        self.indexed.clean_bytes().saturating_sub(self.write_back.as_ref().map_or(0, WriteBack::memory_bytes))
+        self.indexed
+            .clean_bytes()
+            .saturating_sub(self.write_back.as_ref().map_or(0, |write_back| write_back.memory_bytes))
     }
 
     /// Evicts about `bytes` of memory. Returns the amount freed.
@@ -332,7 +335,7 @@ impl Open {
         let mut write_back = self.write_back.take().unwrap_or_else(|| self.begin_write_back(key));
         // Pages are committed in order, so checking the last one is enough.
         let last_page = || self.pages.key(write_back.layout.next_page.saturating_sub(1));
-        if write_back.has_pages_left() || !is_committed(&last_page()) {
+        if !write_back.pages.is_empty() || !is_committed(&last_page()) {
             let first_page = write_back.written();
             let pages = write_back.write(bytes, &self.pages);
             self.indexed.note_written(write_back.written());
@@ -364,5 +367,59 @@ impl Open {
         self.pages.next.store(layout.next_page, Relaxed);
         (self.logged_bytes, self.patch_cost, self.dirty_bytes) = (0, 0, 0);
         WriteBack::new(key, layout, size, shadow)
+    }
+}
+
+/// A write-back by shadow paging: it writes the changed parts of a large collection to new pages, a few at a time. A new
+/// root record then replaces the old root and the deltas from before the write-back started.
+///
+/// The pages are a snapshot from the start of the write-back, so the collection can keep changing. They are unreachable
+/// until the new root is written, which happens only after all of them are committed.
+struct WriteBack {
+    root: KeyValue,
+    layout: Layout,
+    /// The pages to remove along with the old record.
+    freed: Vec<u64>,
+    /// The size of all the changes that it covers.
+    size: Size,
+    pages: VecDeque<Unwritten>,
+    /// The memory that the unwritten pages hold.
+    memory_bytes: usize,
+    /// The bytes of pages that may still be written. Each call of [`WriteBack::write`] adds to this allowance.
+    owed_bytes: usize,
+}
+
+impl WriteBack {
+    fn new(key: &[u8], layout: Layout, size: Size, Shadow { pages, root, freed }: Shadow) -> WriteBack {
+        let memory_bytes = pages.iter().map(|page| page.size.memory_bytes).sum();
+        WriteBack {
+            root: KeyValue::copied(key, root),
+            layout,
+            freed,
+            size,
+            pages: pages.into(),
+            memory_bytes,
+            owed_bytes: 0,
+        }
+    }
+
+    /// Returns the number of the first page that has not been written yet.
+    fn written(&self) -> u64 {
+        self.layout.next_page - self.pages.len() as u64
+    }
+
+    /// Adds `bytes` to the write allowance, and returns the next pages that fit into it.
+    fn write(&mut self, bytes: usize, pages: &PagesOf) -> Vec<KeyValue> {
+        self.owed_bytes += bytes;
+        let mut written = Vec::new();
+        while self.pages.front().is_some_and(|page| page.size.bytes <= self.owed_bytes)
+            && let Some(page) = self.pages.pop_front()
+        {
+            self.owed_bytes -= page.size.bytes;
+            self.memory_bytes -= page.size.memory_bytes;
+            let key = pages.key(page.number);
+            written.push(KeyValue::new(Bytes::from(page.sealed_behind(&key)), key.len()));
+        }
+        written
     }
 }

@@ -10,7 +10,7 @@
 //! - When a record is replaced or removed, the pages and blocks that only it needs are removed in the same commit
 //!   ([`PendingWrites`](crate::storage::commit::pending_writes)). If a new root makes many of them obsolete, a note
 //!   lists them until they have been removed.
-//! - A change never waits for pages to be written; they are written [incrementally](super::write_back).
+//! - A change never waits for pages to be written; they are written [incrementally](super::delta_writer).
 //! - An index is only a cache. It is dropped if the record is changed by other means, if a commit has failed since the
 //!   index was built, or if one of its pages cannot be read.
 
