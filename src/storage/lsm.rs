@@ -57,8 +57,6 @@ mod settings;
 mod wal_record;
 mod wal_replay;
 mod wal_rewrite;
-mod wal_salvage;
-mod preallocated_segments;
 mod meta_memtable;
 mod value_files;
 
@@ -92,8 +90,7 @@ pub use settings::DiskSettings;
 use settings::MIB;
 use state::{EngineState, Flusher, is_misplaced};
 use wal::{Unsynced, Wal};
-use wal_replay::Found;
-use wal_salvage::Salvager;
+use wal_replay::{Found, Salvager};
 
 /// If an unreferenced blob has waited this long for a flush, the memtable is flushed early so that the blob can be
 /// deleted.

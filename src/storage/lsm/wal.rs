@@ -23,11 +23,15 @@
 //!
 //! [`wal_replay`](super::wal_replay) reads the log back.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
+use super::settings::FULL_TABLES_MAX;
 use super::value_files::ValueFiles;
 use super::wal_record::{self, DiffBase};
 use crate::storage::data_dir::checksummed_file::{self, FileError};
@@ -71,14 +75,12 @@ pub(super) struct PreallocatedSegment {
 
 impl PreallocatedSegment {
     /// Creates a segment with the first unused number starting at `number`.
-    pub(super) fn make_one(folder: &Path, mut number: u64) -> io::Result<PreallocatedSegment> {
-        let spare = PreallocatedSegment::create(folder, &mut number)?;
-        File::open(folder)?.sync_all()?;
-        Ok(spare)
+    fn make_one(folder: &Path, number: u64) -> io::Result<PreallocatedSegment> {
+        Ok(PreallocatedSegment::make(folder, number, 1)?.remove(0))
     }
 
     /// Creates `count` segments with ascending numbers, using one fsync.
-    pub(super) fn make(folder: &Path, mut number: u64, count: usize) -> io::Result<Vec<PreallocatedSegment>> {
+    fn make(folder: &Path, mut number: u64, count: usize) -> io::Result<Vec<PreallocatedSegment>> {
         if count == 0 {
             return Ok(Vec::new());
         }
@@ -101,6 +103,55 @@ impl PreallocatedSegment {
                 made => return Ok(PreallocatedSegment { number: own, file: made? }),
             }
         }
+    }
+}
+
+/// The number of spare segments. No more memtables than this can fill up during one flush.
+const AHEAD: usize = FULL_TABLES_MAX;
+
+/// Segments that are created in advance, so that rotating the log needs no fsync. Their numbers increase in the order
+/// in which they are taken, whichever thread created them.
+pub(super) struct PreallocatedSegments {
+    folder: PathBuf,
+    ready: Mutex<VecDeque<PreallocatedSegment>>,
+    /// The highest segment number. Locked while segments are created.
+    newest: Mutex<u64>,
+}
+
+impl PreallocatedSegments {
+    pub(super) fn new(folder: PathBuf) -> PreallocatedSegments {
+        PreallocatedSegments { folder, ready: Mutex::default(), newest: Mutex::new(0) }
+    }
+
+    /// Sets the number of the newest existing segment. Call it before any segment is created.
+    pub(super) fn continue_after(&self, newest: u64) {
+        *self.newest.lock() = newest;
+    }
+
+    /// Creates segments until [`AHEAD`] are ready.
+    pub(super) fn fill(&self) {
+        let mut newest = self.newest.lock();
+        let missing = AHEAD.saturating_sub(self.ready.lock().len());
+        // An error can be ignored, because `take` then creates a segment itself and reports any failure.
+        if let Ok(made) = PreallocatedSegment::make(&self.folder, *newest + 1, missing) {
+            *newest = made.last().map_or(*newest, PreallocatedSegment::number);
+            self.ready.lock().extend(made);
+        }
+    }
+
+    /// Waits for the disk only if more than [`AHEAD`] segments have been taken since [`Self::fill`] last finished.
+    pub(super) fn take(&self) -> io::Result<PreallocatedSegment> {
+        if let Some(spare) = self.ready.lock().pop_front() {
+            return Ok(spare);
+        }
+        let mut newest = self.newest.lock();
+        // Another thread may have created segments while this one waited for the lock.
+        if let Some(spare) = self.ready.lock().pop_front() {
+            return Ok(spare);
+        }
+        let spare = PreallocatedSegment::make_one(&self.folder, *newest + 1)?;
+        *newest = spare.number();
+        Ok(spare)
     }
 }
 
@@ -463,5 +514,20 @@ mod tests {
         append(&mut log);
         let found = replay(folder.path(), 0).unwrap();
         assert_eq!((sequences(&found, 0).len(), found.next_number), (3, 4));
+    }
+
+    #[test]
+    fn segment_numbers_increase_with_or_without_preallocation() {
+        let folder = tempfile::tempdir().unwrap();
+        let preallocated = PreallocatedSegments::new(folder.path().to_owned());
+        preallocated.continue_after(7);
+        let take = |count: usize| (0..count).map(|_| preallocated.take().unwrap().number()).collect::<Vec<_>>();
+        assert_eq!(take(2), [8, 9]);
+        preallocated.fill();
+        preallocated.fill();
+        assert_eq!(take(AHEAD + 1), (10..).take(AHEAD + 1).collect::<Vec<_>>());
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), AHEAD + 3);
+        std::fs::remove_dir_all(folder.path()).unwrap();
+        assert!(preallocated.take().is_err());
     }
 }
