@@ -22,25 +22,19 @@ mod accesses;
 pub mod admit;
 mod blocking;
 mod boundaries;
-mod permission;
 mod count;
 mod forwarding;
 mod script_call;
-mod event_order;
 mod isolation;
 mod message;
 pub mod proxy;
 mod segment;
-mod retry;
-mod lookups;
 mod single_pass;
-mod early_replies;
 mod pending_reply;
 mod presence;
 mod read_time;
 mod reply_memory;
 mod tracking;
-mod upgrade;
 
 use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
@@ -63,17 +57,16 @@ use crate::resp::request::Request;
 use crate::runtime::offload;
 use crate::session::transaction::Transaction;
 use crate::session::{PortKind, Session};
-use admit::admit;
+use admit::{admit, log_denial, upgrade_refusal};
 use blocking::Attempt;
 use bytes::Bytes;
-use early_replies::EarlyReplies;
+use count::Lookups;
 use isolation::Isolation;
-use lookups::Lookups;
 use message::Shape;
 pub use pending_reply::ClientReply;
 use pending_reply::{PendingReply, answers};
 pub use presence::Presence;
-use reply_memory::ReplyMemory;
+use reply_memory::{EarlyReplies, ReplyMemory};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -170,7 +163,7 @@ fn run_for_script<'a>(
     request: Request,
 ) -> Pin<Box<dyn Future<Output = Option<Reply>> + Send + 'a>> {
     Box::pin(async move {
-        run(server, session, &mut vec![request], &presence::ScriptClient).await.answers.pop().map(|answer| answer.reply)
+        run(server, session, &mut vec![request], &presence::Detached).await.answers.pop().map(|answer| answer.reply)
     })
 }
 
@@ -244,7 +237,7 @@ struct RequestBatch<'a, P> {
     lookups: Lookups,
     /// The commands whose keyspace events have to be published.
     watching: Option<Watching>,
-    /// Whether plain writes [run as transactions](event_order).
+    /// Whether plain writes [run as transactions](boundaries).
     orders_events: bool,
     /// How long the batch had run when its commands were last counted, in microseconds.
     accounted_us: u64,
@@ -299,11 +292,11 @@ impl<'a, P> RequestBatch<'a, P> {
         }
     }
 
-    /// Applies the [upgrade] gate. Only the client's node does so, before it queues or forwards a request.
+    /// Applies the [upgrade gate](upgrade_refusal). Only the client's node does, before it queues or forwards a request.
     fn refuse_until_upgraded(&mut self) {
         for (pending, request) in self.pending.iter_mut().zip(&self.requests) {
             if let Some(entry) = pending.found
-                && let Some(refusal) = upgrade::refusal(self.server, entry, &request.arguments)
+                && let Some(refusal) = upgrade_refusal(self.server, entry, &request.arguments)
             {
                 pending.refusal = Some(Box::new(refusal));
             }
@@ -357,7 +350,7 @@ impl<'a, P> RequestBatch<'a, P> {
         let admitted =
             admit(pending_reply.found, arguments, self.session, pending_reply.child, &mut pending_reply.permitted);
         if let Some(Err(denied)) = pending_reply.permitted {
-            permission::note(self.server, self.session, pending_reply, arguments, denied);
+            log_denial(self.server, self.session, pending_reply, arguments, denied);
         }
         let answerable = |handler| match self.server.is_loading() && !pending_reply.is(flag::LOADING) {
             true => Err(Reply::error(LOOKING)),
@@ -643,8 +636,8 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
     }
 
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
-        if self.session.tracking.is_some() {
-            Box::pin(tracking::registered(self.session)).await;
+        if let Some(tracking) = &mut self.session.tracking {
+            Box::pin(tracking.registered()).await;
         }
 
         let has_room = !self.session.read_budget.is_over() || {
@@ -665,7 +658,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         let (mut outcomes, Times { begun, ended, waits }) =
             self.server.coordinator.run_timed(operations, caller, read_budget).await;
         if self.early_replies.is_exhausted() && !is_postponed {
-            early_replies::fail(&mut outcomes);
+            scheduler::fail_deferred(&mut outcomes);
         }
         self.timings.note(begun);
         self.timings.note(ended);
@@ -684,8 +677,8 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
     }
 
     async fn wait(&mut self, waiting: Waiting) -> Option<Reply> {
-        if self.session.tracking.is_some() {
-            Box::pin(tracking::registered(self.session)).await;
+        if let Some(tracking) = &mut self.session.tracking {
+            Box::pin(tracking.registered()).await;
         }
         // A scan sees only what the store has committed.
         self.settle().await;

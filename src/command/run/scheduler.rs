@@ -420,7 +420,7 @@ fn advance<H: Host>(
     host: &mut H,
     tasks: &mut Vec<Task>,
     task: Task,
-    outcomes: Outcomes,
+    mut outcomes: Outcomes,
     now_ms: u64,
 ) -> Option<(usize, Barrier)> {
     let begins_again = !matches!(task.then, Then::Committed(_));
@@ -437,7 +437,9 @@ fn advance<H: Host>(
     let (begun, attempts) = if raced {
         (host.begin(task.number, true), task.attempts + 1)
     } else {
-        let outcomes = if begins_again { outcomes } else { without_deferred(outcomes) };
+        if !begins_again {
+            fail_deferred(&mut outcomes);
+        }
         host.came(task.number, &outcomes, now_ms);
         let step = task.then.run(outcomes, now_ms);
         match begins_again && step.is_deferred() {
@@ -448,11 +450,10 @@ fn advance<H: Host>(
     take(host, tasks, task.number, begun, task.declared, attempts)
 }
 
-/// Turns deferred reads into failures, for a command that cannot restart.
-fn without_deferred(mut outcomes: Outcomes) -> Outcomes {
+/// Fails the operations that were deferred for lack of memory, when their commands will not restart.
+pub fn fail_deferred(outcomes: &mut [Outcome]) {
     let left_out = outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Deferred));
     left_out.for_each(|outcome| *outcome = Outcome::Failed(Failure::NoMemory));
-    outcomes
 }
 
 /// Separates the tasks of the next round from those that wait for an earlier one.

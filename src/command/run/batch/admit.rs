@@ -1,17 +1,25 @@
 //! Admission checks that a request must pass before its handler runs, and the errors for rejected requests.
 //!
-//! Contract: the checks and their order match Redis: unknown command, wrong number of arguments, missing
-//! authentication, command not allowed in a transaction, and missing permission.
+//! # Contract
+//! - The checks and their order match Redis: unknown command, wrong number of arguments, missing authentication,
+//!   command not allowed in a transaction, and missing permission.
+//! - A request's permissions are checked once, even if it is split into parts or retried. A command queued in a
+//!   transaction is checked again when the transaction runs.
+//! - A request that the upgrade gate refuses changes nothing. After `MULTI`, it is refused when it is queued, which
+//!   discards the transaction. In a script, `redis.call` raises the error.
 
-use super::permission;
-use crate::command::acl::check::Denied;
-use crate::command::acl::unsupported;
+use super::pending_reply::PendingReply;
+use crate::command::acl::check::{Denied, check, refused_patterns};
+use crate::command::acl::log::{Reason, Refused};
+use crate::command::acl::{refusals, unsupported};
 use crate::command::arguments::wrong_number_of_arguments;
 use crate::command::connection::pubsub;
 use crate::command::handlers::{Handler, handler};
 use crate::command::observe::monitor;
+use crate::command::script::calls;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::text;
+use crate::command::{Server, failure, text};
+use crate::dynamo::message::operation::Failure;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::session::Session;
@@ -36,7 +44,7 @@ pub fn admit(
     let handler = handler(entry).filter(|_| entry.command.takes(arguments.len()));
     let Some(handler) = handler else { return Err(wrong_number_of_arguments(&entry.name)) };
     if child {
-        return permission::refusal(entry, arguments, session, child, permitted).map_or(Ok(handler), Err);
+        return permission_refusal(entry, arguments, session, child, permitted).map_or(Ok(handler), Err);
     }
     if !session.is_logged_in() && !entry.command.is(flag::NO_AUTH) {
         return Err(Reply::error(NOT_AUTHENTICATED));
@@ -44,7 +52,7 @@ pub fn admit(
     if session.transaction.is_some() && entry.command.is(flag::NO_MULTI) {
         return Err(Reply::error("ERR Command not allowed inside a transaction"));
     }
-    if let Some(refusal) = permission::refusal(entry, arguments, session, child, permitted) {
+    if let Some(refusal) = permission_refusal(entry, arguments, session, child, permitted) {
         return Err(refusal);
     }
     if session.is_subscribed() && session.protocol == Protocol::Resp2 && !pubsub::is_for_subscribers(&entry.name) {
@@ -81,16 +89,89 @@ fn not_found(arguments: &[Bytes]) -> String {
     format!("ERR unknown command '{}', with args beginning with: {shown}", first(&arguments[0]))
 }
 
+/// Returns an error if the user may not run the request. `permitted` caches the result of the check.
+pub(super) fn permission_refusal(
+    entry: &'static Entry,
+    arguments: &[Bytes],
+    session: &Session,
+    child: bool,
+    permitted: &mut Option<Result<(), Denied>>,
+) -> Option<Reply> {
+    if session.user.is_unlimited() {
+        return None;
+    }
+    let rules = session.user.rules();
+    match permitted.get_or_insert_with(|| check(&rules, entry, arguments)) {
+        Ok(()) => refused_patterns(&rules, entry, arguments),
+        Err(denied) if session.is_script => Some(Reply::Error(calls::denial(*denied))),
+        Err(denied) => Some(Reply::error(if child { changed_since(*denied) } else { denial_message(entry, *denied) })),
+    }
+}
+
+fn denial_message(entry: &Entry, denied: Denied) -> String {
+    match denied {
+        Denied::Command => format!("NOPERM this user has no permissions to run the '{}' command", entry.name),
+        Denied::Key(_) => "NOPERM this user has no permissions to access one of the keys used as arguments".to_owned(),
+        Denied::Channel(_) => {
+            "NOPERM this user has no permissions to access one of the channels used as arguments".to_owned()
+        }
+    }
+}
+
+/// The error for a command whose permission was revoked after it was queued.
+fn changed_since(denied: Denied) -> String {
+    let reason = match denied {
+        Denied::Command => "no permission to execute the command or subcommand",
+        Denied::Key(_) => "no permission to touch the specified keys",
+        Denied::Channel(_) => "no permission to access one of the channels used as arguments",
+    };
+    format!(
+        "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. This command is no longer \
+         allowed for the following reason: {reason}"
+    )
+}
+
+/// Records a denied request in `ACL LOG`.
+pub(super) fn log_denial(
+    server: &Server,
+    session: &Session,
+    pending: &PendingReply,
+    arguments: &[Bytes],
+    denied: Denied,
+) {
+    let (reason, object) = match denied {
+        Denied::Command => (Reason::Command, pending.found.map(|entry| entry.name.as_bytes()).unwrap_or_default()),
+        Denied::Key(place) => (Reason::Key, &arguments[place][..]),
+        Denied::Channel(place) => (Reason::Channel, &arguments[place][..]),
+    };
+    let context = match session.transaction.is_some() || pending.child {
+        true => "multi",
+        false if session.is_script => "lua",
+        false => "toplevel",
+    };
+    let refused = Refused { reason, context, object: object.to_vec(), user: session.user.name.clone() };
+    refusals::note(server, session, refused);
+}
+
+/// The *upgrade gate*: until the upgrade is confirmed, it refuses the requests that the previous release could not
+/// evaluate or store. The rows of the command table say which requests those are.
+#[inline]
+pub(super) fn upgrade_refusal(server: &Server, Entry { command, .. }: &Entry, arguments: &[Bytes]) -> Option<Reply> {
+    let (level, _) = command.needs_level.filter(|(_, is_new)| command.takes(arguments.len()) && is_new(arguments))?;
+    let membership = server.coordinator.membership();
+    (!membership.all_support(level)).then(|| match membership.node_below(level) {
+        Some(node) => failure::reply(Failure::OutdatedNode(node)),
+        None => Reply::error("ERR this command needs a confirmed upgrade; nothing was changed; run DYN.CONFIRMUPGRADE"),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
     use crate::session::clients::Clients;
     use crate::session::user::{Rules, User};
     use std::sync::Arc;
-
-    fn arguments(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
-    }
 
     fn refusal(text: &str, authenticated: bool) -> String {
         refusal_to(&stranger(authenticated), text)

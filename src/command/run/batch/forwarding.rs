@@ -7,13 +7,16 @@
 //!   [ledger](crate::dynamo::ledger). If that cannot tell, its writes return `NOQUORUM`.
 //! - A segment that has certainly had no effect runs on this node instead.
 //! - A blocking pop whose outcome stays unknown keeps waiting, because its elements are put back.
+//! - A transaction that the failure of another node has aborted runs again, so that its client sees no error. The batch
+//!   has consumed its session's queue and watches by then, so further attempts run in a [proxy].
 
-use super::message::{self, Header, Ran, Shape, Verdict};
+use super::message::{self, Header, Ran, Repeatable, Shape, Verdict};
 use super::segment::Segment;
-use super::{Presence, RequestBatch, blocking};
+use super::{Presence, RequestBatch, blocking, proxy};
 use crate::command::table::{self, Found, flag};
 use crate::command::{failure, script};
 use crate::coordinator::forwards::{Effects, Forwarded};
+use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data_plane::RequestKind;
@@ -25,6 +28,7 @@ use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::transaction::Watched;
+use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -205,7 +209,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         message::encode_request(&header, &requests)
     }
 
-    pub(super) fn watched_by(&self, segment: &Segment) -> Vec<Watched> {
+    fn watched_by(&self, segment: &Segment) -> Vec<Watched> {
         if segment.totals.has_exec { self.session.watches.to_vec() } else { Vec::new() }
     }
 
@@ -223,5 +227,59 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             }
         }
         replies
+    }
+
+    fn copy_of(&self, segment: &Segment) -> Repeatable {
+        let requests = self.requests_of(segment).into_iter().cloned().collect();
+        Repeatable { shape: segment.shape, requests, watched: self.watched_by(segment) }
+    }
+
+    /// Prepares for an abort of the segment that this batch is about to run. Scripts and blocking commands make their own
+    /// attempts.
+    fn keep_for_retry(&mut self, segment: &Segment) {
+        self.repeatable = match segment.shape {
+            Shape::Commands => Some(Repeatable::COMMANDS),
+            Shape::Exec => Some(self.copy_of(segment)),
+            _ => None,
+        };
+    }
+
+    /// Commits the open transaction, if there is one, and repeats it if it aborts.
+    pub(super) async fn commit_or_retry(&mut self) {
+        let repeatable = self.repeatable.take().zip(self.isolation.positions());
+        if repeatable.is_some() {
+            self.isolation.failure = None;
+        }
+        self.isolation.commit(&mut self.pending).await;
+        if let Some((repeatable, positions)) = repeatable.filter(|_| self.isolation.failure == Some(Failure::Aborted)) {
+            Box::pin(self.retry(repeatable, positions)).await;
+        }
+    }
+
+    async fn retry(&mut self, mut repeatable: Repeatable, positions: Range<usize>) {
+        if repeatable.requests.is_empty() {
+            repeatable.requests = self.requests[positions.clone()].to_vec();
+        }
+        let deadline = Instant::now() + self.server.coordinator.lock_wait_max();
+        let replies = loop {
+            match self.run_here(repeatable.clone()).await {
+                Verdict::Declined if Instant::now() < deadline => {}
+                Verdict::Ran(Ran { mut replies, .. }) if repeatable.shape == Shape::Exec && replies[0] == Reply::Ok => {
+                    break vec![Reply::Array(replies.split_off(1))];
+                }
+                Verdict::Ran(ran) => break ran.replies,
+                Verdict::InDoubt(line) => break vec![Reply::Error(line); positions.len()],
+                _ => return,
+            }
+        };
+        self.pending[positions].iter_mut().zip(replies).for_each(|(pending, reply)| pending.reply = Some(reply));
+    }
+
+    /// Runs a transaction in a copy of the session.
+    async fn run_here(&self, Repeatable { shape, requests, watched }: Repeatable) -> Verdict {
+        let mut session = self.session.for_script();
+        (session.is_script, session.read_budget) = (false, ReadBudget::new(self.session.read_budget.holder.clone()));
+        session.watches.replace(watched);
+        proxy::run(self.server, &mut session, shape, requests).await
     }
 }

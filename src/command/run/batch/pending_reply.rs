@@ -26,6 +26,7 @@ pub struct ClientReply {
 }
 
 /// The state of a request whose reply has not been sent yet.
+#[derive(Default)]
 pub struct PendingReply {
     pub found: Option<&'static Entry>,
     pub reply: Option<Reply>,
@@ -65,26 +66,7 @@ impl PendingReply {
             Found::Command(entry) => Some(entry),
             Found::NoSubcommand(_) | Found::Unknown => None,
         };
-        PendingReply {
-            found,
-
-            reply: None,
-            claim: Claim::default(),
-            protocol,
-            after: 0,
-            database: 0,
-            began: Reading::default(),
-            answered: Reading::default(),
-            scope: Scope::default(),
-            silent: false,
-            rejected: false,
-            queued: false,
-            child: false,
-            counted: false,
-            children: None,
-            refusal: found.and_then(refuse).map(Box::new),
-            permitted: None,
-        }
+        PendingReply { found, protocol, refusal: found.and_then(refuse).map(Box::new), ..PendingReply::default() }
     }
 
     /// Whether the handler ran and produced a reply or, for EXEC, started the queued commands.
@@ -200,11 +182,8 @@ pub fn reply_order(pending: &[PendingReply], asked: usize) -> SmallVec<[Option<u
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
     use bytes::Bytes;
-
-    fn arguments(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
-    }
 
     /// Returns the reply of an EXEC, given its commands and their replies.
     fn exec(children: &[(&str, Option<Reply>)]) -> Option<Reply> {

@@ -2,20 +2,6 @@
 
 use super::pending_reply::ClientReply;
 
-/// The client of a script's commands, which is the script itself.
-pub struct ScriptClient;
-
-impl Presence for ScriptClient {
-    fn gone(&self) -> impl Future<Output = ()> + Send {
-        std::future::pending()
-    }
-
-    /// A script sends one command at a time, so it has no earlier replies.
-    async fn hand_over(&self, _: Vec<ClientReply>) -> bool {
-        true
-    }
-}
-
 /// Whether the client is still there.
 pub trait Presence {
     /// Completes when a blocked command must be abandoned, because the client is gone or the node is stopping.
@@ -23,4 +9,18 @@ pub trait Presence {
 
     /// Sends the first replies of a batch before the rest are ready. Returns false if the client is gone.
     fn hand_over(&self, answers: Vec<ClientReply>) -> impl Future<Output = bool> + Send;
+}
+
+/// The placeholder client of a segment, or of a script's commands. It never disconnects, and accepts no early replies:
+/// those of a segment wait for its commit, and a script sends one command at a time.
+pub struct Detached;
+
+impl Presence for Detached {
+    fn gone(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    async fn hand_over(&self, _: Vec<ClientReply>) -> bool {
+        false
+    }
 }

@@ -6,7 +6,8 @@
 use super::blocking::{self, Attempt};
 use super::message::{self, Header, Ran, Shape, Verdict};
 use super::pending_reply::reply_order;
-use super::{ClientReply, Presence, RequestBatch, isolation};
+use super::presence::Detached;
+use super::{RequestBatch, isolation};
 use crate::command::connection::transaction::GO;
 use crate::command::run::scheduler;
 use crate::command::run::timings::Timings;
@@ -33,19 +34,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// The most sessions that are kept for later segments.
 const IDLE_SESSIONS_MAX: usize = 256;
-
-/// The placeholder client of a segment. It never disconnects, and accepts no reply before the commit.
-struct Detached;
-
-impl Presence for Detached {
-    fn gone(&self) -> impl Future<Output = ()> + Send {
-        std::future::pending()
-    }
-
-    async fn hand_over(&self, _: Vec<ClientReply>) -> bool {
-        false
-    }
-}
 
 /// The handler for the segments that other nodes forward.
 pub fn handler(server: &Arc<Server>) -> Execute {

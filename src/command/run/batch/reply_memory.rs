@@ -1,15 +1,21 @@
-//! Counts the replies of a batch against the memory budget until they are written.
+//! Counts the replies of a batch against the memory budget until they are written. When large values have used up that
+//! budget, it sends the finished replies early, so that the remaining requests can continue.
 //!
 //! # Contract
 //! - Every command's reply passes through here, so a command needs no check of its own unless a single reply can be far larger than its request.
 //! - A pipeline whose replies have grown large stops to write them, and then continues.
 //! - An EXEC cannot stop. A large reply that does not fit is replaced by `OOM`, unless its command has changed something.
+//! - Replies are always sent in request order. The reply to `EXEC` or `MGET` cannot be split. It needs memory for all its
+//!   values at once, and fails if that much may never become available.
 
+use super::pending_reply::PendingReply;
+use super::presence::Presence;
 use crate::command::table::{Entry, flag};
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::allowance::{Account, Claim, Refused, UNCOUNTED_BYTES};
 use crate::resp::reply::Reply;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
+use crate::session::{PortKind, Session};
 
 /// A batch begins no further request once its replies take this much memory.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -56,5 +62,59 @@ impl ReplyMemory {
             *reply = Refused::NoMemory.into();
             Claim::default()
         })
+    }
+}
+
+/// The progress of a batch since it last exhausted its memory budget.
+#[derive(Default)]
+pub struct EarlyReplies {
+    /// Whether a command was answered.
+    pub made_progress: bool,
+    /// The number of requests whose replies have been passed to the connection.
+    handed_over: usize,
+    /// Whether the last attempt to get more memory failed.
+    was_refused: bool,
+}
+
+impl EarlyReplies {
+    /// Whether restarting a command is pointless: more memory was refused, and no reply has freed any since. This outlasts a
+    /// round, because a command may run out of memory only in its second round.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.was_refused && !self.made_progress
+    }
+
+    /// Frees memory for the deferred operations by sending the finished replies at the start of the batch. Returns
+    /// false if no memory is available, or if the client is gone, in which case nothing more is read.
+    pub(super) async fn send<P: Presence + Sync>(
+        &mut self,
+        requests: &mut [PendingReply],
+        session: &mut Session,
+        presence: &P,
+    ) -> bool {
+        let made_progress = std::mem::take(&mut self.made_progress);
+        let ready = requests.iter_mut().skip(self.handed_over).take_while(|pending_reply| pending_reply.is_whole());
+        let (mut answers, mut claim) = (Vec::new(), Claim::default());
+        for pending_reply in ready {
+            self.handed_over += 1;
+            if session.port_kind == PortKind::ClusterView {
+                pending_reply.translate_for_cluster_view();
+            }
+            answers.extend(pending_reply.hand_over());
+            claim.join(std::mem::take(&mut pending_reply.claim));
+        }
+        let is_here = answers.is_empty() || presence.hand_over(answers).await;
+        drop(claim);
+        let has_room = tokio::select! {
+            biased;
+            () = std::future::ready(()), if !is_here => None,
+            has_room = session.read_budget.widen(made_progress) => Some(has_room),
+            () = session.client.killed() => None,
+            () = presence.gone() => None,
+        };
+        if has_room.is_none() {
+            session.read_budget.close();
+        }
+        self.was_refused = has_room != Some(true);
+        !self.was_refused
     }
 }

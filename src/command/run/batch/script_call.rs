@@ -3,8 +3,9 @@
 //! Contract: replies and statistics are the same as on the general path. That path runs every command that would have
 //! to wait, is denied, or is observed by a monitor, keyspace events or client tracking.
 
-use super::lookups::Lookups;
-use super::{accesses, permission, upgrade};
+use super::accesses;
+use super::admit::{permission_refusal, upgrade_refusal};
+use super::count::Lookups;
 use crate::command::handlers::handler;
 use crate::command::step::{Outcomes, Step};
 use crate::command::table::{Entry, flag};
@@ -43,8 +44,8 @@ fn is_direct(
         && session.tracking.is_none()
         && !server.clients.is_watched()
         && !server.keyspace_events.concerns(entry)
-        && upgrade::refusal(server, entry, arguments).is_none()
-        && permission::refusal(entry, arguments, session, false, &mut None).is_none()
+        && upgrade_refusal(server, entry, arguments).is_none()
+        && permission_refusal(entry, arguments, session, false, &mut None).is_none()
 }
 
 /// Runs an admitted command. With `is_inline`, the caller rolls the transaction back if this returns `None`.

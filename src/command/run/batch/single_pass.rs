@@ -11,10 +11,11 @@
 //!   replies, a denial, a redirect or a command of several steps.
 //! - A command that turns out to need a wait has had no effect. It stays in the batch, with all later ones.
 
-use super::lookups::Lookups;
+use super::admit::{permission_refusal, upgrade_refusal};
+use super::count::Lookups;
 use super::pending_reply::ClientReply;
 use super::reply_memory::ReplyMemory;
-use super::{accesses, blocking, isolation, permission, read_time, script_call, upgrade};
+use super::{accesses, blocking, isolation, read_time, script_call};
 use crate::command::cluster::redirect;
 use crate::command::connection::transaction::QUEUED;
 use crate::command::handlers::handler;
@@ -185,8 +186,8 @@ fn admit(
                 }
             }
             && !server.keyspace_events.concerns(entry)
-            && permission::refusal(entry, arguments, session, false, &mut None).is_none()
-            && upgrade::refusal(server, entry, arguments).is_none()
+            && permission_refusal(entry, arguments, session, false, &mut None).is_none()
+            && upgrade_refusal(server, entry, arguments).is_none()
             && map
                 .as_ref()
                 .is_none_or(|map| redirect::refusal(map, session.cluster_session, command, arguments).is_none());

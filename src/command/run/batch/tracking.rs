@@ -42,13 +42,6 @@ pub fn track(session: &mut Session, entry: Option<&'static Entry>, arguments: &[
     }
 }
 
-/// Waits until the tracked keys may be read.
-pub async fn registered(session: &mut Session) {
-    if let Some(tracking) = &mut session.tracking {
-        tracking.registered().await;
-    }
-}
-
 /// Ends a batch.
 #[inline]
 pub fn end_batch(session: &Session) {
