@@ -4,7 +4,7 @@
 //! - [`rebuild`]: a node whose store lost fsynced writes, or could not be opened at all, copies the affected slots from
 //!   the other home nodes. It serves no reads for them until it has finished, or until an operator accepts the loss.
 //! - [`handoff`] delivers the copies that this node accepted for unreachable home nodes, and then deletes them.
-//! - [`hint_limits`] bounds the hints for such copies, and finds the copies whose hints were dropped.
+//!   It also bounds the hints for such copies, and finds the copies whose hints were dropped.
 //! - [`exchange`] is anti-entropy: home nodes continuously compare their replicas and repair the differences.
 //! - [`reconcile`] repairs the differences within one large collection, and [`pieces`] transfers an entire large
 //!   collection.
@@ -45,7 +45,6 @@ pub mod resumable_round;
 mod partition;
 pub mod rebuild;
 pub mod handoff;
-pub mod hint_limits;
 pub mod flush_purge;
 pub mod reap;
 pub mod reclaim;

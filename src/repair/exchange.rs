@@ -5,7 +5,7 @@
 //! - In each interval this node compares with one other node, taking each in turn. It also compares immediately with
 //!   a node that has become reachable. One comparison runs at a time, and only one node of each pair initiates, so no
 //!   pair is compared twice.
-//! - Before it compares, a node sends the keys that it knows others to have [missed].
+//! - Before it compares, a node sends the keys that it knows others to have [missed](crate::replica::missed_keys).
 //! - A database is compared over the partitions of which both nodes are home nodes under that database's N. Copies that
 //!   a node holds as a fallback node, or because another database has a larger N, do not count as differences.
 //! - An exchange only merges, in both directions. It can lose nothing, whatever runs concurrently, and a missing key
@@ -24,8 +24,7 @@
 //!   first copy that [does not fit](crate::replica::gc::reserve), and is retried later.
 //!
 //! During a ring change, comparisons use the ring that serves reads. New home nodes copy their partitions, and former
-//! home nodes hand theirs over, by running the same mechanism in one direction only ([`super::transfer`],
-//! [`super::transfer::hand_over`]).
+//! home nodes hand theirs over, by running the same mechanism in one direction only ([`super::transfer`]).
 //!
 //! # Out of scope
 //! Anti-entropy never deletes and never picks a winner. It merges the two copies by the database's own conflict rule.
@@ -34,17 +33,24 @@ pub(super) mod peer;
 mod repair_keys;
 pub mod serve;
 pub(super) mod compare;
-mod missed;
 
-use crate::domain::causality::NodeId;
+use crate::domain::causality::{NodeId, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::record::Record;
+use crate::dynamo::merkle::exchange::{REPAIR_BYTES_MAX, REPAIR_KEYS_MAX};
+use crate::dynamo::message::exchange::Caller;
 use crate::dynamo::stability::begins;
 use crate::membership::Membership;
 use crate::membership::view::View;
+use crate::peer::link::Link;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
 use crate::runtime::env::{Instant, random_u64, spawn_blocking};
 use crate::runtime::throttle::task::Task;
-use peer::{ARRIVAL, Broken, Memo, Urgency};
+use compare::{ask_sums, compare_with, walks_for};
+use futures_util::future::join_all;
+use peer::{ARRIVAL, Broken, Direction, Memo, Peer, Urgency};
+use repair_keys::repair_keys;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -101,14 +107,14 @@ pub async fn run(
             () = tokio::time::sleep_until(next) => next = tokio::time::Instant::now() + interval.pause(),
             () = stability.compare_wanted() => {
                 if !replica.throttle.is_paused(Task::Exchange) {
-                    missed::send_all(&membership, &replica).await;
+                    send_missed(&membership, &replica).await;
                     compare_wanted(&membership, &stability, &replica).await;
                 }
                 continue;
             }
             () = replica.missed_keys.wanted.notified() => {
                 if !replica.throttle.is_paused(Task::Exchange) {
-                    missed::send_all(&membership, &replica).await;
+                    send_missed(&membership, &replica).await;
                 }
                 continue;
             }
@@ -120,14 +126,14 @@ pub async fn run(
             round = Round::default();
             continue;
         }
-        missed::send_all(&membership, &replica).await;
+        send_missed(&membership, &replica).await;
         if let Err(error) = recount_dirty(&replica).await {
             tracing::warn!(%error, "could not compare some copies; a later exchange will find them again; check this node's disk");
         }
         let view = membership.view();
         for id in round.due(&view) {
             let Some(peer) = view.index_of(&id) else { continue };
-            let ended = compare::compare_with(&membership, &replica, &view, peer, Urgency::Periodic(&memo)).await;
+            let ended = compare_with(&membership, &replica, &view, peer, Urgency::Periodic(&memo)).await;
             round.ended(id, &ended);
             match ended {
                 Ok(repaired) => {
@@ -155,7 +161,7 @@ async fn compare_wanted(membership: &Membership, stability: &StabilityDriver, re
     for tag in nodes {
         let peer = view.index_of_tag(tag).filter(|peer| view.nodes[*peer].is_reachable());
         let Some(peer) = peer else { continue };
-        match compare::compare_with(membership, replica, &view, peer, Urgency::Wanted).await {
+        match compare_with(membership, replica, &view, peer, Urgency::Wanted).await {
             Ok(_) => {
                 replica.stats.exchanges.fetch_add(1, Ordering::Relaxed);
                 stability.compared(generation, tag);
@@ -228,6 +234,108 @@ async fn recount_dirty(replica: &Arc<Replica>) -> Result<(), Broken> {
     spawn_blocking(move || counter.recount(dirty)).await??;
     replica.throttle.take_time(Task::Exchange, 0, begun.elapsed()).await;
     Ok(())
+}
+
+/// Sends each responding node as many keys as it has [missed](crate::replica::missed_keys) so far.
+async fn send_missed(membership: &Membership, replica: &Arc<Replica>) {
+    for (tag, count) in replica.missed_keys.counts() {
+        let view = membership.view();
+        let Some((peer, link)) = view.index_of_tag(tag).and_then(|at| Some((at, view.nodes[at].link.as_ref()?))) else {
+            while replica.missed_keys.pop(tag).is_some() {}
+            continue;
+        };
+        let node = &view.nodes[peer];
+        if !node.responds() || node.health.is_stalled() || node.is_leaving() {
+            continue;
+        }
+        if let Err(error) = send_missed_to(membership, replica, (&view, peer, link), count).await {
+            tracing::debug!(id = %node.id, %error, "could not send the keys that a node has missed; will retry");
+        }
+        replica.repair_lock.release(view.own().id);
+        // This releases the peer's repair lock. If the request fails, the lock times out.
+        let _ = ask_sums(link, replica, 0, Caller::Looks, &[]).await;
+    }
+}
+
+async fn send_missed_to(
+    membership: &Membership,
+    replica: &Arc<Replica>,
+    (view, peer, link): (&View, usize, &Link),
+    mut left: usize,
+) -> Result<(), Broken> {
+    let policy = |key: &StorageKey| view.policies[usize::from(key.database())];
+    let is_shared = |key: &StorageKey| {
+        let homes = view.ring.homes(view.ring.partitions().of(key.token()), policy(key).n.into());
+        homes.contains(&(view.me as u16)) && homes.contains(&(peer as u16))
+    };
+    while left > 0 {
+        let begun = Instant::now();
+        // The locks keep other nodes from searching the trees for the same keys.
+        if replica.is_rebuilding()
+            || membership.view().epoch != view.epoch
+            || !replica.repair_lock.acquire(view.own().id, begun)
+        {
+            return Err(Broken::Moot);
+        }
+        ask_sums(link, replica, 0, Caller::Repairs, &[]).await?;
+        let (reader, tag, count) = (replica.clone(), view.nodes[peer].tag, walks_for(link));
+        let (mut batches, bytes) = spawn_blocking(move || take_batches(&reader, tag, count)).await?;
+        left = left.saturating_sub(batches.iter().map(Vec::len).sum::<usize>().max(1));
+        let mut repairs = Vec::new();
+        for keys in &mut batches {
+            keys.retain(is_shared);
+            keys.sort_by_key(StorageKey::database);
+            repairs.push(async {
+                for same in keys.chunk_by(|one, other| one.database() == other.database()) {
+                    let (database, conflict) = (same[0].database(), policy(&same[0]).conflict);
+                    let peer = Peer {
+                        link,
+                        replica,
+                        database,
+                        conflict,
+                        direction: Direction::Both,
+                        urgency: Urgency::Missed,
+                    };
+                    replica.stats.keys_repaired.fetch_add(repair_keys(&peer, same.to_vec()).await?, Ordering::Relaxed);
+                }
+                Ok(())
+            });
+        }
+        // A repair must not be cancelled between merging copies and storing them.
+        join_all(repairs).await.into_iter().collect::<Result<(), Broken>>()?;
+        replica.throttle.take_time(Task::Exchange, bytes, begun.elapsed()).await;
+    }
+    Ok(())
+}
+
+/// Takes the keys for up to `count` concurrent requests, which hide the round trips of a long link. Large values leave
+/// room for fewer. Also returns the size of the local copies.
+fn take_batches(replica: &Replica, node: NodeTag, count: usize) -> (Vec<Vec<StorageKey>>, u64) {
+    let (mut batches, mut all_bytes) = (Vec::new(), 0);
+    while batches.len() < count && all_bytes < count as u64 * REPAIR_BYTES_MAX {
+        let (keys, bytes) = take_batch(replica, node);
+        if keys.is_empty() {
+            break;
+        }
+        batches.push(keys);
+        all_bytes += bytes;
+    }
+    (batches, all_bytes)
+}
+
+/// Takes the keys for one request, and returns them with the size of their local copies. Reads the disk.
+fn take_batch(replica: &Replica, node: NodeTag) -> (Vec<StorageKey>, u64) {
+    let (mut keys, mut bytes) = (Vec::new(), 0);
+    while keys.len() < REPAIR_KEYS_MAX
+        && bytes < REPAIR_BYTES_MAX
+        && let Some(key) = replica.missed_keys.pop(node)
+    {
+        let record = replica.store().get_without_deltas(key.as_bytes()).ok().flatten().unwrap_or_default();
+        let blob_bytes = Record::decode(&record).map_or(0, |record| record.blob_bytes());
+        bytes += (key.as_bytes().len() + record.len() + blob_bytes + replica.paged_bytes(&key)) as u64;
+        keys.push(key);
+    }
+    (keys, bytes)
 }
 
 #[cfg(test)]

@@ -10,19 +10,29 @@
 //! - Nothing is deleted if the membership changed while a page was in flight, because the home nodes may have changed
 //!   too. Deletion also waits until more than half of the voters have confirmed that this node's ring is the latest.
 //! - Reads and deletes run on threads that may block, one page at a time per home node; see [`crate::dynamo::handoff`].
+//!
+//! # Limits
+//! Hints are kept within their [limits](crate::dynamo::handoff::hint_limits). A copy whose hint was dropped is an
+//! *orphan*, and is found again by a search.
+//! - The current ring determines which copies are orphans: every copy of a key of which this node is not a home node.
+//!   If the membership changes during a search, the search is abandoned and restarted later. The orphan marker stays
+//!   until a search has finished.
+//! - A search is limited both by the background budget and by the rate at which the home node accepts the copies found.
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::dynamo::handoff::{End, Handoff, Page, Settings};
+use crate::domain::key::StorageKey;
+use crate::dynamo::handoff::hint_limits::{HintLimits, HintScheduler, HintTask, HomeHints};
+use crate::dynamo::handoff::{ALL_HOMES, End, Handoff, Page, Settings};
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::message::pieces::Offer;
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::peer::link::CallError;
 use crate::repair::homes::{homes, is_home, is_reachable};
-use crate::repair::pieces;
-use crate::repair::{hint_limits, time_to_merge};
+use crate::repair::{pieces, time_to_merge};
 use crate::replica::Replica;
+use crate::replica::hints::rescan::HintFor;
 use crate::replica::hints::{HintedCopy, HintedPage};
 use crate::runtime::env::{boxed, spawn_blocking, wall_ms};
 use crate::runtime::throttle::task::Task;
@@ -35,7 +45,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// The concurrency and backoff limits for delivering pages.
 const SETTINGS: Settings = Settings { pages_max: 4, pause_min_ms: 250, pause_max_ms: 10_000 };
@@ -49,16 +59,19 @@ const PAGE_BYTES: usize = 256 << 10;
 /// How long a home node may take to store and fsync a page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often the task checks which nodes are reachable.
+/// How often the task checks which nodes are reachable, and whether the hints are within their limits.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The number of polls between two searches for new hints.
 const POLLS_PER_SEARCH: u32 = 5;
 
+/// How often a search checks whether the home node has accepted the copies found so far.
+const ROOM_PAUSE: Duration = Duration::from_millis(100);
+
 /// Delivers hinted copies to their home nodes. Never returns.
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     find(&replica).await;
-    tokio::join!(deliver_hints(membership.clone(), replica.clone()), hint_limits::run(membership, replica));
+    tokio::join!(deliver_hints(membership.clone(), replica.clone()), limit_hints(membership, replica));
 }
 
 async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
@@ -120,7 +133,7 @@ async fn find(replica: &Arc<Replica>) {
             // The runtime is stopping.
             Err(_) => return,
         }
-        tokio::time::sleep(Duration::from_millis(SETTINGS.pause_max_ms)).await;
+        sleep(Duration::from_millis(SETTINGS.pause_max_ms)).await;
     }
 }
 
@@ -282,8 +295,8 @@ async fn delete_delivered(
         let mut gone = 0;
         for kept in given {
             let stays = |marked: &[NodeTag]| {
-                let may_want = |home: &NodeTag| *home != kept.home && hint_limits::may_want(&view, &kept.key, *home);
-                is_home(&view, &kept.key) || marked.iter().any(may_want)
+                let wants = |home: &NodeTag| *home != kept.home && may_want(&view, &kept.key, *home);
+                is_home(&view, &kept.key) || marked.iter().any(wants)
             };
             gone += usize::from(replica.ack_hint(&kept, stays, Box::new(drop))?);
         }
@@ -294,11 +307,100 @@ async fn delete_delivered(
     deleting.await.unwrap_or(Err(StorageError::Stopped))
 }
 
+/// Keeps hints within their limits, and never returns. The hints and orphan markers of earlier incarnations must have
+/// been loaded first.
+async fn limit_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
+    let begun = Instant::now();
+    let mut machine = HintScheduler::default();
+    let mut polls = ticks::interval(POLL_INTERVAL);
+    loop {
+        polls.tick().await;
+        let view = membership.view();
+        // The limits apply even while handoff is paused. Only the search for orphans stops.
+        let is_paused = replica.throttle.is_paused(Task::Handoff);
+        let all_hints: Vec<HomeHints> = replica.home_hints(|home| !is_paused && is_reachable(&view, home));
+        let now_ms = begun.elapsed().as_millis() as u64;
+        let ended = match machine.next(now_ms, replica.hint_limits(), &all_hints) {
+            None => continue,
+            Some(HintTask::Trim(home)) => trim(&replica, home).await,
+            Some(HintTask::Rescan(home)) => rescan(&membership, &replica, view, home).await,
+        };
+        if let Err(error) = ended {
+            tracing::error!(%error, "could not drop old hints; nothing was lost; will retry; check this node's disk");
+        }
+        machine.ended();
+    }
+}
+
+async fn trim(replica: &Arc<Replica>, home: NodeTag) -> Result<(), StorageError> {
+    let replica = replica.clone();
+    let trimmed = spawn_blocking(move || replica.trim(home, wall_ms())).await;
+    trimmed.unwrap_or(Err(StorageError::Stopped)).map(drop)
+}
+
+/// Scans all local copies and creates hints for those that `home` needs, so that handoff delivers them.
+async fn rescan(
+    membership: &Arc<Membership>,
+    replica: &Arc<Replica>,
+    view: Arc<View>,
+    home: NodeTag,
+) -> Result<(), StorageError> {
+    let opener = replica.clone();
+    spawn_blocking(move || opener.accept_hints(home)).await.unwrap_or(Err(StorageError::Stopped))?;
+    let mut after: Option<Bytes> = None;
+    loop {
+        if replica.throttle.is_paused(Task::Handoff) {
+            return Ok(());
+        }
+        while !has_room(replica.hint_limits(), replica, home) {
+            if !is_reachable(&membership.view(), home) {
+                return Ok(());
+            }
+            sleep(ROOM_PAUSE).await;
+        }
+        let (seeker, members) = (replica.clone(), view.clone());
+        let page = spawn_blocking(move || seeker.rescan(after.as_ref(), wall_ms(), |key| wanted(&members, key, home)));
+        let page = page.await.unwrap_or(Err(StorageError::Stopped))?;
+        replica.throttle.take(Task::Handoff, page.bytes).await;
+        if membership.view().epoch != view.epoch {
+            return Ok(());
+        }
+        match page.last {
+            Some(last) => after = Some(last),
+            None => break,
+        }
+    }
+    let replica = replica.clone();
+    spawn_blocking(move || replica.clear_orphans(home)).await.unwrap_or(Err(StorageError::Stopped))?;
+    tracing::info!(home = format!("{:016x}", home.0), "restored the hints of all copies held for this home node");
+    Ok(())
+}
+
+fn has_room(bounds: HintLimits, replica: &Replica, home: NodeTag) -> bool {
+    bounds.has_room(replica.hinted_bytes(home))
+}
+
+/// Decides which hint a copy gets during a search for the orphans of `home`. If `home` is unknown or no longer a home
+/// node of the key, the copy goes to all of the key's home nodes.
+fn wanted(view: &View, key: &StorageKey, home: NodeTag) -> HintFor {
+    if is_home(view, key) {
+        return HintFor::No;
+    }
+    match view.index_of_tag(home) {
+        Some(index) if homes(view, key).contains(&index) => HintFor::By(home),
+        Some(_) => HintFor::Unhinted(ALL_HOMES),
+        None => HintFor::By(ALL_HOMES),
+    }
+}
+
+/// Whether a node with an orphan marker may still need a copy of this key.
+fn may_want(view: &View, key: &StorageKey, marked: NodeTag) -> bool {
+    view.index_of_tag(marked).is_none_or(|index| homes(view, key).contains(&index))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::key::StorageKey;
-    use crate::dynamo::handoff::ALL_HOMES;
 
     #[test]
     fn a_copy_goes_to_its_hinted_node_or_to_all_home_nodes_if_the_hint_is_outdated() {

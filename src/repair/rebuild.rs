@@ -9,9 +9,9 @@
 //!   an operator accepts the loss, this node copies whatever the others still have. A node that keeps its data in
 //!   memory needs no operator, because it is expected to start empty. Neither does a node that was restored from an old
 //!   copy of its directory, because an operator has chosen that state.
-//! - This node may have lost the write that superseded one of its values. Such [stale](super::partition::stale) values are
-//!   dropped once all home nodes have responded, and the partition stays incomplete until then. If no home node is
-//!   complete, nothing proves that a value was deleted, so everything that any of them holds is kept.
+//! - This node may have lost the write that superseded one of its values. Such stale values are
+//!   [dropped](drop_collected) once all home nodes have responded, and the partition stays incomplete until then. If no
+//!   home node is complete, nothing proves that a value was deleted, so everything that any of them holds is kept.
 //! - Nodes report completeness per partition: a node with one incomplete slot counts as incomplete for all of that
 //!   partition.
 //! - A page is requested by its partition number, which has the same meaning only on nodes that use the same ring. A
@@ -28,9 +28,7 @@ use crate::membership::Membership;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::peer::link::Link;
-use crate::repair::partition::copy::{Cursor, commit, copy, request_page};
-use crate::repair::partition::job::{Failed, Job, Purpose};
-use crate::repair::partition::stale::drop_collected;
+use crate::repair::partition::{Cursor, Failed, Job, Purpose, commit, copy, drop_collected, request_page};
 use crate::replica::Replica;
 use crate::runtime::env::{boxed, spawn_blocking};
 use crate::runtime::throttle::task::Task;
