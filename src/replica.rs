@@ -55,25 +55,21 @@ use crate::storage::engine::Pending;
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
 use clock::NodeClock;
-use damage::suspects::Suspects;
+use damage::suspects::{DamagedValues, Suspects};
 use flush::state::Flushes;
 use gc::candidates::state::GcCandidates;
 use gc::in_flight::InFlightEpochs;
 use gc::settled::Settled;
 use hints::state::Hints;
-use index_loader::locks::IndexLoader;
 use rebuild::state::Rebuild;
 use repair_lock::RepairLock;
-use separated_values::damaged::DamagedValues;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use summary::backfill::state::Backfill;
 use summary::expired::filter::ExpiryFilter;
 use summary::merkle_trees::state::Trees;
-use summary::slot_counter::SlotCounters;
-use summary::tally::Summaries;
-use write::merge::locks::SlowMerges;
+use summary::tally::{SlotCounters, Summaries};
 
 /// Counters of the replica's work since this node started.
 #[derive(Debug, Default)]
@@ -164,8 +160,11 @@ pub struct Replica {
     is_retired: AtomicBool,
     damaged_values: DamagedValues,
     suspects: Suspects,
-    index_loader: IndexLoader,
-    slow_merges: SlowMerges,
+    /// Striped locks, held while an index is loaded, so that concurrent readers load it only once.
+    index_loads: [tokio::sync::Mutex<()>; 8],
+    /// Striped locks, taken before any other, that serialize the slow merges when several home nodes send the same
+    /// collection at once. The first copy becomes the record, and the others are merged into it as differences.
+    slow_merges: [parking_lot::Mutex<()>; 32],
     /// Striped locks, held from evaluating an update of a paged collection until it is applied.
     paged_updates: [parking_lot::Mutex<()>; 32],
     has_peers: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
@@ -207,8 +206,8 @@ impl Replica {
     ) -> Replica {
         Replica {
             store,
-            index_loader: IndexLoader::default(),
-            slow_merges: SlowMerges::default(),
+            index_loads: Default::default(),
+            slow_merges: Default::default(),
             paged_updates: Default::default(),
             has_peers: OnceLock::new(),
             tag,

@@ -3,7 +3,7 @@
 //! delivered.
 //!
 //! ```text
-//! hint   home node's tag (8 bytes, big-endian) ‖ storage key → time of the hint and size of the object (see `usage`)
+//! hint   home node's tag (8 bytes, big-endian) ‖ storage key → time of the hint and size of the object (see `state`)
 //! ```
 //!
 //! # Contract
@@ -18,7 +18,6 @@
 //!   marked for a [`rescan`].
 
 pub(super) mod state;
-mod usage;
 pub mod rescan;
 
 use super::Replica;
@@ -36,11 +35,11 @@ use crate::storage::commit::store::Done;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
+use state::HintMeta;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use usage::HintMeta;
 
 const TAG_BYTES: usize = 8;
 
@@ -106,7 +105,7 @@ impl Replica {
             return;
         }
         self.stats.hints_taken.fetch_add(1, Ordering::Relaxed);
-        if !self.hints.usage.reserve(home, bytes) {
+        if !self.hints.reserve(home, bytes) {
             self.stats.hints_dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -135,7 +134,7 @@ impl Replica {
     /// Whether this node may hold copies for other nodes, with or without hints.
     pub fn keeps_copies(&self) -> bool {
         let all_known = self.hints.found.load(Ordering::Acquire);
-        !all_known || self.store.hint_count() != Some(0) || !self.hints.usage.with_orphans().is_empty()
+        !all_known || self.store.hint_count() != Some(0) || !self.hints.with_orphans().is_empty()
     }
 
     /// The home nodes for which this node holds copies, or `None` if that is unknown. Reads the disk.
@@ -144,7 +143,7 @@ impl Replica {
             self.hints.found.load(Ordering::Acquire).then(|| BTreeSet::from_iter(self.homes_with_orphans()))?;
         for home in self.hinted_homes() {
             // Hints can become orphans meanwhile, and orphans can get hints again.
-            if !self.hint_page(home, None, 1, 0).ok()?.is_empty() || self.hints.usage.has_orphans(home) {
+            if !self.hint_page(home, None, 1, 0).ok()?.is_empty() || self.hints.has_orphans(home) {
                 homes.insert(home);
             }
         }
@@ -153,25 +152,24 @@ impl Replica {
 
     /// The home nodes for which there may be hints.
     pub fn hinted_homes(&self) -> Vec<NodeTag> {
-        self.hints.usage.homes()
+        self.hints.homes()
     }
 
     /// Returns the hint usage of each home node. `reachable` reports whether a node appears to be up.
     pub fn home_hints(&self, reachable: impl Fn(NodeTag) -> bool) -> Vec<HomeHints> {
-        let usage = &self.hints.usage;
         let usage_of = |home| HomeHints {
             home,
-            bytes: usage.bytes(home),
-            full: usage.is_full(home),
-            has_orphans: usage.has_orphans(home),
+            bytes: self.hints.bytes(home),
+            full: self.hints.is_full(home),
+            has_orphans: self.hints.has_orphans(home),
             reachable: reachable(home),
         };
-        usage.homes().into_iter().map(usage_of).collect()
+        self.hints.homes().into_iter().map(usage_of).collect()
     }
 
     /// The approximate size of the copies held for a home node, in bytes.
     pub fn hinted_bytes(&self, home: NodeTag) -> u64 {
-        self.hints.usage.bytes(home)
+        self.hints.bytes(home)
     }
 
     /// The approximate size of all hinted copies, in bytes. A copy held for two nodes counts twice.
@@ -181,12 +179,12 @@ impl Replica {
 
     /// The limits on the age and size of hints.
     pub fn hint_limits(&self) -> HintLimits {
-        self.hints.usage.bounds()
+        self.hints.bounds()
     }
 
     /// Sets `hint-ttl-ms` and `hint-bytes-max`.
     pub fn set_hint_limits(&self, bounds: HintLimits) {
-        self.hints.usage.set_bounds(bounds);
+        self.hints.set_bounds(bounds);
     }
 
     /// Returns a page of the copies held for `home`, starting after the hint named `after`. The page ends at `keys_max`
@@ -289,7 +287,7 @@ impl Replica {
         if self.hints.closed.load(Ordering::Acquire) {
             return Err(StorageError::Stopped);
         }
-        let keeps = match stays(&self.hints.usage.with_orphans()) {
+        let keeps = match stays(&self.hints.with_orphans()) {
             true => true,
             false => match self.is_hinted(&kept.key, |home| home != kept.home)? {
                 Some(keeps) => keeps,
@@ -305,7 +303,7 @@ impl Replica {
         };
         if same {
             self.store.put_meta(&mut batch, Keyspace::Hints, name(kept.home, &kept.key), None);
-            self.hints.usage.release(kept.home, kept.copy_bytes());
+            self.hints.release(kept.home, kept.copy_bytes());
             self.stats.hints_delivered.fetch_add(u64::from(kept.copy_bytes() > 0), Ordering::Relaxed);
         }
         self.submit(batch, false, done);

@@ -2,17 +2,14 @@
 //! seconds, and must not block the thread that serves all clients.
 //!
 //! # Contract
-//! - At most [`LANES`] indexes are loaded at a time. Each is loaded once, however many requests wait for it, and those
+//! - At most eight indexes are loaded at a time. Each is loaded once, however many requests wait for it, and those
 //!   requests resume in arrival order.
 //! - Correctness does not depend on the loader: a caller that finds no index builds it synchronously.
-
-pub(super) mod locks;
 
 use super::Replica;
 use crate::domain::key::StorageKey;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::paged::deltas::IndexState;
-use locks::LANES;
 
 impl Replica {
     /// Whether a key holds a large collection, and whether its index should be [loaded](Replica::load_index). May read
@@ -39,7 +36,7 @@ impl Replica {
         if self.index_state(key) != IndexState::Cold {
             return;
         }
-        let _turn = self.index_loader.0[key.token().0 as usize % LANES].lock().await;
+        let _turn = self.index_loads[key.token().0 as usize % self.index_loads.len()].lock().await;
         if self.index_state(key) == IndexState::Cold {
             let (store, key) = (self.store.clone(), key.clone());
             // The next read of the key gets the same error and reports it.

@@ -7,8 +7,6 @@
 //! - A lost or damaged value makes its whole copy damaged. Reads of that copy fail, and anti-entropy treats it as
 //!   absent, until a peer's copy replaces it.
 
-pub(super) mod damaged;
-
 use super::{CopyReadError, Refusal, Replica, refusal};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;

@@ -2,7 +2,6 @@
 //! returns one response.
 
 pub mod keys;
-pub mod page;
 
 use super::separated_values::Copied;
 use super::{Replica, refusal};

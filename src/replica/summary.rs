@@ -2,7 +2,6 @@
 //! restores them from a [`checkpoint`], and a [`backfill`] can recompute them while clients keep writing.
 
 pub mod share;
-pub mod slot_counter;
 pub mod due_index;
 pub mod tally;
 mod update;

@@ -11,7 +11,7 @@
 //! - After [`Replica::accept_hints`], the driver calls [`Replica::rescan`] page by page to the end. Every copy that
 //!   existed at the start and needs a hint then has one. Only then may the driver call [`Replica::clear_orphans`].
 
-use super::usage::{HintMeta, ORPHANS_PREFIX};
+use super::state::{HintMeta, ORPHANS_PREFIX};
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::record::whole_bytes;
@@ -52,7 +52,7 @@ impl Replica {
     /// Counts a home node's hints. If they exceed the size or age limit, marks the node as having orphans and drops
     /// hints. Returns how many were dropped.
     pub fn trim(self: &Arc<Self>, home: NodeTag, now_ms: u64) -> Result<u64, StorageError> {
-        let bounds = self.hints.usage.bounds();
+        let bounds = self.hints.bounds();
         let is_old = |meta: &HintMeta| now_ms.saturating_sub(meta.noted_ms) > bounds.ttl_ms;
         let (mut bytes, old) = self.count_hints(home, now_ms, is_old)?;
         let over = bytes > bounds.bytes_max;
@@ -61,7 +61,7 @@ impl Replica {
         }
         self.set_orphans(home)?;
         if over {
-            self.hints.usage.set_full(home, true);
+            self.hints.set_full(home, true);
         }
         let bytes_left = if over { bounds.bytes_trimmed() } else { u64::MAX };
         let (mut after, mut dropped) = (None, 0);
@@ -81,7 +81,7 @@ impl Replica {
                 _ => break,
             }
         }
-        self.hints.usage.counted(home, bytes);
+        self.hints.counted(home, bytes);
         self.stats.hints_dropped.fetch_add(dropped, Ordering::Relaxed);
         Ok(dropped)
     }
@@ -110,7 +110,7 @@ impl Replica {
                 _ => break,
             }
         }
-        self.hints.usage.counted(home, bytes);
+        self.hints.counted(home, bytes);
         Ok((bytes, old_count))
     }
 
@@ -119,13 +119,13 @@ impl Replica {
         let mut batch = Batch::freeing_space();
         self.store.put_meta(&mut batch, Keyspace::Meta, orphans_name(home), Some(Bytes::new()));
         self.commit_now(batch, true)?;
-        self.hints.usage.set_orphans(home, true);
-        self.hints.usage.add(home);
+        self.hints.set_orphans(home, true);
+        self.hints.add(home);
         Ok(())
     }
 
     fn set_orphans(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
-        if self.hints.usage.has_orphans(home) {
+        if self.hints.has_orphans(home) {
             return Ok(());
         }
         self.seek_unhinted(home)?;
@@ -142,13 +142,13 @@ impl Replica {
         let mut batch = Batch::freeing_space();
         self.store.put_meta(&mut batch, Keyspace::Meta, orphans_name(home), None);
         self.commit_now(batch, true)?;
-        self.hints.usage.set_orphans(home, false);
+        self.hints.set_orphans(home, false);
         Ok(())
     }
 
     /// Resumes storing hints for this home node. Call it before searching for orphans.
     pub fn accept_hints(&self, home: NodeTag) -> Result<(), StorageError> {
-        self.hints.usage.set_full(home, false);
+        self.hints.set_full(home, false);
         // Wait until the copies stored without a hint are committed, so that the scan finds them.
         self.store.commit_barrier()
     }
@@ -169,7 +169,7 @@ impl Replica {
             if keys.len() < PAGE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         let mut last = keys.last().filter(|_| keys.len() == PAGE).cloned();
-        let bytes_max = self.hints.usage.bounds().bytes_trimmed();
+        let bytes_max = self.hints.bounds().bytes_trimmed();
         for name in keys {
             let Some(key) = StorageKey::from_bytes(name.clone()) else { continue };
             let (home, always) = match wanted(&key) {
@@ -208,22 +208,21 @@ impl Replica {
 
     /// Loads the orphan marks that earlier incarnations stored.
     pub(super) fn find_orphan_notes(&self) -> Result<(), StorageError> {
-        let usage = &self.hints.usage;
         self.store.scan(Keyspace::Meta, ORPHANS_PREFIX, None, &mut |name, _| {
             let Some(tag) = name.strip_prefix(ORPHANS_PREFIX).and_then(|tag| tag.try_into().ok()) else {
                 return ControlFlow::Break(());
             };
             let home = NodeTag(u64::from_be_bytes(tag));
-            usage.set_orphans(home, true);
+            self.hints.set_orphans(home, true);
             ControlFlow::Continue(())
         })?;
-        usage.with_orphans().into_iter().for_each(|home| usage.add(home));
+        self.hints.with_orphans().into_iter().for_each(|home| self.hints.add(home));
         Ok(())
     }
 
     /// The home nodes that may need copies that have no hint.
     pub fn homes_with_orphans(&self) -> Vec<NodeTag> {
-        self.hints.usage.with_orphans()
+        self.hints.with_orphans()
     }
 
     pub(in crate::replica) fn commit_now(self: &Arc<Self>, batch: Batch, sync: bool) -> Result<(), StorageError> {

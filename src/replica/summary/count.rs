@@ -4,7 +4,7 @@
 //! garbage-collected. [`crate::replica::Replica::count`] therefore subtracts the keys that the
 //! [due index](super::due_index) shows as expired.
 
-use super::slot_counter::SlotCounter;
+use super::tally::SlotCounter;
 use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;

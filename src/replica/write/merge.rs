@@ -11,8 +11,6 @@
 //!   from its [encoding](crate::domain::object::indexed::encoded) and turned directly into pages or a difference.
 //! - The result equals that of merging under the lock, which handles all remaining cases; the tests run both.
 
-pub(in crate::replica) mod locks;
-
 use super::keyed;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -165,7 +163,8 @@ impl Replica {
     }
 
     fn merge_bytes(&self, batch: &mut Batch, key: &StorageKey, object: &Bytes, terms: Terms) -> Result<(), Refusal> {
-        let turn = is_slow_collection(object).then(|| self.slow_merges.turn(key));
+        let lane = || &self.slow_merges[key.token().0 as usize % self.slow_merges.len()];
+        let turn = is_slow_collection(object).then(|| lane().lock());
         if turn.is_some() && self.merge_without_decoding(batch, key, object, terms)? {
             return Ok(());
         }
@@ -262,7 +261,7 @@ impl Replica {
         Ok(true)
     }
 
-    /// The caller holds the key's [turn](SlowMerges::turn) if the copy is a slow collection.
+    /// The caller holds the key's lock in `slow_merges` if the copy is a slow collection.
     fn merge_decoded(
         &self,
         batch: &mut Batch,
