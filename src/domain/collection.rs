@@ -44,7 +44,6 @@ pub struct Collection {
 
 /// Access by name and by rank to the members of an [ordered](Kind::is_ordered) collection, without loading the others.
 pub trait Ordered {
-    /// The number of members.
     fn count(&self) -> usize;
 
     /// The number of members whose names are less than `name`.
@@ -217,9 +216,7 @@ pub enum AccessPattern {
     /// List, sorted set: the members between two inclusive ranks, where negative ranks count from the end. The ranks
     /// start at the third argument, and the command is evaluated as if there were no other members.
     Ranks {
-        /// The first rank.
         start: i64,
-        /// The last rank.
         end: i64,
         /// Whether ranks are counted in reverse order.
         is_reverse: bool,
@@ -241,7 +238,6 @@ pub enum AccessPattern {
     Span {
         /// The bounds of the range.
         ends: Ends,
-        /// Whether the order is descending.
         is_reverse: bool,
         /// The number of members to skip.
         skipped: usize,
@@ -258,12 +254,7 @@ pub enum AccessPattern {
     /// This many distinct random members.
     Drawn(usize),
     /// About `count` members from a cursor, in an order that is the same on every node, and the next cursor or 0.
-    Page {
-        /// The cursor.
-        from: u64,
-        /// The approximate number of members.
-        count: usize,
-    },
+    Page { from: u64, count: usize },
     /// All members, for a reply that can be streamed.
     Each,
     /// The members named in the trailing pairs of arguments, from the third argument on.
@@ -371,12 +362,10 @@ pub enum Query {
 /// it in one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// What the request asks for.
     #[serde(skip)]
     pub query: Query,
     /// The arguments, starting with the command's name. They are slices of a read buffer, so copy any that you keep.
     pub arguments: Vec<Bytes>,
-    /// Whether the client speaks RESP3.
     pub resp3: bool,
     /// The seed for commands that choose random members.
     pub seed: u64,

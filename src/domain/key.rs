@@ -80,9 +80,7 @@ impl Token {
 /// An inclusive range of slots, where `first` ≤ `last` < [`SLOTS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slots {
-    /// The first slot.
     pub first: u16,
-    /// The last slot.
     pub last: u16,
 }
 
@@ -123,7 +121,6 @@ impl Partitions {
         Partitions { bits: (self.bits + 1).min(SLOTS.trailing_zeros() as u8) }
     }
 
-    /// How many slots each partition has.
     pub fn slots_each(self) -> u16 {
         (u32::from(SLOTS) / self.count()) as u16
     }
@@ -138,7 +135,6 @@ impl Partitions {
         (partition.0 * run, partition.0 * run + (run - 1))
     }
 
-    /// The slot range of a partition.
     pub fn run(self, partition: Partition) -> Slots {
         let (first, last) = self.slots(partition);
         Slots { first, last }
@@ -228,7 +224,6 @@ impl StorageKey {
         Token(u64::from_be_bytes(head))
     }
 
-    /// The stored database.
     pub fn database(&self) -> u8 {
         self.0[8]
     }

@@ -128,7 +128,6 @@ pub type Register = (Hlc, Option<u64>);
 /// Identifies a member of a collection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Name {
-    /// The type of the collection.
     pub kind: Kind,
     /// Field, member or position.
     pub name: Bytes,

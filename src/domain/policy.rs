@@ -29,7 +29,6 @@ pub struct Policy {
     pub dw: u8,
     /// Whether fallback nodes count towards R and W while home nodes are down (§4.6).
     pub sloppy: bool,
-    /// What merging does with siblings.
     pub conflict: Conflict,
 }
 
@@ -48,7 +47,6 @@ pub enum PolicyError {
     /// N is zero or too large.
     #[error("n must be between 1 and {COPIES_MAX}, not {0}")]
     Copies(u8),
-    /// A quorum is zero.
     #[error("{0} must be at least 1")]
     Zero(&'static str),
     /// One setting exceeds the setting that bounds it.
@@ -56,11 +54,9 @@ pub enum PolicyError {
     Exceeds {
         /// The setting that is too large.
         small: &'static str,
-        /// Its value.
         small_value: u8,
         /// The setting that bounds it.
         large: &'static str,
-        /// Its value.
         large_value: u8,
     },
 }

@@ -35,7 +35,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use quorums::Quorums;
 
-/// The phase of a ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
     /// There is one ring.
@@ -100,7 +99,6 @@ pub struct Configuration {
     pub version: u64,
     /// The previous configuration's digest, or 0 in the first configuration.
     pub before: u64,
-    /// The phase of the ring change.
     pub phase: Phase,
     /// The list that reads use: the old one while the data is copied, and the new one from [`Phase::Switched`] on.
     pub ring: MemberList,

@@ -21,7 +21,6 @@ pub type Owners = SmallVec<[u16; 4]>;
 /// A run of slots with the same owners.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// The first slot.
     pub first: u16,
     /// The last slot, included.
     pub last: u16,

@@ -17,7 +17,6 @@ const SPARE_SHARE: usize = 16;
 pub struct Request {
     /// The command's name, its key, and its other arguments.
     pub arguments: Vec<Bytes>,
-    /// Whether the client speaks RESP3.
     pub resp3: bool,
     /// Whether the command needs the bytes of a string.
     pub needs_value: bool,
@@ -42,19 +41,16 @@ pub struct KeyState {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Content {
-    /// The key does not exist.
     #[default]
     Absent,
     /// A string. It may be left empty unless a command [needs it](Request::needs_value).
     String(Bytes),
-    /// A collection of any kind.
     Collection,
 }
 
 /// The change that a command makes. Times are in Unix milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Update {
-    /// Leaves the key unchanged.
     Keep,
     /// Replaces the key with a string that has this expiry.
     Put(Bytes, Option<u64>),

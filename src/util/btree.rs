@@ -64,7 +64,6 @@ impl<T: Entry> RankedMap<T> {
         self.root.length
     }
 
-    /// Whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

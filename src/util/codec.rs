@@ -41,7 +41,6 @@ pub enum Damaged {
     /// An item has an invalid value. The text names the item.
     #[error("the data is malformed ({0}); it was not used")]
     Malformed(&'static str),
-    /// The checksum does not match.
     #[error("checksum mismatch: expected {sealed:08x} but found {found:08x}; the data is corrupted and was not used")]
     Checksum {
         /// The stored CRC32.
@@ -116,7 +115,6 @@ impl<'a> Reader<'a> {
         Ok(*head)
     }
 
-    /// Takes the next `length` bytes.
     #[inline]
     pub fn slice(&mut self, length: usize) -> Result<&'a [u8], Damaged> {
         let (head, tail) = self.rest.split_at_checked(length).ok_or_else(|| self.too_short(length))?;

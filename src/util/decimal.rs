@@ -26,7 +26,6 @@ impl Decimal {
         Decimal([sign, if whole.is_empty() { "0" } else { whole }, point, fraction].concat().into())
     }
 
-    /// The number's text.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -6,7 +6,6 @@
 //!   bucket differ by less than one part in 2^`bits`.
 //! - Buckets are numbered upwards from 0. The caller stores the counts, as plain integers, atomics or decaying weights.
 
-/// The bucket of a value.
 pub const fn bucket(value: u64, bits: u32) -> usize {
     if value < 1 << bits {
         return value as usize;

@@ -43,7 +43,6 @@ impl LongDouble {
         LongDouble(X87DoubleExtended::largest())
     }
 
-    /// The number with the opposite sign.
     pub fn negated(self) -> LongDouble {
         LongDouble(-self.0)
     }

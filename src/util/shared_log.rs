@@ -18,7 +18,6 @@ impl<T> Default for SharedLog<T> {
 }
 
 impl<T: Clone> SharedLog<T> {
-    /// Appends items.
     pub fn extend(&mut self, more: Vec<T>) {
         let mut items = self.items.lock();
         let kept = self.length;
@@ -31,7 +30,6 @@ impl<T: Clone> SharedLog<T> {
         self.items = Arc::new(Mutex::new(own));
     }
 
-    /// Whether the list has no items.
     pub fn is_empty(&self) -> bool {
         self.length == 0
     }

@@ -9,7 +9,6 @@
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// How many stripes there are.
 pub const STRIPES: usize = 4;
 
 /// Numbers the threads in the order in which they first use a stripe.
@@ -48,7 +47,6 @@ impl<T> Striped<T> {
 pub struct StripedCounter(Striped<AtomicU64>);
 
 impl StripedCounter {
-    /// Adds `amount` to this thread's stripe.
     pub fn add(&self, amount: u64) {
         self.0.local().fetch_add(amount, Ordering::Relaxed);
     }
@@ -58,7 +56,6 @@ impl StripedCounter {
         self.0.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
-    /// Resets the counter to zero.
     pub fn clear(&self) {
         self.0.iter().for_each(|count| count.store(0, Ordering::Relaxed));
     }

@@ -19,7 +19,6 @@ impl Hlc {
         Hlc(ms.saturating_mul(1 << 16))
     }
 
-    /// The milliseconds part.
     pub fn ms(self) -> u64 {
         self.0 >> 16
     }
@@ -157,7 +156,6 @@ impl HybridClock {
         self.drift_ms_max
     }
 
-    /// Changes the drift bound.
     pub fn set_drift_ms_max(&mut self, drift_ms_max: u64) {
         self.drift_ms_max = drift_ms_max;
     }

@@ -18,7 +18,6 @@ impl FieldDeadlines {
         self.0.iter().map(|(name, deadline)| (name, *deadline))
     }
 
-    /// Whether no field expires.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

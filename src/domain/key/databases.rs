@@ -69,7 +69,6 @@ impl Shown {
         self.0.store(databases.0, Ordering::Relaxed);
     }
 
-    /// The current mapping.
     pub fn get(&self) -> Databases {
         Databases(self.0.load(Ordering::Relaxed))
     }

@@ -46,12 +46,10 @@ impl SlotSet {
         self.masks[indexes(run)].iter_mut().for_each(|mask| *mask |= databases);
     }
 
-    /// Adds everything in `other`.
     pub fn add(&mut self, other: &SlotSet) {
         self.masks.iter_mut().zip(&other.masks).for_each(|(mask, other)| *mask |= other);
     }
 
-    /// Removes everything in `other`.
     pub fn remove(&mut self, other: &SlotSet) {
         self.masks.iter_mut().zip(&other.masks).for_each(|(mask, other)| *mask &= !other);
     }
@@ -61,7 +59,6 @@ impl SlotSet {
         self.masks.iter_mut().zip(&other.masks).for_each(|(mask, other)| *mask &= other);
     }
 
-    /// Whether the set holds nothing.
     pub fn is_empty(&self) -> bool {
         self.databases(Slots::ALL) == 0
     }

@@ -66,7 +66,6 @@ pub struct Removed {
 }
 
 impl Removed {
-    /// Describes the removal of `sibling`.
     pub fn of<V>(sibling: &Sibling<V>) -> Removed {
         let name = sibling.name.as_ref().map(|name| name.name.clone());
         let hash =

@@ -9,7 +9,6 @@ use crate::domain::causality::Hlc;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The limits on what is disposable.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct DisposalBounds {
     /// The Unix millisecond by which a value must have expired.

@@ -84,7 +84,6 @@ pub struct Settlement {
     pub request: Option<Actor>,
 }
 
-/// What a [`Settlement`] does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
     /// Replaces the siblings that the client knows with a new value.
@@ -99,7 +98,6 @@ pub enum Effect {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Edited {
-    /// Whether anything was changed.
     pub is_changed: bool,
     /// The counter entry that was incremented last, if any.
     pub entry: Option<Entry>,

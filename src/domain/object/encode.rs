@@ -69,7 +69,6 @@ const INCREMENT_BYTES: usize = 32;
 const DECIMAL: u64 = 1 << 63;
 
 impl<V: Value> Object<V> {
-    /// Appends the object's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let has_members = self.lifetime != Register::default() || self.has_members();
         put_header(out, has_members.then_some(self.lifetime), &self.context, self.siblings.len());
@@ -337,7 +336,6 @@ pub(super) fn read_entries<'a>(reader: &mut Reader<'a>) -> Result<&'a [[u8; ENTR
     Ok(reader.slice(entries * ENTRY_BYTES)?.as_chunks().0)
 }
 
-/// Decodes one context entry.
 #[inline]
 pub(super) fn entry(bytes: &[u8; ENTRY_BYTES]) -> (Actor, Hlc) {
     let word = |at: usize| u64::from_le_bytes(bytes.as_chunks().0[at]);

@@ -45,7 +45,6 @@ use std::sync::Arc;
 /// The pages of a larger collection are checked before it is assembled, so that finding damage takes little memory.
 const CHECKED_BYTES_MIN: usize = 16 << 20;
 
-/// The index of a large collection.
 #[derive(Clone, Debug)]
 pub struct Indexed {
     actor_epoch: Option<Hlc>,
@@ -159,7 +158,6 @@ impl Indexed {
         (!self.has_failed()).then_some(answer)
     }
 
-    /// The type of the collection.
     pub fn kind(&self) -> Kind {
         self.kind
     }
@@ -263,7 +261,6 @@ impl Indexed {
         self.members.len()
     }
 
-    /// Whether the collection has no members.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }

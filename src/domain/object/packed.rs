@@ -315,7 +315,6 @@ impl<B: AsRef<[u8]>> Packed<B> {
         self.field_expiry(self.members().iter().rfind(|slot| self.is_named(slot, name))?).deadline()
     }
 
-    /// The object's digest under a key.
     pub fn digest(&self, key: &StorageKey) -> Digest {
         match self.kind {
             Some(_) => of_members(self.digests(), self.register, key),
@@ -348,7 +347,6 @@ impl<B: AsRef<[u8]>> Packed<B> {
             && self.entries().all(|(actor, hlc)| other.context.covers(&Dot { hlc, actor }))
     }
 
-    /// The object's totals under a key.
     pub fn totals(&self, key: &StorageKey) -> Totals {
         Totals {
             digest: self.digest(key),

@@ -15,7 +15,6 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The sum of one actor's increments.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sum {
-    /// The sum of integer increments.
     Integer(i64),
     /// A sum that includes a float increment. Release 0.5 cannot decode it.
     Decimal(Decimal),

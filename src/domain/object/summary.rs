@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 
 const ENTRY_BYTES: usize = 24;
 
-/// The causal summary of an object.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
     pub digest: Digest,

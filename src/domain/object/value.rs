@@ -27,7 +27,6 @@ pub trait Value: Clone + Debug + PartialEq + From<Bytes> {
     fn put(&self, out: &mut Vec<u8>);
     /// Decodes the representation that the flags in `kind` select.
     fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Self, Damaged>;
-    /// How many bytes the value has.
     fn bytes(&self) -> usize;
     /// The size of this representation when encoded.
     fn encoded_bytes(&self) -> usize;
@@ -70,13 +69,9 @@ impl Value for Bytes {
 /// The location of a large value in one of this node's blob files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlobRef {
-    /// The number of the file.
     pub file: u64,
-    /// The value's offset in the file.
     pub offset: u64,
-    /// The value's length.
     pub bytes: u32,
-    /// The value's CRC32.
     pub crc: u32,
 }
 
@@ -271,7 +266,6 @@ impl<V: Value> Object<V> {
         Ok(Object { context: self.context, siblings, lifetime: self.lifetime })
     }
 
-    /// Replaces each value with its length.
     pub fn into_metadata(self) -> Metadata {
         let Ok(metadata) = self.with(|value| Ok::<_, Infallible>(Length(value.bytes() as u32)));
         metadata
@@ -284,7 +278,6 @@ impl<V: Value> Object<V> {
 }
 
 impl Object {
-    /// Wraps each value in [`Held::Here`].
     pub fn into_held(self) -> Object<Held> {
         let Ok(held) = self.with(|value| Ok::<_, Infallible>(Held::Here(value)));
         held

@@ -37,7 +37,6 @@ pub fn value_bytes_min() -> usize {
 pub struct ValuePatch<'a> {
     pub state_bytes: usize,
     hash: u64,
-    /// Whether the state holds changes.
     pub is_changes: bool,
     /// The state's bytes before the value.
     pub head: &'a [u8],

@@ -116,7 +116,6 @@ impl Assignment {
         self.zone_count
     }
 
-    /// A node's zone.
     pub(super) fn zone(&self, node: u32) -> u32 {
         self.nodes[node as usize].zone
     }

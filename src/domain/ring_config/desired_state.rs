@@ -14,12 +14,10 @@ use crate::domain::causality::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A requested value and its generation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RequestedChange<T> {
     /// Increases with each request for the same item.
     pub generation: u64,
-    /// The requested value.
     pub wanted: T,
 }
 
@@ -56,7 +54,6 @@ pub struct DesiredState {
     pub quorums: BTreeMap<u8, RequestedChange<Quorums>>,
     /// The requested total number of times that the partition count is doubled.
     pub splits: RequestedChange<u8>,
-    /// The requested regions.
     pub regions: RequestedChange<Regions>,
 }
 
@@ -80,7 +77,6 @@ impl DesiredState {
         requested_change(&mut self.members, id, wanted);
     }
 
-    /// Requests quorum sizes for a database.
     pub fn quorums(&mut self, index: u8, wanted: Quorums) {
         requested_change(&mut self.quorums, index, wanted);
     }
@@ -90,7 +86,6 @@ impl DesiredState {
         self.splits = RequestedChange { generation: self.splits.generation + 1, wanted };
     }
 
-    /// Requests a list of regions.
     pub fn regions(&mut self, wanted: Regions) {
         if wanted != self.regions.wanted {
             self.regions = RequestedChange { generation: self.regions.generation + 1, wanted };

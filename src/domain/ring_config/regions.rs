@@ -19,7 +19,6 @@ const NAME_BYTES_MAX: usize = 64;
 pub struct Regions(pub Vec<String>);
 
 impl Regions {
-    /// Whether no region is named.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-/// A store of pages.
 pub trait Pages: Debug + Send + Sync {
     /// The bytes of a page; `None` if it is missing or cannot be read.
     fn read(&self, number: u64) -> Option<Bytes>;

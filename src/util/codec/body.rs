@@ -97,7 +97,6 @@ impl Body {
         !self.apart.is_empty()
     }
 
-    /// Returns the total length in bytes.
     pub fn len(&self) -> usize {
         self.flat.len() + self.apart.iter().map(|(_, piece)| piece.len()).sum::<usize>()
     }
@@ -107,7 +106,6 @@ impl Body {
         self.flat.len()
     }
 
-    /// Whether the body has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -1,6 +1,5 @@
 //! Integers of variable length, in LEB128. The functions that take one return `None` for invalid input.
 
-/// Appends a number.
 pub fn put(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);

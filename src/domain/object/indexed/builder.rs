@@ -44,7 +44,6 @@ pub struct Builder {
 
 /// A collection whose pages have all been written.
 pub struct Built {
-    /// The collection's root record.
     pub root: Vec<u8>,
     /// The layout in that record.
     pub layout: Layout,

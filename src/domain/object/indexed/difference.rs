@@ -95,7 +95,6 @@ impl Indexed {
         Some(self.difference_of(key, differs, disputed))
     }
 
-    /// The difference that carries these members.
     pub(super) fn difference_of(
         &self,
         key: &StorageKey,

@@ -113,17 +113,14 @@ impl Indexed {
 }
 
 impl Listing {
-    /// The type of the collection.
     pub fn kind(&self) -> Kind {
         self.indexed.kind
     }
 
-    /// The number of listed members.
     pub fn len(&self) -> usize {
         self.ranks.len()
     }
 
-    /// Whether the listing has no members.
     pub fn is_empty(&self) -> bool {
         self.ranks.is_empty()
     }

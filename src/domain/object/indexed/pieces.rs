@@ -31,7 +31,6 @@ pub fn whole_bytes_max() -> usize {
 /// Everything about a copy of a collection except its members.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Head {
-    /// The type of the collection.
     pub kind: Kind,
     /// The summary of the whole copy.
     pub summary: Summary,
