@@ -360,7 +360,7 @@ pub enum Query {
 
 /// A single-key command, in the form in which it is sent to a node that stores the key. That node evaluates and applies
 /// it in one step.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     #[serde(skip)]
     pub query: Query,
@@ -387,17 +387,7 @@ pub struct Request {
 impl Request {
     /// A request for a command that draws no random members, with a reply in RESP2.
     pub fn new(arguments: Vec<Bytes>, needs: AccessPattern) -> Request {
-        Request {
-            query: Query::Command,
-            arguments,
-            resp3: false,
-            seed: 0,
-            frees_space: false,
-            needs,
-            merges: false,
-            writes_stream: false,
-            allowance: Allowance::default(),
-        }
+        Request { arguments, needs, ..Request::default() }
     }
 
     /// Whether the request hides no concurrent edit, because it merges, adds an integer, or only removes or expires the

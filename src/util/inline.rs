@@ -81,11 +81,7 @@ fn single_quoted(text: &[u8]) -> (u8, usize) {
 
 /// The value of a hexadecimal digit.
 fn hex_digit(digit: u8) -> u8 {
-    match digit {
-        b'0'..=b'9' => digit - b'0',
-        b'a'..=b'f' => digit - b'a' + 10,
-        _ => digit.wrapping_sub(b'A') + 10,
-    }
+    char::from(digit).to_digit(16).unwrap_or_default() as u8
 }
 
 /// Whether a byte is skipped between arguments. Matches C's `isspace`.

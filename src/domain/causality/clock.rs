@@ -25,7 +25,7 @@ impl Hlc {
 }
 
 /// The clock of one node. See the module for its invariants.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct HybridClock {
     last: Hlc,
     lease: Hlc,
@@ -46,16 +46,7 @@ impl HybridClock {
     /// Creates a clock whose timestamps are above `start` and below `lease`. `start` is the previous incarnation's
     /// persisted lease, or zero.
     pub fn new(start: Hlc, lease: Hlc, drift_ms_max: u64) -> HybridClock {
-        HybridClock {
-            last: start,
-            lease,
-            wanted: Hlc(0),
-            highest_heard: Hlc(0),
-            drift_ms_max,
-            drift_ms_seen: 0,
-            drifts: 0,
-            ended: false,
-        }
+        HybridClock { last: start, lease, drift_ms_max, ..HybridClock::default() }
     }
 
     /// Issues a timestamp that is greater than `above` and every earlier timestamp, and not before `now_ms`.

@@ -281,26 +281,22 @@ impl<V: Value> Session<'_, '_, V> {
     }
 
     fn replace(&mut self, held: &Held, expiry: Option<u64>) -> Result<(), NotEdited> {
-        let is_empty = |held: &Held| match held {
-            Held::Nothing => true,
-            Held::String(_) => false,
-            Held::Collection(collection) => collection.members.is_empty(),
-        };
-        if is_empty(held) {
-            if self.object.live(self.editor.now_ms).next().is_none() {
+        let collection = match held {
+            Held::Collection(collection) if !collection.members.is_empty() => collection,
+            Held::String(value) => {
+                self.edited.is_changed = true;
+                let dot = self.dot()?;
+                self.object.overwrite(Sibling::new(dot, self.editor.writer, Some(V::from(value.clone())), expiry));
                 return Ok(());
             }
-            self.object.remove(|_| true);
-            self.edited.is_changed = true;
-            return self.leave_tombstone();
-        }
+            _ if self.object.live(self.editor.now_ms).next().is_none() => return Ok(()),
+            _ => {
+                self.object.remove(|_| true);
+                self.edited.is_changed = true;
+                return self.leave_tombstone();
+            }
+        };
         self.edited.is_changed = true;
-        if let Held::String(value) = held {
-            let dot = self.dot()?;
-            self.object.overwrite(Sibling::new(dot, self.editor.writer, Some(V::from(value.clone())), expiry));
-            return Ok(());
-        }
-        let Held::Collection(collection) = held else { return Ok(()) };
         // The new members must not inherit an expiry from the old contents.
         let passed = self.object.siblings.iter().filter_map(|sibling| sibling.expiry.1).chain(self.object.lifetime.1);
         let passed = passed.filter(|at| *at <= self.editor.now_ms).max().map(Hlc::from_ms).unwrap_or_default();

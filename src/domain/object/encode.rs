@@ -309,11 +309,16 @@ pub(super) fn put_header(out: &mut Vec<u8>, lifetime: Option<Register>, context:
         }
         None => put_u8(out, VERSION),
     }
+    put_context(out, context);
+    put_count(out, siblings);
+}
+
+#[inline]
+pub(super) fn put_context(out: &mut Vec<u8>, context: &Context) {
     put_count(out, context.entries().len());
     for (actor, hlc) in context.entries() {
         out.extend_from_slice([actor.node.0, actor.actor_epoch.0, hlc.0].map(u64::to_le_bytes).as_flattened());
     }
-    put_count(out, siblings);
 }
 
 /// Appends the fields that precede a sibling's flags.

@@ -109,15 +109,20 @@ impl Indexed {
     fn without_siblings(object: &Object<Held>, actor_epoch: Option<Hlc>) -> Option<Indexed> {
         let kind = object.siblings.iter().find_map(Sibling::kind)?;
         let lowest = object.siblings.first()?.dot.hlc;
-        let newest = object.deadlines().newest();
-        Some(Indexed {
-            actor_epoch,
+        let empty = Indexed::empty(kind, object.context.clone(), object.lifetime);
+        Some(Indexed { actor_epoch, seen: object.seen(), newest: object.deadlines().newest(), lowest, ..empty })
+    }
+
+    /// An index without siblings. The caller sets `seen` and `newest`, which depend on the siblings to come.
+    fn empty(kind: Kind, context: Context, lifetime: Register) -> Indexed {
+        Indexed {
+            actor_epoch: None,
             kind,
-            seen: object.seen(),
-            lifetime: object.lifetime,
-            newest,
+            seen: Context::new(),
+            lifetime,
+            newest: lifetime,
             expiry_bounds: ExpiryBounds::NONE,
-            lowest,
+            lowest: Hlc(u64::MAX),
             members: RankedMap::default(),
             rivals: Rivals::default(),
             scores: RankedMap::default(),
@@ -127,9 +132,9 @@ impl Indexed {
             oldest_removal: None,
             digests: 0,
             changes: 0,
-            bytes: Object::<Held> { context: object.context.clone(), ..Object::default() }.encoded_bytes(),
-            context: object.context.clone(),
-        })
+            bytes: Object::<Held> { context: context.clone(), ..Object::default() }.encoded_bytes(),
+            context,
+        }
     }
 
     /// Builds the equivalent record. Returns `None` if the index [has failed](Indexed::has_failed).
@@ -140,12 +145,8 @@ impl Indexed {
         let mut siblings = Vec::with_capacity(self.len() + self.rivals.iter().count() + self.tombstones.len());
         // Missing pages are detected at the end of this function.
         self.members.for_each(|entry| siblings.push(entry.sibling(self.kind)));
-        siblings.extend(self.rivals.iter().chain(self.all_tombstones()).cloned());
-        siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        self.unless_failed(Record {
-            actor_epoch: self.actor_epoch,
-            object: Object { context: self.context.clone(), siblings, lifetime: self.lifetime },
-        })
+        siblings.extend(self.rivals.iter().cloned());
+        self.unless_failed(Record { actor_epoch: self.actor_epoch, object: self.object_with(siblings) })
     }
 
     /// Whether one of the index's pages could not be read.
@@ -203,30 +204,34 @@ impl Indexed {
 
     /// The object without its members: the context, lifetime and tombstones.
     pub fn past(&self) -> Object<Held> {
-        let mut siblings: Vec<_> = self.all_tombstones().cloned().collect();
+        self.object_with(Vec::new())
+    }
+
+    /// The object with its tombstones and only these members, which may be in any order.
+    fn object_with(&self, mut siblings: Vec<Sibling<Held>>) -> Object<Held> {
+        siblings.extend(self.all_tombstones().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         Object { context: self.context.clone(), siblings, lifetime: self.lifetime }
     }
 
-    /// The object without the members that this context covers; `None` if it [has failed](Indexed::has_failed).
-    pub fn unseen_by(&self, seen: &Context) -> Option<Object<Held>> {
-        let mut object = self.past();
-        if !seen.descends(&self.context) {
-            object.siblings.extend(self.siblings_where(|dot| !seen.covers(dot))?);
-            object.siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        }
-        Some(object)
+    /// The delta of a change that the index has just made. `siblings` must be sorted by dot.
+    fn delta(&self, removed: Vec<Removed>, siblings: Vec<Sibling<Held>>) -> Delta {
+        let written = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
+        Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written }
     }
 
-    /// The members whose dots match the predicate, in no particular order.
-    fn siblings_where(&self, predicate: impl Fn(&Dot) -> bool) -> Option<Vec<Sibling<Held>>> {
-        let mut siblings: Vec<_> = self.rivals.iter().filter(|rival| predicate(&rival.dot)).cloned().collect();
+    /// The object without the members that this context covers; `None` if it [has failed](Indexed::has_failed).
+    pub fn unseen_by(&self, seen: &Context) -> Option<Object<Held>> {
+        if seen.descends(&self.context) {
+            return Some(self.past());
+        }
+        let mut unseen: Vec<_> = self.rivals.iter().filter(|rival| !seen.covers(&rival.dot)).cloned().collect();
         self.members.for_each(|entry| {
-            if predicate(&entry.dot) {
-                siblings.push(entry.sibling(self.kind));
+            if !seen.covers(&entry.dot) {
+                unseen.push(entry.sibling(self.kind));
             }
         })?;
-        Some(siblings)
+        Some(self.object_with(unseen))
     }
 
     /// The version that `WATCH` records. It is valid only if the collection has not [expired](Indexed::is_over).
@@ -378,21 +383,7 @@ impl Indexed {
             if *kind != self.kind {
                 return None;
             }
-            for change in changes {
-                match change {
-                    Change::Put(Member { name, .. })
-                    | Change::Remove(name)
-                    | Change::RemoveExpired(name)
-                    | Change::Add(name, _)
-                    | Change::CountTo(Member { name, .. })
-                    | Change::PutExpiring(Member { name, .. }, _)
-                    | Change::PutSibling(Member { name, .. }, _)
-                    | Change::Expire(name, _) => {
-                        names.insert(&name[..]);
-                    }
-                    Change::PushHead(_) | Change::PushTail(_) | Change::Insert { .. } => {}
-                }
-            }
+            names.extend(changes.iter().filter_map(Change::name).map(|name| &name[..]));
         }
         self.part_with(names)
     }

@@ -48,10 +48,10 @@ impl<V> Object<V> {
 impl<V: Value> Object<V> {
     /// The value that a reader sees at `now_ms`. A string whose bytes are not loaded appears empty.
     pub fn held(&self, now_ms: u64) -> Held {
-        match self.shown(now_ms).map(Sibling::kind) {
-            None => Held::Nothing,
-            Some(None) => Held::String(self.string(now_ms).unwrap_or_default()),
-            Some(Some(kind)) => Held::Collection(self.collection(kind, now_ms, |sibling| sibling.kind() == Some(kind))),
+        let Some(shown) = self.shown(now_ms) else { return Held::Nothing };
+        match shown.kind() {
+            None => Held::String(self.value_of(shown, now_ms).unwrap_or_default()),
+            Some(kind) => Held::Collection(self.collection(kind, now_ms, |sibling| sibling.kind() == Some(kind))),
         }
     }
 
@@ -67,10 +67,6 @@ impl<V: Value> Object<V> {
             }
             None => self.held(now_ms),
         })
-    }
-
-    fn string(&self, now_ms: u64) -> Option<Bytes> {
-        self.shown(now_ms).and_then(|sibling| self.value_of(sibling, now_ms))
     }
 
     fn collection(&self, kind: Kind, now_ms: u64, is_wanted: impl Fn(&Sibling<V>) -> bool) -> Collection {

@@ -13,14 +13,13 @@
 //! ```
 
 use super::digest::Digest;
+use super::encode::{entry, put_context, put_register, read_entries, read_register};
 use super::tracked::increment_dots;
 use super::{Object, Register};
-use crate::domain::causality::{Actor, Context, Hlc, NodeTag};
+use crate::domain::causality::{Actor, Context, Hlc};
 use crate::domain::key::StorageKey;
-use crate::util::codec::{Damaged, Reader, put_count, put_u64};
+use crate::util::codec::{Damaged, Reader};
 use serde::{Deserialize, Serialize};
-
-const ENTRY_BYTES: usize = 24;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
@@ -61,24 +60,14 @@ impl Summary {
 
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.digest.0.to_le_bytes());
-        put_u64(out, self.newest.0.0);
-        put_u64(out, self.newest.1.unwrap_or_default());
-        put_count(out, self.seen.entries().len());
-        for (actor, hlc) in self.seen.entries() {
-            [actor.node.0, actor.actor_epoch.0, hlc.0].into_iter().for_each(|word| put_u64(out, word));
-        }
+        put_register(out, self.newest);
+        put_context(out, &self.seen);
     }
 
     pub fn read(reader: &mut Reader<'_>) -> Result<Summary, Damaged> {
         let digest = Digest(u128::from_le_bytes(reader.array()?));
-        let (set, at) = (Hlc(reader.u64()?), reader.u64()?);
-        let entries = reader.count(ENTRY_BYTES)?;
-        let entry = |_| {
-            let actor = Actor { node: NodeTag(reader.u64()?), actor_epoch: Hlc(reader.u64()?) };
-            Ok((actor, Hlc(reader.u64()?)))
-        };
-        let seen = (0..entries).map(entry).collect::<Result<Context, Damaged>>()?;
-        Ok(Summary { digest, seen, newest: (set, (at != 0).then_some(at)) })
+        let newest = read_register(reader)?;
+        Ok(Summary { digest, seen: read_entries(reader)?.iter().map(entry).collect(), newest })
     }
 }
 

@@ -294,13 +294,7 @@ impl Object<Held> {
             match own {
                 // Tracked increments may outlive their overwritten value.
                 None if sibling.value.is_some() && self.context.covers(&sibling.dot) && !sibling.is_tracked() => {}
-                None if sibling.value.is_some() => return None,
-                own => {
-                    let Ok(sibling) = sibling.with(|_| Ok::<_, Infallible>(own.cloned()));
-                    let value = sibling.value.flatten();
-                    let Sibling { dot, writer, name, expiry, field_expiry, increments, counter, .. } = sibling;
-                    siblings.push(Sibling { dot, writer, value, name, expiry, field_expiry, increments, counter });
-                }
+                own => siblings.push(sibling.with(|_| own.cloned().ok_or(())).ok()?),
             }
         }
         Some(Object { context: metadata.context, siblings, lifetime: metadata.lifetime })

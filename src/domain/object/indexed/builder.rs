@@ -5,7 +5,6 @@
 
 use super::Indexed;
 use super::entry::{self, IndexEntry, Pair};
-use super::expiry_bounds::ExpiryBounds;
 use super::pieces::{Head, Sampler, whole_bytes_max};
 use super::root::Layout;
 use crate::domain::causality::Hlc;
@@ -55,26 +54,8 @@ pub struct Built {
 impl Builder {
     /// Starts a collection. The head's digest and lower bound are ignored, and so are any strings in its `past` field.
     pub fn new(Head { kind, summary, past, .. }: Head, actor_epoch: Option<Hlc>) -> Builder {
-        let mut indexed = Indexed {
-            actor_epoch,
-            kind,
-            bytes: Object::<Held> { context: past.context.clone(), ..Object::default() }.encoded_bytes(),
-            context: past.context,
-            seen: summary.seen,
-            lifetime: past.lifetime,
-            newest: summary.newest,
-            expiry_bounds: ExpiryBounds::NONE,
-            lowest: Hlc(u64::MAX),
-            members: RankedMap::default(),
-            rivals: Default::default(),
-            scores: RankedMap::default(),
-            pages: None,
-            tombstones: Vec::new(),
-            counter_tombstones: Default::default(),
-            oldest_removal: None,
-            digests: 0,
-            changes: 0,
-        };
+        let empty = Indexed::empty(kind, past.context, past.lifetime);
+        let mut indexed = Indexed { actor_epoch, seen: summary.seen, newest: summary.newest, ..empty };
         past.siblings.into_iter().filter(|one| one.value.is_none()).for_each(|one| indexed.put_tombstone(one));
         let scores = ScoreSort { unsorted: Vec::new(), bytes: 0, runs: Vec::new(), next_page: FIRST_SCRATCH_PAGE };
         Builder {

@@ -92,19 +92,7 @@ impl Indexed {
         }
         let differs = asked.differs_from(&self.sums(&asked.context, asked.sums.len())?);
         let disputed = self.disputed(|dot| is_disputed(dot, asked, &differs), bytes_max)?;
-        Some(self.difference_of(key, differs, disputed))
-    }
-
-    pub(super) fn difference_of(
-        &self,
-        key: &StorageKey,
-        differs: Vec<bool>,
-        mut siblings: Vec<Sibling<Held>>,
-    ) -> Difference {
-        siblings.extend(self.all_tombstones().cloned());
-        siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        let part = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
-        Difference { summary: self.summary(key), differs, part }
+        Some(Difference { summary: self.summary(key), differs, part: self.object_with(disputed) })
     }
 
     /// Merges the response to this replica's outline. Returns the local deltas, or `None` with the same meaning as in

@@ -107,7 +107,7 @@ impl<'a> Encoded<'a> {
                 disputed.push(member.clone());
             }
         })?;
-        Some(self.header.difference_of(key, differs, disputed))
+        Some(Difference { summary: self.summary(key), differs, part: self.header.object_with(disputed) })
     }
 
     /// Sets the epoch of this node's actor, which is stored in the root.

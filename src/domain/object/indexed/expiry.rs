@@ -18,8 +18,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::delta::{Delta, Removed};
 use crate::domain::object::expiry_rewrite::ExpiryRewrite;
 use crate::domain::object::lifetime::Deadlines;
-use crate::domain::object::value::Held;
-use crate::domain::object::{Object, Register, Sibling};
+use crate::domain::object::{Register, Sibling};
 use crate::util::btree::Transform;
 use std::sync::Arc;
 
@@ -62,7 +61,7 @@ impl Indexed {
         // A replica that applies a delta drops the tombstones that the delta omits, so include them.
         let mut tombstones = self.tombstones.clone();
         tombstones.sort_unstable_by_key(|tombstone| tombstone.dot);
-        deltas.push(self.written(tombstones));
+        deltas.push(self.delta(Vec::new(), tombstones));
         Some(deltas)
     }
 
@@ -75,12 +74,9 @@ impl Indexed {
                 let rewrite =
                     ExpiryRewrite { register: lifetime, from_ms: if has_expired_member { 0 } else { latest + 1 } };
                 self.rewrite(rewrite)?;
-                let mut delta = self.written(Vec::new());
-                delta.written.lifetime = lifetime;
-                delta.removed.push(Removed { dot: rewrite.marker(), name: None, value: None });
-                deltas.push(delta);
                 // If the new deadline has already passed, `merge_lifetime` would refuse the rewritten members as expired.
                 (self.lifetime, self.newest) = (lifetime, lifetime);
+                deltas.push(self.delta(vec![Removed { dot: rewrite.marker(), name: None, value: None }], Vec::new()));
             }
         }
         self.merge_lifetime(lifetime)
@@ -142,11 +138,6 @@ impl Indexed {
             .collect();
         (self.digests, self.expiry_bounds) = (digests, bounds);
         Some(())
-    }
-
-    fn written(&self, siblings: Vec<Sibling<Held>>) -> Delta {
-        let written = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
-        Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: Vec::new(), written }
     }
 }
 

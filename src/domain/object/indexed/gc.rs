@@ -87,8 +87,7 @@ impl Indexed {
     fn discard(&mut self, garbage: Vec<Removed>) -> Option<Delta> {
         self.changes += 1;
         let removed = self.exchange(garbage, &[])?;
-        let written = Object { context: self.context.clone(), siblings: Vec::new(), lifetime: self.lifetime };
-        Some(Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written })
+        Some(self.delta(removed, Vec::new()))
     }
 
     fn prune_actors(&mut self, below: &GcBounds<'_>) -> Option<()> {

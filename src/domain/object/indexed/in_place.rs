@@ -2,19 +2,19 @@
 //! a batch into one delta.
 //!
 //! # Contract
-//! The resulting collection equals the one that [`Object::edit`] would produce. A sibling that is written and removed
-//! within one batch, such as the tombstone of every pop except the last, is neither stored nor sent, because the
-//! context covers it.
+//! The resulting collection equals the one that the [editor](crate::domain::object::edit) would produce. A sibling that
+//! is written and removed within one batch, such as the tombstone of every pop except the last, is neither stored nor
+//! sent, because the context covers it.
 
 use super::Indexed;
 use super::entry::IndexEntry;
 use crate::domain::causality::{Dot, Hlc, NodeTag};
 use crate::domain::collection::{Change, Kind, Member, Write};
+use crate::domain::object::Sibling;
 use crate::domain::object::delta::{Delta, Removed};
 use crate::domain::object::edit::{Editor, MIDDLE, NotEdited, STEP_BYTES, step};
 use crate::domain::object::field_expiry::FieldExpiry;
 use crate::domain::object::value::Held;
-use crate::domain::object::{Object, Sibling};
 use std::collections::BTreeMap;
 
 /// In-place changes that have not yet been turned into a delta.
@@ -212,7 +212,6 @@ impl Indexed {
         }
         // A remaining tombstone is the latest write, so appending it preserves dot order.
         siblings.extend(self.tombstones.iter().cloned());
-        let written = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
-        Some(Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written })
+        Some(self.delta(removed, siblings))
     }
 }

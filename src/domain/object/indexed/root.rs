@@ -177,10 +177,7 @@ impl Indexed {
         let ExpiryBounds { earliest, latest } = self.expiry_bounds;
         [self.lowest.0, earliest, latest].into_iter().for_each(|word| put_u64(&mut root, word));
         root.extend_from_slice(&trees);
-        let mut rest = self.past();
-        rest.siblings.extend(self.rivals.iter().cloned());
-        rest.siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        rest.encode_piece(&mut root);
+        self.object_with(self.rivals.iter().cloned().collect()).encode_piece(&mut root);
         Shadow { pages, root: codec::seal(root), freed }
     }
 
