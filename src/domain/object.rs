@@ -33,7 +33,6 @@ pub mod digest;
 pub mod disposal;
 pub mod edit;
 pub mod encode;
-mod expiry_rewrite;
 pub mod field_expiry;
 pub mod flush;
 pub mod indexed;

@@ -17,17 +17,14 @@
 
 mod entry;
 mod bulk_load;
+mod cache;
 mod encoded_leaf;
-mod eviction;
-mod filter;
 mod format;
 mod leaf;
-mod loading;
 mod node;
 mod page;
 mod pager;
 mod patch;
-mod patching;
 mod search;
 mod update;
 
@@ -252,12 +249,6 @@ impl<T: Entry> RankedMap<T> {
         pages.sort_unstable();
         pages.dedup();
         Some(())
-    }
-
-    /// Evicts about `bytes` of leaves whose page numbers are below `written`. Returns the amount freed.
-    pub fn evict(&mut self, bytes: usize, written: u64) -> usize {
-        self.save_memory();
-        eviction::evict(&mut self.root, &mut self.hand, (bytes, written), &mut self.pager)
     }
 }
 

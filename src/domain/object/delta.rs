@@ -22,11 +22,10 @@
 //!
 //! Other replicas receive the deltas as [changes](super::changes).
 
-use super::expiry_rewrite::ExpiryRewrite;
 use super::member_patch::{self, Base, Encoder, Patches, candidate};
 use super::record::Record;
 use super::value::{Held, Value};
-use super::{Object, Sibling};
+use super::{Object, Register, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_flag, put_u8, put_u32, put_u64};
 use bytes::Bytes;
@@ -71,6 +70,37 @@ impl Removed {
         let hash =
             || sibling.is_counter_tombstone().then(|| Bytes::copy_from_slice(&sibling.name_hash().to_le_bytes()));
         Removed { dot: sibling.dot, name: name.or_else(hash), value: None }
+    }
+}
+
+/// No write has this actor.
+const RESERVED: Actor = Actor { node: NodeTag(u64::MAX), actor_epoch: Hlc(u64::MAX) };
+
+/// The rule by which a new expiry is written into the members. It skips those that expire before `from_ms`.
+///
+/// A node logs the rule instead of the members that it changes. Its delta has the new register as its lifetime, and
+/// removes one dot of a reserved actor, whose timestamp is [`ExpiryRewrite::from_ms`]. It is never sent to other nodes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpiryRewrite {
+    pub(super) register: Register,
+    /// The earliest expiry time that the rule applies to, in Unix milliseconds.
+    pub(super) from_ms: u64,
+}
+
+impl ExpiryRewrite {
+    /// The register that a member has afterwards.
+    pub(super) fn applied_to(self, own: Register) -> Register {
+        if own.1.is_none_or(|at| at >= self.from_ms) { self.register } else { own }
+    }
+
+    /// The dot that marks the rewrite's delta.
+    pub(super) fn marker(self) -> Dot {
+        Dot { hlc: Hlc(self.from_ms), actor: RESERVED }
+    }
+
+    /// Returns `None` unless the dot is a [marker](ExpiryRewrite::marker).
+    pub(super) fn from_marker(dot: Dot, register: Register) -> Option<ExpiryRewrite> {
+        (dot.actor == RESERVED).then_some(ExpiryRewrite { register, from_ms: dot.hlc.0 })
     }
 }
 

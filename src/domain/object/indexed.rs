@@ -22,7 +22,7 @@
 use super::delta::{Delta, Removed};
 use super::digest::of_members;
 use super::field_expiry::FieldExpiry;
-use super::lifetime::Deadlines;
+use super::lifetime::{Deadlines, ExpiryBounds};
 use super::member_patch::Base;
 use super::record::Record;
 use super::summary::Summary;
@@ -36,7 +36,6 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::util::btree::{Entry, Pages, RankedMap};
 use entry::{IndexEntry, Pair};
-use expiry_bounds::ExpiryBounds;
 use rivals::Rivals;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -674,7 +673,6 @@ fn order(score: &[u8]) -> u64 {
     collection::score_order(collection::score(score).unwrap_or_default())
 }
 
-mod expiry_bounds;
 pub mod difference;
 pub mod encoded;
 mod counters;
@@ -685,12 +683,10 @@ mod gc;
 pub mod in_place;
 pub mod listing;
 pub mod pieces;
-mod planned;
 pub mod builder;
 pub mod root;
 mod rivals;
 mod selection;
-mod reach;
 
 #[cfg(test)]
 mod tests;

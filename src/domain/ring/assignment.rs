@@ -8,8 +8,8 @@
 //! - A row holds `width` = min([`RANKS`], current nodes) distinct current nodes.
 //! - The first min(`width`, zones) positions of a row are in distinct zones.
 
-use super::RingMember;
 use super::shares::{UNIT, shares};
+use crate::domain::causality::NodeId;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -18,6 +18,22 @@ pub const RANKS: usize = 5;
 
 /// Marks an unoccupied position, which can exist only during a step.
 pub(super) const VACANT: u32 = u32::MAX;
+
+/// A current or former member of the ring: the input from which partitions are assigned.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RingMember {
+    /// The node's permanent id, which must be unique among the entries.
+    pub id: NodeId,
+    /// The node's failure domain, such as a rack or data centre. If empty, the node forms its own zone.
+    pub zone: String,
+    /// The node's relative share of the load. 0 is treated as 1.
+    pub weight: u32,
+    /// The sequence number of the node's join. Ties are broken by id.
+    pub joined: u64,
+    /// The sequence number of the node's leave, or `None` for a current member. An entry that left before it joined is
+    /// ignored.
+    pub left: Option<u64>,
+}
 
 /// What the replay knows about a node.
 struct Node {

@@ -3,8 +3,7 @@
 //! A step balances one prefix of all rows at a time, starting with the anchor; [`crate::domain::ring`] describes the
 //! stages. Each stage refills invalid positions, gives a joining node its share, and corrects any remaining imbalance.
 
-use super::RingMember;
-use super::assignment::{Assignment, BalanceStage, VACANT, draw};
+use super::assignment::{Assignment, BalanceStage, RingMember, VACANT, draw};
 use super::shares::UNIT;
 use std::ops::Range;
 

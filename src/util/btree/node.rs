@@ -1,8 +1,7 @@
 //! The nodes of the B+ tree, and the references from a branch to its children.
 
-use super::encoded_leaf::EncodedLeaf;
+use super::encoded_leaf::{EncodedLeaf, Filter};
 use super::entry::{Entry, Key};
-use super::filter::Filter;
 use super::leaf::{Bounds, LEAF_BYTES_MAX, Leaf, Separator, leaf_entries_max, size_of_entries};
 use super::pager::Size;
 use super::patch::Patch;

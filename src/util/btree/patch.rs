@@ -8,8 +8,8 @@
 //! its number (u64), whether it is a put (u8), a length (u16), and then the entry or the removed name. Every entry after
 //! the first is encoded relative to the first. The log never leaves memory.
 
+use super::encoded_leaf::Filter;
 use super::entry::{Entry, Key, Transform};
-use super::filter::Filter;
 use super::leaf::{Bounds, LEAF_BYTES_MAX, Leaf, leaf_entries_max};
 use super::pager::Size;
 use crate::util::codec::{Reader, put_flag, put_u16, put_u64};

@@ -12,12 +12,10 @@
 
 use super::Indexed;
 use super::entry::IndexEntry;
-use super::expiry_bounds::{ExpiryBounds, end};
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::object::delta::{Delta, Removed};
-use crate::domain::object::expiry_rewrite::ExpiryRewrite;
-use crate::domain::object::lifetime::Deadlines;
+use crate::domain::object::delta::{Delta, ExpiryRewrite, Removed};
+use crate::domain::object::lifetime::{Deadlines, ExpiryBounds, end};
 use crate::domain::object::{Register, Sibling};
 use crate::util::btree::Transform;
 use std::sync::Arc;

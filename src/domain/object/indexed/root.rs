@@ -19,13 +19,13 @@
 
 use super::Indexed;
 use super::entry::IndexEntry;
-use super::expiry_bounds::ExpiryBounds;
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::delta::{self, Delta, PatchedDelta, Removed};
 use crate::domain::object::digest::Digest;
 use crate::domain::object::encode::Siblings;
+use crate::domain::object::lifetime::ExpiryBounds;
 use crate::domain::object::record::{ROOT, is_large_collection, is_root, object_bytes};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
