@@ -234,12 +234,9 @@ fn is_forgotten<V: Value, W>(sibling: &Sibling<V>, gc_watermark: Hlc, held: &Obj
 mod tests {
     use super::*;
     use crate::domain::causality::NodeTag;
+    use crate::domain::object::test_support::{actor, bounds};
     use crate::domain::policy::Conflict;
     use bytes::Bytes;
-
-    fn actor(node: u64) -> Actor {
-        Actor { node: NodeTag(node), actor_epoch: Hlc(1) }
-    }
 
     fn sibling(node: u64, hlc: u64, value: Option<&'static str>) -> Sibling {
         let value = value.map(|value| Bytes::from_static(value.as_bytes()));
@@ -247,13 +244,7 @@ mod tests {
     }
 
     fn below(gc_watermark: u64) -> GcBounds<'static> {
-        GcBounds {
-            gc_watermark: Hlc(gc_watermark),
-            drift_ms_max: 500,
-            is_member: &|actor| actor.node.0 < 100,
-            ids_from: Hlc(0),
-            settled: Hlc(0),
-        }
+        GcBounds { drift_ms_max: 500, is_member: &|actor| actor.node.0 < 100, ..bounds(Hlc(gc_watermark)) }
     }
 
     fn timestamps(object: &Object) -> Vec<u64> {

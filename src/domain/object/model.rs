@@ -6,6 +6,7 @@
 //! increment together with the write that it was applied to, and the number that an object shows must be their sum.
 
 use super::counter::Increment;
+use super::test_support::{actor, value};
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::policy::Conflict;
@@ -297,14 +298,6 @@ proptest! {
     fn arbitrary_bytes_are_an_error_not_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = Object::<Bytes>::decode(&Bytes::from(bytes));
     }
-}
-
-fn actor(node: u64) -> Actor {
-    Actor { node: NodeTag(node), actor_epoch: Hlc(1) }
-}
-
-fn value(node: u64, hlc: u64) -> Sibling {
-    Sibling::new(Dot { hlc: Hlc(hlc), actor: actor(node) }, NodeTag(node), Some(Bytes::from_static(b"v")), None)
 }
 
 #[test]

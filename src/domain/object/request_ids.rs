@@ -225,6 +225,7 @@ impl<V: Value> Object<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::domain::object::test_support::dot;
     use crate::domain::policy::Conflict;
     use bytes::Bytes;
 
@@ -234,10 +235,6 @@ mod tests {
 
     fn request(number: u64) -> Actor {
         request_actor(&key(), &number.to_le_bytes())
-    }
-
-    fn dot(node: u64, hlc: u64) -> Dot {
-        Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } }
     }
 
     fn write(object: &mut Object, seen: &Context, dot: Dot, request: Actor) {

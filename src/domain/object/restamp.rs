@@ -113,23 +113,14 @@ impl<V: Value> Object<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::domain::object::test_support::{actor, value};
     use crate::domain::policy::Conflict;
-    use bytes::Bytes;
-
-    fn actor(node: u64) -> Actor {
-        Actor { node: NodeTag(node), actor_epoch: Hlc(1) }
-    }
-
-    fn sibling(node: u64, hlc: u64) -> Sibling {
-        let dot = Dot { hlc: Hlc(hlc), actor: actor(node) };
-        Sibling::new(dot, NodeTag(node), Some(Bytes::from_static(b"v")), None)
-    }
 
     #[test]
     fn restamped_value_replaces_only_its_original() {
         let mut object = Object::default();
-        object.overwrite(sibling(1, 5));
-        object.put(&Default::default(), sibling(2, 7), Conflict::Siblings);
+        object.overwrite(value(1, 5));
+        object.put(&Default::default(), value(2, 7), Conflict::Siblings);
         let before = object.clone();
         let dots = object.restamp(Hlc(5), Hlc(9), |actor| actor).unwrap();
         assert_eq!((dots.0.hlc, dots.1.hlc, object.newest()), (Hlc(5), Hlc(9), Hlc(9)));
@@ -146,7 +137,7 @@ mod tests {
 
     #[test]
     fn restamping_an_increment_preserves_concurrent_increments() {
-        let mut counter = sibling(1, 5);
+        let mut counter = value(1, 5);
         counter.increments.push((actor(1), Hlc(5), 3.into()));
         let mut object = Object::default();
         object.overwrite(counter);

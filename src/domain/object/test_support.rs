@@ -1,11 +1,44 @@
-//! A test helper: a home node of one key that can read other replicas and write members.
+//! Test helpers: common values, and a home node of one key that can read other replicas and write members.
 
-use super::Object;
 use super::edit::{Edited, Editor, NotEdited};
-use crate::domain::causality::{Hlc, NodeTag};
+use super::gc::GcBounds;
+use super::{Object, Sibling};
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
+use crate::domain::key::StorageKey;
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
+
+pub(crate) fn key() -> StorageKey {
+    StorageKey::new(0, b"key").unwrap()
+}
+
+pub(crate) fn actor(node: u64) -> Actor {
+    Actor { node: NodeTag(node), actor_epoch: Hlc(1) }
+}
+
+pub(crate) fn dot(node: u64, hlc: u64) -> Dot {
+    Dot { hlc: Hlc(hlc), actor: actor(node) }
+}
+
+/// A string whose bytes do not matter.
+pub(crate) fn value(node: u64, hlc: u64) -> Sibling {
+    Sibling::new(dot(node, hlc), NodeTag(node), Some(Bytes::from_static(b"v")), None)
+}
+
+/// The bounds of a cluster without clock skew, in which every actor is a node.
+pub(crate) fn bounds(gc_watermark: Hlc) -> GcBounds<'static> {
+    GcBounds { gc_watermark, drift_ms_max: 0, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) }
+}
+
+/// The editor of an actor's own node, which doubts no sibling and tracks no increment.
+pub(crate) fn editor_of<V: 'static>(
+    actor: Actor,
+    now_ms: u64,
+    timestamp: &mut dyn FnMut(Hlc) -> Option<Hlc>,
+) -> Editor<'_, V> {
+    Editor { actor, writer: actor.node, now_ms, timestamp, doubtful: &|_| false, tracks: false }
+}
 
 /// A simulated home node.
 #[derive(Clone, Debug, Default)]

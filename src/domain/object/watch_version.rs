@@ -98,20 +98,13 @@ fn live<V: Value>(key: &StorageKey, object: &Object<V>, now_ms: u64) -> Digest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::{Actor, Dot, NodeTag};
+    use crate::domain::causality::NodeTag;
     use crate::domain::object::Sibling;
+    use crate::domain::object::test_support::{dot, key};
     use crate::domain::policy::Conflict;
     use proptest::prelude::*;
 
     const NOW_MS: u64 = 1_000;
-
-    fn key() -> StorageKey {
-        StorageKey::new(0, b"k").unwrap()
-    }
-
-    fn dot(node: u64, hlc: u64) -> Dot {
-        Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } }
-    }
 
     /// A sibling of node 1, or a tombstone if `value` is `None`.
     fn sibling(hlc: u64, value: Option<&'static str>, expiry: Option<u64>) -> Sibling {

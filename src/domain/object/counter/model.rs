@@ -4,9 +4,9 @@
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Change, Held, Kind, Member, Write, score, score_bytes};
 use crate::domain::object::counter::Increment;
-use crate::domain::object::edit::Editor;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::request::{actor_of, replacing_epoch};
+use crate::domain::object::test_support::{bounds, editor_of};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
 use crate::domain::sketch::Sketch;
@@ -56,8 +56,7 @@ impl Region {
 
     fn change(&mut self, kind: Kind, change: Change) {
         let (actor, timestamp) = (self.dot().actor, &mut |above: Hlc| Some(Hlc(above.0 + 1)));
-        let mut editor =
-            Editor { actor, writer: actor.node, now_ms: 0, timestamp, doubtful: &|_| false, tracks: false };
+        let mut editor = editor_of(actor, 0, timestamp);
         self.object.edit(&Write::Change(kind, vec![change]), None, &mut editor).unwrap();
     }
 
@@ -118,13 +117,7 @@ fn explore(regions: &[Region], steps: usize, write: &dyn Fn(&mut Region, usize),
         let mut all = regions[0].clone();
         regions.iter().for_each(|region| all.receive(region));
         let stable = all.object.highest();
-        all.object.collect_garbage(&GcBounds {
-            gc_watermark: stable,
-            drift_ms_max: 0,
-            is_member: &|_| true,
-            ids_from: stable,
-            settled: Hlc(0),
-        });
+        all.object.collect_garbage(&GcBounds { ids_from: stable, ..bounds(stable) });
         return check(&all);
     };
     for (at, from) in (0..regions.len()).flat_map(|at| (0..regions.len()).map(move |from| (at, from))) {

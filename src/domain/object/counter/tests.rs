@@ -2,12 +2,9 @@
 
 use super::*;
 use crate::domain::causality::Context;
+use crate::domain::object::test_support::actor;
 
 const NOW_MS: u64 = 1_000;
-
-fn actor(node: u64) -> Actor {
-    Actor { node: NodeTag(node), actor_epoch: Hlc(1) }
-}
 
 fn holding(value: &'static str, node: u64, hlc: u64) -> Object {
     let mut object = Object::default();
@@ -21,16 +18,12 @@ fn put_concurrent(object: &mut Object, value: &'static str, node: u64, hlc: u64,
     object.put(&Context::new(), sibling, Conflict::Siblings);
 }
 
+fn increment_by(node: u64, hlc: u64, amounts: &[i64]) -> Increment<'_> {
+    Increment { amounts, actor: actor(node), writer: NodeTag(node), timestamp: Hlc(hlc), now_ms: NOW_MS, tracks: false }
+}
+
 fn try_add(object: &mut Object, node: u64, hlc: u64, amounts: &[i64]) -> Result<(Numbers, Entry), NotAdded> {
-    let increment = Increment {
-        amounts,
-        actor: actor(node),
-        writer: NodeTag(node),
-        timestamp: Hlc(hlc),
-        now_ms: NOW_MS,
-        tracks: false,
-    };
-    object.increment(&increment, Conflict::Siblings, |_| false)
+    object.increment(&increment_by(node, hlc, amounts), Conflict::Siblings, |_| false)
 }
 
 fn add(object: &mut Object, node: u64, hlc: u64, amount: i64) -> Option<i64> {
@@ -141,14 +134,8 @@ fn reusing_an_actor_after_handoff_would_lose_increments() {
     let mut with_old_actor = again.clone();
     add(&mut with_old_actor, 1, 9, 1);
     assert_eq!(shown(&merged(&kept, &with_old_actor)), "1", "reusing the actor loses its earlier sum");
-    let increment = Increment {
-        tracks: false,
-        amounts: &[1],
-        actor: Actor { node: NodeTag(1), actor_epoch: Hlc(9) },
-        writer: NodeTag(1),
-        timestamp: Hlc(9),
-        now_ms: 0,
-    };
+    let new_actor = Actor { node: NodeTag(1), actor_epoch: Hlc(9) };
+    let increment = Increment { actor: new_actor, now_ms: 0, ..increment_by(1, 9, &[1]) };
     again.increment(&increment, Conflict::Siblings, |_| false).unwrap();
     assert_eq!(shown(&merged(&kept, &again)), "4");
 }
@@ -157,14 +144,7 @@ fn reusing_an_actor_after_handoff_would_lose_increments() {
 fn possibly_collected_sibling_is_neither_incremented_nor_replaced() {
     let mut object = Object::default();
     add(&mut object, 1, 5, 3);
-    let increment = Increment {
-        amounts: &[1],
-        actor: actor(2),
-        writer: NodeTag(2),
-        timestamp: Hlc(9),
-        now_ms: NOW_MS,
-        tracks: false,
-    };
+    let increment = increment_by(2, 9, &[1]);
     let (numbers, entry) = object.increment(&increment, Conflict::Siblings, |old| old.dot.hlc <= Hlc(7)).unwrap();
     assert_eq!((numbers.as_slice(), entry.sibling.hlc), ([Some(4)].as_slice(), Hlc(9)));
     object.siblings.remove(0);

@@ -7,8 +7,7 @@ use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::object::Name;
 use crate::domain::object::changes::{encode_changes, read_changes};
 use crate::domain::object::delta::{Block, hash, replay};
-use crate::domain::object::edit::Editor;
-use crate::domain::object::gc::GcBounds;
+use crate::domain::object::test_support::{bounds, editor_of};
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -22,14 +21,7 @@ const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 /// Uses timestamps just above the object's highest, which exposes a part that omits that timestamp.
 fn edit(object: &mut Object<Held>, write: &Write) -> bool {
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor = Editor {
-        actor: ACTOR,
-        writer: ACTOR.node,
-        now_ms: 5,
-        timestamp: &mut timestamp,
-        doubtful: &|_| false,
-        tracks: false,
-    };
+    let mut editor = editor_of(ACTOR, 5, &mut timestamp);
     object.edit(write, None, &mut editor).unwrap().is_changed
 }
 
@@ -91,8 +83,7 @@ proptest! {
         edit(&mut object, &Write::Change(kind, (0..200).map(put).collect()));
         let mut planned = Indexed::of_object(&object, Some(ACTOR.actor_epoch)).unwrap();
         let (mut edited, mut timestamp) = (planned.clone(), |above: Hlc| Some(Hlc(above.0 + 1)));
-        let mut editor =
-            Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
+        let mut editor = editor_of(ACTOR, 5, &mut timestamp);
         let sorted = |mut delta: Delta| {
             delta.removed.sort_by_key(|one| one.dot);
             delta
@@ -256,7 +247,7 @@ proptest! {
                     let mut after = before.clone();
                     let mut timestamp = |_: Hlc| { last += 1; Some(Hlc(last)) };
                     let actor = Actor { node: NodeTag(at as u64 + 1), actor_epoch: Hlc(at as u64 + 2) };
-                    let mut editor = Editor { actor, writer: actor.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
+                    let mut editor = editor_of(actor, 5, &mut timestamp);
                     if after.edit(&write, None, &mut editor).unwrap().is_changed {
                         let summary = nodes[at].summary(&key);
                         let delta = nodes[at].take(actor.actor_epoch, &before, after).unwrap();
@@ -269,8 +260,9 @@ proptest! {
                     let held = nodes[to].record().unwrap();
                     let merged = held.object.clone().merge(whole.clone(), Conflict::Siblings);
                     let base = held.encode();
-                    nodes[to] = match nodes[to].clone().tap(|node| node.apply(&key, &before, deltas)) {
-                        (applied, Some(deltas)) => {
+                    let mut applied = nodes[to].clone();
+                    nodes[to] = match applied.apply(&key, &before, deltas) {
+                        Some(deltas) => {
                             prop_assert_eq!(&applied.record().unwrap().object, &merged);
                             let mut block = Block::behind(hash(&base));
                             deltas.iter().for_each(|delta| _ = block.push(delta));
@@ -279,7 +271,7 @@ proptest! {
                             prop_assert_eq!(applied.summary(&key).digest, fresh.summary(&key).digest);
                             applied
                         }
-                        (_, None) => of(merged, to).unwrap(),
+                        None => of(merged, to).unwrap(),
                     };
                 }
                 Event::CollectGarbage { at } => {
@@ -288,8 +280,7 @@ proptest! {
                         // A real node would recognize older messages by their timestamps.
                         sent.clear();
                         let Record { actor_epoch, mut object } = all[at].clone();
-                        let bounds = GcBounds { gc_watermark: Hlc(last), drift_ms_max: 0, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) };
-                        object.collect_garbage(&bounds);
+                        object.collect_garbage(&bounds(Hlc(last)));
                         nodes[at] = Indexed::of(Record { actor_epoch, object }).unwrap();
                     }
                 }
@@ -336,17 +327,6 @@ fn difference_contains_new_members_and_only_a_few_per_removal() {
     assert!(travelling(&ahead) < 40);
     behind.merge_difference(&key, &outline, ahead.difference(&key, &outline).unwrap()).unwrap();
     assert_eq!(behind.record().unwrap(), ahead.record().unwrap());
-}
-
-trait Tap: Sized {
-    fn tap<T>(self, kind: impl FnOnce(&mut Self) -> T) -> (Self, T);
-}
-
-impl Tap for Indexed {
-    fn tap<T>(mut self, kind: impl FnOnce(&mut Indexed) -> T) -> (Indexed, T) {
-        let answer = kind(&mut self);
-        (self, answer)
-    }
 }
 
 #[test]
@@ -434,7 +414,7 @@ proptest! {
         let base = whole.encode();
         let mut block = Block::behind(hash(&base));
         let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-        let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
+        let mut editor = editor_of(ACTOR, 5, &mut timestamp);
         for steps in steps.chunks(batch) {
             let (before, mut unlogged, mut is_changed) = (writer.summary(&key), Unlogged::default(), false);
             for step in steps {
@@ -465,14 +445,7 @@ fn a_mix_of_puts_and_removals_in_place_matches_the_edit_of_the_whole_object() {
     let mut whole = filled(Kind::Hash, 9);
     let (mut indexed, mut unlogged) = (Indexed::of(whole.clone()).unwrap(), Unlogged::default());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor = Editor {
-        actor: ACTOR,
-        writer: ACTOR.node,
-        now_ms: 5,
-        timestamp: &mut timestamp,
-        doubtful: &|_| false,
-        tracks: false,
-    };
+    let mut editor = editor_of(ACTOR, 5, &mut timestamp);
     let put = |at| Change::Put(Member { name: bytes(at), value: bytes(1) });
     let write = Write::Change(Kind::Hash, vec![put(0), Change::Remove(bytes(1)), Change::Remove(bytes(2)), put(9)]);
     assert!(indexed.edit_in_place(&write, &mut editor, &mut unlogged).unwrap());

@@ -6,7 +6,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::collection::{Held, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::gc::GcBounds;
-use crate::domain::object::test_support::{Home, put, remove};
+use crate::domain::object::test_support::{Home, bounds, put, remove};
 use crate::domain::policy::Conflict;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -24,13 +24,8 @@ fn no_fields() -> [String; 0] {
 /// Collects garbage with the given GC watermark.
 fn run_gc(home: &mut Home, watermark_ms: u64) -> bool {
     let is_member = |actor: &crate::domain::causality::Actor| actor.node != NodeTag(0);
-    home.object.collect_garbage(&GcBounds {
-        gc_watermark: Hlc::from_ms(watermark_ms),
-        drift_ms_max: DRIFT_MS,
-        is_member: &is_member,
-        ids_from: Hlc(0),
-        settled: Hlc(0),
-    })
+    let below = GcBounds { drift_ms_max: DRIFT_MS, is_member: &is_member, ..bounds(Hlc::from_ms(watermark_ms)) };
+    home.object.collect_garbage(&below)
 }
 
 fn digest(home: &Home) -> crate::domain::object::digest::Digest {

@@ -3,7 +3,6 @@
 
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Change, Held, Kind, Member, Write, score, score_bytes};
-use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Increment;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::edit::Editor;
@@ -11,6 +10,7 @@ use crate::domain::object::gc::GcBounds;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::pieces::{Input, MergeJoin};
 use crate::domain::object::summary::Summary;
+use crate::domain::object::test_support::key;
 use crate::domain::object::value::Held as Stored;
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
@@ -33,10 +33,6 @@ struct Region {
     removed: u32,
     /// The delta that led to `object`, if any, and the summary of its base.
     last_delta: Option<(Summary, Delta)>,
-}
-
-fn key() -> StorageKey {
-    StorageKey::new(0, b"key").unwrap()
 }
 
 fn regions(kind: Option<Kind>) -> [Region; 3] {

@@ -3,22 +3,16 @@
 use super::*;
 use crate::domain::causality::{Actor, Hlc, NodeTag};
 use crate::domain::collection::{self, Write};
-use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::delta::{Block, hash, replay};
-use crate::domain::object::edit::Editor;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
-use crate::domain::object::test_support::{put, remove};
+use crate::domain::object::test_support::{editor_of, key, put, remove};
 use crate::domain::object::value::Held;
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
-
-fn key() -> StorageKey {
-    StorageKey::new(0, b"key").unwrap()
-}
 
 fn dot(node: usize, now_ms: u64) -> Dot {
     Dot { hlc: Hlc::from_ms(now_ms), actor: Actor { node: NodeTag(node as u64 + 1), actor_epoch: Hlc(1) } }
@@ -26,14 +20,7 @@ fn dot(node: usize, now_ms: u64) -> Dot {
 
 fn edit(object: &mut Object<Held>, write: &Write, Dot { hlc, actor }: Dot) {
     let mut timestamp = |above: Hlc| Some(hlc.max(Hlc(above.0 + 1)));
-    let mut editor = Editor {
-        actor,
-        writer: actor.node,
-        now_ms: hlc.ms(),
-        timestamp: &mut timestamp,
-        doubtful: &|_| false,
-        tracks: false,
-    };
+    let mut editor = editor_of(actor, hlc.ms(), &mut timestamp);
     object.edit(write, None, &mut editor).unwrap();
 }
 

@@ -1,6 +1,7 @@
 //! Checks the merge rules of field expiry on random histories, and compares an index with the whole hash.
 
 use super::*;
+use crate::domain::object::gc::GcBounds;
 use crate::domain::object::test_support::{Home, put, remove};
 use proptest::collection::vec;
 
@@ -56,13 +57,7 @@ fn fields(held: collection::Held) -> (Vec<Member>, FieldDeadlines) {
 }
 
 fn stable_until(ms: u64) -> GcBounds<'static> {
-    GcBounds {
-        gc_watermark: Hlc::from_ms(ms),
-        drift_ms_max: 2,
-        is_member: &|_| true,
-        ids_from: Hlc(0),
-        settled: Hlc(0),
-    }
+    GcBounds { drift_ms_max: 2, ..bounds(Hlc::from_ms(ms)) }
 }
 
 proptest! {
@@ -117,7 +112,7 @@ proptest! {
         for write in changes.into_iter().map(write_of) {
             let highest = indexed.highest();
             let mut timestamp = |_: Hlc| Some(Hlc(highest.0 + 1));
-            let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 0, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
+            let mut editor = editor_of(ACTOR, 0, &mut timestamp);
             if indexed.edit_in_place(&write, &mut editor, &mut unlogged).unwrap() {
                 whole.edit(&write, None, &mut editor).unwrap();
             }

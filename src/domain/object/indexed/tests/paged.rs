@@ -63,10 +63,6 @@ fn long(kind: Kind, members: usize) -> Record {
     Record { actor_epoch: Some(ACTOR.actor_epoch), object }
 }
 
-fn bounds(gc_watermark: Hlc) -> GcBounds<'static> {
-    GcBounds { gc_watermark, drift_ms_max: 0, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) }
-}
-
 /// Applies the operation that `what` selects to the member at `rank`.
 fn change(indexed: &mut Indexed, (what, rank): (u8, usize), timestamp: Hlc) -> Vec<Delta> {
     let (kind, rank) = (indexed.kind(), rank % indexed.len());
@@ -98,14 +94,7 @@ fn change(indexed: &mut Indexed, (what, rank): (u8, usize), timestamp: Hlc) -> V
     let write = Write::Change(kind, vec![change]);
     let before = indexed.part(std::slice::from_ref(&write)).unwrap();
     let (mut after, mut timestamp) = (before.clone(), |above: Hlc| Some(timestamp.max(Hlc(above.0 + 1))));
-    let mut editor = Editor {
-        actor: ACTOR,
-        writer: ACTOR.node,
-        now_ms: 5,
-        timestamp: &mut timestamp,
-        doubtful: &|_| false,
-        tracks: false,
-    };
+    let mut editor = editor_of(ACTOR, 5, &mut timestamp);
     after.edit(&write, None, &mut editor).unwrap();
     vec![indexed.take(ACTOR.actor_epoch, &before, after).unwrap()]
 }

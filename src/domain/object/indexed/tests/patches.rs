@@ -3,12 +3,9 @@
 use super::*;
 use crate::domain::object::changes::{encode_patched_changes, read_patched_changes, resolve};
 use crate::domain::object::delta::{patch_cost, read_block};
+use crate::domain::object::test_support::key;
 
 const OTHER: Actor = Actor { node: NodeTag(8), actor_epoch: Hlc(1) };
-
-fn key() -> StorageKey {
-    StorageKey::new(0, b"key").unwrap()
-}
 
 fn start(kind: Kind) -> Record {
     let member = Member { name: Bytes::from_static(&[1, 0]), value: (0..600u32).map(|n| (n * n / 7) as u8).collect() };
@@ -20,8 +17,7 @@ fn start(kind: Kind) -> Record {
 /// Flips a bit in each named member, which starts as zeros if it is new.
 fn flip(indexed: &mut Indexed, actor: Actor, bits: &[(u8, usize)]) -> Delta {
     let (mut timestamp, mut unlogged) = (|above: Hlc| Some(Hlc(above.0 + 1)), Unlogged::default());
-    let mut editor =
-        Editor { actor, writer: actor.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
+    let mut editor = editor_of(actor, 5, &mut timestamp);
     for (name, bit) in bits {
         let name = Bytes::from(vec![1, *name]);
         let mut value = indexed.member(&name).map_or(vec![0; 700], |member| member.value.to_vec());
