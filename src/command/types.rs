@@ -8,7 +8,6 @@
 pub mod names;
 pub mod scored;
 pub mod held;
-pub mod listed;
 pub mod needs;
 pub mod update;
 pub mod any;
@@ -31,7 +30,7 @@ pub mod in_place;
 pub mod json;
 
 use crate::domain::allowance::Allowance;
-use crate::domain::collection::{Held, Ordered, Write};
+use crate::domain::collection::{Held, Ordered, Request, Write};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -48,6 +47,12 @@ pub struct Call<'a> {
     pub seed: u64,
     /// The memory allowance for results that can be much larger than the request's arguments and keys.
     pub allowance: &'a Allowance,
+}
+
+impl<'a> Call<'a> {
+    pub fn of(Request { arguments, resp3, seed, allowance, .. }: &'a Request, now_ms: u64) -> Call<'a> {
+        Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance }
+    }
 }
 
 /// The result of evaluating a request.

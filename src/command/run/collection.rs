@@ -12,44 +12,45 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got, or_reply, reply_or_error};
+use crate::command::arguments::{has_option, is};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{Command, Entry, Found, Group, find, flag};
-use crate::command::types::held::members;
-use crate::command::types::listed::listed;
+use crate::command::types::bloom::commands::{DEFAULTS, Options};
+use crate::command::types::held::{change, members, wrong_type};
+use crate::command::types::stream::event::Events;
+use crate::command::types::stream::id;
+use crate::command::types::stream::layout::{EvaluateStream, Stream};
 use crate::command::types::{Call, Effect, Evaluate, FurtherKeys};
+use crate::config::Config;
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
 use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};
 use crate::domain::allowance::{Allowance, Meter};
 use crate::domain::collection::{
-    AccessPattern, Elements, Evaluation, Held, Kind, Ordered, Query, Request, Rest, Selection,
+    AccessPattern, Elements, Evaluation, Held, Kind, Member, Ordered, Query, Request, Rest, Selection,
 };
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::listing::Listing;
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
 use crate::resp::encode::Protocol;
+use crate::resp::listed::{Listed, Shape};
 use crate::resp::reply::Reply;
 use crate::runtime::env::random_u64;
 use crate::runtime::offload;
 use bytes::Bytes;
-use changing::Changing;
 use excerpt::Excerpt;
 use joining::Join;
-use many::{Many, answer};
+use many::{Changing, Many, answer};
 use smallvec::{SmallVec, smallvec};
 use std::sync::Arc;
 
 pub mod blocking_pops;
-mod area;
-mod changing;
 pub mod excerpt;
 mod joining;
 mod many;
-mod popping;
 pub mod report;
-mod stream;
 
 /// The handler of all collection commands.
 pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -74,17 +75,16 @@ pub fn evaluate_stream(request: &Request, members: &dyn Ordered, now_ms: u64) ->
     if matches!(request.needs, AccessPattern::Lookups(_)) {
         return evaluate_index(request, members, now_ms);
     }
-    let evaluator = stream::evaluator(&request.arguments).ok_or_else(failure::out_of_step);
-    encode(request, evaluator.and_then(|evaluator| stream::evaluate(evaluator, request, members, now_ms)))
+    let evaluator = stream_evaluator(&request.arguments).ok_or_else(failure::out_of_step);
+    encode(request, evaluator.and_then(|evaluator| run_on_stream(evaluator, request, members, now_ms)))
 }
 
 fn evaluate_index(request: &Request, members: &dyn Ordered, now_ms: u64) -> Evaluation {
-    let Request { arguments, resp3, seed, allowance, .. } = request;
-    if report::is_asked_for(arguments) {
+    if report::is_asked_for(&request.arguments) {
         return report::evaluate(request, true, &|request| evaluate_index(request, members, now_ms));
     }
-    let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
-    let evaluate = evaluated(arguments).and_then(|(entry, _)| entry.command.evaluate_index);
+    let call = Call::of(request, now_ms);
+    let evaluate = evaluated(call.arguments).and_then(|(entry, _)| entry.command.evaluate_index);
     encode(request, evaluate.ok_or_else(failure::out_of_step).and_then(|evaluate| evaluate(&call, members)))
 }
 
@@ -106,18 +106,17 @@ fn encode(request: &Request, effect: Result<Effect, Reply>) -> Evaluation {
 
 /// Runs a command's evaluator on a selection, and completes the reply with what is known of the other members.
 fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Result<Effect, Reply> {
-    let Request { resp3, seed, allowance, .. } = request;
     let arguments = selection.arguments.as_ref().unwrap_or(&request.arguments);
     let Some((entry, evaluate)) = evaluated(arguments) else {
         // The request may come from a node that runs a later release.
-        let evaluator = stream::evaluator(arguments).ok_or_else(|| {
+        let evaluator = stream_evaluator(arguments).ok_or_else(|| {
             Reply::error("ERR the node that stores this key does not support this command; nothing was changed")
         })?;
         let members = members(std::slice::from_ref(&selection.held), 0, Kind::Stream)
-            .map_err(|wrong_type| stream::argument_error(evaluator, request, now_ms).unwrap_or(wrong_type))?;
-        return stream::evaluate(evaluator, request, &members, now_ms);
+            .map_err(|wrong_type| stream_argument_error(evaluator, request, now_ms).unwrap_or(wrong_type))?;
+        return run_on_stream(evaluator, request, &members, now_ms);
     };
-    let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
+    let call = Call { arguments, ..Call::of(request, now_ms) };
     let mut effect = evaluate(&call, std::slice::from_ref(&selection.held))?;
     match (&mut effect.reply, selection.rest) {
         (Reply::Integer(count), Rest::Count(omitted)) if entry.command.counts_omitted => *count += omitted as i64,
@@ -133,6 +132,44 @@ fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Re
         _ => {}
     }
     Ok(effect)
+}
+
+/// The evaluator of a request, if it is a stream command.
+fn stream_evaluator(arguments: &[Bytes]) -> Option<EvaluateStream> {
+    match find(Events::command_of(arguments).unwrap_or(arguments)) {
+        Found::Command(entry) => entry.command.evaluate_stream,
+        _ => None,
+    }
+}
+
+/// Runs an evaluator on the members of a stream.
+fn run_on_stream(
+    evaluate: EvaluateStream,
+    request: &Request,
+    members: &dyn Ordered,
+    now_ms: u64,
+) -> Result<Effect, Reply> {
+    let traced = Events::command_of(&request.arguments);
+    let call = Call { arguments: traced.unwrap_or(&request.arguments), ..Call::of(request, now_ms) };
+    let mut stream = Stream::open(members, request.allowance.meter());
+    let reply = evaluate(&call, &mut stream)?;
+    let (changes, events) = stream.finish();
+    let reply = if traced.is_some() { Reply::Several(vec![Reply::Integer(events.0), reply]) } else { reply };
+    change(reply, Kind::Stream, changes)
+}
+
+/// The error in a request's arguments, if Redis reports it before it checks the type of the key.
+fn stream_argument_error(evaluator: EvaluateStream, request: &Request, now_ms: u64) -> Option<Reply> {
+    const PARSED_FIRST: [&str; 8] =
+        ["XADD", "XTRIM", "XSETID", "XRANGE", "XREVRANGE", "XPENDING", "XAUTOCLAIM", "XIDMPRECORD"];
+    const MISSING_KEY: [&str; 3] = ["NOGROUP", "ERR no such key", "ERR The XGROUP subcommand requires the key"];
+    const NO_MEMBERS: &[Member] = &[];
+    let command = Events::command_of(&request.arguments).unwrap_or(&request.arguments).first()?;
+    let error = run_on_stream(evaluator, request, &NO_MEMBERS, now_ms).err()?;
+    let comes_first =
+        PARSED_FIRST.iter().any(|name| is(command, name)) || (is(command, "XGROUP") && error != id::invalid());
+    let is_about_key = matches!(&error, Reply::Error(line) if MISSING_KEY.iter().any(|start| line.starts_with(start)));
+    (comes_first && !is_about_key).then_some(error)
 }
 
 fn protocol(request: &Request) -> Protocol {
@@ -154,7 +191,7 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
             (entry.command.needs)(arguments)
         }
         _ if report::is_asked_for(arguments) => needs(&report::unmarked(arguments)),
-        _ if stream::evaluator(arguments).is_some() => AccessPattern::Ordered,
+        _ if stream_evaluator(arguments).is_some() => AccessPattern::Ordered,
         _ => AccessPattern::All,
     }
 }
@@ -179,17 +216,34 @@ pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protoco
 }
 
 /// Builds the [request] of a client, with the settings that its evaluator needs.
-pub fn configured_request(
-    context: &CommandContext,
-    entry: &Entry,
-    arguments: &[Bytes],
-    needs: AccessPattern,
-) -> Request {
+fn configured_request(context: &CommandContext, entry: &Entry, arguments: &[Bytes], needs: AccessPattern) -> Request {
     let mut request = request(entry, arguments, needs, context.session.protocol);
     if entry.command.group == Group::Bloom && entry.command.is(flag::WRITE) {
-        super::bloom_defaults::add(&context.server.config.load(), entry.command.name, &mut request.arguments);
+        add_bloom_defaults(&context.server.config.load(), entry.command.name, &mut request.arguments);
     }
     request
+}
+
+/// Adds the `bf-*` settings to a request that may create a Bloom filter, because an evaluator sees only its arguments.
+/// The request's own options take precedence.
+fn add_bloom_defaults(config: &Config, name: &str, arguments: &mut Vec<Bytes>) {
+    let (capacity, error, expansion) =
+        (config.bf_initial_size.into(), config.bf_error_rate.0, config.bf_expansion_factor.into());
+    if (Options { capacity, error, expansion }) == DEFAULTS {
+        return;
+    }
+    let [capacity, error, expansion] =
+        [capacity.to_string(), error.to_string(), expansion.to_string()].map(Bytes::from);
+    match name {
+        "bf.reserve" if arguments.len() == 4 => arguments.extend(["EXPANSION".into(), expansion]),
+        "bf.add" => arguments.extend([capacity, error, expansion]),
+        "bf.madd" | "bf.insert" => {
+            let options = ["CAPACITY".into(), capacity, "ERROR".into(), error, "EXPANSION".into(), expansion];
+            arguments[0] = "BF.INSERT".into();
+            arguments.splice(2..2, options.into_iter().chain((name == "bf.madd").then(|| "ITEMS".into())));
+        }
+        _ => {}
+    }
 }
 
 fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
@@ -261,7 +315,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                         others.run(many, &coordinator, &caller).await.unwrap_or_else(|error| error)
                     })))
                 }
-                None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many)),
+                None if command.multi_key == MultiKey::PopsFirst => Ok(many::pop_first(many)),
                 // A join takes several rounds, so it needs locks. A key may have become paged since the batch decided
                 // to skip locking.
                 None if command.combines_collections()
@@ -271,7 +325,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                 {
                     read_all(many, writes, context.now_ms)
                 }
-                None if command.group == Group::Geo && places.len() > 1 => Ok(area::begin(many)),
+                None if command.group == Group::Geo && places.len() > 1 => Ok(many::store_search(many)),
                 None => match Join::of(&many, &context.server.coordinator) {
                     Some(join) => Ok(join.begin(many)),
                     None => read_all(many, writes, context.now_ms),
@@ -325,20 +379,14 @@ impl Others {
         let (mut held, mut meter) = (Vec::new(), allowance.meter());
         let outcomes = coordinator.read_within(many.reads().into_vec(), caller, &self.read_budget).await;
         read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
-        let Request { arguments, resp3, seed, .. } = &many.request;
-        let call = |now_ms| Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
+        let call = |now_ms| Call { allowance, ..Call::of(&many.request, now_ms) };
         loop {
             let keys = (self.further)(&call(coordinator.now_ms()), &held)?;
             if keys.is_empty() {
                 break;
             }
-            let read = |key: &Bytes| Operation {
-                key: StorageKey::any(self.database, key),
-                kind: OperationKind::Get,
-                r: self.r,
-                w: None,
-                local: Default::default(),
-            };
+            let get = |key: &Bytes| Operation::new(StorageKey::any(self.database, key), OperationKind::Get);
+            let read = |key: &Bytes| Operation { r: self.r, ..get(key) };
             let _names = allowance.claim(keys.iter().map(|key| key.len() + size_of::<Bytes>()).sum())?;
             for keys in keys.chunks(READS_AT_ONCE) {
                 let outcomes =
@@ -393,6 +441,18 @@ impl Many {
             _ => reply_or_error(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
         }
     }
+}
+
+/// Builds a reply from the members of a large collection as they are [read sequentially](Listing).
+fn listed(command: &Command, arguments: &[Bytes], listing: Listing) -> Result<Reply, Reply> {
+    let shape = match command.streams.ok_or_else(failure::out_of_step)? {
+        Shape::Scores if !has_option(arguments, 4, "WITHSCORES") => Shape::Names,
+        shape => shape,
+    };
+    if command.group.kind() != Some(listing.kind()) {
+        return Err(wrong_type());
+    }
+    Ok(Reply::Listed(Box::new(Listed { listing, shape })))
 }
 
 fn read_all(many: Many, writes: bool, now_ms: u64) -> Result<Step, Reply> {

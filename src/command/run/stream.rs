@@ -7,6 +7,7 @@
 //! - `XREAD` and `XREADGROUP` become one request for each stream. With `BLOCK`, the batch repeats them.
 
 use super::collection::{evaluate_request, request};
+use super::encoded_reply;
 use crate::command::arguments::target::{got, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Entry, Found, find, flag};
@@ -44,7 +45,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
     }
     let key = &arguments[entry.command.key_places(arguments).next().ok_or_else(failure::out_of_step)?];
     if entry.command.is(flag::WRITE) {
-        let answer = |mut outcomes: Outcomes, _: u64| reply_or_error(written(outcomes.pop()).map(Reply::Encoded));
+        let answer = |mut outcomes: Outcomes, _: u64| reply_or_error(encoded_reply(outcomes.pop()).map(Reply::Encoded));
         return Ok(Step::Ask(smallvec![write(context, entry, key, arguments)?], Then::Plain(answer)));
     }
     let (operation, request) = read(context, entry, key, arguments)?;
@@ -59,12 +60,12 @@ fn write(context: &CommandContext, entry: &Entry, key: &Bytes, arguments: &[Byte
         return Err(Reply::error(NOT_ISOLATED));
     }
     let mut request = request(entry, arguments, AccessPattern::Ordered, context.session.protocol);
-    add_limits(context, entry, std::slice::from_mut(&mut request));
+    add_limits(context, entry, &mut request);
     context.operation(key, Edit::kind(Work::Run(vec![request])))
 }
 
-/// Adds the `stream-idmp-*` settings to the requests of a command that can create a stream.
-pub fn add_limits(context: &CommandContext, entry: &Entry, requests: &mut [Request]) {
+/// Adds the `stream-idmp-*` settings to the request of a command that can create a stream.
+fn add_limits(context: &CommandContext, entry: &Entry, request: &mut Request) {
     let first_option = match entry.command.name {
         "xadd" => 2,
         "create" => 5,
@@ -76,20 +77,7 @@ pub fn add_limits(context: &CommandContext, entry: &Entry, requests: &mut [Reque
         return;
     }
     let [duration, size] = limits.map(|limit| Bytes::from(limit.to_string()));
-    for request in requests {
-        request.arguments.splice(first_option..first_option, [LIMITS_OPTION.into(), duration.clone(), size.clone()]);
-    }
-}
-
-/// The encoded reply of a request that was evaluated where its key is stored.
-fn written(outcome: Option<Outcome>) -> Result<Bytes, Reply> {
-    match outcome {
-        Some(Outcome::Edited(edited)) => {
-            edited.result.into_replies().pop().ok_or_else(failure::out_of_step)?.map_err(Reply::Error)
-        }
-        Some(Outcome::Failed(failed)) => Err(failure::reply(failed)),
-        _ => Err(failure::out_of_step()),
-    }
+    request.arguments.splice(first_option..first_option, [LIMITS_OPTION.into(), duration, size]);
 }
 
 /// An operation that evaluates a command without applying its changes, and the request for [`was_read`].
@@ -113,7 +101,7 @@ fn read(
 /// The encoded reply of a [`read`]. The read of a small stream returns the whole stream, which is evaluated here.
 fn was_read(request: &Request, outcome: Option<Outcome>, now_ms: u64) -> Result<Bytes, Reply> {
     match outcome {
-        None | Some(Outcome::Edited(_)) => written(outcome),
+        None | Some(Outcome::Edited(_)) => encoded_reply(outcome),
         Some(outcome) => {
             evaluate_request(request, &got(outcome)?.held(now_ms).into(), now_ms).reply.map_err(Reply::Error)
         }
@@ -149,7 +137,7 @@ fn read_streams(context: &CommandContext, entry: &Entry, parsed: &Read<'_>) -> R
     let writes = keys.iter().enumerate().map(|(index, key)| write(context, entry, key, &parsed.for_stream(index, &[])));
     let writes = writes.collect::<Result<Operations, Reply>>()?;
     let answer = move |outcomes: Outcomes, _: u64| {
-        let replies = outcomes.into_iter().map(Some).map(written).collect::<Result<Vec<Bytes>, Reply>>();
+        let replies = outcomes.into_iter().map(Some).map(encoded_reply).collect::<Result<Vec<Bytes>, Reply>>();
         reply_or_error(replies.map(|all| combine(keys, all, protocol)))
     };
     let deliver = Step::Ask(writes, Then::Answer(Box::new(answer)));

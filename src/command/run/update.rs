@@ -2,6 +2,7 @@
 //!
 //! The result of a command is one byte of [`Facts`], followed by its encoded reply.
 
+use super::encoded_reply;
 use crate::command::arguments::target::{acknowledged, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Command, Found, Group, find, flag};
@@ -161,14 +162,10 @@ fn update_one(context: &CommandContext, command: &Command, arguments: &[Bytes]) 
 }
 
 fn reply(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
-    match outcomes.pop() {
-        Some(Outcome::Edited(edited)) => match edited.result.into_replies().pop() {
-            Some(Ok(result)) if !result.is_empty() => Reply::Encoded(result.slice(1..)),
-            Some(Err(line)) => Reply::Error(line),
-            _ => failure::out_of_step(),
-        },
-        Some(Outcome::Failed(failed)) => failure::reply(failed),
-        _ => failure::out_of_step(),
+    match encoded_reply(outcomes.pop()) {
+        Ok(result) if result.is_empty() => failure::out_of_step(),
+        Ok(result) => Reply::Encoded(result.slice(1..)),
+        Err(error) => error,
     }
 }
 

@@ -3,9 +3,8 @@
 //!
 //! As in Redis, a client that is already blocked ignores a source key that has received a value of another type.
 
-use super::changing::Changing;
 use super::excerpt::{self, Excerpt};
-use super::many::answer;
+use super::many::{Changing, answer};
 use crate::command::CommandContext;
 use crate::command::arguments::double::double;
 use crate::command::arguments::target::{Target, or_reply, reply_or_error};

@@ -8,9 +8,8 @@
 //!   difference. From the other keys, only the members that also appear in the driver are read.
 //! - A destination is never read whole, because it only matters whether it exists.
 
-use super::changing::Changing;
 use super::excerpt::{self, Excerpt};
-use super::many::Many;
+use super::many::{Changing, Many};
 use crate::command::arguments::target::or_reply;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;

@@ -230,7 +230,7 @@ impl Host for Fake {
     fn begin(&mut self, number: usize, _again: bool) -> Begun {
         let ok = Then::Plain(|_, _| Reply::Ok);
         let (step, reads_only) = match self.orders[number].clone() {
-            Order::Get(from) => {
+            Order::Get(from) | Order::Held(from) => {
                 let then = Then::Plain(|outcomes, _| Reply::Integer(seen(&outcomes[0]) as i64));
                 (Step::Ask([get(from)].into_iter().collect(), then), true)
             }
@@ -305,10 +305,6 @@ impl Host for Fake {
                 }));
                 let write = conditional_put(to, 1);
                 (Step::Ask([write].into_iter().collect(), then), false)
-            }
-            Order::Held(from) => {
-                let then = Then::Plain(|outcomes, _| Reply::Integer(seen(&outcomes[0]) as i64));
-                (Step::Ask([get(from)].into_iter().collect(), then), true)
             }
             Order::Open(_, true) => (Step::Wait(Box::pin(async { Reply::Ok })), false),
             Order::Around => (Step::Reply(Reply::Integer(self.rounds.lock().len() as i64)), false),
@@ -593,7 +589,9 @@ fn one_by_one(orders: &[Order]) -> Vec<Option<Reply>> {
     let mut answers = Vec::new();
     for order in orders {
         answers.push(Some(match order {
-            Order::Get(key) => Reply::Integer(store.get(key).copied().unwrap_or(0)),
+            Order::Get(key) | Order::Held(key) | Order::Look(_, key) => {
+                Reply::Integer(store.get(key).copied().unwrap_or(0))
+            }
             Order::Sum(keys) => Reply::Integer(keys.iter().map(|key| store.get(key).copied().unwrap_or(0)).sum()),
             Order::Update(key) => Reply::Integer(*store.entry(*key).and_modify(|number| *number += 1).or_insert(1)),
             Order::Set(key, value) | Order::Signal(key, value) => {
@@ -624,13 +622,11 @@ fn one_by_one(orders: &[Order]) -> Vec<Option<Reply>> {
                 }
                 Reply::Integer(found)
             }
-            Order::Look(_, second) => Reply::Integer(store.get(second).copied().unwrap_or(0)),
             Order::Wait => Reply::Null,
             Order::Start(_) | Order::Around => unreachable!("its answer depends on the rounds"),
             Order::Stray(..) => unreachable!("it breaks the rule"),
             Order::Commit(_) => unreachable!("its answer depends on races"),
             Order::Now | Order::Quit | Order::Open(..) => Reply::Ok,
-            Order::Held(key) => Reply::Integer(store.get(key).copied().unwrap_or(0)),
         }));
     }
     answers
