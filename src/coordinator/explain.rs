@@ -2,8 +2,8 @@
 
 use super::Coordinator;
 use super::request::catch_up::copy_at;
-use super::request::evidence::Evidence;
 use super::request::placement;
+use super::request::remote_writes::Evidence;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::membership::view::View;

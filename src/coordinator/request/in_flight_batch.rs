@@ -6,25 +6,23 @@
 //! continues immediately on that thread.
 
 mod continuing;
-mod drafts;
 mod forwarding;
-mod repairing;
 mod sending;
-pub(super) mod shared;
 
 use super::ctx::Ctx;
+use super::direct::Unreplicated;
 use super::dispatch::{Dispatch, Followers, Routes};
 use super::op::{Ended, Op, OpState};
 use super::outbound::{Outbound, UNPLACED};
 use super::placement::Forwarding;
 use super::plan::fits_draft;
 use super::read_budget::ReadBudget;
-use super::remote_writes::RemoteWrites;
+use super::remote_writes::{RemoteWrite, RemoteWrites};
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::{Caller, Coordinator};
-use crate::domain::causality::NodeTag;
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Operation, OperationKind, Work};
@@ -32,6 +30,7 @@ use crate::membership::view::View;
 use crate::peer::link::time_to_move;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::runtime::offload::SLOW_COPY_BYTES;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -127,6 +126,12 @@ impl State {
             at = next as usize;
         }
         at
+    }
+
+    /// Whether a member is decided, and needs none of the outstanding read repairs.
+    fn may_leave(&self, at: u32) -> bool {
+        let op = &self.ops[self.continuation(at as usize)];
+        op.is_decided() && !op.is_repairing
     }
 }
 
@@ -405,5 +410,107 @@ impl InFlightBatch {
         if !behind.is_empty() {
             self.timestamp_again(behind);
         }
+    }
+}
+
+/// An operation that has left its batch.
+pub struct Finished {
+    pub ended: Ended,
+    /// What WAIT needs to know about it, unless another node has forwarded it.
+    pub write: Option<RemoteWrite>,
+    pub waits: Waits,
+}
+
+/// Lets the operations of a [shared batch](crate::coordinator::request::shared_batch) leave it one by one.
+impl InFlightBatch {
+    /// Passes each operation that has finished since the last call to `take`, with its position and under the batch's
+    /// lock. Returns whether any operation is left.
+    pub(super) fn take_finished(&self, mut take: impl FnMut(usize, Finished)) -> bool {
+        let mut state = self.state.lock();
+        let (mut members, waits) = (std::mem::take(&mut state.members), state.waited.waits(self.sent.get().copied()));
+        members.retain(|at| {
+            let stays = !state.may_leave(*at);
+            if !stays {
+                let last = state.continuation(*at as usize);
+                let op = &mut state.ops[last];
+                let write = if self.ticket.is_none() { op.take_remote_write() } else { None };
+                take(*at as usize, Finished { ended: op.take(), write, waits });
+            }
+            stays
+        });
+        state.members = members;
+        !state.members.is_empty()
+    }
+}
+
+/// Connects batches with [drafts](crate::coordinator::request::voted): takes their outcomes, and completes their
+/// replication.
+impl InFlightBatch {
+    /// The generation of the leases under which this node is the first home of some of its keys.
+    pub fn generation(&self) -> Option<Generation> {
+        self.generation
+    }
+
+    /// Prepares for a draft of a large value, which takes longer and may repeat an earlier attempt's claims for memory.
+    pub(super) fn expect_large_draft(&self, bytes: usize) {
+        self.extend_deadline(Instant::now(), bytes);
+        self.read_budget.iter().for_each(|read_budget| read_budget.claim_again());
+    }
+
+    /// Charges a draft's object to the batch's client until every replica has it.
+    pub(super) fn charge(&self, object: Bytes) -> Bytes {
+        self.ctx().sent(object)
+    }
+
+    /// Takes the outcomes of operations that were queued for a draft.
+    pub(super) fn drafted(&self, results: impl Iterator<Item = (u32, Ended)>, causes: &[Cause]) {
+        let mut state = self.state.lock();
+        for (at, result) in results {
+            // The watchdog may have abandoned the operation.
+            if !state.ops[at as usize].is_decided() {
+                state.ops[at as usize].drafted(result, &self.ctx());
+                state.undecided -= 1;
+            }
+        }
+        causes.iter().for_each(|cause| state.waited.ended_by(*cause));
+        if let Some(waiter) = state.settle() {
+            drop(state);
+            let _ = waiter.send(());
+        }
+    }
+
+    /// Starts a batch that replicates stored drafts. The epoch and the watermark date from before they were evaluated.
+    pub(super) fn replicate(
+        coordinator: &Arc<Coordinator>,
+        view: &Arc<View>,
+        (epoch, gc_watermark): (EpochGuard, Hlc),
+        writes: Vec<Unreplicated>,
+    ) -> Arc<InFlightBatch> {
+        let epoch = Arc::new(epoch);
+        let longest = writes.iter().map(|write| coordinator.replica.paged_bytes(&write.key)).max().unwrap_or(0);
+        let bytes = MEMBERS_COST as usize * longest + writes.iter().map(|write| write.state.bytes()).sum::<usize>();
+        let mut dispatch =
+            Dispatch::new(Ctx { coordinator, view, read_budget: None, is_shared: false, frozen_ms: None });
+        let ops = (0..).zip(writes).map(|(at, write)| dispatch.replicate(at, write, gc_watermark)).collect();
+        let batch = Arc::new(InFlightBatch {
+            coordinator: coordinator.clone(),
+            view: view.clone(),
+            deadline: Mutex::new(Instant::now() + coordinator.peers.time_for(bytes)),
+            unanswered: Default::default(),
+            generation: None,
+            may_leave: false,
+            holds_locks: false,
+            frozen_ms: None,
+            ticket: None,
+            only_reads: false,
+            is_shared: false,
+            reads_long: false,
+            read_budget: None,
+            epoch: Arc::downgrade(&epoch),
+            sent: Default::default(),
+            state: Mutex::new(State::new(ops)),
+        });
+        batch.send(dispatch.outbound);
+        batch
     }
 }

@@ -6,11 +6,10 @@
 mod replicas;
 
 use super::ctx::Ctx;
-use super::evidence::Evidence;
 use super::outbound::Outbound;
 use super::placement::policy;
 use super::read_op::ReadOp;
-use super::remote_writes::RemoteWrite;
+use super::remote_writes::{Evidence, RemoteWrite};
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;

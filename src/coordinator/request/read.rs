@@ -1,7 +1,5 @@
-//! Starts quorum reads, for clients and for the writes that depend on them. [`split`] decides when the reads of a batch
-//! cannot share one round, and [`validated`] reads several keys atomically.
+//! Starts quorum reads, for clients and for the writes that depend on them. [`validated`] reads several keys atomically.
 
-pub mod split;
 pub mod validated;
 
 use super::dispatch::Dispatch;

@@ -14,8 +14,7 @@
 mod forwarded;
 
 use super::dispatch::Routes;
-use super::in_flight_batch::shared::Finished;
-use super::in_flight_batch::{InFlightBatch, Started};
+use super::in_flight_batch::{Finished, InFlightBatch, Started};
 use super::large_write_limiter::is_large;
 use super::op::Ended;
 use super::placement::{Forwarding, policy};

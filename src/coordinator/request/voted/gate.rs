@@ -1,4 +1,4 @@
-//! Tracks the keys that have an open [draft](crate::coordinator::request::voted) at this node.
+//! Tracks the keys that have an open [draft](super) at this node, and logs this node's votes for those drafts.
 //!
 //! Other nodes may store a draft before this one does. While the draft is open, a transaction on this node would miss
 //! its writes, and another write under this node's actor would supersede its dots without having seen them.
@@ -12,20 +12,24 @@
 //! - A key with a [lost vote](crate::dynamo::plain_write::lost_vote) gets neither a draft nor a vote. Each lost vote
 //!   keeps its place in the log, which limits their number.
 
-use crate::coordinator::request::voted::log::{DraftLog, Logged};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::transaction::Withdrawal;
 use crate::dynamo::plain_write::lost_vote::LostVote;
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::ticks;
 use crate::storage::data_dir::checksummed_file::FileError;
+use crate::storage::slot_file::{BODY_BYTES_MAX, Slot, SlotFile};
 use foldhash::{HashMap, HashSet};
 use futures_util::future::{FutureExt, join_all};
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -39,6 +43,11 @@ const SUSPENDED_MAX: usize = 4096;
 
 /// The maximum number of keys whose withdrawn drafts are remembered. The oldest are forgotten first.
 const WITHDRAWN_MAX: usize = 65_536;
+
+const LOG_FILE: &str = "drafts";
+
+/// A restart also finds the votes that were released this recently. Each costs one needless comparison.
+const ERASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The open drafts of one node.
 #[derive(Default)]
@@ -314,6 +323,77 @@ impl Drop for DirectWrite<'_> {
         let mut state = self.0.state.lock();
         if let Some(count @ 2..) = state.writing.remove(&self.1) {
             state.writing.insert(self.1, count - 1);
+        }
+    }
+}
+
+/// Keeps some votes in the log until its last clone is dropped.
+pub type Logged = SmallVec<[Arc<Slot>; 1]>;
+
+/// Logs this node's [votes](crate::dynamo::plain_write::lost_vote) for its own drafts, and reads them after a restart.
+/// Until it is opened, it accepts no votes.
+///
+/// They have a file of their own, so that a draft waits neither for this node's commits nor for its fsyncs.
+#[derive(Default)]
+pub struct DraftLog(OnceLock<Arc<SlotFile>>);
+
+/// Encoded votes, divided into records.
+#[derive(Default)]
+pub struct Records(SmallVec<[Vec<u8>; 1]>);
+
+impl Records {
+    pub fn add(&mut self, vote: &LostVote) {
+        let mut last = self.0.pop().unwrap_or_else(|| Vec::with_capacity(512));
+        let start = last.len();
+        vote.encode(&mut last);
+        let overflow = (last.len() > BODY_BYTES_MAX).then(|| last.split_off(start));
+        self.0.push(last);
+        if let Some(overflow) = overflow {
+            self.0.push(overflow);
+        }
+    }
+
+    /// Whether there is no vote.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl DraftLog {
+    /// Opens the log in a data directory, and passes the votes of earlier incarnations to `found`.
+    pub fn open(&self, dir: &Path, mut found: impl FnMut(LostVote, Logged)) -> Result<(), FileError> {
+        let file = SlotFile::open(dir.join(LOG_FILE), |slot, mut body| {
+            let logged = Logged::from([Arc::new(slot)]);
+            while let Some(vote) = LostVote::read(&mut body).filter(|_| !is_broken(Mutation::DraftsNotLogged)) {
+                found(vote, logged.clone());
+            }
+        })?;
+        self.0.get_or_init(|| file);
+        Ok(())
+    }
+
+    /// Logs votes. This blocks if the disk hangs.
+    pub fn write(&self, records: &Records) -> io::Result<Logged> {
+        let (file, mut logged) = (self.0.get().ok_or(io::ErrorKind::NotFound)?, Logged::new());
+        for record in &records.0 {
+            logged.push(Arc::new(file.write(record)?));
+        }
+        Ok(logged)
+    }
+
+    /// Makes the remaining votes durable, because a node that has stopped cleanly trusts its disk after a reboot.
+    pub fn sync(&self) -> io::Result<()> {
+        self.0.get().map_or(Ok(()), |file| file.sync())
+    }
+
+    /// Erases the released votes, forever.
+    pub async fn keep_erasing(&self) {
+        loop {
+            ticks::pause(ERASE_INTERVAL).await;
+            if let Some(file) = self.0.get().filter(|file| file.has_released()).cloned() {
+                // A vote that remains is harmless.
+                let _ = spawn_blocking(move || file.erase_released()).await;
+            }
         }
     }
 }

@@ -1,13 +1,12 @@
 //! One key's draft, from running its operations until every home node has the result.
 
+use super::gate::{Logged, OpenKey};
 use crate::coordinator::Coordinator;
 use crate::coordinator::ledger::{Ticket, record};
 use crate::coordinator::request::direct::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::placement::{keeps_its_homes, policy};
-use crate::coordinator::request::voted::gate::OpenKey;
-use crate::coordinator::request::voted::log::Logged;
 use crate::coordinator::request::waits::Cause;
 use crate::coordinator::transaction::participant::logged_drafts::round_note_key;
 use crate::domain::causality::Hlc;

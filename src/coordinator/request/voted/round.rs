@@ -1,18 +1,18 @@
 //! The I/O of the drafts that start together: one frame for each peer, and one storage batch for each response.
 
-mod offering;
 mod settling;
 
+use super::gate::{Logged, Records};
+use super::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Refused, Replies};
 use crate::coordinator::Coordinator;
 use crate::coordinator::first_homes::TakeoverGuard;
+use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::direct::Unreplicated;
 use crate::coordinator::request::in_flight_batch::InFlightBatch;
 use crate::coordinator::request::op::Ended;
 use crate::coordinator::request::outbound::{Frame, Outbound};
 use crate::coordinator::request::placement::{homes, policy};
 use crate::coordinator::request::plan::fits_draft;
-use crate::coordinator::request::voted::log::{Logged, Records};
-use crate::coordinator::request::voted::proposal::{Actions, KeyQueue, Operations, Proposal, Queued, Refused, Replies};
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::Hlc;
 use crate::dynamo::first_home::Contact;
@@ -37,11 +37,15 @@ use parking_lot::Mutex;
 use smallvec::{SmallVec, smallvec};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 /// The maximum size of a round's drafts and replies. Further keys run as transactions, which budget their memory.
 const ROUND_BYTES_MAX: u64 = 4 << 20;
+
+/// After this wait for a blocked disk, the writes run as transactions.
+const LOG_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// Drafts in flight. The round lives until every peer and the store have responded.
 pub struct Round {
@@ -399,4 +403,77 @@ fn add_offer(
         }
     }
     offer.state.as_ref().map_or(0, Offered::bytes) as u64
+}
+
+/// Holds back the offers of a round until this node has [logged](super::gate::DraftLog) its votes.
+impl Round {
+    /// Logs the votes and calls `offer`, or else declines all drafts.
+    fn when_logged(self: Arc<Self>, records: Records, offer: impl FnOnce() + Send + 'static) {
+        if let Some(is_logged) = self.try_log(&records) {
+            return self.log_writes(is_logged, offer);
+        }
+        self.runtime.clone().spawn(boxed(async move {
+            while !self.give_up_if_overdue() {
+                sleep(RETRY_PAUSE / 10).await;
+                if let Some(is_logged) = self.try_log(&records) {
+                    return self.log_writes(is_logged, offer);
+                }
+            }
+        }));
+    }
+
+    /// Returns whether the votes are logged, or `None` if the disk is blocking another thread.
+    fn try_log(self: &Arc<Self>, records: &Records) -> Option<bool> {
+        if records.is_empty() {
+            return Some(true);
+        }
+        let logged = self.coordinator.replica.store().write_inline(|| {
+            self.coordinator.draft_queue.0.lock().logging = Arc::downgrade(self);
+            self.coordinator.locks.drafts.log.write(records)
+        })?;
+        let logged = logged.inspect_err(|error| {
+            tracing::warn!(%error, "could not log a draft, so its writes take a slower route; check this node's disk");
+        });
+        Some(logged.map(|logged| self.state.lock().logged.extend(logged)).is_ok())
+    }
+
+    /// Logs the note of the round's logged drafts, if it has any.
+    fn log_writes(self: Arc<Self>, is_logged: bool, offer: impl FnOnce() + Send + 'static) {
+        let state = self.state.lock();
+        let Some(key) = state.note_key.clone().filter(|_| is_logged) else {
+            drop(state);
+            return self.proceed(is_logged, offer);
+        };
+        let (round, note) = (self.clone(), note_of(&state.proposals));
+        drop(state);
+        self.coordinator.draft_queue.0.lock().noting.push_back((self.sent, Arc::downgrade(&self)));
+        self.coordinator.participant.log_note(key, note, move |is_logged| {
+            round.coordinator.draft_queue.0.lock().noting.retain(|(_, other)| other.as_ptr() != Arc::as_ptr(&round));
+            round.proceed(is_logged, offer);
+        });
+    }
+
+    fn proceed(self: &Arc<Self>, is_logged: bool, offer: impl FnOnce()) {
+        if !is_logged {
+            self.state.lock().proposals.iter_mut().for_each(|proposal| proposal.note = None);
+            return self.step_all(Event::NotLogged);
+        }
+        // The drafts leave their first stage together, so either all of them were given up meanwhile, or none.
+        let are_open = self.state.lock().proposals.iter_mut().all(|proposal| {
+            proposal.draft.step(Event::Logged);
+            proposal.draft.stage() == Stage::Voting
+        });
+        if are_open {
+            offer();
+        }
+    }
+
+    /// Declines the drafts if they have waited too long for the log. Returns whether that time has passed.
+    pub(super) fn give_up_if_overdue(self: &Arc<Self>) -> bool {
+        let is_overdue = self.sent.elapsed() >= LOG_WAIT_MAX;
+        if is_overdue {
+            self.step_all(Event::NotLogged);
+        }
+        is_overdue
+    }
 }

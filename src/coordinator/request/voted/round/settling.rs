@@ -2,9 +2,9 @@
 
 use super::{Round, missing_vote};
 use crate::coordinator::peers::RETRY_PAUSE;
-use crate::coordinator::request::evidence::Evidence;
 use crate::coordinator::request::placement::{has_lost_majority, homes, voter_count};
-use crate::coordinator::request::voted::log::Records;
+use crate::coordinator::request::remote_writes::Evidence;
+use crate::coordinator::request::voted::gate::Records;
 use crate::coordinator::request::voted::proposal::Proposal;
 use crate::coordinator::request::waits::Cause;
 use crate::coordinator::transaction::locks::Lock;
@@ -15,8 +15,7 @@ use crate::domain::object::summary::Summary;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::Request;
-use crate::dynamo::message::transaction::Reoffer;
-use crate::dynamo::message::transaction::{NewState, Write, decode};
+use crate::dynamo::message::transaction::{NewState, Reoffer, Write, decode};
 use crate::dynamo::plain_write::draft::{Event, Poll};
 use crate::dynamo::quorum::draft::TRACEABLE_VOTERS_MAX;
 use crate::peer::link::CallError;
