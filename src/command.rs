@@ -7,7 +7,7 @@
 //! # Contract
 //! - A handler is `fn(&mut CommandContext, &[Bytes]) -> Step`. The first argument is the command's name, and the number
 //!   of arguments has already been checked against the arity in the table. A handler may change the session and the
-//!   server.
+//!   server. One that returns `Result<Step, Reply>` is bound with `fallible!` in [`handlers`].
 //! - A handler may be called again for the same request ([`crate::dynamo::message::operation::Outcome::Raced`]), so a
 //!   handler whose first step requests operations must have no other side effects.
 //!

@@ -20,7 +20,7 @@ pub mod unsupported;
 pub mod users;
 
 use super::admin::shared_settings;
-use super::arguments::{integer, is};
+use super::arguments::{integer, is, wrong_subcommand};
 use super::step::Step;
 use super::table::{Found, find, table};
 use super::{CommandContext, Server, done, failure, help_lines, text};
@@ -43,14 +43,6 @@ const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL f
 
 /// The maximum number of random bits that `ACL GENPASS` generates.
 const GENPASS_BITS_MAX: i64 = 4096;
-
-/// Redis's error for a subcommand with too many arguments.
-fn wrong_arguments(arguments: &[Bytes]) -> Step {
-    done(Reply::error(format!(
-        "ERR unknown subcommand or wrong number of arguments for '{}'. Try ACL HELP.",
-        text(&arguments[1])
-    )))
-}
 
 /// Keeps the server's users and cluster-wide settings in sync with the shared registers.
 pub fn follow(server: &Arc<Server>) {
@@ -174,7 +166,7 @@ pub fn cat(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let category = match &arguments[2..] {
         [] => return done(Reply::Array(categories::CATEGORIES.into_iter().map(Reply::text).collect())),
         [category] => category,
-        _ => return wrong_arguments(arguments),
+        _ => return done(wrong_subcommand("ACL", &arguments[1])),
     };
     match categories::commands(&text(category)) {
         Some(commands) => {
@@ -186,41 +178,35 @@ pub fn cat(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `ACL GENPASS [bits]`
-pub fn genpass(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn genpass(_context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let bits = match &arguments[2..] {
-        [] => Ok(256),
-        [bits] => integer(bits),
-        _ => return wrong_arguments(arguments),
+        [] => 256,
+        [bits] => integer(bits)?,
+        _ => return Err(wrong_subcommand("ACL", &arguments[1])),
     };
-    done(match bits {
-        Err(refusal) => refusal,
-        Ok(bits @ 1..=GENPASS_BITS_MAX) => {
-            let random: [u8; GENPASS_BITS_MAX as usize / 8] = random_bytes();
-            let mut password: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
-            password.truncate((bits as usize).div_ceil(4));
-            Reply::text(password)
-        }
-        Ok(_) => Reply::error(format!(
+    if !(1..=GENPASS_BITS_MAX).contains(&bits) {
+        return Err(Reply::error(format!(
             "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to \
              {GENPASS_BITS_MAX}"
-        )),
-    })
+        )));
+    }
+    let random: [u8; GENPASS_BITS_MAX as usize / 8] = random_bytes();
+    let mut password: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+    password.truncate((bits as usize).div_ceil(4));
+    Ok(done(Reply::text(password)))
 }
 
 /// `ACL LOG [count|RESET]`
-pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let mut log = context.server.users.log.lock();
     let limit = match &arguments[2..] {
         [] => 10,
         [reset] if is(reset, "RESET") => {
             log.clear();
-            return done(Reply::Ok);
+            return Ok(done(Reply::Ok));
         }
-        [count] => match integer(count) {
-            Ok(count) => usize::try_from(count).unwrap_or(0),
-            Err(refusal) => return done(refusal),
-        },
-        _ => return wrong_arguments(arguments),
+        [count] => usize::try_from(integer(count)?).unwrap_or(0),
+        _ => return Err(wrong_subcommand("ACL", &arguments[1])),
     };
     let now_ms = context.now_ms;
     let shown = |entry: &log::Entry| {
@@ -239,7 +225,7 @@ pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             (Reply::text("timestamp-last-updated"), Reply::Integer(entry.at_ms as i64)),
         ])
     };
-    done(Reply::Array(log.newest().take(limit).map(shown).collect()))
+    Ok(done(Reply::Array(log.newest().take(limit).map(shown).collect())))
 }
 
 /// `ACL DRYRUN name command [argument …]`
@@ -276,15 +262,12 @@ fn acl_file(context: &CommandContext) -> Result<PathBuf, Reply> {
 }
 
 /// `ACL SAVE`
-pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    let path = match acl_file(context) {
-        Ok(path) => path,
-        Err(refusal) => return done(refusal),
-    };
+pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Result<Step, Reply> {
+    let path = acl_file(context)?;
     let users = context.server.users.all();
     let users: Vec<_> = users.iter().map(|user| (user.name.clone(), Rules::clone(&user.rules()))).collect();
     let (config, lines) = (context.server.config.load_full(), file::lines(&users));
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         match spawn_blocking(move || file::write(&path, &lines)).await {
             Ok(Ok(())) => {
                 configured::record(&config, &users).await;
@@ -297,18 +280,15 @@ pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
                 )
             }
         }
-    }))
+    })))
 }
 
 /// `ACL LOAD`: applies the ACL file on all nodes. As in Redis, this node then disconnects every client that is not
 /// authenticated as `default`.
-pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    let path = match acl_file(context) {
-        Ok(path) => path,
-        Err(refusal) => return done(refusal),
-    };
+pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Result<Step, Reply> {
+    let path = acl_file(context)?;
     let (server, spared) = (context.server.clone(), context.session.client.share().spare());
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         let _spared = spared;
         let manner = users::manner(&server.config.load());
         let read = spawn_blocking(move || file::read(&path, manner)).await;
@@ -329,7 +309,7 @@ pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             others.for_each(|user| users::disconnect(&server.clients, &user));
         }
         reply
-    }))
+    })))
 }
 
 /// `ACL HELP`

@@ -12,6 +12,7 @@ pub mod target;
 use crate::domain::key::DATABASES;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use std::time::Duration;
 
 pub use crate::util::codec::integer::parse_integer;
 
@@ -28,6 +29,12 @@ pub fn invalid_expire_time(command: &str) -> Reply {
 /// `ERR wrong number of arguments for '…' command`
 pub fn wrong_number_of_arguments(command: &str) -> Reply {
     Reply::error(format!("ERR wrong number of arguments for '{command}' command"))
+}
+
+/// Redis's error for a subcommand of `container` that does not exist or has too many arguments.
+pub fn wrong_subcommand(container: &str, subcommand: &[u8]) -> Reply {
+    let name = String::from_utf8_lossy(subcommand);
+    Reply::error(format!("ERR unknown subcommand or wrong number of arguments for '{name}'. Try {container} HELP."))
 }
 
 /// Whether an argument equals `option`, ignoring case.
@@ -53,6 +60,12 @@ pub fn integer_from(min: i64, argument: &[u8], error: &str) -> Result<i64, Reply
 /// Parses a non-negative count, or returns Redis's error.
 pub fn count(argument: &[u8]) -> Result<usize, Reply> {
     integer_from(0, argument, "ERR value is out of range, must be positive").map(|count| count as usize)
+}
+
+/// Parses a timeout in milliseconds, or returns Redis's error.
+pub fn timeout_ms(argument: &[u8]) -> Result<Duration, Reply> {
+    let ms = integer_from(i64::MIN, argument, "ERR timeout is not an integer or out of range")?;
+    u64::try_from(ms).map(Duration::from_millis).map_err(|_| Reply::error("ERR timeout is negative"))
 }
 
 /// Reads the index of a database.

@@ -123,19 +123,16 @@ pub fn links(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 }
 
 /// `CLUSTER REPLICAS node-id`: returns an empty list, because every node is a master.
-pub fn replicas(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    done(match named(&context.server.cluster_map(), &arguments[2]) {
-        Ok(_) => Reply::Array(Vec::new()),
-        Err(unknown) => unknown,
-    })
+pub fn replicas(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    named(&context.server.cluster_map(), &arguments[2])?;
+    Ok(done(Reply::Array(Vec::new())))
 }
 
 /// `CLUSTER COUNT-FAILURE-REPORTS node-id`: 1 while the node cannot be reached from here.
-pub fn count_failure_reports(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    done(match named(&context.server.cluster_map(), &arguments[2]) {
-        Ok(node) => Reply::Integer(i64::from(!node.is_reachable() || node.health.is_suspected())),
-        Err(unknown) => unknown,
-    })
+pub fn count_failure_reports(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let cluster_map = context.server.cluster_map();
+    let node = named(&cluster_map, &arguments[2])?;
+    Ok(done(Reply::Integer(i64::from(!node.is_reachable() || node.health.is_suspected()))))
 }
 
 fn named<'a>(cluster_map: &'a ClusterMap, id: &[u8]) -> Result<&'a Node, Reply> {
@@ -144,27 +141,21 @@ fn named<'a>(cluster_map: &'a ClusterMap, id: &[u8]) -> Result<&'a Node, Reply> 
 }
 
 /// `CLUSTER COUNTKEYSINSLOT slot`: the keys of database 0 of which this node holds a copy, as in Redis.
-pub fn countkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    match integer(&arguments[2]).map(slot) {
-        Err(reply) => done(reply),
-        Ok(None) => done(Reply::error("ERR Invalid slot")),
-        Ok(Some(slot)) => read_local(context, slot, move |replica| {
-            Ok(Reply::Integer(replica.count_slot(slot, 0)?.try_into().unwrap_or(i64::MAX)))
-        }),
-    }
+pub fn countkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let slot = slot(integer(&arguments[2])?).ok_or_else(|| Reply::error("ERR Invalid slot"))?;
+    Ok(read_local(context, slot, move |replica| {
+        Ok(Reply::Integer(replica.count_slot(slot, 0)?.try_into().unwrap_or(i64::MAX)))
+    }))
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`: returns up to `count` of the keys that this node holds in the slot.
-pub fn getkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let read =
-        integer(&arguments[2]).map(slot).and_then(|slot| Ok((slot, usize::try_from(integer(&arguments[3])?).ok())));
-    match read {
-        Err(reply) => done(reply),
-        Ok((Some(slot), Some(limit))) => read_local(context, slot, move |replica| {
-            Ok(Reply::Array(replica.keys_of_slot(slot, 0, limit)?.into_iter().map(Reply::Bulk).collect()))
-        }),
-        Ok(_) => done(Reply::error("ERR Invalid slot or number of keys")),
-    }
+pub fn getkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (Some(slot), Ok(limit)) = (slot(integer(&arguments[2])?), usize::try_from(integer(&arguments[3])?)) else {
+        return Err(Reply::error("ERR Invalid slot or number of keys"));
+    };
+    Ok(read_local(context, slot, move |replica| {
+        Ok(Reply::Array(replica.keys_of_slot(slot, 0, limit)?.into_iter().map(Reply::Bulk).collect()))
+    }))
 }
 
 fn slot(number: i64) -> Option<u16> {

@@ -46,18 +46,13 @@ pub fn echo(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `SELECT index`
-pub fn select(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn select(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let elsewhere = |index: i64| index != 0 && i32::try_from(index).is_ok();
     if context.session.port_kind == PortKind::ClusterView && integer(&arguments[1]).is_ok_and(elsewhere) {
-        return done(Reply::error("ERR SELECT is not allowed in cluster mode"));
+        return Err(Reply::error("ERR SELECT is not allowed in cluster mode"));
     }
-    done(database(&arguments[1]).map_or_else(
-        |error| error,
-        |index| {
-            context.session.database = index;
-            Reply::Ok
-        },
-    ))
+    context.session.database = database(&arguments[1])?;
+    Ok(done(Reply::Ok))
 }
 
 /// `ASKING`: has no effect, because slots are never migrated manually.

@@ -31,7 +31,7 @@ pub mod snapshot;
 mod write;
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, got_one, or_reply, reply_or_error, string};
+use crate::command::arguments::target::{Target, got_one, reply_or_error, string};
 use crate::command::arguments::{Lifetime, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
@@ -48,11 +48,7 @@ use write::{Change, Write};
 
 /// `DYN.GET key [FIELD name] [R n] [LOCAL]`: returns the context and every live value, ordered by dot. LOCAL reads only
 /// this node's copy. The context is nil only if there is no record of the key.
-pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(get_or_local(context, arguments))
-}
-
-fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let mut target = dynamo_target(context, &arguments[1])?;
     let copies = policy::configured(context, target.key().database()).n;
     let options = GetOptions::read(&arguments[2..], copies)?;
@@ -80,13 +76,13 @@ fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
 }
 
 /// `DYN.SET key [FIELD name] value [CONTEXT c] [W n] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL] [ID id]`: the context of the write.
-pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Setting::of(context, &arguments[1]).and_then(|setting| setting.set(&arguments[2..])).map(Write::start))
+pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    Ok(Setting::of(context, &arguments[1])?.set(&arguments[2..])?.start())
 }
 
 /// `DYN.DEL key [FIELD name] [CONTEXT c] [W n] [ID id]`: the context of the write.
-pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Setting::of(context, &arguments[1]).and_then(|setting| setting.del(&arguments[2..])).map(Write::start))
+pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    Ok(Setting::of(context, &arguments[1])?.del(&arguments[2..])?.start())
 }
 
 /// Resolves the key of a `DYN.*` command. Its reads accept any sloppy quorum, which is safe because a later write
@@ -176,6 +172,7 @@ fn context_and_values(object: &Object, now_ms: u64) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::or_reply;
     use crate::command::arguments::target::test_support::{
         NOW_MS, arguments, asks, dot, feed, object, replies, target,
     };

@@ -5,7 +5,7 @@
 //! - A command that fails with `ERR` has changed no library.
 //! - Cluster clients send a change to every node, so repeating one on the cluster view is not an error.
 
-use super::arguments::is;
+use super::arguments::{is, wrong_subcommand};
 use super::rdb::libraries;
 use super::script::cache::LongRun;
 use super::script::catalog::{self, Author, BYTES_MAX, Conflict, Policy};
@@ -81,7 +81,7 @@ pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             let line = "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
             return done(Reply::error(line));
         }
-        _ => return wrong_arguments(arguments),
+        _ => return done(wrong_subcommand("FUNCTION", &arguments[1])),
     };
     let (server, payload) = (context.server.clone(), arguments[2].clone());
     detached(async move {
@@ -111,7 +111,7 @@ pub fn flush(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         [] => {}
         [mode] if is(mode, "ASYNC") || is(mode, "SYNC") => {}
         [_] => return done(Reply::error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
-        _ => return wrong_arguments(arguments),
+        _ => return done(wrong_subcommand("FUNCTION", &arguments[1])),
     }
     let server = context.server.clone();
     detached(async move { change(&server, catalog::flush).await.map(|()| Reply::Ok) })
@@ -217,13 +217,6 @@ fn describe(library: &Library, with_code: bool) -> Reply {
 
 fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
     Reply::Map(fields.into_iter().map(|(name, value)| (Reply::text(name), value)).collect())
-}
-
-fn wrong_arguments(arguments: &[Bytes]) -> Step {
-    done(Reply::error(format!(
-        "ERR unknown subcommand or wrong number of arguments for '{}'. Try FUNCTION HELP.",
-        text(&arguments[1])
-    )))
 }
 
 fn appending(context: &CommandContext) -> Policy {

@@ -74,23 +74,14 @@ pub fn list(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `COMMAND GETKEYS command …`
-pub fn getkeys(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    done(match keys(&arguments[2..]) {
-        Ok(found) => Reply::Array(found.into_iter().map(|(key, _)| Reply::Bulk(key)).collect()),
-        Err(reply) => reply,
-    })
+pub fn getkeys(_context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    Ok(done(Reply::Array(keys(&arguments[2..])?.into_iter().map(|(key, _)| Reply::Bulk(key)).collect())))
 }
 
 /// `COMMAND GETKEYSANDFLAGS command …`
-pub fn getkeysandflags(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    done(match keys(&arguments[2..]) {
-        Ok(found) => {
-            let pair =
-                |(key, access): KeyAccess| Reply::Array(vec![Reply::Bulk(key), simple_set(access.iter().copied())]);
-            Reply::Array(found.into_iter().map(pair).collect())
-        }
-        Err(reply) => reply,
-    })
+pub fn getkeysandflags(_context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let pair = |(key, access): KeyAccess| Reply::Array(vec![Reply::Bulk(key), simple_set(access.iter().copied())]);
+    Ok(done(Reply::Array(keys(&arguments[2..])?.into_iter().map(pair).collect())))
 }
 
 /// A key argument and its access flags.

@@ -10,8 +10,8 @@
 //!   loads it as a whole. Redis's other subcommands inspect structures that Dynamis does not have, and are reported as
 //!   unknown.
 
-use crate::command::arguments::target::Target;
-use crate::command::arguments::{is, parse_integer};
+use crate::command::arguments::target::{Target, or_reply};
+use crate::command::arguments::{is, parse_integer, wrong_subcommand};
 use crate::command::generic::object::encoding_of;
 use crate::command::rdb::payload;
 use crate::command::step::Step;
@@ -42,7 +42,7 @@ pub fn debug(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     match &arguments[1..] {
         [name] if is(name, "HELP") => help(),
         [name, seconds] if is(name, "SLEEP") => sleep(seconds),
-        [name, key] if is(name, "OBJECT") => object(context, key),
+        [name, key] if is(name, "OBJECT") => or_reply(object(context, key)),
         [name, switch] if is(name, "SET-ACTIVE-EXPIRE") => {
             // As with C's `atoi`, an invalid number counts as 0.
             let on = parse_integer(switch).is_some_and(|number| number != 0);
@@ -67,10 +67,7 @@ pub fn debug(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             "ERR DEBUG {} is not supported, because Dynamis never loads the whole data set; nothing was changed",
             text(name).to_uppercase()
         ))),
-        [name, ..] => done(Reply::error(format!(
-            "ERR unknown subcommand or wrong number of arguments for '{}'. Try DEBUG HELP.",
-            text(name)
-        ))),
+        [name, ..] => done(wrong_subcommand("DEBUG", name)),
         [] => done(crate::command::arguments::wrong_number_of_arguments("debug")),
     }
 }
@@ -98,13 +95,10 @@ fn sleep(seconds: &[u8]) -> Step {
 
 /// `DEBUG OBJECT key`: describes the visible value after a quorum read. It reports the write's timestamp as the
 /// address, and the last write as the last access.
-fn object(context: &mut CommandContext, key: &Bytes) -> Step {
-    let target = match Target::named(context, key) {
-        Ok(target) => target,
-        Err(refusal) => return done(refusal),
-    };
+fn object(context: &mut CommandContext, key: &Bytes) -> Result<Step, Reply> {
+    let target = Target::named(context, key)?;
     let config = context.server.config.load_full();
-    target.get(move |object, now_ms| {
+    Ok(target.get(move |object, now_ms| {
         let Some(shown) = object.shown(now_ms) else { return Err(Reply::error("ERR no such key")) };
         let held = object.held(now_ms);
         let bytes = match &held {
@@ -113,7 +107,7 @@ fn object(context: &mut CommandContext, key: &Bytes) -> Step {
             Held::Nothing => 0,
         };
         Ok(Step::Reply(Reply::Status(describe(shown, encoding_of(&held, 0, &config), bytes, now_ms))))
-    })
+    }))
 }
 
 fn describe(shown: &Sibling, encoding: &str, bytes: usize, now_ms: u64) -> String {

@@ -13,31 +13,28 @@
 
 use crate::command::arguments::{is, syntax_error};
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, failure};
+use crate::command::{CommandContext, failure};
 use crate::resp::reply::Reply;
 use crate::session::PortKind;
 use bytes::Bytes;
 
 /// `FLUSHDB [ASYNC|SYNC]`: the session's database.
-pub fn flushdb(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn flushdb(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     flush(context, arguments, 1 << context.session.stored())
 }
 
 /// `FLUSHALL [ASYNC|SYNC]`: flushes all databases, or the only database of the cluster view.
-pub fn flushall(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn flushall(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     match context.session.port_kind {
         PortKind::Plain => flush(context, arguments, u16::MAX),
         PortKind::ClusterView => flush(context, arguments, 1 << context.session.stored()),
     }
 }
 
-fn flush(context: &mut CommandContext, arguments: &[Bytes], databases: u16) -> Step {
-    let bytes = match waits_for_reclaim(&arguments[1..]) {
-        Ok(bytes) => bytes,
-        Err(reply) => return done(reply),
-    };
-    let flushed = context.server.coordinator.clone().flush(databases, bytes);
-    Step::Wait(Box::pin(async move { failure::of_all_nodes(flushed.await, "flush", "flushed") }))
+fn flush(context: &mut CommandContext, arguments: &[Bytes], databases: u16) -> Result<Step, Reply> {
+    let waits = waits_for_reclaim(&arguments[1..])?;
+    let flushed = context.server.coordinator.clone().flush(databases, waits);
+    Ok(Step::Wait(Box::pin(async move { failure::of_all_nodes(flushed.await, "flush", "flushed") })))
 }
 
 /// Whether the reply must wait until the disk space is reclaimed.

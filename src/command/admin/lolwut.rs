@@ -13,15 +13,12 @@ use std::f64::consts::TAU;
 const PICTURE: (usize, usize) = (39, 19);
 
 /// `LOLWUT [VERSION version] [argument …]`
-pub fn lolwut(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    if arguments.len() > 2
-        && is(&arguments[1], "VERSION")
-        && let Err(refusal) = integer(&arguments[2])
-    {
-        return done(refusal);
+pub fn lolwut(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    if arguments.len() > 2 && is(&arguments[1], "VERSION") {
+        integer(&arguments[2])?;
     }
     let picture = draw(&context.server.coordinator.view());
-    done(Reply::Verbatim(format!("{picture}\nDynamis ver. {DYNAMIS_VERSION}, Redis ver. {REDIS_VERSION}\n")))
+    Ok(done(Reply::Verbatim(format!("{picture}\nDynamis ver. {DYNAMIS_VERSION}, Redis ver. {REDIS_VERSION}\n"))))
 }
 
 /// Draws the partitions clockwise from the top. Each is shown as a letter that identifies its first home node.

@@ -8,21 +8,17 @@
 
 pub mod signal;
 
-use crate::command::arguments::{is, syntax_error};
+use crate::command::arguments::{has_option, is, syntax_error};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `SHUTDOWN [NOSAVE|SAVE] [NOW] [FORCE] [ABORT]`
-pub fn shutdown(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let aborts = match Options::read(&arguments[1..]) {
-        Ok(aborts) => aborts,
-        Err(refusal) => return done(refusal),
-    };
+pub fn shutdown(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let shutdown = &context.server.shutdown;
-    if aborts {
-        return done(match shutdown.is_asked() {
+    if aborts(&arguments[1..])? {
+        return Err(match shutdown.is_asked() {
             true => Reply::error("ERR the shutdown has begun and cannot be aborted"),
             false => Reply::error("ERR No shutdown in progress."),
         });
@@ -31,34 +27,18 @@ pub fn shutdown(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     context.session.closing = true;
     context.session.muted = true;
     shutdown.ask();
-    done(Reply::Ok)
+    Ok(done(Reply::Ok))
 }
 
-#[derive(Default)]
-struct Options {
-    save: bool,
-    nosave: bool,
-    modifiers: bool,
-    abort: bool,
-}
-
-impl Options {
-    /// Validates the options, and returns whether `ABORT` was given.
-    fn read(arguments: &[Bytes]) -> Result<bool, Reply> {
-        let mut options = Options::default();
-        for argument in arguments {
-            match argument {
-                argument if is(argument, "SAVE") => options.save = true,
-                argument if is(argument, "NOSAVE") => options.nosave = true,
-                argument if is(argument, "NOW") || is(argument, "FORCE") => options.modifiers = true,
-                argument if is(argument, "ABORT") => options.abort = true,
-                _ => return Err(syntax_error()),
-            }
-        }
-        let contradicts = options.save && options.nosave;
-        let abort_and_more = options.abort && (options.save || options.nosave || options.modifiers);
-        if contradicts || abort_and_more { Err(syntax_error()) } else { Ok(options.abort) }
-    }
+/// Validates the options, and returns whether `ABORT` was given.
+fn aborts(options: &[Bytes]) -> Result<bool, Reply> {
+    let has = |name: &str| has_option(options, 0, name);
+    let are_all_among = |names: &[&str]| options.iter().all(|option| names.iter().any(|name| is(option, name)));
+    let is_valid = match has("ABORT") {
+        true => are_all_among(&["ABORT"]),
+        false => are_all_among(&["SAVE", "NOSAVE", "NOW", "FORCE"]) && !(has("SAVE") && has("NOSAVE")),
+    };
+    if is_valid { Ok(has("ABORT")) } else { Err(syntax_error()) }
 }
 
 #[cfg(test)]
@@ -70,7 +50,7 @@ mod tests {
         let read = |text: &str| {
             let arguments: Vec<Bytes> =
                 text.split_whitespace().map(|argument| Bytes::from(argument.to_owned())).collect();
-            Options::read(&arguments).ok()
+            aborts(&arguments).ok()
         };
         assert_eq!(read(""), Some(false));
         assert_eq!(read("nosave NOW force"), Some(false));

@@ -19,16 +19,13 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `SWAPDB index index`
-pub fn swapdb(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let (first, second) = match read(&arguments[1], &arguments[2]) {
-        Ok(pair) => pair,
-        Err(reply) => return done(reply),
-    };
+pub fn swapdb(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (first, second) = read(&arguments[1], &arguments[2])?;
     if first == second {
-        return done(Reply::Ok);
+        return Ok(done(Reply::Ok));
     }
     let swapped = context.server.coordinator.clone().swap_databases(first, second);
-    Step::Wait(Box::pin(async move { failure::of_all_nodes(swapped.await, "swap", "swapped") }))
+    Ok(Step::Wait(Box::pin(async move { failure::of_all_nodes(swapped.await, "swap", "swapped") })))
 }
 
 /// Parses both indexes before checking the range of either, as Redis does.

@@ -58,11 +58,9 @@ pub fn setinfo(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `CLIENT NO-EVICT ON|OFF`
-pub fn no_evict(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    done(on_or_off(&arguments[2]).map_or_else(syntax_error, |on| {
-        context.session.client.no_evict.store(on, Relaxed);
-        Reply::Ok
-    }))
+pub fn no_evict(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    context.session.client.no_evict.store(on_or_off(&arguments[2]).ok_or_else(syntax_error)?, Relaxed);
+    Ok(done(Reply::Ok))
 }
 
 /// Valkey's `CLIENT CAPA capability [capability …]`. Valkey ignores all but `redirect`, which lets a replica send the
@@ -72,11 +70,9 @@ pub fn capa(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 }
 
 /// `CLIENT NO-TOUCH ON|OFF`
-pub fn no_touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    done(on_or_off(&arguments[2]).map_or_else(syntax_error, |on| {
-        context.session.client.no_touch.store(on, Relaxed);
-        Reply::Ok
-    }))
+pub fn no_touch(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    context.session.client.no_touch.store(on_or_off(&arguments[2]).ok_or_else(syntax_error)?, Relaxed);
+    Ok(done(Reply::Ok))
 }
 
 fn on_or_off(argument: &[u8]) -> Option<bool> {
@@ -110,41 +106,39 @@ pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 }
 
 /// `CLIENT LIST [TYPE type] [ID id …]`
-pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let mut wanted = context.server.clients.all();
     let is_cluster = context.server.config.load().client_list_scope == ClientListScope::Cluster;
     match &arguments[2..] {
-        [] if is_cluster => return cluster_list::list(context, |_| true),
+        [] if is_cluster => return Ok(cluster_list::list(context, |_| true)),
         [] => {}
-        [option, kind] if is(option, "TYPE") => match Type::read(kind) {
-            Ok(kind) if is_cluster => {
-                return cluster_list::list(context, move |client| kind == Type::of(client.is_subscribed));
+        [option, kind] if is(option, "TYPE") => {
+            let kind = Type::read(kind)?;
+            if is_cluster {
+                return Ok(cluster_list::list(context, move |client| kind == Type::of(client.is_subscribed)));
             }
-            Ok(kind) => wanted.retain(|client| kind == Type::of(client.is_subscribed())),
-            Err(reply) => return done(reply),
-        },
+            wanted.retain(|client| kind == Type::of(client.is_subscribed()));
+        }
         [option, ids @ ..] if is(option, "ID") && !ids.is_empty() => {
             let ids: Option<Vec<i64>> = ids.iter().map(|id| parse_integer(id)).collect();
-            let Some(ids) = ids else { return done(Reply::error("ERR Invalid client ID")) };
+            let ids = ids.ok_or_else(|| Reply::error("ERR Invalid client ID"))?;
             if is_cluster {
                 let ids: HashSet<i64> = ids.into_iter().collect();
-                return cluster_list::list(context, move |client| ids.contains(&(client.id as i64)));
+                return Ok(cluster_list::list(context, move |client| ids.contains(&(client.id as i64))));
             }
             let all = std::mem::take(&mut wanted);
             let named = |id: i64| all.iter().find(|client| client.id as i64 == id).cloned();
             wanted = ids.into_iter().filter_map(named).collect();
         }
-        _ => return done(syntax_error()),
+        _ => return Err(syntax_error()),
     }
     // Limit the reply's memory, because the request can repeat the ID of a client with a long name many times.
     let (mut meter, mut lines) = (context.allowance().meter(), String::new());
     for line in wanted.iter().map(|client| describe(client)) {
-        if let Err(refused) = meter.add(line.len()) {
-            return done(refused.into());
-        }
+        meter.add(line.len())?;
         lines.push_str(&line);
     }
-    done(Reply::Verbatim(lines))
+    Ok(done(Reply::Verbatim(lines)))
 }
 
 /// Redis's types of clients.
@@ -229,13 +223,10 @@ fn positive(argument: &[u8], name: &str) -> Result<u64, Reply> {
 }
 
 /// `CLIENT KILL addr` or `CLIENT KILL filter value …`
-pub fn kill(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn kill(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (filter, old_form) = match &arguments[2..] {
         [address] => (Filter { address: Some(text(address).into_owned()), ..Filter::default() }, true),
-        options => match Filter::read(options, |name| context.server.users.get(name)) {
-            Ok(filter) => (filter, false),
-            Err(reply) => return done(reply),
-        },
+        options => (Filter::read(options, |name| context.server.users.get(name))?, false),
     };
     let me = context.session.client.id;
     let mut killed = 0;
@@ -250,11 +241,11 @@ pub fn kill(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             client.kill();
         }
     }
-    done(match (old_form, killed) {
-        (true, 0) => Reply::error("ERR No such client"),
-        (true, _) => Reply::Ok,
-        (false, killed) => Reply::Integer(killed),
-    })
+    match (old_form, killed) {
+        (true, 0) => Err(Reply::error("ERR No such client")),
+        (true, _) => Ok(done(Reply::Ok)),
+        (false, killed) => Ok(done(Reply::Integer(killed))),
+    }
 }
 
 /// `CLIENT HELP`

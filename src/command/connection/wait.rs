@@ -3,9 +3,9 @@
 //! Contract: inside `EXEC` they return the current count without blocking. `CLIENT UNBLOCK` ends them either as a timeout
 //! or with an error.
 
-use crate::command::arguments::{integer, parse_integer};
+use crate::command::CommandContext;
+use crate::command::arguments::{integer, timeout_ms};
 use crate::command::step::Step;
-use crate::command::{CommandContext, done};
 use crate::resp::reply::Reply;
 use crate::session::client::Unblock;
 use bytes::Bytes;
@@ -19,21 +19,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
 /// `WAIT numreplicas timeout`: the timeout is in milliseconds, and 0 waits forever.
-pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let (replicas, timeout) = match read(&arguments[1], &arguments[2]) {
-        Ok(read) => read,
-        Err(reply) => return done(reply),
-    };
+pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (replicas, timeout) = read(&arguments[1], &arguments[2])?;
     let caller = context.session.caller.clone();
     let others = copies(context).saturating_sub(1);
     let known = |acknowledged: usize| Reply::Integer(i64::try_from(acknowledged).unwrap_or(i64::MAX));
     if !context.may_wait {
-        return Step::Wait(Box::pin(
-            async move { known(caller.acks.wait(replicas, Some(Duration::ZERO), others).await) },
-        ));
+        let count = async move { known(caller.acks.wait(replicas, Some(Duration::ZERO), others).await) };
+        return Ok(Step::Wait(Box::pin(count)));
     }
     let (server, client) = (context.server.clone(), context.session.client.share());
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         let _waiting = server.stats.wait();
         let _blocked = client.block();
         let waiting = async {
@@ -49,22 +45,18 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             Unblock::TimedOut => known(caller.acks.wait(replicas, Some(Duration::ZERO), others).await),
             Unblock::WithError => Reply::error(UNBLOCKED),
         }
-    }))
+    })))
 }
 
 /// `WAITAOF numlocal numreplicas timeout`. The first fsynced copy counts as the local one, wherever it is.
-pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let read = match (integer(&arguments[1]), integer(&arguments[2])) {
-        (Err(reply), _) | (_, Err(reply)) => Err(reply),
-        (Ok(..0 | 2..), _) => Err(Reply::error("ERR value is out of range, value must between 0 and 1")),
-        (_, Ok(..0)) => Err(Reply::error("ERR value is out of range, must be positive")),
-        (Ok(local), _) => read(&arguments[2], &arguments[3])
-            .map(|(replicas, timeout)| (if replicas > 0 { replicas + 1 } else { local as usize }, timeout)),
+pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let local = match (integer(&arguments[1])?, integer(&arguments[2])?) {
+        (..0 | 2.., _) => return Err(Reply::error("ERR value is out of range, value must between 0 and 1")),
+        (_, ..0) => return Err(Reply::error("ERR value is out of range, must be positive")),
+        (local, _) => local as usize,
     };
-    let (wanted, timeout) = match read {
-        Ok(read) => read,
-        Err(reply) => return done(reply),
-    };
+    let (replicas, timeout) = read(&arguments[2], &arguments[3])?;
+    let wanted = if replicas > 0 { replicas + 1 } else { local };
 
     let (server, client, caller) =
         (context.server.clone(), context.session.client.share(), context.session.caller.clone());
@@ -72,7 +64,7 @@ pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (all, waits) = (copies(context), context.may_wait && wanted > 0);
     // Half of the time is left for the fsyncs, so that the reply counts the copies that do exist.
     let patience = timeout.map_or(RETRY_INTERVAL, |timeout| RETRY_INTERVAL.min(timeout / 2));
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         let (_waiting, _blocked) = (server.stats.wait(), client.block());
         let (fsynced, mut progress) = watch::channel(0);
         let fsyncing = async {
@@ -97,7 +89,7 @@ pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         }
         let fsynced = *fsynced.borrow();
         Reply::Array(vec![Reply::Integer((fsynced > 0).into()), Reply::Integer(fsynced.saturating_sub(1) as i64)])
-    }))
+    })))
 }
 
 /// The number of copies that a key of the connection's database has.
@@ -108,15 +100,8 @@ fn copies(context: &CommandContext) -> usize {
 
 /// Parses the number of replicas and the timeout. A negative number of replicas counts as zero.
 fn read(replicas: &[u8], timeout: &[u8]) -> Result<(usize, Option<Duration>), Reply> {
-    let replicas = integer(replicas)?;
-    match parse_integer(timeout) {
-        None => Err(Reply::error("ERR timeout is not an integer or out of range")),
-        Some(timeout_ms) if timeout_ms < 0 => Err(Reply::error("ERR timeout is negative")),
-        Some(timeout_ms) => {
-            let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms as u64));
-            Ok((usize::try_from(replicas).unwrap_or(0), timeout))
-        }
-    }
+    let replicas = usize::try_from(integer(replicas)?).unwrap_or(0);
+    Ok((replicas, Some(timeout_ms(timeout)?).filter(|timeout| !timeout.is_zero())))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! because they would report a key as absent whose home nodes are down. After [`DYN.SNAPSHOT`](super::snapshot), they
 //! read that snapshot.
 
-use crate::command::arguments::target::{Target, got_one, or_reply, reply_or_error};
+use crate::command::arguments::target::{Target, got_one, reply_or_error};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::generic::scan::cover;
 use crate::command::rdb::record::Record;
@@ -61,11 +61,7 @@ fn digest_reply(digest: Digest) -> Reply {
 }
 
 /// `DYN.SCAN cursor [SLOTS first last] [COUNT count]`: the next cursor, the [`generation`], and keys with their digests.
-pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(scan_from(context, arguments))
-}
-
-fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let from = match STANDARD.decode(&arguments[1]) {
         _ if arguments[1] == "0" => Position::token(0),
         Ok(bytes) if bytes.len() >= size_of::<u64>() => Position::before(bytes.into()),
@@ -120,8 +116,9 @@ fn scan_from(context: &CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
 }
 
 /// `DYN.DUMP key [SMALL | CURSOR cursor]`: the key's digest and its [`Record`], from one read; or nil.
-pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::for_backup(context, &arguments[1]).and_then(|target| match &arguments[2..] {
+pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let target = Target::for_backup(context, &arguments[1])?;
+    match &arguments[2..] {
         [] => Ok(dump_whole(target, OperationKind::Get, false)),
         [option] if is(option, "SMALL") => {
             let read = large_record::read_if_small(&context.server.coordinator, &context.session.caller, target.key());
@@ -129,7 +126,7 @@ pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         }
         [option, cursor] if is(option, "CURSOR") => dump_piece(context, target.key(), integer(cursor)?),
         _ => Err(syntax_error()),
-    }))
+    }
 }
 
 fn dump_whole(target: Target, read: OperationKind, only_if_small: bool) -> Step {
@@ -187,29 +184,26 @@ fn dump_piece(context: &mut CommandContext, key: &StorageKey, cursor: i64) -> Re
 }
 
 /// `DYN.STABLE timeout-ms`: waits until every earlier write is on the disks of all its home nodes.
-pub fn stable(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let limit = match integer(&arguments[1]) {
-        Ok(ms @ 1..=STABLE_MS_MAX) => Duration::from_millis(ms.unsigned_abs()),
-        Ok(_) => return done(Reply::error(format!("ERR the timeout must be from 1 to {STABLE_MS_MAX} milliseconds"))),
-        Err(reply) => return done(reply),
+pub fn stable(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let limit = match integer(&arguments[1])? {
+        ms @ 1..=STABLE_MS_MAX => Duration::from_millis(ms.unsigned_abs()),
+        _ => return Err(Reply::error(format!("ERR the timeout must be from 1 to {STABLE_MS_MAX} milliseconds"))),
     };
     let coordinator = context.server.coordinator.clone();
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         match coordinator.wait_until_stable(limit).await {
             Ok(()) => Reply::Ok,
             Err(why) => {
                 Reply::error(format!("TRYAGAIN some writes may not be on all their home nodes yet, because {why}"))
             }
         }
-    }))
+    })))
 }
 
 /// `DYN.BACKEDUP age-ms`: records that a backup which began this long ago is complete.
-pub fn backed_up(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(integer(&arguments[1]).map(|age_ms| {
-        let started_ms = context.now_ms.saturating_sub(age_ms.max(0).unsigned_abs());
-        set_register(context, LAST_BACKUP, started_ms.to_string(), "record of the backup")
-    }))
+pub fn backed_up(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let started_ms = context.now_ms.saturating_sub(integer(&arguments[1])?.max(0).unsigned_abs());
+    Ok(set_register(context, LAST_BACKUP, started_ms.to_string(), "record of the backup"))
 }
 
 /// The ID of the cluster whose backup was last restored into this one, or an empty string.

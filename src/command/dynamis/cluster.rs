@@ -8,8 +8,8 @@
 //!   again.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, or_reply};
-use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::arguments::target::Target;
+use crate::command::arguments::{count, is, syntax_error};
 use crate::command::dynamis::options::context_of;
 use crate::command::dynamis::policy;
 use crate::command::dynamis::ring::shown_change;
@@ -59,31 +59,27 @@ pub fn members(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 /// `DYN.EXPLAIN key [FIELD name] [PREVIEW count]`: returns the key's slot and partition, and its replicas in preference
 /// order. Each entry shows the replica's role, its reachability, its siblings, and whether they match the merged state
 /// of all replicas. `FIELD` restricts a collection to one member.
-pub fn explain(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn explain(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let now_ms = context.now_ms;
     let (mut name, mut preview) = (None, None);
     for option in arguments[2..].chunks(2) {
         match option {
             [option, field] if is(option, "FIELD") => name = Some(field.clone()),
-            [option, count] if is(option, "PREVIEW") => match integer(count).map(usize::try_from) {
-                Ok(Ok(count)) => preview = Some(count),
-                _ => return Step::Reply(Reply::error("ERR value is out of range, must be positive")),
-            },
-            _ => return Step::Reply(syntax_error()),
+            [option, number] if is(option, "PREVIEW") => preview = Some(count(number)?),
+            _ => return Err(syntax_error()),
         }
     }
-    or_reply(Target::named(context, &arguments[1]).map(|target| {
-        let explanation = context.server.coordinator.clone().explain(target.key().clone());
-        Step::Wait(Box::pin(async move {
-            let mut explanation = explanation.await;
-            if let Some(name) = name {
-                for object in explanation.replicas.iter_mut().filter_map(|replica| replica.answer.as_mut().ok()) {
-                    object.siblings.retain(|sibling| sibling.name.as_ref().is_none_or(|own| own.name == name));
-                }
+    let target = Target::named(context, &arguments[1])?;
+    let explanation = context.server.coordinator.clone().explain(target.key().clone());
+    Ok(Step::Wait(Box::pin(async move {
+        let mut explanation = explanation.await;
+        if let Some(name) = name {
+            for object in explanation.replicas.iter_mut().filter_map(|replica| replica.answer.as_mut().ok()) {
+                object.siblings.retain(|sibling| sibling.name.as_ref().is_none_or(|own| own.name == name));
             }
-            explanation_reply(&explanation, preview, now_ms)
-        }))
-    }))
+        }
+        explanation_reply(&explanation, preview, now_ms)
+    })))
 }
 
 /// `DYN.ACCEPTLOSS`: accepts every loss that a node has reported as unrecoverable. Returns the number of those nodes.

@@ -38,20 +38,16 @@ fn of(policies: &[Policy], database: u8) -> Policy {
 
 /// `DYN.QUORUM [R r] [W w]`: sets this connection's quorums for its next commands; 0 or DEFAULT restores the
 /// database's. Without arguments, it returns the quorums in force.
-pub fn quorums(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn quorums(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let database = context.session.stored();
     let now = Quorums { r: context.session.r, w: context.session.w };
     if arguments.len() == 1 {
-        return Step::Reply(now.shown(&in_force(context, database)));
+        return Ok(Step::Reply(now.shown(&in_force(context, database))));
     }
-    Step::Reply(match now.changed(&arguments[1..], configured(context, database).n) {
-        Ok(next) => {
-            context.session.r = next.r;
-            context.session.w = next.w;
-            Reply::Ok
-        }
-        Err(reply) => reply,
-    })
+    let next = now.changed(&arguments[1..], configured(context, database).n)?;
+    context.session.r = next.r;
+    context.session.w = next.w;
+    Ok(Step::Reply(Reply::Ok))
 }
 
 /// A connection's own quorums. `None` selects the database's.
@@ -90,11 +86,8 @@ impl Quorums {
 /// `DYN.DATABASE index [KIND local|regional|exact] [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]
 /// [BEST-EFFORT auto|yes|no] [FIRST-HOMES shared|spread] [READS quorum|leased]`: shows a database's policy, or sets it for the
 /// whole cluster.
-pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let index = match index(&arguments[1]) {
-        Ok(index) => index,
-        Err(reply) => return Step::Reply(reply),
-    };
+pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let index = index(&arguments[1])?;
     let (stored, coordinator) = (context.session.databases.stored(index), context.server.coordinator.clone());
     let (policy, view) = (configured(context, stored), coordinator.view());
     if arguments.len() == 2 {
@@ -107,32 +100,24 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             fields.extend(options.shares_first_homes.then(|| (Reply::text("first-homes"), Reply::text("shared"))));
             fields.extend(options.leases_reads.then(|| (Reply::text("reads"), Reply::text("leased"))));
         }
-        return Step::Reply(reply);
+        return Ok(Step::Reply(reply));
     }
-    let changed = match &arguments[2..] {
-        [name, value] if is(name, "FIRST-HOMES") => match one_of(value, [("shared", true), ("spread", false)]) {
-            Ok(are_shared) => {
-                let set = async move { coordinator.membership().set_first_homes(stored, are_shared).await };
-                return Step::Wait(Box::pin(async move { set_answer(index, set.await) }));
-            }
-            Err(reply) => Err(reply),
-        },
-        [name, value] if is(name, "READS") => match one_of(value, [("leased", true), ("quorum", false)]) {
-            Ok(are_leased) => {
-                let set = async move { coordinator.membership().set_reads(stored, are_leased).await };
-                return Step::Wait(Box::pin(async move { set_answer(index, set.await) }));
-            }
-            Err(reply) => Err(reply),
-        },
-        [name, kind, rest @ ..] if is(name, "KIND") => of_kind(policy, kind, rest, coordinator.membership()),
-        options => changed(policy, options).map(|(policy, best_effort)| (None, policy, best_effort)),
-    };
-    let (kind_quorums, policy, best_effort) = match changed {
-        Ok(changed) => changed,
-        Err(reply) => return Step::Reply(reply),
+    let (kind_quorums, policy, best_effort) = match &arguments[2..] {
+        [name, value] if is(name, "FIRST-HOMES") => {
+            let are_shared = one_of(value, [("shared", true), ("spread", false)])?;
+            let set = async move { coordinator.membership().set_first_homes(stored, are_shared).await };
+            return Ok(Step::Wait(Box::pin(async move { set_answer(index, set.await) })));
+        }
+        [name, value] if is(name, "READS") => {
+            let are_leased = one_of(value, [("leased", true), ("quorum", false)])?;
+            let set = async move { coordinator.membership().set_reads(stored, are_leased).await };
+            return Ok(Step::Wait(Box::pin(async move { set_answer(index, set.await) })));
+        }
+        [name, kind, rest @ ..] if is(name, "KIND") => of_kind(policy, kind, rest, coordinator.membership())?,
+        options => changed(policy, options).map(|(policy, best_effort)| (None, policy, best_effort))?,
     };
     let names_quorums = arguments[2..].iter().step_by(2).any(|name| ["N", "R", "W"].iter().any(|own| is(name, own)));
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         let mut result = match kind_quorums {
             Some(quorums) => coordinator.membership().set_kind(stored, quorums, policy).await,
             None if names_quorums => coordinator.membership().set_quorums_and_policy(stored, policy).await,
@@ -149,7 +134,7 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
                 }));
         }
         set_answer(index, result)
-    }))
+    })))
 }
 
 /// Gives each database the configured `best-effort` policy, unless the cluster already has one for it.

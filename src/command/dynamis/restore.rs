@@ -1,6 +1,6 @@
 //! The commands that `restore` and `import` need in addition to Redis's own.
 
-use crate::command::arguments::target::{Target, or_reply};
+use crate::command::arguments::target::Target;
 use crate::command::arguments::{integer, invalid_expire_time, is, syntax_error};
 use crate::command::rdb::payload;
 use crate::command::step::Step;
@@ -19,27 +19,26 @@ const ID_BYTES_MAX: usize = 64;
 
 /// `DYN.RESTORE key name value [name value ...]`: adds records to a stream. Redis's commands cannot recreate all of a
 /// stream's state, such as a pending entry that was deleted, and `RESTORE` needs the whole stream at once.
-pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     if let [_, key, keyword, payload] = arguments
         && is(keyword, "FIELDS")
     {
-        return or_reply(restore_fields(context, key, payload.clone()));
+        return restore_fields(context, key, payload.clone());
     }
     if let [_, key, keyword, name, value, deadline] = arguments
         && is(keyword, "SIBLING")
     {
-        return or_reply(restore_sibling(context, key, Member { name: name.clone(), value: value.clone() }, deadline));
+        return restore_sibling(context, key, Member { name: name.clone(), value: value.clone() }, deadline);
     }
     let record = |pair: &[Bytes]| Some(Member { name: pair[0].clone(), value: pair.get(1)?.clone() }).filter(is_record);
     let Some(changes) = arguments[2..].chunks(2).map(|pair| record(pair).map(Change::Put)).collect() else {
-        return done(Reply::error("ERR Bad data format: the arguments are not the records of a stream"));
+        return Err(Reply::error("ERR Bad data format: the arguments are not the records of a stream"));
     };
     let work = Work::Write { writes: vec![Write::Change(Kind::Stream, changes)], expiry: None, if_absent: false };
-    or_reply(Target::named(context, &arguments[1]).map(|target| {
-        target.clone().probe(move |found, now_ms| match found.shown(now_ms) {
-            Some(shown) if shown.kind() != Some(Kind::Stream) => Err(Reply::error(failure::WRONG_TYPE)),
-            _ => Ok(target.change(Edit::kind(work), Reply::Ok)),
-        })
+    let target = Target::named(context, &arguments[1])?;
+    Ok(target.clone().probe(move |found, now_ms| match found.shown(now_ms) {
+        Some(shown) if shown.kind() != Some(Kind::Stream) => Err(Reply::error(failure::WRONG_TYPE)),
+        _ => Ok(target.change(Edit::kind(work), Reply::Ok)),
     }))
 }
 

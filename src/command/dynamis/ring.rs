@@ -74,29 +74,29 @@ pub(super) fn split_force(arguments: &[Bytes]) -> (&[Bytes], bool) {
 
 /// `DYN.LEAVE [node-id] [FORCE]`: makes the given node, or this one, hand off its data and then stop. `FORCE` works
 /// even if that breaks the promise of a database's kind.
-pub fn leave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn leave(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (arguments, force) = split_force(&arguments[1..]);
     let id = match arguments.first() {
-        None => Ok(context.server.coordinator.view().own().id),
-        Some(argument) => known_id(context, argument),
+        None => context.server.coordinator.view().own().id,
+        Some(argument) => known_id(context, argument)?,
     };
-    id.map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Leave { id, force }))
+    Ok(requested_change(context, RingRequest::Leave { id, force }))
 }
 
 /// `CLUSTER FORGET node-id [node-id ...] | ZONE name | REGION name [FORCE]`: declares nodes permanently dead. `FORCE`
 /// works even if data is lost, or no majority is possible without those nodes. Using it on both sides of a network
 /// partition splits the cluster in two.
-pub fn forget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn forget(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (ids, force) = match &arguments[2..] {
         [word, options @ ..] if is(word, "ZONE") || is(word, "REGION") => match options {
             [name] => (ids_in(context, word, name), false),
             [name, last] if is(last, "FORCE") => (ids_in(context, word, name), true),
-            _ => return Step::Reply(syntax_error()),
+            _ => return Err(syntax_error()),
         },
         [ids @ .., last] if !ids.is_empty() && is(last, "FORCE") => (known_ids(context, ids), true),
         ids => (known_ids(context, ids), false),
     };
-    ids.map_or_else(Step::Reply, |ids| requested_change(context, RingRequest::Forget { ids, force }))
+    Ok(requested_change(context, RingRequest::Forget { ids: ids?, force }))
 }
 
 fn known_ids(context: &CommandContext, arguments: &[Bytes]) -> Result<BTreeSet<NodeId>, Reply> {
@@ -147,8 +147,8 @@ pub fn meet(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `DYN.REPLACE dead-id`: gives a dead node's ring position to this node, which must not have one yet.
-pub fn replace(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    known_id(context, &arguments[1]).map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Replace(id)))
+pub fn replace(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    Ok(requested_change(context, RingRequest::Replace(known_id(context, &arguments[1])?)))
 }
 
 /// `DYN.SPLIT`: doubles the number of partitions.
@@ -257,28 +257,21 @@ fn progress_reply(node: &Node, progress: &Progress) -> Reply {
 
 /// `DYN.PLAN JOIN [ZONE zone] [WEIGHT weight] | LEAVE id | WEIGHT id weight | ZONE id zone | N n | SPLIT`: reports
 /// which data the change would move.
-pub fn plan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn plan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let view = context.server.coordinator.view();
     let database = context.session.stored();
-    let mut desired_state = DesiredState::default();
-    if let Err(reply) = parse_planned_change(context, &view, &arguments[1..], &mut desired_state) {
-        return Step::Reply(reply);
-    }
+    let desired_state = planned_change(context, &view, &arguments[1..])?;
     let replica = context.server.coordinator.replica().clone();
     let copies = policy::in_force(context, database).n;
     let reader = replica.clone();
     let work = move || plan_reply(&view, &desired_state, database, copies, &reader);
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         replica.large_work.run(0, work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
-    }))
+    })))
 }
 
-fn parse_planned_change(
-    context: &CommandContext,
-    view: &View,
-    arguments: &[Bytes],
-    desired_state: &mut DesiredState,
-) -> Result<(), Reply> {
+fn planned_change(context: &CommandContext, view: &View, arguments: &[Bytes]) -> Result<DesiredState, Reply> {
+    let mut desired_state = DesiredState::default();
     let weight = |argument: &[u8]| match u32::try_from(integer(argument)?) {
         Ok(weight @ 1..=1000) => Ok(weight),
         _ => Err(Reply::error("ERR weight must be between 1 and 1000")),
@@ -319,7 +312,7 @@ fn parse_planned_change(
         [argument] if is(argument, "SPLIT") => desired_state.splits(view.configuration.target().splits.len() as u8 + 1),
         _ => return Err(syntax_error()),
     }
-    Ok(())
+    Ok(desired_state)
 }
 
 fn plan_reply(view: &View, desired_state: &DesiredState, database: u8, copies: u8, replica: &Replica) -> Reply {

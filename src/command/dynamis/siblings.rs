@@ -12,7 +12,7 @@ use crate::command::arguments::syntax_error;
 use crate::command::arguments::target::looked;
 use crate::command::generic::scan::{scan_reply, scan_until_full, walk_from};
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, failure};
+use crate::command::{CommandContext, failure};
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
 use crate::domain::collection::{CONTESTED_NAMES_MAX, Kind};
@@ -35,19 +35,17 @@ const COMBINED_BYTES_MAX: usize = 16 << 10;
 
 /// `DYN.SIBLINGS cursor [MATCH pattern] [COUNT count]`: the next cursor, and for each result the key, the name of the
 /// member or nil, and the number of siblings.
-pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let Some(from) = read_cursor(&arguments[1]).map(Cursor::read) else {
-        return done(Reply::error("ERR invalid cursor"));
-    };
-    let options = match Options::read(&arguments[2..]) {
-        Ok(options) if options.kind.is_none() => options,
-        other => return done(other.err().unwrap_or_else(syntax_error)),
-    };
+pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let from = read_cursor(&arguments[1]).map(Cursor::read).ok_or_else(|| Reply::error("ERR invalid cursor"))?;
+    let options = Options::read(&arguments[2..])?;
+    if options.kind.is_some() {
+        return Err(syntax_error());
+    }
     let (walk, session) = (walk_from(context, from), &context.session);
     let reader =
         Reader { coordinator: context.server.coordinator.clone(), caller: session.caller.clone(), r: session.r };
     let database = session.stored();
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         let (cursor, names) = match scan_until_full(walk, from, &options).await {
             Ok(found) => found,
             Err(failed) => return failure::reply_to_read(failed),
@@ -61,7 +59,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             }
         }
         scan_reply(cursor, results)
-    }))
+    })))
 }
 
 struct Reader {

@@ -10,7 +10,7 @@
 //! - Replies, errors and the order of error checks match Redis 7.0.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, or_reply, put, put_held};
+use crate::command::arguments::target::{Target, put, put_held};
 use crate::command::arguments::{Form, integer, is, syntax_error};
 use crate::command::rdb::expiring_hash::drop_expired;
 use crate::command::rdb::{module, payload};
@@ -25,26 +25,25 @@ use crate::runtime::offload;
 use bytes::Bytes;
 
 /// `DUMP key`: the value in Redis's format, or nil.
-pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).map(|target| {
-        let allowance = target.allowance.clone();
-        target.get(move |object, now_ms| {
-            let held = object.held(now_ms);
-            let claim = allowance.claim(object.encoded_bytes().max(module::expanded_bytes(&held)))?;
-            let payload = match held {
-                Held::Nothing => return Ok(Step::Reply(Reply::Null)),
-                Held::String(value) => payload::pack(&value),
-                Held::Collection(collection) => payload::pack_collection(&collection),
-            };
-            Ok(Step::Reply(Reply::Bulk(claim.cover(payload.into()))))
-        })
+pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let target = Target::named(context, &arguments[1])?;
+    let allowance = target.allowance.clone();
+    Ok(target.get(move |object, now_ms| {
+        let held = object.held(now_ms);
+        let claim = allowance.claim(object.encoded_bytes().max(module::expanded_bytes(&held)))?;
+        let payload = match held {
+            Held::Nothing => return Ok(Step::Reply(Reply::Null)),
+            Held::String(value) => payload::pack(&value),
+            Held::Collection(collection) => payload::pack_collection(&collection),
+        };
+        Ok(Step::Reply(Reply::Bulk(claim.cover(payload.into()))))
     }))
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
-pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (now_ms, limit) = (context.now_ms, value_bytes_max(context));
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| restore_at(target, arguments, now_ms, limit)))
+    restore_at(Target::named(context, &arguments[1])?, arguments, now_ms, limit)
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -14,27 +14,17 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-/// `EXISTS key [key …]`: how many of the named keys hold a value; a key named twice counts twice.
-pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let operations: Result<Operations, Reply> = arguments[1..].iter().map(|key| probe(context, key)).collect();
-    match operations {
-        Ok(operations) => Step::Ask(operations, Then::Plain(count_live)),
-        Err(reply) => Step::Reply(reply),
-    }
-}
-
-/// `TOUCH key [key …]`: like [`exists`], but it counts as an access for the LRU and LFU policies.
-pub fn touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    exists(context, arguments)
+/// `EXISTS key [key …]`: how many of the named keys hold a value; a key named twice counts twice. `TOUCH` does the
+/// same, but counts as an access for the LRU and LFU policies.
+pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let probes: Result<Operations, Reply> = arguments[1..].iter().map(|key| probe(context, key)).collect();
+    Ok(Step::Ask(probes?, Then::Plain(count_live)))
 }
 
 /// `TYPE key`: the name of the key's type, such as `string`, `hash`, `set`, `zset` or `list`, or `none` if the key does
 /// not exist.
-pub fn type_of(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    match probe(context, &arguments[1]) {
-        Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(name_type)),
-        Err(reply) => Step::Reply(reply),
-    }
+pub fn type_of(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    Ok(Step::Ask(smallvec![probe(context, &arguments[1])?], Then::Plain(name_type)))
 }
 
 /// Reads a key's existence and type, for which one member is enough.

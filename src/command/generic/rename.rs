@@ -27,40 +27,36 @@ use smallvec::smallvec;
 use std::collections::BTreeSet;
 
 /// `RENAME key newkey`
-pub fn rename(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn rename(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let answers = Answers { missing: Reply::error("ERR no such key"), done: Reply::Ok };
     within(context, arguments, Transfer { moves: true, replaces: true, answers })
 }
 
 /// `RENAMENX key newkey`: 1, or 0 when the new key has a value.
-pub fn renamenx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn renamenx(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let answers = Answers { missing: Reply::error("ERR no such key"), done: Reply::Integer(1) };
     within(context, arguments, Transfer { moves: true, replaces: false, answers })
 }
 
 /// `COPY source destination [DB index] [REPLACE]`: 1, or 0 if the source is missing, or if the destination exists and
 /// `REPLACE` is not given.
-pub fn copy(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(CopyOptions::read(&arguments[3..], context.session.database).and_then(|options| {
-        let transfer = Transfer { moves: false, replaces: options.replaces, answers: Answers::count() };
-        transfer.across(context, &arguments[1], &arguments[2], options.database)
-    }))
+pub fn copy(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let options = CopyOptions::read(&arguments[3..], context.session.database)?;
+    let transfer = Transfer { moves: false, replaces: options.replaces, answers: Answers::count() };
+    transfer.across(context, &arguments[1], &arguments[2], options.database)
 }
 
 /// `MOVE key index`: 1, or 0 if the source is missing or the destination exists.
-pub fn move_to(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(database(&arguments[2]).and_then(|database| {
-        let transfer = Transfer { moves: true, replaces: false, answers: Answers::count() };
-        transfer.across(context, &arguments[1], &arguments[1], database)
-    }))
+pub fn move_to(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let transfer = Transfer { moves: true, replaces: false, answers: Answers::count() };
+    transfer.across(context, &arguments[1], &arguments[1], database(&arguments[2])?)
 }
 
 /// RENAME and RENAMENX. Renaming a key to itself only checks that it exists.
-fn within(context: &mut CommandContext, arguments: &[Bytes], transfer: Transfer) -> Step {
-    or_reply(Target::named(context, &arguments[1]).and_then(|from| {
-        let to = Target::named(context, &arguments[2])?;
-        Ok(if from.key() == to.key() { transfer.onto_itself(from) } else { transfer.begin(from, to) })
-    }))
+fn within(context: &mut CommandContext, arguments: &[Bytes], transfer: Transfer) -> Result<Step, Reply> {
+    let from = Target::named(context, &arguments[1])?;
+    let to = Target::named(context, &arguments[2])?;
+    Ok(if from.key() == to.key() { transfer.onto_itself(from) } else { transfer.begin(from, to) })
 }
 
 struct CopyOptions {

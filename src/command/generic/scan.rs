@@ -75,20 +75,15 @@ fn cover_of_scan(context: &CommandContext) -> SlotRanges {
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
-pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let Some(from) = read_cursor(&arguments[1]).map(Cursor::read) else {
-        return done(Reply::error("ERR invalid cursor"));
-    };
-    let mut options = match Options::read(&arguments[2..]) {
-        Ok(options) => options,
-        Err(reply) => return done(reply),
-    };
+pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let from = read_cursor(&arguments[1]).map(Cursor::read).ok_or_else(|| Reply::error("ERR invalid cursor"))?;
+    let mut options = Options::read(&arguments[2..])?;
     if context.session.is_script && !arguments[2..].iter().step_by(2).any(|name| is(name, "COUNT")) {
         options.count = COUNT_IN_SCRIPTS;
     }
     let mut types = Kind::all().map(Kind::name).chain(["string"]);
     if options.kind.as_ref().is_some_and(|kind| !types.any(|name| is(kind, name))) {
-        return done(scan_reply(0, Vec::new()));
+        return Ok(done(scan_reply(0, Vec::new())));
     }
     let of_type = options.kind.clone().map(|kind| OfType {
         coordinator: context.server.coordinator.clone(),
@@ -98,7 +93,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         kind,
     });
     let walk = walk_from(context, from);
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         let (cursor, keys) = match scan_until_full(walk, from, &options).await {
             Ok(found) => found,
             Err(failed) => return failure::reply_to_read(failed),
@@ -108,7 +103,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             None => Ok(keys),
         };
         answer(keys, |keys| scan_reply(cursor, keys))
-    }))
+    })))
 }
 
 /// Continues the connection's scan at a cursor.

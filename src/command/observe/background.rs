@@ -9,7 +9,7 @@
 
 pub mod pace;
 
-use crate::command::arguments::integer;
+use crate::command::arguments::{integer, syntax_error};
 use crate::command::step::Step;
 use crate::command::{CommandContext, Server, done, help_lines, text};
 use crate::config::value::memory;
@@ -189,34 +189,25 @@ fn control(
     context: &CommandContext,
     argument: &[u8],
     control: impl FnOnce(&Replica, Task) -> Result<(), Reply>,
-) -> Step {
+) -> Result<Step, Reply> {
     let replica = context.server.coordinator.replica();
-    let result = task(argument).and_then(|task| control(replica, task).map(|()| task));
-    done(match result {
-        Ok(task) => {
-            pauses::apply(replica);
-            rows(context.server).iter().find(|row| row.task == task).map_or(Reply::Null, Row::shown)
-        }
-        Err(refusal) => refusal,
-    })
+    let task = task(argument)?;
+    control(replica, task)?;
+    pauses::apply(replica);
+    Ok(done(rows(context.server).iter().find(|row| row.task == task).map_or(Reply::Null, Row::shown)))
 }
 
 /// `DYN.BACKGROUND PAUSE task [seconds]`
-pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let seconds = match &arguments[3..] {
-        [] => Ok(PAUSE_S),
-        [seconds] => integer(seconds),
-        _ => Err(crate::command::arguments::syntax_error()),
+        [] => PAUSE_S,
+        [seconds] => integer(seconds)?,
+        _ => return Err(syntax_error()),
     };
-    let seconds = match seconds {
-        Ok(seconds @ 1..=PAUSE_S_MAX) => seconds.unsigned_abs(),
-        Ok(_) => {
-            return done(Reply::Error(format!(
-                "ERR a pause must last 1 to {PAUSE_S_MAX} seconds; nothing was changed"
-            )));
-        }
-        Err(refusal) => return done(refusal),
-    };
+    if !(1..=PAUSE_S_MAX).contains(&seconds) {
+        return Err(Reply::Error(format!("ERR a pause must last 1 to {PAUSE_S_MAX} seconds; nothing was changed")));
+    }
+    let seconds = seconds.unsigned_abs();
     control(context, &arguments[2], |replica, task| {
         let refuse = |why: &str| {
             Err(Reply::Error(format!("ERR {} cannot be paused: {why}; use RATE to slow it down", task.name())))
@@ -241,7 +232,7 @@ pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `DYN.BACKGROUND RESUME task`
-pub fn resume(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn resume(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     control(context, &arguments[2], |replica, task| {
         if replica.throttle.is_paused(task) {
             replica.throttle.pause(task, None);
@@ -252,10 +243,10 @@ pub fn resume(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `DYN.BACKGROUND RATE task bytes`
-pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let bytes_per_s = std::str::from_utf8(&arguments[3]).ok().and_then(memory);
     let Some(bytes_per_s) = bytes_per_s.filter(|bytes| *bytes == 0 || *bytes >= BYTES_PER_S_MIN) else {
-        return done(Reply::error(
+        return Err(Reply::error(
             "ERR the rate must be at least 1mb per second (in Redis's units), or 0 to apply only the shared \
              budget; nothing was changed",
         ));

@@ -106,34 +106,20 @@ fn percent(part: u64, whole: u64) -> f64 {
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`
-pub fn usage(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let wrong = match &arguments[3..] {
-        [] => None,
-        [option, count] if is(option, "SAMPLES") => match integer(count) {
-            Ok(count) if count < 0 => Some(syntax_error()),
-            Ok(_) => None,
-            Err(refusal) => Some(refusal),
-        },
-        _ => Some(syntax_error()),
+pub fn usage(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    match &arguments[3..] {
+        [] => {}
+        [option, count] if is(option, "SAMPLES") && integer(count)? >= 0 => {}
+        _ => return Err(syntax_error()),
+    }
+    let target = Target::named(context, &arguments[2])?;
+    let key_bytes = target.key().as_bytes().len();
+    let read = excerpt::sample(&context.server.coordinator, target, SAMPLES);
+    let then = move |mut outcomes: Outcomes, now_ms| {
+        let bytes = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| bytes(outcome, now_ms));
+        reply_or_error(bytes.map(|bytes| bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64))))
     };
-    if let Some(refusal) = wrong {
-        return done(refusal);
-    }
-    match Target::named(context, &arguments[2]) {
-        Err(refusal) => done(refusal),
-        Ok(target) => {
-            let key_bytes = target.key().as_bytes().len();
-            let read = excerpt::sample(&context.server.coordinator, target, SAMPLES);
-            let then = move |mut outcomes: Outcomes, now_ms| {
-                let bytes =
-                    outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| bytes(outcome, now_ms));
-                reply_or_error(
-                    bytes.map(|bytes| bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64))),
-                )
-            };
-            Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
-        }
-    }
+    Ok(Step::Ask(smallvec![read], Then::Answer(Box::new(then))))
 }
 
 /// The size of the object that was read, or `None` if the key does not exist.

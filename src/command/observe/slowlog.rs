@@ -15,9 +15,9 @@ pub mod log;
 use super::executed::Executed;
 use super::phases::Phase;
 use super::redact::shown;
-use crate::command::arguments::{parse_integer, syntax_error};
+use crate::command::arguments::{parse_integer, syntax_error, wrong_subcommand};
 use crate::command::step::Step;
-use crate::command::{CommandContext, Server, done, help_lines, text};
+use crate::command::{CommandContext, Server, done, help_lines};
 use crate::coordinator::request::waits::Waits;
 use crate::dynamo::gossip::state::address;
 use crate::membership::view::View;
@@ -64,22 +64,13 @@ fn shortened(argument: &[u8]) -> Bytes {
 }
 
 /// `SLOWLOG GET [count]`
-pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let count = match &arguments[2..] {
-        [] => DEFAULT_COUNT,
-        [count] => match parse_count(count) {
-            Ok(count) => count,
-            Err(refusal) => return done(refusal),
-        },
-        _ => {
-            return done(Reply::error(format!(
-                "ERR unknown subcommand or wrong number of arguments for '{}'. Try SLOWLOG HELP.",
-                text(&arguments[1])
-            )));
-        }
-    };
+pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    if arguments.len() > 3 {
+        return Err(wrong_subcommand("SLOWLOG", &arguments[1]));
+    }
+    let count = count(&arguments[2..])?;
     let log = context.server.slow_log.lock();
-    done(Reply::Array(log.newest().take(count).map(|(id, slow)| entry_reply(id, slow)).collect()))
+    Ok(done(Reply::Array(log.newest().take(count).map(|(id, slow)| entry_reply(id, slow)).collect())))
 }
 
 /// Parses the number of entries to return, where -1 means all.
@@ -91,7 +82,7 @@ fn parse_count(count: &[u8]) -> Result<usize, Reply> {
     }
 }
 
-/// The number of entries that the arguments of `DYN.SLOWLOG` ask for.
+/// The number of entries that the arguments of `SLOWLOG GET` or `DYN.SLOWLOG` ask for.
 pub(super) fn count(arguments: &[Bytes]) -> Result<usize, Reply> {
     match arguments {
         [] => Ok(DEFAULT_COUNT),
@@ -173,6 +164,7 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 mod tests {
     use super::*;
     use crate::command::table::table;
+    use crate::command::text;
     use crate::session::clients::Clients;
 
     fn kept(arguments: &[&str]) -> Vec<String> {

@@ -61,20 +61,14 @@ pub fn status(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 }
 
 /// `DYN.SLOWLOG [count] [CLUSTER]`
-pub fn slow_log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn slow_log(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let is_cluster = arguments.len() > 1 && is(&arguments[arguments.len() - 1], "CLUSTER");
-    match slowlog::count(&arguments[1..arguments.len() - usize::from(is_cluster)]) {
-        Err(refusal) => done(refusal),
-        Ok(count) if is_cluster => {
-            let is_resp3 = context.session.protocol == Protocol::Resp3;
-            each_node(
-                context,
-                "entries",
-                StatusRequest::SlowLog { is_resp3, count: count.min(SLOW_PER_NODE_MAX) as u32 },
-            )
-        }
-        Ok(count) => done(slowlog::explained(context.server, count)),
+    let count = slowlog::count(&arguments[1..arguments.len() - usize::from(is_cluster)])?;
+    if !is_cluster {
+        return Ok(done(slowlog::explained(context.server, count)));
     }
+    let is_resp3 = context.session.protocol == Protocol::Resp3;
+    Ok(each_node(context, "entries", StatusRequest::SlowLog { is_resp3, count: count.min(SLOW_PER_NODE_MAX) as u32 }))
 }
 
 /// Returns a map for each node, in which `field` holds the node's response.
@@ -95,19 +89,17 @@ fn each_node(context: &CommandContext, field: &'static str, request: StatusReque
 }
 
 /// `DYN.TRAFFIC [seconds [node-id]]`
-pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let seconds = match arguments.get(1).map_or(Ok(HISTORY_S as i64), |seconds| integer(seconds)) {
-        _ if arguments.len() > 3 => return done(syntax_error()),
-        Ok(seconds) if (1..=HISTORY_S as i64).contains(&seconds) => seconds.unsigned_abs(),
-        Ok(_) => return done(Reply::Error(format!("ERR seconds must be between 1 and {HISTORY_S}"))),
-        Err(refusal) => return done(refusal),
+pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    if arguments.len() > 3 {
+        return Err(syntax_error());
+    }
+    let seconds = match arguments.get(1).map_or(Ok(HISTORY_S as i64), |seconds| integer(seconds))? {
+        seconds if (1..=HISTORY_S as i64).contains(&seconds) => seconds.unsigned_abs(),
+        _ => return Err(Reply::Error(format!("ERR seconds must be between 1 and {HISTORY_S}"))),
     };
-    let only = match arguments.get(2).map(|id| known_id(context, id)).transpose() {
-        Ok(only) => only,
-        Err(refusal) => return done(refusal),
-    };
+    let only = arguments.get(2).map(|id| known_id(context, id)).transpose()?;
     let (coordinator, now_s) = (context.server.coordinator.clone(), context.now_ms / 1000);
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         let view = coordinator.view();
         let nodes: Vec<&Node> = view.nodes.iter().filter(|node| only.is_none_or(|id| id == node.id)).collect();
         let request = StatusRequest::Traffic { after_s: now_s.saturating_sub(seconds) };
@@ -128,7 +120,7 @@ pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             ]))
         });
         Reply::Array(rows.collect())
-    }))
+    })))
 }
 
 /// Builds this node's response to a status request from any node.

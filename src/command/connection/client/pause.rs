@@ -4,7 +4,7 @@
 //! keep serving their clients. `UNBLOCK` releases a client that is in a blocking command, but a paused client must wait
 //! until the pause ends.
 
-use crate::command::arguments::{integer, is, parse_integer};
+use crate::command::arguments::{integer, is, timeout_ms, wrong_subcommand};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done};
 use crate::resp::reply::Reply;
@@ -15,14 +15,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// `CLIENT PAUSE milliseconds [WRITE|ALL]`
-pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    done(read_pause(&arguments[2..]).map_or_else(
-        |refusal| refusal,
-        |(time, held)| {
-            context.server.pause.begin(held, Instant::now(), time);
-            Reply::Ok
-        },
-    ))
+pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (time, held) = read_pause(&arguments[2..])?;
+    context.server.pause.begin(held, Instant::now(), time);
+    Ok(done(Reply::Ok))
 }
 
 fn read_pause(arguments: &[Bytes]) -> Result<(Duration, Held), Reply> {
@@ -31,15 +27,9 @@ fn read_pause(arguments: &[Bytes]) -> Result<(Duration, Held), Reply> {
         [_, mode] if is(mode, "ALL") => Held::All,
         [_, mode] if is(mode, "WRITE") => Held::Writes,
         [_, _] => return Err(Reply::error("ERR CLIENT PAUSE mode must be WRITE or ALL")),
-        _ => return Err(too_many_arguments("PAUSE")),
+        _ => return Err(wrong_subcommand("CLIENT", b"PAUSE")),
     };
-    match parse_integer(&arguments[0]) {
-        None => Err(Reply::error("ERR timeout is not an integer or out of range")),
-        Some(timeout_ms) => match u64::try_from(timeout_ms) {
-            Err(_) => Err(Reply::error("ERR timeout is negative")),
-            Ok(timeout_ms) => Ok((Duration::from_millis(timeout_ms), held)),
-        },
-    }
+    Ok((timeout_ms(&arguments[0])?, held))
 }
 
 /// `CLIENT UNPAUSE`
@@ -49,14 +39,10 @@ pub fn unpause(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 }
 
 /// `CLIENT UNBLOCK client-id [TIMEOUT|ERROR]`
-pub fn unblock(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    done(read_unblock(&arguments[2..]).map_or_else(
-        |refusal| refusal,
-        |(id, how)| {
-            let client = context.server.clients.all().into_iter().find(|client| client.id as i64 == id);
-            Reply::Integer(i64::from(client.is_some_and(|client| client.unblock(how))))
-        },
-    ))
+pub fn unblock(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (id, how) = read_unblock(&arguments[2..])?;
+    let client = context.server.clients.all().into_iter().find(|client| client.id as i64 == id);
+    Ok(done(Reply::Integer(i64::from(client.is_some_and(|client| client.unblock(how))))))
 }
 
 fn read_unblock(arguments: &[Bytes]) -> Result<(i64, Unblock), Reply> {
@@ -65,14 +51,9 @@ fn read_unblock(arguments: &[Bytes]) -> Result<(i64, Unblock), Reply> {
         [_, reason] if is(reason, "TIMEOUT") => Unblock::TimedOut,
         [_, reason] if is(reason, "ERROR") => Unblock::WithError,
         [_, _] => return Err(Reply::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
-        _ => return Err(too_many_arguments("UNBLOCK")),
+        _ => return Err(wrong_subcommand("CLIENT", b"UNBLOCK")),
     };
     Ok((integer(&arguments[0])?, how))
-}
-
-/// The error for too many arguments to a subcommand that has optional ones.
-fn too_many_arguments(subcommand: &str) -> Reply {
-    Reply::error(format!("ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try CLIENT HELP."))
 }
 
 #[cfg(test)]

@@ -13,17 +13,15 @@ use std::sync::atomic::Ordering::Relaxed;
 const PREFIXES_MAX: usize = 1000;
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix …] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
-pub fn tracking(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let result = options(&context.server.clients, &arguments[3..]).and_then(|(options, is_broadcast)| {
-        if is(&arguments[2], "ON") {
-            return turn_on(context, options, is_broadcast);
-        } else if !is(&arguments[2], "OFF") {
-            return Err(syntax_error());
-        }
-        context.session.stop_tracking();
-        Ok(done(Reply::Ok))
-    });
-    result.unwrap_or_else(done)
+pub fn tracking(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (options, is_broadcast) = options(&context.server.clients, &arguments[3..])?;
+    if is(&arguments[2], "ON") {
+        return turn_on(context, options, is_broadcast);
+    } else if !is(&arguments[2], "OFF") {
+        return Err(syntax_error());
+    }
+    context.session.stop_tracking();
+    Ok(done(Reply::Ok))
 }
 
 /// Checks a `CLIENT TRACKING` request without applying it. It may redirect to one of `clients`.

@@ -1,8 +1,9 @@
 //! `PUBSUB CHANNELS`, `NUMSUB` and `NUMPAT`. They cover all reachable nodes. In the cluster view they cover only this
 //! node, because cluster clients query every node and add up the results.
 
+use crate::command::arguments::wrong_subcommand;
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, help_lines, text};
+use crate::command::{CommandContext, done, help_lines};
 use crate::coordinator::pubsub::Found;
 use crate::dynamo::message::publish::{Names, Survey};
 use crate::resp::reply::Reply;
@@ -49,12 +50,7 @@ fn list(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let pattern = match &arguments[2..] {
         [] => None,
         [pattern] => Some(pattern.clone()),
-        _ => {
-            return done(Reply::error(format!(
-                "ERR unknown subcommand or wrong number of arguments for '{}'. Try PUBSUB HELP.",
-                text(&arguments[1])
-            )));
-        }
+        _ => return done(wrong_subcommand("PUBSUB", &arguments[1])),
     };
     let found = survey_for(context, Survey { kind: kind as u8, names: Names::Matching(pattern) });
     Step::Wait(Box::pin(async move { Reply::Array(found.await.into_keys().map(Reply::Bulk).collect()) }))

@@ -1,4 +1,5 @@
 use super::*;
+use crate::command::arguments::target::or_reply;
 use crate::command::arguments::target::test_support::{NOW_MS, after_get, edits, object, one, replies, target, writes};
 use crate::domain::collection::Write;
 use crate::domain::object::Object;
