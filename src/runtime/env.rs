@@ -38,7 +38,7 @@ pub const CLOCK_BEHIND_VARIABLE: &str = "DYNAMIS_REPLAY_CLOCK_BEHIND_MS";
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     if is_simulated() {
-        let delay = simulation::blocking_time();
+        let delay = simulation::some_time(simulation::BLOCKED_MS_MAX);
         return spawn(async move {
             tokio::time::sleep(delay).await;
             work()

@@ -62,6 +62,7 @@ mod value_files;
 
 use std::cell::RefCell;
 use std::collections::HashSet;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -396,7 +397,7 @@ impl Engine for DiskEngine {
     }
 
     fn background(&self) -> Background {
-        Background { record_bytes: self.state.record_bytes(), ..self.state.tables.objects().background() }
+        Background { record_bytes: self.state.memtable.bytes(), ..self.state.tables.objects().background() }
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -446,7 +447,11 @@ impl Engine for DiskEngine {
 
     fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         let scan = |see: &mut Visit<'_>| {
-            self.state.scan_logged(see);
+            let mut unflushed = self.state.unflushed();
+            let _ = unflushed.try_for_each(|entry| match entry.value() {
+                Some(record) => see(entry.key(), record),
+                None => ControlFlow::Continue(()),
+            });
             Ok(())
         };
         scan_entries(scan, |key| self.get(Keyspace::Objects, key), visit)

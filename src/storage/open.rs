@@ -159,9 +159,9 @@ pub fn set_aside(settings: &Settings, now_ms: u64) -> Result<Option<PathBuf>, Op
 
 /// Opens the on-disk engine. A panic does not count as corruption, because it may come from a bug in this program that
 /// would affect every node.
-fn open_disk(folder: &Path, settings: &DiskSettings, synced: Option<CommitId>) -> Result<Box<dyn Engine>, OpenError> {
+fn open_disk(folder: &Path, settings: &DiskSettings, synced: Option<CommitId>) -> Result<Arc<dyn Engine>, OpenError> {
     match catch_unwind(AssertUnwindSafe(|| DiskEngine::open_after(folder, settings, synced))) {
-        Ok(opened) => Ok(Box::new(opened?)),
+        Ok(opened) => Ok(Arc::new(opened?)),
         Err(_) => Err(OpenError::Engine { path: folder.into(), why: "it panicked".into() }),
     }
 }

@@ -28,17 +28,17 @@ use super::key_value::KeyValue;
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens the engine, or returns its error message.
-pub type Opener = Box<dyn Fn() -> Result<Box<dyn Engine>, String> + Send + Sync>;
+pub type Opener = Box<dyn Fn() -> Result<Arc<dyn Engine>, String> + Send + Sync>;
 
 /// An engine that can be reopened in place.
 pub struct Reopenable {
-    current: ArcSwapOption<Box<dyn Engine>>,
+    current: ArcSwapOption<Arc<dyn Engine>>,
     open: Opener,
 }
 
 impl Reopenable {
-    /// Wraps an open engine. `open` is used to reopen it.
-    pub fn new(engine: Box<dyn Engine>, open: Opener) -> Reopenable {
+    /// Wraps an open engine, which closes when its last reference is dropped. `open` is used to reopen it.
+    pub fn new(engine: Arc<dyn Engine>, open: Opener) -> Reopenable {
         Reopenable { current: ArcSwapOption::from_pointee(engine), open }
     }
 
@@ -47,6 +47,11 @@ impl Reopenable {
             Some(engine) => call(&***engine),
             None => Err(StorageError::Closed),
         }
+    }
+
+    /// Like [`Reopenable::with`], for a call that cannot fail. A closed engine does nothing and returns the default.
+    fn if_open<T: Default>(&self, call: impl FnOnce(&dyn Engine) -> T) -> T {
+        self.with(|engine| Ok(call(engine))).unwrap_or_default()
     }
 
     /// Closes the engine once no thread is using it.
@@ -77,15 +82,12 @@ impl Engine for Reopenable {
 
     fn fetch_ahead(&self, keys: &[&[u8]]) -> Option<Pending> {
         // If the engine is closed, the read itself reports the error.
-        self.with(|engine| Ok(engine.fetch_ahead(keys))).unwrap_or_default()
+        self.if_open(|engine| engine.fetch_ahead(keys))
     }
 
     fn write_blobs_ahead(&self, record: &KeyValue, sync: bool) {
         // If the engine is closed, the commit reports the error.
-        let _ = self.with(|engine| {
-            engine.write_blobs_ahead(record, sync);
-            Ok(())
-        });
+        self.if_open(|engine| engine.write_blobs_ahead(record, sync));
     }
 
     fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
@@ -93,35 +95,29 @@ impl Engine for Reopenable {
     }
 
     fn can_commit_inline(&self) -> bool {
-        self.with(|engine| Ok(engine.can_commit_inline())).unwrap_or_default()
+        self.if_open(|engine| engine.can_commit_inline())
     }
 
     fn is_full(&self) -> bool {
-        self.with(|engine| Ok(engine.is_full())).unwrap_or_default()
+        self.if_open(|engine| engine.is_full())
     }
 
     fn is_behind(&self) -> bool {
-        self.with(|engine| Ok(engine.is_behind())).unwrap_or_default()
+        self.if_open(|engine| engine.is_behind())
     }
 
     fn steer_compaction(&self, is_paused: bool, bytes_per_s: u64) {
         // The caller repeats this call, so a closed engine gets the setting after it reopens.
-        let _ = self.with(|engine| {
-            engine.steer_compaction(is_paused, bytes_per_s);
-            Ok(())
-        });
+        self.if_open(|engine| engine.steer_compaction(is_paused, bytes_per_s));
     }
 
     fn compact_all(&self) {
         // A closed engine has nothing to merge.
-        let _ = self.with(|engine| {
-            engine.compact_all();
-            Ok(())
-        });
+        self.if_open(|engine| engine.compact_all());
     }
 
     fn background(&self) -> Background {
-        self.with(|engine| Ok(engine.background())).unwrap_or_default()
+        self.if_open(|engine| engine.background())
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -133,11 +129,11 @@ impl Engine for Reopenable {
     }
 
     fn is_in_doubt(&self) -> bool {
-        self.with(|engine| Ok(engine.is_in_doubt())).unwrap_or_default()
+        self.if_open(|engine| engine.is_in_doubt())
     }
 
     fn lacks_commits(&self) -> bool {
-        self.with(|engine| Ok(engine.lacks_commits())).unwrap_or_default()
+        self.if_open(|engine| engine.lacks_commits())
     }
 
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
@@ -157,21 +153,16 @@ impl Engine for Reopenable {
     }
 
     fn expect_edit(&self, key: &[u8]) {
-        if let Some(engine) = &*self.current.load() {
-            engine.expect_edit(key);
-        }
+        self.if_open(|engine| engine.expect_edit(key));
     }
 
     fn expects_edit(&self, key: &[u8]) -> bool {
-        self.with(|engine| Ok(engine.expects_edit(key))).unwrap_or_default()
+        self.if_open(|engine| engine.expects_edit(key))
     }
 
     fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
         // A closed engine finds the unreferenced blobs when it reopens.
-        let _ = self.with(|engine| {
-            engine.replaced(key, old, new);
-            Ok(())
-        });
+        self.if_open(|engine| engine.replaced(key, old, new));
     }
 
     fn tidy(&self) -> Result<(), StorageError> {
@@ -183,11 +174,11 @@ impl Engine for Reopenable {
     }
 
     fn log_damage(&self) -> LogDamage {
-        self.with(|engine| Ok(engine.log_damage())).unwrap_or_default()
+        self.if_open(|engine| engine.log_damage())
     }
 
     fn has_damage(&self) -> bool {
-        self.with(|engine| Ok(engine.has_damage())).unwrap_or_default()
+        self.if_open(|engine| engine.has_damage())
     }
 
     fn repair(&self, report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
@@ -195,7 +186,7 @@ impl Engine for Reopenable {
     }
 
     fn table_ids(&self) -> Vec<u64> {
-        self.with(|engine| Ok(engine.table_ids())).unwrap_or_default()
+        self.if_open(|engine| engine.table_ids())
     }
 
     fn check_table(&self, id: u64) -> Result<Option<TableCheck>, StorageError> {
@@ -204,10 +195,7 @@ impl Engine for Reopenable {
 
     fn mark_table_damaged(&self, id: u64) {
         // If the engine is closed, the next read or check of that table finds the damage again.
-        let _ = self.with(|engine| {
-            engine.mark_table_damaged(id);
-            Ok(())
-        });
+        self.if_open(|engine| engine.mark_table_damaged(id));
     }
 
     fn check_log_and_metadata(&self) -> Result<u64, StorageError> {
@@ -223,11 +211,11 @@ impl Engine for Reopenable {
     }
 
     fn disk_bytes(&self) -> u64 {
-        self.with(|engine| Ok(engine.disk_bytes())).unwrap_or_default()
+        self.if_open(|engine| engine.disk_bytes())
     }
 
     fn retained_bytes(&self) -> u64 {
-        self.with(|engine| Ok(engine.retained_bytes())).unwrap_or_default()
+        self.if_open(|engine| engine.retained_bytes())
     }
 
     fn can_reopen(&self) -> bool {

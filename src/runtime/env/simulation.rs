@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::runtime::{Handle, Id};
 
 /// The maximum duration of blocking work, in simulated milliseconds.
-const BLOCKED_MS_MAX: u64 = 3;
+pub(super) const BLOCKED_MS_MAX: u64 = 3;
 
 /// The maximum delay of a duplicated frame, in simulated milliseconds.
 const DUPLICATE_DELAY_MS_MAX: u64 = 3_000;
@@ -220,9 +220,4 @@ pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
 pub fn some_time(ms_max: u64) -> Duration {
     let drawn = |host: Arc<Host>| host.random.lock().random_range(0..=ms_max);
     Duration::from_millis(current().map_or(0, drawn))
-}
-
-/// Draws the time that a piece of blocking work takes.
-pub fn blocking_time() -> Duration {
-    some_time(BLOCKED_MS_MAX)
 }

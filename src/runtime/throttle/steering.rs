@@ -23,23 +23,13 @@ pub struct TaskStats {
     pub pause_left: Option<Duration>,
 }
 
+#[derive(Default)]
 pub(super) struct Steering {
     bytes: AtomicU64,
     bytes_per_s_max: AtomicU64,
     /// Callers hold this lock while they wait, so they are served in arrival order.
     limit: tokio::sync::Mutex<Option<RateLimit>>,
     paused_until: watch::Sender<Option<Instant>>,
-}
-
-impl Default for Steering {
-    fn default() -> Steering {
-        Steering {
-            bytes: AtomicU64::new(0),
-            bytes_per_s_max: AtomicU64::new(0),
-            limit: tokio::sync::Mutex::new(None),
-            paused_until: watch::Sender::new(None),
-        }
-    }
 }
 
 impl Steering {

@@ -28,7 +28,7 @@ use crate::runtime::env::Instant;
 use super::io_worker::{self, FsyncTask, IoWorker, Starter};
 use super::pending_writes::{EntryId, Place, Version};
 use super::queue::{Completion, Parts, Submission};
-use super::recovery::{OnReopened, Recovery};
+use super::recovery::Recovery;
 use super::settings::{Committed, Fsync};
 use super::shared::Shared;
 use crate::storage::data_dir::commit_id::CommitId;
@@ -72,7 +72,7 @@ pub(super) struct GroupCommit {
     /// The notes for the next commit.
     notes: Vec<u8>,
     places: HashMap<(Keyspace, Bytes), usize>,
-    recovery: Recovery,
+    pub recovery: Recovery,
     io_worker: Arc<IoWorker>,
 }
 
@@ -116,11 +116,6 @@ impl GroupCommit {
         if sync {
             self.serve_waiters(shared, starter);
         }
-    }
-
-    /// Sets the callback that runs when the engine is reopened. Only the first call has an effect.
-    pub(super) fn on_reopened(&mut self, callback: OnReopened) {
-        self.recovery.on_reopened(callback);
     }
 
     /// Completes a successful or failed group: removes its pending writes and queues its outcomes.

@@ -95,6 +95,7 @@ pub(super) enum Next {
 }
 
 /// The work queue of the I/O threads.
+#[derive(Default)]
 pub(super) struct IoWorker {
     has_threads: bool,
     /// The number of submissions that the worker holds. Submitters check it before they take the lock.
@@ -131,14 +132,7 @@ impl State {
 impl IoWorker {
     /// Creates a worker. With `has_threads`, [`THREADS`] threads must run jobs until [`IoWorker::next`] returns `None`.
     pub(super) fn new(has_threads: bool) -> IoWorker {
-        IoWorker {
-            has_threads,
-            waiting: AtomicUsize::new(0),
-            waiting_with_meta: AtomicUsize::new(0),
-            state: Mutex::default(),
-            work_arrived: Condvar::new(),
-            ended: Condvar::new(),
-        }
+        IoWorker { has_threads, ..IoWorker::default() }
     }
 
     /// Whether tasks run on background threads instead of the caller's.

@@ -22,7 +22,7 @@ use crate::storage::io_gauge::IoGauge;
 use crate::storage::stats::Counters;
 
 /// A disk with less free space than this is nearly full, however low the configured minimum is.
-const ROOM_BYTES_MIN: u64 = 64 << 20;
+pub(super) const ROOM_BYTES_MIN: u64 = 64 << 20;
 
 /// The state shared by the store and its committer.
 pub(super) struct Shared {
@@ -54,10 +54,10 @@ pub(super) struct Shared {
     /// The error with which the engine last failed.
     pub last_failure: Mutex<Option<StorageError>>,
     pub free_bytes: AtomicU64,
-    free_bytes_min: AtomicU64,
+    pub free_bytes_min: AtomicU64,
     pub stall: WriteStall,
     pub settings: StoreSettings,
-    fsync: AtomicU8,
+    pub fsync: AtomicU8,
     clean_stop: AtomicBool,
 }
 
@@ -123,11 +123,6 @@ impl Shared {
         self.room.notify_waiters();
     }
 
-    /// Changes when commits are fsynced, from the next group on.
-    pub(super) fn set_fsync(&self, fsync: Fsync) {
-        self.fsync.store(fsync as u8, Ordering::Relaxed);
-    }
-
     pub(super) fn fsync(&self) -> Fsync {
         match self.fsync.load(Ordering::Relaxed) {
             n if n == Fsync::Always as u8 => Fsync::Always,
@@ -145,11 +140,6 @@ impl Shared {
     /// requires.
     pub(super) fn is_stopping(&self) -> bool {
         self.clean_stop.load(Ordering::Acquire)
-    }
-
-    /// Sets the minimum free space. It takes effect at the next disk check.
-    pub(super) fn set_free_bytes_min(&self, bytes: u64) {
-        self.free_bytes_min.store(bytes, Ordering::Relaxed);
     }
 
     /// Returns an error if an edit could not be committed now.
@@ -187,17 +177,6 @@ impl Shared {
                 "free disk space crossed free-space-min-bytes; {news}"
             );
         }
-    }
-
-    /// Whether the free space is below twice the configured minimum, or below [`ROOM_BYTES_MIN`].
-    pub(super) fn is_low_on_space(&self) -> bool {
-        let floor = self.free_bytes_min.load(Ordering::Relaxed);
-        self.free_bytes.load(Ordering::Relaxed) < floor.saturating_mul(2).max(ROOM_BYTES_MIN)
-    }
-
-    /// The free space above the configured minimum.
-    pub(super) fn headroom_bytes(&self) -> u64 {
-        self.free_bytes.load(Ordering::Relaxed).saturating_sub(self.free_bytes_min.load(Ordering::Relaxed))
     }
 
     /// See [`Store::reserve_used_bytes`](super::store::Store::reserve_used_bytes).

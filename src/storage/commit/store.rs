@@ -45,7 +45,7 @@ use super::paged::delta_chain;
 use super::paged::indexes::Skip;
 use super::recovery::OnReopened;
 pub use super::settings::{Committed, Done, Fsync, StoreSettings};
-use super::shared::Shared;
+use super::shared::{ROOM_BYTES_MIN, Shared};
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::derived::note;
@@ -424,13 +424,13 @@ impl Store {
 
     /// Changes when commits are fsynced, from the next group on.
     pub fn set_fsync(&self, fsync: Fsync) {
-        self.shared.set_fsync(fsync);
+        self.shared.fsync.store(fsync as u8, Ordering::Relaxed);
         self.committer.queue.wake();
     }
 
     /// Sets [`StoreSettings::free_bytes_min`]. It takes effect at the next disk check.
     pub fn set_free_bytes_min(&self, bytes: u64) {
-        self.shared.set_free_bytes_min(bytes);
+        self.shared.free_bytes_min.store(bytes, Ordering::Relaxed);
         self.committer.queue.wake();
     }
 
@@ -466,7 +466,7 @@ impl Store {
 
     /// Sets the callback that runs when the engine is reopened after a disk error. Only the first call has an effect.
     pub fn on_reopened(&self, callback: OnReopened) {
-        self.committer.group_commit.lock().on_reopened(callback);
+        self.committer.group_commit.lock().recovery.on_reopened(callback);
     }
 
     /// Returns the duration of the longest fsync since the last call, in microseconds.
@@ -495,12 +495,14 @@ impl Store {
 
     /// Whether the disk is so full that work which frees space must keep running.
     pub fn is_low_on_space(&self) -> bool {
-        self.shared.is_low_on_space()
+        let floor = self.shared.free_bytes_min.load(Ordering::Relaxed);
+        self.shared.free_bytes.load(Ordering::Relaxed) < floor.saturating_mul(2).max(ROOM_BYTES_MIN)
     }
 
     /// How much the store can grow before it refuses writes.
     pub fn headroom_bytes(&self) -> u64 {
-        self.shared.headroom_bytes()
+        let free = self.shared.free_bytes.load(Ordering::Relaxed);
+        free.saturating_sub(self.shared.free_bytes_min.load(Ordering::Relaxed))
     }
 
     /// How far the free space is below its minimum. Returns `None` if the rest has to be kept for compaction, which

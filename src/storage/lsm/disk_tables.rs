@@ -6,7 +6,7 @@
 //! - A [`Snapshot`] shows one point in time for as long as it exists.
 //! - [`DiskTables::get`] takes no lock. fjall holds a keyspace's lock while it fsyncs its list of tables (10 to 60 ms,
 //!   after each ingestion and compaction), and its own reads would wait for that. This module therefore caches the list
-//!   of tables ([`ReadView`]) and replaces it after each ingestion.
+//!   of tables ([`Views`]) and replaces it after each ingestion.
 //!
 //! # Why objects are not in a fjall keyspace
 //! fjall's compaction cannot be adapted. Each level is ten times larger than the previous one, which rewrites a byte
@@ -35,7 +35,7 @@ use lsm_tree::SeqNo;
 use lsm_tree::table::filter::standard_bloom;
 use parking_lot::Mutex;
 
-use super::sstables::{Adopted, Compactor, Settings, SsTables};
+use super::sstables::{Compactor, Settings, SsTables};
 use super::{fjall_files, table_errors};
 use crate::storage::damage::{HINTS_LOST_KEY, TableCheck};
 use crate::storage::data_dir::checksummed_file::{At, free_bytes_of};
@@ -77,7 +77,8 @@ pub(super) struct DiskTables {
 /// A keyspace, and its tables as readers see them.
 struct Views {
     keyspace: FjallKeyspace,
-    shown: ReadView,
+    /// Reads the tables that contain every ingested entry. They may predate a compaction.
+    shown: ArcSwap<Box<Lookup>>,
 }
 
 /// A point-in-time view of the hints or the metadata.
@@ -104,7 +105,7 @@ impl DiskTables {
         }
         let mut essential = BTreeMap::new();
         for key in ESSENTIAL_KEYS {
-            let value = meta.shown.get(&key).map_err(|error| OpenError::of_engine(folder, error))?;
+            let value = meta.get(&key).map_err(|error| OpenError::of_engine(folder, error))?;
             essential.extend(value.map(|value| (key, value)));
         }
         let objects = Arc::new(open_objects(&database, folder, settings, &meta)?);
@@ -118,11 +119,6 @@ impl DiskTables {
             is_suspect: Arc::default(),
             _compactor,
         })
-    }
-
-    /// Whether the objects in `folder` are stored outside fjall's database.
-    pub(super) fn has_separate_objects(folder: &Path) -> Result<bool, OpenError> {
-        SsTables::exists(&folder.join(OBJECTS_FOLDER))
     }
 
     /// Whether the tables of hints or metadata need a check.
@@ -164,7 +160,7 @@ impl DiskTables {
             views.ingest(kept.iter(), |(key, value)| (key, value.as_deref()))?;
         }
         views.keyspace.tree.drop_range::<Vec<u8>, _>(..=last).map_err(StorageError::write)?;
-        views.shown.renew(&views.keyspace);
+        views.renew();
         Ok(())
     }
 
@@ -183,7 +179,7 @@ impl DiskTables {
 
     pub(super) fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let Some(views) = self.views(space) else { return self.objects.get(key) };
-        views.shown.get(key).inspect_err(|error| suspect(&self.is_suspect, error))
+        views.get(key).inspect_err(|error| suspect(&self.is_suspect, error))
     }
 
     /// Takes a snapshot of hints or metadata. Returns `None` for objects, which use [`SsTables::snapshot`].
@@ -229,7 +225,16 @@ impl DiskTables {
 impl Views {
     fn open(database: &Database, space: Keyspace) -> Result<Views, ::fjall::Error> {
         let keyspace = database.keyspace(space.name(), KeyspaceCreateOptions::default)?;
-        Ok(Views { shown: ReadView::new(&keyspace), keyspace })
+        Ok(Views { shown: ArcSwap::from_pointee(lookup(&keyspace)), keyspace })
+    }
+
+    /// Switches readers to the keyspace's current tables.
+    fn renew(&self) {
+        self.shown.store(Arc::new(lookup(&self.keyspace)));
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        (self.shown.load())(key).map_err(read_error)
     }
 
     fn ingest<E>(
@@ -237,12 +242,11 @@ impl Views {
         entries: impl Iterator<Item = E>,
         read: impl Fn(&E) -> (&[u8], Option<&[u8]>),
     ) -> Result<(), StorageError> {
-        let Views { keyspace, shown } = self;
         let mut entries = entries.peekable();
         if entries.peek().is_none() {
             return Ok(());
         }
-        let mut ingestion = keyspace.start_ingestion().map_err(StorageError::write)?;
+        let mut ingestion = self.keyspace.start_ingestion().map_err(StorageError::write)?;
         for entry in entries {
             let written = match read(&entry) {
                 (key, Some(value)) => ingestion.write(key, value),
@@ -251,7 +255,7 @@ impl Views {
             written.map_err(StorageError::write)?;
         }
         ingestion.finish().map_err(StorageError::write)?;
-        shown.renew(keyspace);
+        self.renew();
         Ok(())
     }
 
@@ -282,22 +286,13 @@ fn open_objects(database: &Database, engine: &Path, settings: Settings, meta: &V
             // Keep this version until its files are hard-linked, because a compaction deletes unreferenced tables.
             let version = old.tree.current_version();
             let runs = version.iter_levels().flat_map(|level| level.iter());
-            let runs: Vec<Vec<Adopted>> = runs.map(|run| run.iter().map(adopted).collect()).collect();
+            let runs: Vec<Vec<&lsm_tree::Table>> = runs.map(|run| run.iter().collect()).collect();
             SsTables::create(&folder, settings, &runs)?
         }
     };
     // The adopted files survive through their hard links.
     old.map(|old| database.delete_keyspace(old)).transpose().map_err(failed)?;
     Ok(objects)
-}
-
-fn adopted(table: &lsm_tree::Table) -> Adopted {
-    Adopted {
-        path: table.path.to_path_buf(),
-        id: table.id(),
-        checksum: table.checksum().into_u128(),
-        sequence_base: table.global_seqno(),
-    }
 }
 
 impl Snapshot {
@@ -317,26 +312,6 @@ impl Snapshot {
 
 /// Finds the value of a key.
 type Lookup = dyn Fn(&[u8]) -> Result<Option<Bytes>, ::fjall::Error> + Send + Sync;
-
-/// The tables that readers use. They contain every ingested entry, but may predate a compaction.
-struct ReadView {
-    lookup: ArcSwap<Box<Lookup>>,
-}
-
-impl ReadView {
-    fn new(keyspace: &FjallKeyspace) -> ReadView {
-        ReadView { lookup: ArcSwap::from_pointee(lookup(keyspace)) }
-    }
-
-    /// Switches readers to the keyspace's current tables.
-    fn renew(&self, keyspace: &FjallKeyspace) {
-        self.lookup.store(Arc::new(lookup(keyspace)));
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        (self.lookup.load())(key).map_err(read_error)
-    }
-}
 
 /// Returns a lookup in the keyspace's current tables, which later changes do not affect.
 fn lookup(keyspace: &FjallKeyspace) -> Box<Lookup> {

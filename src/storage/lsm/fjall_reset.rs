@@ -14,7 +14,7 @@
 use std::path::Path;
 
 use super::disk_tables::{DiskTables, FLUSHED_KEY, OBJECTS_FOLDER};
-use super::sstables::Settings;
+use super::sstables::{Settings, has_manifest};
 use super::{fjall_files, wal_replay};
 use crate::storage::damage::HINTS_LOST_KEY;
 use crate::storage::damage_log;
@@ -41,7 +41,7 @@ pub(super) fn open_tables(
         },
     };
     // Release 0.1 kept the objects in fjall's database, too.
-    let can_reset = DiskTables::has_separate_objects(folder)? && log_folder.try_exists().at(log_folder)?;
+    let can_reset = has_manifest(&objects)? && log_folder.try_exists().at(log_folder)?;
     let Some(synced) = synced.filter(|_| can_reset) else { return Err(error) };
     let Some(first) = wal_replay::oldest_sequence(log_folder)? else { return Err(error) };
     let path = if let OpenError::Corrupt { path, .. } = &error { path.as_path() } else { folder };

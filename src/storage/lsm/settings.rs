@@ -61,18 +61,13 @@ pub struct DiskSettings {
 
 impl Default for DiskSettings {
     fn default() -> DiskSettings {
-        DiskSettings::caching(32 * MIB, 32 * MIB)
+        DiskSettings::sized(32 * MIB, 32 * MIB, UNFLUSHED_BYTES)
     }
 }
 
 impl DiskSettings {
-    /// Derives the settings from the sizes of the block cache and the record cache.
-    pub fn caching(cache_bytes: u64, record_cache_bytes: u64) -> DiskSettings {
-        DiskSettings::sized(cache_bytes, record_cache_bytes, UNFLUSHED_BYTES)
-    }
-
-    /// Like [`DiskSettings::caching`], but reserves at most `unflushed_bytes` for memtables in addition to the record
-    /// cache.
+    /// Derives the settings from the sizes of the block cache and the record cache. At most `unflushed_bytes` are
+    /// reserved for memtables in addition to the record cache.
     pub fn sized(cache_bytes: u64, record_cache_bytes: u64, unflushed_bytes: u64) -> DiskSettings {
         let unflushed_bytes = unflushed_bytes.min(UNFLUSHED_BYTES);
         let value_bytes = record_cache_bytes / VALUE_SHARE;

@@ -38,7 +38,7 @@ mod tree;
 mod version;
 
 pub(super) use compaction::Compactor;
-pub(super) use table::Adopted;
+pub(super) use manifest::has_manifest;
 pub(super) use tree::{Settings, SsTables, TableSnapshot};
 
 #[cfg(test)]

@@ -89,23 +89,14 @@ pub(super) struct EngineState {
 }
 
 /// A full memtable, and the log segments that hold its writes.
-#[derive(Default)]
 struct LoggedTable {
     /// The table number that its objects have in the [`Memtable`].
     number: u32,
-    /// Its hints and metadata.
+    /// Its hints and metadata, including the log position that it covers.
     table: MetaMemtable,
     segments: Vec<u64>,
     /// The last record of the log that belongs to it.
     last: u64,
-}
-
-impl LoggedTable {
-    /// Freezes the table, and records the log position that it covers.
-    fn ended(mut self) -> Arc<LoggedTable> {
-        self.table.apply(&Write::put(Keyspace::Meta, FLUSHED_KEY, self.last.to_be_bytes()));
-        Arc::new(self)
-    }
 }
 
 /// The active memtable and the full ones.
@@ -285,19 +276,6 @@ impl EngineState {
         }
     }
 
-    /// Visits the unflushed objects.
-    pub(super) fn scan_logged(&self, visit: &mut Visit<'_>) {
-        let mut from = Some(Bytes::new());
-        while let Some(begin) = from {
-            let page = self.memtable.page(&begin, None, u32::MAX);
-            let records = page.entries.iter().filter_map(|entry| Some((entry.key(), entry.value()?)));
-            if records.map(|(key, value)| visit(key, value)).any(|flow| flow.is_break()) {
-                return;
-            }
-            from = page.next;
-        }
-    }
-
     fn note_misplaced(&self, key: &[u8]) {
         let mut misplaced = self.misplaced.lock();
         if misplaced.len() < MISPLACED_MAX {
@@ -448,9 +426,10 @@ impl EngineState {
     pub(super) fn rotate_memtable(&self, last: u64) {
         let mut memory = self.memory.write();
         let segments = std::mem::take(&mut memory.segments);
-        let table = std::mem::take(&mut memory.active);
+        let mut table = std::mem::take(&mut memory.active);
         let number = self.memtable.begin_table();
-        memory.full.push_back(LoggedTable { number, table, segments, last }.ended());
+        table.apply(&Write::put(Keyspace::Meta, FLUSHED_KEY, last.to_be_bytes()));
+        memory.full.push_back(Arc::new(LoggedTable { number, table, segments, last }));
         self.others_bytes.store(0, Ordering::Relaxed);
         drop(memory);
         self.wake();
@@ -473,7 +452,7 @@ impl EngineState {
 
     /// Whether a commit may be delayed by throttling or by an fsync of the log.
     pub(super) fn is_busy(&self) -> bool {
-        self.syncing.load(Ordering::Relaxed) || self.memory.read().full.len() >= DELAYED_FROM
+        self.syncing.load(Ordering::Relaxed) || self.is_behind()
     }
 
     /// Hands segments to the flush thread to be closed.
@@ -495,11 +474,6 @@ impl EngineState {
 
     pub(super) fn note_log_bytes(&self, bytes: u64) {
         self.log_bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// The size of the records in memory, flushed or not.
-    pub(super) fn record_bytes(&self) -> u64 {
-        self.memtable.bytes()
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {

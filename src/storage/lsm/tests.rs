@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 
-use super::settings::{FULL_TABLES_MAX, LOG_SHARE, MIB};
+use super::settings::{FULL_TABLES_MAX, LOG_SHARE, MIB, UNFLUSHED_BYTES};
 use super::*;
 
 /// Returns settings with memtables so small that a few commits fill one.
@@ -435,7 +435,7 @@ fn an_invalid_key_fails_the_whole_commit() {
 #[test]
 fn memtables_leave_memory_for_the_row_cache() {
     for cached in [0, 1, 20, 400, 100_000].map(|mib| mib * MIB) {
-        let settings = DiskSettings::caching(MIB, cached);
+        let settings = DiskSettings::sized(MIB, cached, UNFLUSHED_BYTES);
         let unflushed = (FULL_TABLES_MAX as u64 + 1) * settings.memtable_bytes;
         assert!(settings.record_bytes - unflushed >= cached / 3, "{settings:?}");
     }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Reopened;
@@ -13,43 +12,13 @@ use crate::storage::commit::store::tests::{outcome_of, submit};
 use crate::storage::commit::store::{Fsync, Store, StoreSettings};
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
-use crate::storage::engine::{Engine, Keyspace, Visit, Write};
+use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 use crate::storage::reopen::Reopenable;
 
-/// A disk that outlives its engine.
-#[derive(Clone)]
-struct Disk(Arc<MemoryEngine>);
-
-impl Engine for Disk {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.0.get(space, key)
-    }
-
-    fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
-        self.0.commit(writes, sync)
-    }
-
-    fn sync(&self) -> Result<(), StorageError> {
-        self.0.sync()
-    }
-
-    fn secure(&self) -> Result<(), StorageError> {
-        self.0.secure()
-    }
-
-    fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        self.0.scan(space, from, to, visit)
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.0.disk_bytes()
-    }
-}
-
-/// A store on a [`Disk`], with hooks to observe and control reopening.
+/// A store on a disk that outlives its engine, with hooks to observe and control reopening.
 struct Bench {
     disk: Arc<MemoryEngine>,
     store: Store,
@@ -70,9 +39,9 @@ fn bench(fsync: Fsync, loses_on_opening: bool, data_dir: Option<Arc<DataDir>>) -
         if loses_on_opening {
             again.commit(&[Write::remove(Keyspace::Objects, "a")], true).unwrap();
         }
-        Ok(Box::new(Disk(again.clone())) as Box<dyn Engine>)
+        Ok(again.clone() as Arc<dyn Engine>)
     };
-    let engine = Reopenable::new(Box::new(Disk(disk.clone())), Box::new(open));
+    let engine = Reopenable::new(disk.clone(), Box::new(open));
     let settings = StoreSettings { fsync, ..StoreSettings::default() };
     let store = Store::new(Arc::new(engine), settings, data_dir, CommitId::default()).unwrap();
     let notifications = Arc::new(Mutex::new(Vec::new()));
@@ -189,8 +158,8 @@ fn reads_fail_immediately_until_the_engine_reopens() {
 fn reopening_waits_for_a_running_scan() {
     let disk = Arc::new(MemoryEngine::new());
     let again = disk.clone();
-    let open = move || Ok(Box::new(Disk(again.clone())) as Box<dyn Engine>);
-    let engine = Arc::new(Reopenable::new(Box::new(Disk(disk.clone())), Box::new(open)));
+    let open = move || Ok(again.clone() as Arc<dyn Engine>);
+    let engine = Arc::new(Reopenable::new(disk.clone(), Box::new(open)));
     disk.commit(&[Write::put(Keyspace::Objects, "a", "1")], true).unwrap();
     let (reads, read) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let reader = {

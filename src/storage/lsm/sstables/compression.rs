@@ -33,7 +33,7 @@ const STRIDE_BYTES: usize = 8 << 10;
 const PAUSE_BYTES: usize = 32 << 20;
 
 /// A value as a table stores it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Stored {
     Plain(UserValue),
     Compressed(UserValue),

@@ -31,8 +31,8 @@ const TABLE_BYTES: usize = 32;
 const PARTITION_BYTES_MIN: usize = 8;
 const RUN_BYTES_MIN: usize = 28;
 
-/// Whether `folder` has a manifest.
-pub(super) fn exists(folder: &Path) -> Result<bool, FileError> {
+/// Whether `folder` holds a tree.
+pub(in crate::storage) fn has_manifest(folder: &Path) -> Result<bool, FileError> {
     folder.join(NAME).try_exists().at(folder)
 }
 

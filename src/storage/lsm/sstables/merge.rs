@@ -9,32 +9,14 @@ use super::compression::Stored;
 use super::table::Entries;
 use lsm_tree::UserKey;
 
-/// The next entry of a run. Heads sort by key, then newest run first.
+/// The next entry of a run. Heads sort by key, then newest run first. A run has only one head, so values are
+/// never compared.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Head {
     key: UserKey,
     /// The run's index. The newest run has index 0.
     run: usize,
     value: Option<Stored>,
-}
-
-impl PartialEq for Head {
-    fn eq(&self, other: &Head) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Head {}
-
-impl PartialOrd for Head {
-    fn partial_cmp(&self, other: &Head) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Head {
-    fn cmp(&self, other: &Head) -> std::cmp::Ordering {
-        (&self.key, self.run).cmp(&(&other.key, other.run))
-    }
 }
 
 /// An iterator over merged runs, including their tombstones.

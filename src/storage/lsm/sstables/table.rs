@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::blocks::{Blocks, Entry, entry_at, stored};
 use super::compression::{Dictionaries, Stored};
+use super::policy::RunSize;
 use crate::storage::damage::TableCheck;
 use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{At, if_present};
@@ -118,17 +119,6 @@ pub(super) struct Facts {
     pub(super) checksum: u128,
     /// The offset that fjall adds to the table's sequence numbers. It is 0 unless the table was adopted from fjall.
     pub(super) sequence_base: SeqNo,
-}
-
-/// A table of a fjall tree that this tree takes over.
-pub(in crate::storage) struct Adopted {
-    /// The table's file, which stays where it is.
-    pub path: PathBuf,
-    /// The table's id, which is also written in the file.
-    pub id: u64,
-    pub checksum: u128,
-    /// The offset that fjall adds to the table's sequence numbers.
-    pub sequence_base: SeqNo,
 }
 
 /// The directory of the tables, and their shared caches.
@@ -239,20 +229,24 @@ impl TableFolder {
     }
 
     /// Takes over a table of a fjall tree by hard-linking its file.
-    pub(super) fn adopt(&self, adopted: &Adopted) -> Result<SsTable, OpenError> {
-        let path = self.table_path(adopted.id);
-        match std::fs::hard_link(&adopted.path, &path) {
+    pub(super) fn adopt(&self, adopted: &Table) -> Result<SsTable, OpenError> {
+        let (id, original) = (adopted.id(), adopted.path.as_path());
+        let path = self.table_path(id);
+        match std::fs::hard_link(original, &path) {
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
             // Without hard links, the table takes twice the space until the original is deleted.
             Err(_) => {
-                std::fs::copy(&adopted.path, &path).at(&path)?;
+                std::fs::copy(original, &path).at(&path)?;
                 File::open(&path).and_then(|file| file.sync_all()).at(&path)?;
             }
             Ok(()) => {}
         }
-        self.continue_after(adopted.id);
-        let Adopted { id, checksum, sequence_base, .. } = *adopted;
-        self.open_at_start(Facts { id, checksum, sequence_base })
+        self.continue_after(id);
+        self.open_at_start(Facts {
+            id,
+            checksum: adopted.checksum().into_u128(),
+            sequence_base: adopted.global_seqno(),
+        })
     }
 
     /// Starts a table. `bytes` is its expected size.
@@ -340,9 +334,10 @@ impl SsTable {
         self.table.metadata.file_size
     }
 
-    /// Returns the number of entries and of tombstones.
-    pub(super) fn counts(&self) -> (u64, u64) {
-        (self.table.metadata.item_count, self.table.metadata.tombstone_count)
+    /// The size of a run that consists of this table.
+    pub(super) fn size(&self) -> RunSize {
+        let metadata = &self.table.metadata;
+        RunSize { bytes: self.bytes(), entries: metadata.item_count, removed: metadata.tombstone_count }
     }
 
     /// Looks up a key. Returns `Some(None)` for a tombstone.

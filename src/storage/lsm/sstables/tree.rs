@@ -1,6 +1,6 @@
 //! The tree of SSTables: holds the current version and replaces it with the next one.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -8,14 +8,14 @@ use std::thread::ScopedJoinHandle;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use lsm_tree::{UserKey, UserValue};
+use lsm_tree::{Table, UserKey, UserValue};
 use parking_lot::{Condvar, Mutex};
 
 use super::compression::{Dictionaries, Encoder, Stored};
 use super::garbage::Estimates;
 use super::manifest;
 use super::policy::{self, RunSize};
-use super::table::{Adopted, SsTable, TableFolder, TableWriter, Tier};
+use super::table::{SsTable, TableFolder, TableWriter, Tier};
 use super::version::{Partition, Run, Version};
 use crate::storage::data_dir::checksummed_file::At;
 use crate::storage::data_dir::directories;
@@ -100,16 +100,11 @@ impl SsTables {
         Ok(Some(SsTables::new(folder, settings, version)))
     }
 
-    /// Whether `folder` holds a tree.
-    pub(in crate::storage) fn exists(folder: &Path) -> Result<bool, OpenError> {
-        Ok(manifest::exists(folder)?)
-    }
-
     /// Creates a tree in `folder` from the runs of a fjall tree, newest first.
     pub(in crate::storage) fn create(
         folder: &Path,
         settings: Settings,
-        runs: &[Vec<Adopted>],
+        runs: &[Vec<&Table>],
     ) -> Result<SsTables, OpenError> {
         directories::create(folder)?;
         let folder =
@@ -120,7 +115,7 @@ impl SsTables {
         for run in runs {
             let tables: Vec<Arc<SsTable>> =
                 run.iter().map(|table| folder.adopt(table).map(Arc::new)).collect::<Result<_, _>>()?;
-            let size = tables.iter().map(|table| size_of(table)).fold(RunSize::default(), RunSize::plus);
+            let size = tables.iter().map(|table| table.size()).fold(RunSize::default(), RunSize::plus);
             partition.runs.push(Run { tables: tables.into(), size });
         }
         let version = Version { partitions: vec![Arc::new(partition)] };
@@ -398,7 +393,7 @@ impl TableSnapshot {
             let own = &version.partitions[partition].from;
             let end = version.end_of(partition);
             let to = [to.as_deref(), end].into_iter().flatten().min();
-            version.range(partition, from.clone().max(own.clone()).as_ref(), to)
+            Version::range_of(&version.partitions[partition].runs, from.clone().max(own.clone()).as_ref(), to)
         });
         let dictionaries = self.1.clone();
         entries.filter_map(move |entry| match entry {
@@ -479,22 +474,9 @@ impl Drop for RunWriter<'_> {
     }
 }
 
-pub(super) fn size_of(table: &SsTable) -> RunSize {
-    let (entries, removed) = table.counts();
-    RunSize { bytes: table.bytes(), entries, removed }
-}
-
 /// Spreads the sizes for an older version's partitions evenly over the partitions that they were split into.
 fn shares_in(now: &Version, seen: &Version, shares: &[RunSize]) -> Vec<RunSize> {
-    let mut parts: HashMap<usize, Vec<usize>> = HashMap::new();
-    for (at, partition) in now.partitions.iter().enumerate() {
-        parts.entry(seen.partition_of(&partition.from)).or_default().push(at);
-    }
-    let mut out = vec![RunSize::default(); now.partitions.len()];
-    for (old, parts) in parts {
-        for at in &parts {
-            out[*at] = shares[old].part(1.0 / parts.len() as f64);
-        }
-    }
-    out
+    let origins: Vec<usize> = now.partitions.iter().map(|partition| seen.partition_of(&partition.from)).collect();
+    let parts_of = |old: usize| origins.iter().filter(|origin| **origin == old).count();
+    origins.iter().map(|old| shares[*old].part(1.0 / parts_of(*old) as f64)).collect()
 }

@@ -113,11 +113,6 @@ impl Version {
         Ok(None)
     }
 
-    /// Returns a partition's entries between two keys, including tombstones.
-    pub(super) fn range(&self, partition: usize, from: &[u8], to: Option<&[u8]>) -> Merge {
-        Version::range_of(&self.partitions[partition].runs, from, to)
-    }
-
     /// The entries of these runs between two keys, including tombstones.
     pub(super) fn range_of(runs: &[Run], from: &[u8], to: Option<&[u8]>) -> Merge {
         let runs = runs.iter().map(|run| -> Entries {
