@@ -29,20 +29,20 @@ pub(in crate::storage::commit) type Get<'a> = &'a dyn Fn(&[u8]) -> Result<Option
 
 /// The delta blocks of a record.
 pub(in crate::storage::commit) struct Chain {
-    pub(in crate::storage::commit) layout: Layout,
-    pub(in crate::storage::commit) blocks: Vec<Bytes>,
+    pub layout: Layout,
+    pub blocks: Vec<Bytes>,
     /// The number after the last stored block, including blocks that are not a valid part of the chain.
-    pub(in crate::storage::commit) end: u64,
+    pub end: u64,
 }
 
 impl Chain {
     /// Reads the delta blocks of a key's record.
-    pub(in crate::storage::commit) fn read(key: &[u8], layout: Layout, get: Get<'_>) -> Result<Chain, StorageError> {
+    pub fn read(key: &[u8], layout: Layout, get: Get<'_>) -> Result<Chain, StorageError> {
         Chain { layout, blocks: Vec::new(), end: layout.first_block }.read_on(key, get)
     }
 
     /// Refreshes the chain of an unchanged record. Only its last block can have changed, and new ones may follow.
-    pub(in crate::storage::commit) fn read_on(self, key: &[u8], get: Get<'_>) -> Result<Chain, StorageError> {
+    pub fn read_on(self, key: &[u8], get: Get<'_>) -> Result<Chain, StorageError> {
         let Chain { layout, mut blocks, .. } = self;
         blocks.pop();
         let mut before = blocks.last().map_or(layout.before, |last| delta::hash(last));
@@ -58,7 +58,7 @@ impl Chain {
     }
 
     /// Returns the total size of the blocks.
-    pub(in crate::storage::commit) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.blocks.iter().map(Bytes::len).sum()
     }
 }
@@ -99,15 +99,15 @@ pub(in crate::storage::commit) fn note(key: &[u8], layout: &Layout, obsolete: &[
 pub(in crate::storage::commit) struct Strays {
     /// The keys to remove in the same commit as the record. The search for the pages of an interrupted write-back stops
     /// at the first missing number, so removing only some of them would hide the rest.
-    pub(in crate::storage::commit) keys: Vec<Bytes>,
+    pub keys: Vec<Bytes>,
     /// The key of the root's note, followed by the keys that it lists.
-    pub(in crate::storage::commit) obsolete: Vec<Bytes>,
+    pub obsolete: Vec<Bytes>,
     /// All stored pages have lower numbers than this.
-    pub(in crate::storage::commit) next_page: u64,
+    pub next_page: u64,
 }
 
 impl Strays {
-    pub(in crate::storage::commit) fn read(key: &[u8], layout: &Layout, get: Get<'_>) -> Result<Strays, StorageError> {
+    pub fn read(key: &[u8], layout: &Layout, get: Get<'_>) -> Result<Strays, StorageError> {
         let mut keys = Vec::new();
         let mut probe = |key_of: &dyn Fn(u64) -> Bytes, mut number: u64| {
             while get(&key_of(number))?.is_some() {

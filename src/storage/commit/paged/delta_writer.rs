@@ -72,14 +72,14 @@ pub(in crate::storage::commit) type IsCommitted<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// A large collection whose index is in memory.
 pub(in crate::storage::commit) struct Open {
-    pub(in crate::storage::commit) indexed: Indexed,
-    pub(in crate::storage::commit) pages: Arc<PagesOf>,
+    pub indexed: Indexed,
+    pub pages: Arc<PagesOf>,
     /// The store's loss count when the record was read.
-    pub(in crate::storage::commit) losses: u64,
+    pub losses: u64,
     /// Whether the collection waits to be written back in the background.
-    pub(in crate::storage::commit) is_queued: bool,
+    pub is_queued: bool,
     /// The layout of the current record.
-    pub(in crate::storage::commit) layout: Layout,
+    pub layout: Layout,
     /// The block that is being filled, and its number.
     block: Block,
     number: u64,
@@ -104,24 +104,18 @@ pub(in crate::storage::commit) struct Open {
 /// The writes that result from a change or from one step of a write-back.
 #[derive(Default)]
 pub(in crate::storage::commit) struct Written {
-    pub(in crate::storage::commit) block: Option<KeyValue>,
-    pub(in crate::storage::commit) note: Option<KeyValue>,
-    pub(in crate::storage::commit) removed: Vec<Bytes>,
+    pub block: Option<KeyValue>,
+    pub note: Option<KeyValue>,
+    pub removed: Vec<Bytes>,
     /// Pages in ascending order, starting at `first_page`.
-    pub(in crate::storage::commit) pages: Vec<KeyValue>,
-    pub(in crate::storage::commit) first_page: u64,
+    pub pages: Vec<KeyValue>,
+    pub first_page: u64,
     /// The root that replaces the record, and the keys to remove in the same commit.
-    pub(in crate::storage::commit) root: Option<(KeyValue, Vec<Bytes>)>,
+    pub root: Option<(KeyValue, Vec<Bytes>)>,
 }
 
 impl Open {
-    pub(in crate::storage::commit) fn new(
-        indexed: Indexed,
-        pages: Arc<PagesOf>,
-        losses: u64,
-        chain: &Chain,
-        strays: Strays,
-    ) -> Open {
+    pub fn new(indexed: Indexed, pages: Arc<PagesOf>, losses: u64, chain: &Chain, strays: Strays) -> Open {
         let Chain { layout, blocks, end } = chain;
         let next = layout.first_block + blocks.len() as u64;
         let patch_cost = blocks.iter().map(delta::patch_cost).sum();
@@ -152,30 +146,30 @@ impl Open {
     }
 
     /// Returns the approximate memory use, including the open block.
-    pub(in crate::storage::commit) fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         self.indexed.memory_bytes() + block_bytes()
     }
 
     /// Returns the memory that can be [evicted](Open::evict).
-    pub(in crate::storage::commit) fn evictable_bytes(&self) -> usize {
+    pub fn evictable_bytes(&self) -> usize {
         self.indexed
             .clean_bytes()
             .saturating_sub(self.write_back.as_ref().map_or(0, |write_back| write_back.memory_bytes))
     }
 
     /// Evicts about `bytes` of memory. Returns the amount freed.
-    pub(in crate::storage::commit) fn evict(&mut self, bytes: usize) -> usize {
+    pub fn evict(&mut self, bytes: usize) -> usize {
         self.indexed.evict(bytes, self.write_back.as_ref().map_or(u64::MAX, WriteBack::written))
     }
 
     /// Whether the index is cheap to rebuild from the stored data.
-    pub(in crate::storage::commit) fn is_cheap_to_rebuild(&self) -> bool {
+    pub fn is_cheap_to_rebuild(&self) -> bool {
         self.write_back.is_none() && self.logged_bytes + self.indexed.dirty().bytes <= piece_bytes()
     }
 
     /// Whether the collection should be written back once it is quiet. A patch of a few bytes dirties a whole page, so
     /// patches accumulate first, unless memory is short.
-    pub(in crate::storage::commit) fn wants_write_back(&self, is_under_pressure: bool) -> bool {
+    pub fn wants_write_back(&self, is_under_pressure: bool) -> bool {
         let may_wait = !is_under_pressure
             && self.write_back.is_none()
             && self.patch_cost > 0
@@ -186,23 +180,23 @@ impl Open {
     }
 
     /// Whether a write-back is running, or may start because the collection has been quiet since the last call.
-    pub(in crate::storage::commit) fn may_write_back(&mut self, is_under_pressure: bool) -> bool {
+    pub fn may_write_back(&mut self, is_under_pressure: bool) -> bool {
         let changes = self.indexed.changes() - std::mem::replace(&mut self.changes_seen, self.indexed.changes());
         self.write_back.is_some() || (changes < QUIET_CHANGES && self.wants_write_back(is_under_pressure))
     }
 
     /// Whether blocks or pages of the previous root still have to be removed.
-    pub(in crate::storage::commit) fn has_obsolete(&self) -> bool {
+    pub fn has_obsolete(&self) -> bool {
         !self.obsolete.is_empty()
     }
 
     /// Whether there are obsolete keys, and no transfer needs them.
-    pub(in crate::storage::commit) fn may_remove_obsolete(&self) -> bool {
+    pub fn may_remove_obsolete(&self) -> bool {
         self.has_obsolete() && (self.obsolete.len() > SPARED_MAX || !self.pages.is_in_transfer())
     }
 
     /// Takes a snapshot for a transfer. It does not keep the cached pages in memory.
-    pub(in crate::storage::commit) fn snapshot_for_transfer(&self) -> Indexed {
+    pub fn snapshot_for_transfer(&self) -> Indexed {
         let mut snapshot = self.indexed.snapshot();
         snapshot.keep_in(self.pages.pin_for_transfer());
         snapshot.evict(snapshot.clean_bytes(), self.write_back.as_ref().map_or(u64::MAX, WriteBack::written));
@@ -210,11 +204,7 @@ impl Open {
     }
 
     /// Returns the next obsolete keys to remove, once the root and the earlier removals are committed.
-    pub(in crate::storage::commit) fn take_obsolete(
-        &mut self,
-        key: &[u8],
-        is_committed: IsCommitted<'_>,
-    ) -> Vec<Bytes> {
+    pub fn take_obsolete(&mut self, key: &[u8], is_committed: IsCommitted<'_>) -> Vec<Bytes> {
         if !self.may_remove_obsolete()
             || !is_committed(key)
             || !self.removed.as_ref().is_none_or(|last| is_committed(last))
@@ -230,26 +220,26 @@ impl Open {
         self.indexed.bytes() < paged_bytes_min()
     }
 
-    pub(in crate::storage::commit) fn is_wasteful(&self) -> bool {
+    pub fn is_wasteful(&self) -> bool {
         self.logged_bytes > logged_bytes_min() + 2 * self.indexed.dirty().bytes
     }
 
     /// Returns the collection as a single record, if it is no longer large.
-    pub(in crate::storage::commit) fn short_record(&self, key: &[u8]) -> Option<KeyValue> {
+    pub fn short_record(&self, key: &[u8]) -> Option<KeyValue> {
         let record = self.has_shrunk().then(|| self.indexed.record())??;
         Some(KeyValue::new(record.encode_behind(key), key.len()))
             .filter(|keyed| !keyed.value().is_some_and(is_large_collection))
     }
 
     /// Frees the index. A large one is freed on a blocking thread, so that clients are not delayed.
-    pub(in crate::storage::commit) fn discard(self: Box<Open>) {
+    pub fn discard(self: Box<Open>) {
         if self.memory_bytes() >= FREED_ASIDE_BYTES && tokio::runtime::Handle::try_current().is_ok() {
             drop(spawn_blocking(move || drop(self)));
         }
     }
 
     /// Returns the keys of all blocks and pages, or `None` if a branch page could not be read.
-    pub(in crate::storage::commit) fn keys(&self, key: &[u8]) -> Option<Vec<Bytes>> {
+    pub fn keys(&self, key: &[u8]) -> Option<Vec<Bytes>> {
         let mut pages = self.indexed.pages()?;
         pages.extend(self.write_back.iter().flat_map(|write_back| &write_back.freed));
         Some(self.keys_of(key, self.end, pages))
@@ -263,14 +253,14 @@ impl Open {
     }
 
     /// Returns the keys of the non-empty blocks, newest first.
-    pub(in crate::storage::commit) fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
+    pub fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
         let end = self.number + u64::from(self.block.delta_bytes() > 0);
         (self.layout.first_block..end).rev().map(move |number| block_key(key, self.layout.name, number))
     }
 
     /// Logs deltas that are already applied to the index. `is_under_pressure` means that dirty pages use too much
     /// memory.
-    pub(in crate::storage::commit) fn write(
+    pub fn write(
         &mut self,
         key: &[u8],
         deltas: &[Delta],
@@ -321,12 +311,7 @@ impl Open {
     }
 
     /// Starts or continues a write-back with up to `bytes` of pages, or finishes it with the new root.
-    pub(in crate::storage::commit) fn write_back(
-        &mut self,
-        key: &[u8],
-        bytes: usize,
-        is_committed: IsCommitted<'_>,
-    ) -> Written {
+    pub fn write_back(&mut self, key: &[u8], bytes: usize, is_committed: IsCommitted<'_>) -> Written {
         // Committing a record also removes its obsolete keys. Wait until the current record is committed, because an
         // older batch that touched it could otherwise commit the next root too early.
         if !is_committed(key) {

@@ -98,18 +98,14 @@ impl Shared {
 
     /// Makes a batch wait for the pending writes of `keys`. `keys` are ordered newest first, so this stops at the first
     /// committed key: all the keys after it are committed too.
-    pub(in crate::storage::commit) fn wait_for(
-        &self,
-        batch: &mut Batch,
-        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
-    ) {
+    pub fn wait_for(&self, batch: &mut Batch, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let uncommitted = keys.into_iter().map_while(|key| self.pending_writes.entry_of(key.as_ref()));
         uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
     }
 
     /// Makes a batch wait for the uncommitted pages of a root. Only the root of a [new collection](Store::put_paged)
     /// has any.
-    pub(in crate::storage::commit) fn wait_for_pages(&self, batch: &mut Batch, key: &[u8], layout: &Layout) {
+    pub fn wait_for_pages(&self, batch: &mut Batch, key: &[u8], layout: &Layout) {
         self.wait_for(batch, (0..layout.next_page).rev().map(|number| page_key(key, layout.name, number)));
     }
 

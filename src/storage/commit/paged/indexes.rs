@@ -85,7 +85,7 @@ pub(in crate::storage::commit) enum Slot {
 impl Slot {
     /// The slot of a damaged collection. It forces a full read, which detects the damage. Its number of changes until
     /// the next attempt is zero, so the repaired copy can be indexed immediately.
-    pub(in crate::storage::commit) const DAMAGED: Slot = Slot::Unfit(0);
+    pub const DAMAGED: Slot = Slot::Unfit(0);
 
     fn memory_bytes(&self) -> usize {
         match self {
@@ -151,7 +151,7 @@ impl Slots {
     }
 
     /// Sets a key's slot and returns the previous one.
-    pub(in crate::storage::commit) fn put(&mut self, key: &[u8], slot: Slot) -> Option<Slot> {
+    pub fn put(&mut self, key: &[u8], slot: Slot) -> Option<Slot> {
         self.count_in(&slot);
         if let Some(own) = self.slots.get_mut(key) {
             let (before, _) = std::mem::replace(own, (slot, true));
@@ -270,7 +270,7 @@ impl Slots {
 
 impl Indexes {
     /// Creates an empty cache with a budget in bytes.
-    pub(in crate::storage::commit) fn new(budget: u64) -> Indexes {
+    pub fn new(budget: u64) -> Indexes {
         let filter: Arc<[AtomicU64]> = (0..FILTER_WORDS).map(|_| AtomicU64::new(0)).collect();
         let slots =
             Slots { filter: filter.clone(), budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
@@ -282,27 +282,27 @@ impl Indexes {
         }
     }
 
-    pub(in crate::storage::commit) fn budget(&self) -> usize {
+    pub fn budget(&self) -> usize {
         self.slots.lock().budget
     }
 
     /// Returns the memory in use and the number of evicted indexes.
-    pub(in crate::storage::commit) fn stats(&self) -> (u64, u64) {
+    pub fn stats(&self) -> (u64, u64) {
         let slots = self.slots.lock();
         ((slots.index_bytes + slots.key_bytes) as u64, slots.evictions)
     }
 
-    pub(in crate::storage::commit) fn change<T>(&self, change: impl FnOnce(&mut Slots) -> T) -> T {
+    pub fn change<T>(&self, change: impl FnOnce(&mut Slots) -> T) -> T {
         change(&mut self.slots.lock())
     }
 
     /// Whether dirty pages used too much of the budget when an index was last returned to the cache.
-    pub(in crate::storage::commit) fn is_under_pressure(&self) -> bool {
+    pub fn is_under_pressure(&self) -> bool {
         self.is_under_pressure.load(Ordering::Relaxed)
     }
 
     /// Takes the keys that wait for a write-back. Under pressure, they include those whose write-back was put off.
-    pub(in crate::storage::commit) fn take_queue(&self) -> Vec<Bytes> {
+    pub fn take_queue(&self) -> Vec<Bytes> {
         let Slots { slots, queue, .. } = &mut *self.slots.lock();
         if self.is_under_pressure() {
             let dirty = slots.iter().filter(|(_, (slot, _))| slot.dirty_bytes() > 0).map(|(key, _)| key.clone());
@@ -316,12 +316,12 @@ impl Indexes {
         self.filter[word].load(Ordering::Acquire) & mask != 0
     }
 
-    pub(in crate::storage::commit) fn has(&self, key: &[u8]) -> bool {
+    pub fn has(&self, key: &[u8]) -> bool {
         self.may_have(key) && !matches!(self.slots.lock().get(key), None | Some(Slot::Unfit(_)))
     }
 
     /// Returns `None` if the key is not in the cache.
-    pub(in crate::storage::commit) fn state(&self, key: &[u8]) -> Option<IndexState> {
+    pub fn state(&self, key: &[u8]) -> Option<IndexState> {
         if !self.may_have(key) {
             return None;
         }
@@ -333,7 +333,7 @@ impl Indexes {
         })
     }
 
-    pub(in crate::storage::commit) fn paged_bytes(&self, key: &[u8]) -> usize {
+    pub fn paged_bytes(&self, key: &[u8]) -> usize {
         if !self.may_have(key) {
             return 0;
         }
@@ -347,12 +347,12 @@ impl Indexes {
 
     /// Serializes the loading of an index. Take it before the key's lock. Without this lock, a second loader would
     /// cancel the first one's ticket, and the first would have to rebuild the index under the key's lock.
-    pub(in crate::storage::commit) fn turn_to_load(&self, key: &[u8]) -> MutexGuard<'_, ()> {
+    pub fn turn_to_load(&self, key: &[u8]) -> MutexGuard<'_, ()> {
         self.loading[lane(key)].lock()
     }
 
     /// Returns a ticket for [`Slot::Loading`], or `None` if there is nothing to load. Requires the key's lock.
-    pub(in crate::storage::commit) fn begin_loading(&self, key: &[u8]) -> Option<u64> {
+    pub fn begin_loading(&self, key: &[u8]) -> Option<u64> {
         self.change(|slots| {
             if matches!(slots.get(key), Some(Slot::Open(_) | Slot::Unfit(_))) {
                 return None;
@@ -364,17 +364,17 @@ impl Indexes {
     }
 
     /// Whether the collection is unchanged since `ticket` was issued. Requires the key's lock.
-    pub(in crate::storage::commit) fn is_loading(&self, key: &[u8], ticket: u64) -> bool {
+    pub fn is_loading(&self, key: &[u8], ticket: u64) -> bool {
         matches!(self.slots.lock().get(key), Some(Slot::Loading(own)) if *own == ticket)
     }
 
     /// Whether a collection's index is in the cache now.
-    pub(in crate::storage::commit) fn is_open(&self, key: &[u8]) -> bool {
+    pub fn is_open(&self, key: &[u8]) -> bool {
         self.may_have(key) && matches!(self.slots.lock().get(key), Some(Slot::Open(_)))
     }
 
     /// Records that a key holds a large collection of this size, unless the key is already cached.
-    pub(in crate::storage::commit) fn note(&self, key: &[u8], bytes: usize) {
+    pub fn note(&self, key: &[u8], bytes: usize) {
         self.change(|slots| {
             if slots.get(key).is_none() {
                 slots.put(key, Slot::Known(bytes));
@@ -383,20 +383,20 @@ impl Indexes {
     }
 
     /// Records a large collection of unknown size. Returns whether the cache has capacity for more keys.
-    pub(in crate::storage::commit) fn note_large(&self, key: &[u8]) -> bool {
+    pub fn note_large(&self, key: &[u8]) -> bool {
         self.note(key, UNKNOWN_BYTES);
         let slots = self.slots.lock();
         slots.key_bytes < slots.budget / KEYS_SHARE / 2
     }
 
     /// Records that part of a collection is missing or corrupted.
-    pub(in crate::storage::commit) fn note_damage(&self, key: &[u8]) {
+    pub fn note_damage(&self, key: &[u8]) {
         drop(self.change(|slots| slots.put(key, Slot::DAMAGED)));
     }
 
     /// Notes that a record was changed without its index. `paged_bytes` is its new size if it now holds a paged
     /// collection. Call it under the key's lock.
-    pub(in crate::storage::commit) fn changed(&self, key: &[u8], paged_bytes: Option<usize>) {
+    pub fn changed(&self, key: &[u8], paged_bytes: Option<usize>) {
         if !self.may_have(key) && paged_bytes.is_none() {
             return;
         }
@@ -419,7 +419,7 @@ impl Indexes {
     }
 
     /// Takes an index out of the cache for use. Requires the key's lock.
-    pub(in crate::storage::commit) fn take(&self, key: &[u8]) -> Option<Slot> {
+    pub fn take(&self, key: &[u8]) -> Option<Slot> {
         self.change(|slots| match slots.get(key) {
             Some(Slot::Open(open)) => slots.put(key, Slot::InUse(open.indexed.bytes(), open.memory_bytes())),
             Some(Slot::Known(_) | Slot::Loading(_) | Slot::InUse(..)) => slots.put(key, Slot::Known(UNKNOWN_BYTES)),
@@ -429,13 +429,13 @@ impl Indexes {
     }
 
     /// Drops a taken index that no longer matches the stored data. Requires the key's lock.
-    pub(in crate::storage::commit) fn discard(&self, key: &[u8], open: Box<Open>) {
+    pub fn discard(&self, key: &[u8], open: Box<Open>) {
         drop(self.change(|slots| slots.put(key, Slot::Known(open.indexed.bytes()))));
         open.discard();
     }
 
     /// Returns an index to the cache, and evicts pages and other indexes to fit the budget. Requires the key's lock.
-    pub(in crate::storage::commit) fn keep(&self, key: &[u8], mut open: Box<Open>) {
+    pub fn keep(&self, key: &[u8], mut open: Box<Open>) {
         let evicted = self.change(|slots| {
             open.is_queued =
                 open.is_queued || ((open.wants_write_back(false) || open.has_obsolete()) && slots.enqueue(key));

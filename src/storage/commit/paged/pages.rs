@@ -32,12 +32,12 @@ pub(in crate::storage::commit) struct PageStore {
     pending_writes: Arc<PendingWrites>,
     readers: Mutex<Vec<Weak<PagesOf>>>,
     /// The names of the collections that are being [staged](super::staging).
-    pub(in crate::storage::commit) staged: Mutex<Vec<u64>>,
+    pub staged: Mutex<Vec<u64>>,
     /// Whether there may be staged pages that nothing will use.
-    pub(in crate::storage::commit) has_abandoned: AtomicBool,
+    pub has_abandoned: AtomicBool,
     /// The number of pages read.
-    pub(in crate::storage::commit) read: AtomicU64,
-    pub(in crate::storage::commit) written: AtomicU64,
+    pub read: AtomicU64,
+    pub written: AtomicU64,
 }
 
 /// Why a page could not be read.
@@ -52,9 +52,9 @@ pub(in crate::storage::commit) enum Failure {
 pub(in crate::storage::commit) struct PagesOf {
     store: Arc<PageStore>,
     key: Bytes,
-    pub(in crate::storage::commit) name: u64,
+    pub name: u64,
     /// All pages have lower numbers than this.
-    pub(in crate::storage::commit) next: AtomicU64,
+    pub next: AtomicU64,
     /// Shared with the pins, so that the next writer learns of a failure that a reader found.
     failure: Arc<OnceLock<Failure>>,
     /// In a pin, the pages that have been removed since it was taken.
@@ -64,10 +64,7 @@ pub(in crate::storage::commit) struct PagesOf {
 }
 
 impl PageStore {
-    pub(in crate::storage::commit) fn new(
-        engine: Arc<dyn Engine>,
-        pending_writes: Arc<PendingWrites>,
-    ) -> Arc<PageStore> {
+    pub fn new(engine: Arc<dyn Engine>, pending_writes: Arc<PendingWrites>) -> Arc<PageStore> {
         Arc::new(PageStore {
             engine,
             pending_writes,
@@ -80,7 +77,7 @@ impl PageStore {
     }
 
     /// Returns the pages of the collection `name`, whose numbers are below `next`.
-    pub(in crate::storage::commit) fn of(self: &Arc<Self>, key: &[u8], name: u64, next: u64) -> Arc<PagesOf> {
+    pub fn of(self: &Arc<Self>, key: &[u8], name: u64, next: u64) -> Arc<PagesOf> {
         let (store, key) = (self.clone(), Bytes::copy_from_slice(key));
         Arc::new(PagesOf {
             store,
@@ -100,7 +97,7 @@ impl PageStore {
     }
 
     /// Retains pages for the collection's pinned readers. Call it before the `removed` keys are deleted.
-    pub(in crate::storage::commit) fn keep_for_readers(&self, key: &[u8], removed: &[Bytes]) {
+    pub fn keep_for_readers(&self, key: &[u8], removed: &[Bytes]) {
         let readers: Vec<_> = self.readers.lock().iter().filter_map(Weak::upgrade).collect();
         let readers: Vec<_> = readers.into_iter().filter(|reader| reader.key == key).collect();
         for page in removed {
@@ -119,21 +116,21 @@ impl PageStore {
 }
 
 impl PagesOf {
-    pub(in crate::storage::commit) fn key(&self, number: u64) -> Bytes {
+    pub fn key(&self, number: u64) -> Bytes {
         page_key(&self.key, self.name, number)
     }
 
-    pub(in crate::storage::commit) fn failure(&self) -> Option<&Failure> {
+    pub fn failure(&self) -> Option<&Failure> {
         self.failure.get()
     }
 
     /// Like [`Pages::pin`], for a reader that sends the whole collection to another node or to a backup.
-    pub(in crate::storage::commit) fn pin_for_transfer(&self) -> Arc<dyn Pages> {
+    pub fn pin_for_transfer(&self) -> Arc<dyn Pages> {
         self.new_pin(Some(0.into()))
     }
 
     /// Whether a transfer is reading this collection.
-    pub(in crate::storage::commit) fn is_in_transfer(&self) -> bool {
+    pub fn is_in_transfer(&self) -> bool {
         let readers = self.store.readers.lock();
         readers.iter().filter_map(Weak::upgrade).any(|pin| pin.transfer_bytes.is_some() && pin.name == self.name)
     }

@@ -22,19 +22,19 @@ const DAMAGED: Bytes = Bytes::from_static(&[0]);
 /// A snapshot of a collection's stored record, blocks and pages.
 pub(in crate::storage::commit) struct Stored {
     record: Bytes,
-    pub(in crate::storage::commit) chain: Chain,
-    pub(in crate::storage::commit) pages: Arc<PagesOf>,
+    pub chain: Chain,
+    pub pages: Arc<PagesOf>,
 }
 
 impl Stored {
     /// Reads the index from the root record, without applying the deltas.
-    pub(in crate::storage::commit) fn root(&self, pages: Arc<dyn Pages>) -> Option<Indexed> {
+    pub fn root(&self, pages: Arc<dyn Pages>) -> Option<Indexed> {
         Indexed::read(&self.record, pages).inspect_err(|_| self.pages.note_damage()).ok()
     }
 
     /// Builds the index. Returns `None` if the collection cannot be indexed or a page has [failed](PagesOf::failure).
     /// The deltas may touch every page, so at most about `cached_bytes` of pages are kept in memory.
-    pub(in crate::storage::commit) fn index(&self, cached_bytes: usize) -> Option<Indexed> {
+    pub fn index(&self, cached_bytes: usize) -> Option<Indexed> {
         if !is_root(&self.record) {
             let record = delta::replay(Record::decode(&self.record).ok()?, &self.chain.blocks);
             let mut indexed = Indexed::of(record.ok()?)?;
@@ -63,7 +63,7 @@ impl Stored {
     }
 
     /// Returns the keys of the blocks, newest first.
-    pub(in crate::storage::commit) fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
+    pub fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
         let Chain { layout, end, .. } = &self.chain;
         (layout.first_block..*end).rev().map(move |number| block_key(key, layout.name, number))
     }
@@ -72,22 +72,18 @@ impl Stored {
 impl Shared {
     /// Reads a large collection's blocks, including uncommitted ones. Returns `None` if the record is damaged. The
     /// result is consistent only under the key's lock.
-    pub(in crate::storage::commit) fn stored(
-        &self,
-        key: &[u8],
-        record: &Bytes,
-    ) -> Result<Option<Stored>, StorageError> {
+    pub fn stored(&self, key: &[u8], record: &Bytes) -> Result<Option<Stored>, StorageError> {
         let Ok(layout) = Layout::of(record) else { return Ok(None) };
         let chain = Chain::read(key, layout, &|block| self.newest(block))?;
         Ok(Some(Stored { record: record.clone(), chain, pages: self.pages.of(key, layout.name, layout.next_page) }))
     }
 
-    pub(in crate::storage::commit) fn strays(&self, key: &[u8], stored: &Stored) -> Result<Strays, StorageError> {
+    pub fn strays(&self, key: &[u8], stored: &Stored) -> Result<Strays, StorageError> {
         Strays::read(key, &stored.chain.layout, &|stray| self.newest(stray))
     }
 
     /// Assembles a collection into one record. Requires the key's lock, or pages that were pinned under it.
-    pub(in crate::storage::commit) fn whole(
+    pub fn whole(
         &self,
         key: &[u8],
         stored: Option<&Stored>,
@@ -107,7 +103,7 @@ impl Shared {
 
     /// Returns a key's newest record, with all members of a large collection. Writers can continue while it is
     /// assembled.
-    pub(in crate::storage::commit) fn newest_whole(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+    pub fn newest_whole(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         // The blocks can be twice as large as the members, so read them before taking the lock.
         let losses = || self.counters.losses.load(Ordering::Acquire);
         let (losses_before, before) = (losses(), self.newest(key)?);
@@ -129,11 +125,7 @@ impl Shared {
     }
 
     /// Returns the keys of all of a record's blocks and pages. Requires the key's lock.
-    pub(in crate::storage::commit) fn keys_behind(
-        &self,
-        key: &[u8],
-        stored: Option<&Stored>,
-    ) -> Result<Vec<Bytes>, StorageError> {
+    pub fn keys_behind(&self, key: &[u8], stored: Option<&Stored>) -> Result<Vec<Bytes>, StorageError> {
         let Some(stored) = stored else { return self.search_behind(key) };
         let Strays { mut keys, obsolete, .. } = self.strays(key, stored)?;
         keys.extend(obsolete.into_iter().chain(stored.blocks(key)));
@@ -146,7 +138,7 @@ impl Shared {
     }
 
     /// Finds a record's blocks and pages by scanning, for when the record or a branch page is damaged.
-    pub(in crate::storage::commit) fn search_behind(&self, key: &[u8]) -> Result<Vec<Bytes>, StorageError> {
+    pub fn search_behind(&self, key: &[u8]) -> Result<Vec<Bytes>, StorageError> {
         // List the pending writes first, because they may be committed at any moment.
         let mut keys = self.pending_writes.keys();
         self.engine.scan(Keyspace::Objects, key, Some(&key_after(key)), &mut |behind, _| {
