@@ -27,6 +27,7 @@ pub trait Value: Clone + Debug + PartialEq + From<Bytes> {
     fn put(&self, out: &mut Vec<u8>);
     /// Decodes the representation that the flags in `kind` select.
     fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Self, Damaged>;
+    /// How many bytes the value has.
     fn bytes(&self) -> usize;
     /// The size of this representation when encoded.
     fn encoded_bytes(&self) -> usize;
@@ -294,6 +295,7 @@ impl Object<Held> {
             match own {
                 // Tracked increments may outlive their overwritten value.
                 None if sibling.value.is_some() && self.context.covers(&sibling.dot) && !sibling.is_tracked() => {}
+                // This fails if the sibling has a value and this object lacks it.
                 own => siblings.push(sibling.with(|_| own.cloned().ok_or(())).ok()?),
             }
         }

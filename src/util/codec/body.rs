@@ -97,6 +97,7 @@ impl Body {
         !self.apart.is_empty()
     }
 
+    /// Returns the total length in bytes.
     pub fn len(&self) -> usize {
         self.flat.len() + self.apart.iter().map(|(_, piece)| piece.len()).sum::<usize>()
     }
