@@ -7,7 +7,6 @@ use crate::resp::reply::Reply;
 use clap::{Arg, ArgMatches, Command};
 use serde_json::{Value, json};
 
-/// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let node = endpoints(options, "to")?.pop().expect("it has a default");
     let command: Vec<&String> = options.get_many("command").expect("clap requires it").collect();

@@ -31,7 +31,6 @@ fn differing_libraries(first: &mut Source, second: &mut Source) -> Result<Vec<(B
     Ok(found)
 }
 
-/// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, selection, mut status) = (Instant::now(), arguments::selection(options)?, StatusLine::new());
     let (timeout, pace) = (arguments::timeout(options), arguments::pace(options));

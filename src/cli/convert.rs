@@ -8,7 +8,6 @@ use clap::ArgMatches;
 use serde_json::json;
 use std::path::PathBuf;
 
-/// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let path = options.get_one::<PathBuf>("file").expect("clap requires it");
     let arguments = ["dynamis-server".into(), PathBuf::from(".").join(path).into_os_string()];

@@ -7,19 +7,22 @@
 //! - A later start is refused if Redis has written its files again. Either side may then have writes that the other
 //!   lacks, so the operator has to choose.
 
-mod origin;
-
 use super::import::Import;
 use super::import::aof::RedisFile;
 use super::loader::Loader;
-use super::local_node::LocalNode;
+use super::local_node::{LocalNode, ORPHAN_WAIT};
+use crate::command::rdb::file_writer;
 use crate::config::load::Loaded;
 use crate::config::value::StorageEngine;
 use crate::storage::data_dir::DataDir;
-use origin::Origin;
+use crate::storage::data_dir::checksummed_file::{self, absent_if_damaged};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Instant, SystemTime};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The marker directory, which also holds the import's checkpoint.
 const MARKER: &str = "redis-import";
@@ -27,9 +30,6 @@ const MARKER: &str = "redis-import";
 /// The settings that shape a new data directory, or that limit the node's resources.
 const INHERITED: &str = "cluster-name partitions zone weight n r w dw sloppy conflict maxmemory cache-bytes memtable-bytes \
                          index-bytes free-space-min-bytes log-format";
-
-/// How long the node of an earlier, killed import may take to end.
-const ORPHAN_WAIT: Duration = Duration::from_secs(30);
 
 /// Imports Redis's data if this is the first start and there is any.
 pub fn import(loaded: &Loaded) -> Result<(), String> {
@@ -88,9 +88,9 @@ fn refuse_newer_data(loaded: &Loaded) -> Result<(), String> {
     let is_newer = match imported {
         Some(imported) => Origin::of(dir, &path).map(|current| current != imported),
         // No import was recorded: the first start did not replace a Redis, or that release did not record imports.
-        None => origin::modified(&path).map(|modified| modified > DataDir::last_started_at(dir)),
+        None => modified_at(&path).map(|modified| modified > DataDir::last_started_at(dir)),
     };
-    let (is_export, path) = (origin::is_export(&path), path.display());
+    let (is_export, path) = (is_export(&path), path.display());
     let problem = match is_newer {
         Ok(false) => return Ok(()),
         Ok(true) if is_export => {
@@ -149,4 +149,68 @@ fn warn_of_unimported(dir: &Path) {
     {
         tracing::warn!(path = %path.display(), "this file of Redis was not imported; load it with `dynamis-server import`");
     }
+}
+
+/// The file in the data directory that holds the [`Origin`] of its import, so that a later start can detect newer data.
+const ORIGIN_FILE: &str = "redis-origin";
+
+/// The number of bytes that are hashed at each end of a file. That is enough, because a dump starts with its creation
+/// time and ends with its checksum, and an append-only file grows.
+const SAMPLE_BYTES: u64 = 64 << 10;
+
+/// One version of Redis's data. It does not depend on file times, so a data directory can be copied or moved.
+/// The default value means that there was no data to import.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Origin {
+    /// The dump, append-only file or manifest, relative to the data directory.
+    path: PathBuf,
+    fingerprints: Vec<u64>,
+}
+
+impl Origin {
+    /// Describes the data that is at `path` now.
+    fn of(dir: &Path, path: &Path) -> Result<Origin, String> {
+        Ok(Origin {
+            path: path.strip_prefix(dir).unwrap_or(path).to_owned(),
+            fingerprints: each_part(path, fingerprint)?,
+        })
+    }
+
+    /// Reads the record of a data directory, if it has one.
+    fn load(dir: &Path) -> Result<Option<Origin>, String> {
+        let saved = absent_if_damaged(checksummed_file::read(dir, ORIGIN_FILE)).map_err(|error| error.to_string())?;
+        Ok(saved.and_then(|saved| serde_json::from_slice(&saved).ok()))
+    }
+
+    /// Writes the record durably.
+    fn save(&self, dir: &Path) -> Result<(), String> {
+        let body = serde_json::to_vec(self).map_err(|error| error.to_string())?;
+        checksummed_file::write(dir, ORIGIN_FILE, &body).map_err(|error| error.to_string())
+    }
+}
+
+/// Returns the time at which the data at `path` was last modified.
+fn modified_at(path: &Path) -> Result<Option<SystemTime>, String> {
+    Ok(each_part(path, |part| part.metadata()?.modified())?.into_iter().max())
+}
+
+/// Whether a file is an export of Dynamis, such as a backup that `redis-cli --rdb` has put into the data directory.
+fn is_export(path: &Path) -> bool {
+    let mut start = [0; 16];
+    File::open(path).and_then(|file| file.read_exact_at(&mut start, 0)).is_ok() && file_writer::has_written(&start)
+}
+
+fn each_part<T>(path: &Path, read: fn(&Path) -> io::Result<T>) -> Result<Vec<T>, String> {
+    let read = |part: &PathBuf| read(part).map_err(|error| format!("cannot read {}: {error}", part.display()));
+    RedisFile::open(path)?.paths().iter().map(read).collect()
+}
+
+fn fingerprint(path: &Path) -> io::Result<u64> {
+    let file = File::open(path)?;
+    let length = file.metadata()?.len();
+    let mut sample = vec![0; length.min(SAMPLE_BYTES) as usize];
+    [0, length.saturating_sub(SAMPLE_BYTES)].into_iter().try_fold(length, |hash, offset| {
+        file.read_exact_at(&mut sample, offset)?;
+        Ok(xxh3_64_with_seed(&sample, hash))
+    })
 }

@@ -4,7 +4,6 @@
 //! silently.
 
 pub mod aof;
-mod logged;
 mod placeholder;
 mod player;
 mod replay;
@@ -262,7 +261,6 @@ fn load(loader: &mut Loader, item: Item, skipped: &Skipped<'_>) -> Result<(), St
     }
 }
 
-/// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, selection, skipped) = (Instant::now(), arguments::selection(options)?, Skipped::of(options));
     let paths = options.get_many::<PathBuf>("path").into_iter().flatten();

@@ -16,6 +16,9 @@ use std::time::{Duration, Instant};
 /// How long the node may take to start or to stop.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
+/// How long the node of an earlier, killed import may take to end.
+pub const ORPHAN_WAIT: Duration = Duration::from_secs(30);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running node. Dropping it kills it.

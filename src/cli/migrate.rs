@@ -16,7 +16,6 @@ mod direction;
 mod ends;
 mod from_dynamis;
 mod from_redis;
-mod link;
 mod listener;
 mod prompt;
 mod to_dynamis;
@@ -97,7 +96,6 @@ struct Migration<'a> {
     repaired: u64,
 }
 
-/// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, follows, selection) = (Instant::now(), options.get_flag("follow"), arguments::selection(options)?);
     let prompt = if follows { Prompt::listen().map_err(|error| error.to_string())? } else { Arc::default() };

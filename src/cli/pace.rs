@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 /// How far the work may run ahead of its rate before it sleeps.
 const BURST: Duration = Duration::from_millis(50);
 
-/// A rate limit.
 pub struct Pace {
     bytes_per_s_max: u64,
     budget: AtomicU64,

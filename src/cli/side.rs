@@ -84,32 +84,13 @@ pub fn pipelines(keys: &[Bytes]) -> impl Iterator<Item = &[Bytes]> {
 
 impl Cluster {
     /// The sources of the function libraries.
-    pub fn functions(&mut self) -> Result<BTreeSet<Bytes>, String> {
-        let payload = self.call(0, &["FUNCTION", "DUMP"])?.bulk();
-        Ok(libraries::open(&payload, catalog::BYTES_MAX)?.into_iter().collect())
+    pub fn functions(&mut self) -> Result<Vec<Bytes>, String> {
+        libraries::open(&self.call(0, &["FUNCTION", "DUMP"])?.bulk(), catalog::BYTES_MAX)
     }
 
-    /// Passes the value of each key to `visit` as it arrives, so that only one is in memory.
+    /// Passes the value of each key to `visit` as it arrives, so that only one is in memory. If `spools` is set, a large
+    /// collection has most of its members in its [spool](Record::rest).
     pub fn read_each(
-        &mut self,
-        database: u8,
-        keys: &[Bytes],
-        visit: &mut dyn FnMut(Value) -> Result<(), String>,
-    ) -> Result<(), String> {
-        self.read_values(database, keys, false, visit)
-    }
-
-    /// Like [`Cluster::read_each`], but a large collection has most of its members in its [spool](Record::rest).
-    pub fn read_each_spooled(
-        &mut self,
-        database: u8,
-        keys: &[Bytes],
-        visit: &mut dyn FnMut(Value) -> Result<(), String>,
-    ) -> Result<(), String> {
-        self.read_values(database, keys, true, visit)
-    }
-
-    fn read_values(
         &mut self,
         database: u8,
         keys: &[Bytes],
@@ -178,7 +159,7 @@ impl Side for Cluster {
 
     fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String> {
         let mut values = Vec::with_capacity(keys.len());
-        self.read_each(index(database)?, keys, &mut |value| (values.push(value), Ok(())).1)?;
+        self.read_each(index(database)?, keys, false, &mut |value| (values.push(value), Ok(())).1)?;
         Ok(values)
     }
 }

@@ -5,10 +5,8 @@
 //! - A failed read is retried or is an error. It never counts as an absent key.
 //! - With a [`History`], it reads only from primaries that continue that history, and checks this on every connection.
 
-mod documents;
 pub mod history;
 pub mod identity;
-mod topology;
 pub mod writing;
 
 use super::cluster::RetryBudget;
@@ -17,6 +15,9 @@ use super::progress::shown;
 use super::side::{Cursor, Side, Value, pipelines, runs};
 use crate::command::rdb::file_reader::{Unsupported, read_payload};
 use crate::command::rdb::libraries;
+use crate::command::rdb::module::format::Problem;
+use crate::command::rdb::module::json::members;
+use crate::domain::collection::{Collection, Held, Kind};
 use crate::domain::key::{DATABASES, slot};
 use crate::resp::reply::Reply;
 use crate::runtime::env::wall_ms;
@@ -26,9 +27,9 @@ use history::History;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use topology::Topology;
 
 /// How old the list of primaries may be.
 const TOPOLOGY_AGE_MAX: Duration = Duration::from_secs(1);
@@ -297,9 +298,7 @@ impl Source {
                 let answered = send(self, &address, &positions, asks)?;
                 for (at, replies) in positions.into_iter().zip(answered) {
                     match replies.iter().find_map(redirection) {
-                        Some((to, asks)) => {
-                            routes.entry((topology::complete(to, &address), asks)).or_default().push(at)
-                        }
+                        Some((to, asks)) => routes.entry((complete_address(to, &address), asks)).or_default().push(at),
                         None => all[at] = replies,
                     }
                 }
@@ -386,7 +385,7 @@ impl Server {
                 (_, reply) if redirection(&reply).is_some() => Ok(reply),
                 // Hosted services often forbid `MEMORY USAGE`, and the size is only a hint.
                 ("MEMORY", Reply::Error(_)) => Ok(Reply::Null),
-                ("JSON.GET", Reply::Error(line)) if documents::is_other_type(&line) => Ok(Reply::Null),
+                ("JSON.GET", Reply::Error(line)) if is_other_type(&line) => Ok(Reply::Null),
                 ("PTTL", Reply::Integer(left @ 0..)) => Ok(Reply::Array(vec![Reply::Integer(wall_ms() as i64 + left)])),
                 (_, reply) => accepted(reply),
             }
@@ -446,12 +445,84 @@ impl Source {
         let (places, unread): (Vec<usize>, Vec<Bytes>) =
             (0..values.len()).filter(is_unread_document).map(|at| (at, keys[at].clone())).unzip();
         for (at, replies) in places.into_iter().zip(self.exchange(database, &unread, |_| &[&["JSON.GET"]])?) {
-            if !documents::complete(&mut values[at], &replies)? {
+            if !complete_document(&mut values[at], &replies)? {
                 let unstable = || format!("the key {} keeps changing its type; try again", shown(&keys[at]));
                 let rereads = rereads.checked_sub(1).ok_or_else(unstable)?;
                 values[at] = self.read_values(database, &keys[at..=at], rereads)?.remove(0);
             }
         }
         Ok(values)
+    }
+}
+
+/// Whether an error of `JSON.GET` says that the key holds another type.
+fn is_other_type(line: &str) -> bool {
+    line.starts_with("WRONGTYPE") || line.contains("wrong Redis type")
+}
+
+/// Completes a value with the reply to `JSON.GET`, which reads a document whose `DUMP` has an encoding that Dynamis does
+/// not know. Returns false if the key no longer holds a document.
+fn complete_document(value: &mut Value, replies: &[Reply]) -> Result<bool, String> {
+    let [Reply::Bulk(text)] = replies else { return Ok(false) };
+    (value.record.held, value.unsupported) = match members(text) {
+        Ok(members) => (Held::Collection(Collection::new(Kind::Json, members)), None),
+        Err(Problem::Oversized(_)) => (Held::Nothing, Some(Unsupported::Oversized)),
+        Err(_) => return Err(format!("the source returns invalid JSON for the key {}", shown(&value.record.key))),
+    };
+    Ok(true)
+}
+
+/// The primaries of a source, and the hash slots that each one serves.
+#[derive(Default, PartialEq, Eq)]
+struct Topology {
+    /// The primaries' addresses, sorted.
+    primaries: Vec<String>,
+    ranges: Vec<(RangeInclusive<u16>, String)>,
+}
+
+/// Completes an address from the server at `asked`, which omits the host if it is the server's own.
+fn complete_address(address: &str, asked: &str) -> String {
+    match address.rsplit_once(':').unwrap_or((address, "")) {
+        ("", port) => format!("{}:{port}", asked.rsplit_once(':').map_or(asked, |(host, _)| host)),
+        (host, port) if host.contains(':') => format!("[{host}]:{port}"),
+        _ => address.to_owned(),
+    }
+}
+
+impl Topology {
+    /// A server that has all keys.
+    fn single(address: &str) -> Topology {
+        Topology { primaries: vec![address.to_owned()], ranges: Vec::new() }
+    }
+
+    /// Parses the reply of the server at `asked` to `CLUSTER NODES`.
+    fn of_cluster(nodes: &str, asked: &str) -> Topology {
+        let mut topology = Topology::default();
+        for line in nodes.lines() {
+            let words: Vec<&str> = line.split(' ').collect();
+            let [_, address, flags, _, _, _, _, _, slots @ ..] = &words[..] else { continue };
+            let has = |flag| flags.split(',').any(|other| other == flag);
+            // A primary without slots counts too, because it holds keys as soon as it starts to import one.
+            if !has("master") || (slots.is_empty() && (has("fail") || has("noaddr"))) {
+                continue;
+            }
+            let address = complete_address(address.split(['@', ',']).next().unwrap_or_default(), asked);
+            for range in slots {
+                let (first, last) = range.split_once('-').unwrap_or((range, range));
+                if let (Ok(first), Ok(last)) = (first.parse(), last.parse()) {
+                    topology.ranges.push((first..=last, address.clone()));
+                }
+            }
+            topology.primaries.push(address);
+        }
+        topology.primaries.sort();
+        topology.ranges.sort_by_key(|(range, _)| *range.start());
+        topology
+    }
+
+    /// The primary to ask first for a key in this slot.
+    fn owner(&self, slot: u16) -> &str {
+        let at = self.ranges.partition_point(|(range, _)| *range.end() < slot);
+        self.ranges.get(at).map_or(&self.primaries[0], |(_, address)| address)
     }
 }

@@ -15,7 +15,7 @@ impl Damage {
         let (files, mut damage) = (Vec::from_iter(files), Damage::default());
         let progress = Progress::new("checking files", files.iter().map(|file| file.bytes).sum());
         for file in files {
-            match repository.try_get(&file) {
+            match repository.get(&file) {
                 Ok(_) => {}
                 Err(ReadError::Damaged(error)) => _ = damage.0.insert(file.name, error),
                 Err(ReadError::Unavailable(error)) => return Err(error),

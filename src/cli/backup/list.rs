@@ -12,7 +12,6 @@ fn line([id, started, keys, size, kind]: [&str; 5]) -> String {
     format!("{id:19}  {started:20}  {keys:>12}  {size:>10}  {kind}")
 }
 
-/// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let repository = Repository::open(options)?;
     let (ids, marks, mut previous_cluster) = (repository.ids(BACKUPS)?, repository.list(DAMAGED)?, None);

@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 /// How long the files of an interrupted backup are kept for the next one to reuse.
 const INTERRUPTED_KEPT_MS: u64 = 24 * 3600 * 1000;
 
-/// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let mut repository = Repository::open(options)?;
     let Surplus { backups, mut files } =

@@ -1,7 +1,6 @@
 //! A repository: finds manifests, and reads files only if they match their hashes. Every error names its file.
 
 use super::directory::Directory;
-use super::dry_run::DryRun;
 use super::lease::Lease;
 use super::manifest::{Manifest, Needed, hash, is_plain};
 use super::names::{BACKUPS, COPIES, UNFINISHED, is_id, manifest_name};
@@ -10,6 +9,7 @@ use crate::cli::arguments::text;
 use crate::cli::progress::notice;
 use bytes::Bytes;
 use clap::ArgMatches;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
@@ -41,7 +41,6 @@ impl From<String> for ReadError {
     }
 }
 
-/// An open repository.
 pub struct Repository {
     place: String,
     store: Arc<dyn Store>,
@@ -76,7 +75,7 @@ impl Repository {
 
     /// A view of the repository that lists the files written to it, but does not store them.
     pub fn dry_run(&self) -> Repository {
-        Repository::new(&self.place, Arc::new(DryRun::new(self.store.clone())))
+        Repository::new(&self.place, Arc::new(DryRun { store: self.store.clone(), written: Mutex::default() }))
     }
 
     /// See [`Store::free_bytes`].
@@ -150,12 +149,7 @@ impl Repository {
     }
 
     /// Reads a file, and checks its size and its hash.
-    pub fn get(&self, file: &Needed<'_>) -> Result<Bytes, String> {
-        Ok(self.try_get(file)?)
-    }
-
-    /// Reads and checks a file, with an error that distinguishes damage from an outage.
-    pub fn try_get(&self, Needed { name, hash: expected, bytes: size }: &Needed<'_>) -> Result<Bytes, ReadError> {
+    pub fn get(&self, Needed { name, hash: expected, bytes: size }: &Needed<'_>) -> Result<Bytes, ReadError> {
         let bytes = self.read(name, *size)?;
         let problem = match bytes.len() as u64 {
             length if length != *size => format!("it should end at offset {size}, but does not"),
@@ -233,5 +227,33 @@ impl Repository {
 
     pub fn save(&self, folder: &str, manifest: &Manifest) -> Result<(), String> {
         self.put(&manifest_name(folder, &manifest.id), manifest.encode()?)
+    }
+}
+
+/// A store that only pretends to write, so that a backup can be measured on a full disk. It reads from another store,
+/// and keeps only the names and sizes of the files that are written.
+struct DryRun {
+    store: Arc<dyn Store>,
+    written: Mutex<BTreeMap<String, Stored>>,
+}
+
+impl Store for DryRun {
+    fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes> {
+        self.store.get(name, bytes_max)
+    }
+
+    fn put(&self, name: &str, bytes: Bytes) -> io::Result<()> {
+        self.written.lock().insert(name.to_owned(), Stored { bytes: bytes.len() as u64, modified_ms: 0 });
+        Ok(())
+    }
+
+    fn list(&self, folder: &str) -> io::Result<BTreeMap<String, Stored>> {
+        let mut files = self.store.list(folder)?;
+        files.extend(self.written.lock().clone().into_iter().filter(|(name, _)| name.starts_with(folder)));
+        Ok(files)
+    }
+
+    fn delete(&self, _name: &str) -> io::Result<()> {
+        Err(ErrorKind::Unsupported.into())
     }
 }

@@ -17,7 +17,6 @@ use clap::ArgMatches;
 use serde_json::json;
 use std::time::Instant;
 
-/// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, repository, selection) = (Instant::now(), Repository::open(options)?, arguments::selection(options)?);
     let id = repository.chosen(text(options, "id"))?.pop().unwrap_or_default();

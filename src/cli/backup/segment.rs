@@ -121,7 +121,7 @@ pub struct Data<'a> {
 }
 
 fn decoder(repository: &Repository, file: &Needed<'_>) -> Result<Decoder, String> {
-    repository.get(file).map(|bytes| FrameDecoder::new(Cursor::new(bytes)))
+    Ok(FrameDecoder::new(Cursor::new(repository.get(file)?)))
 }
 
 pub fn open_data<'a>(repository: &'a Repository, segment: &'a Segment) -> Result<FileReader<Data<'a>>, String> {

@@ -5,8 +5,6 @@ use super::policies;
 use crate::cli::cluster::Cluster;
 use crate::cli::connection::Shapes;
 use crate::cli::loader::Loader;
-use crate::command::rdb::libraries;
-use crate::command::script::catalog;
 use crate::domain::key::DATABASES;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -25,7 +23,7 @@ fn name(user: &str) -> &str {
 
 pub fn read(cluster: &mut Cluster) -> Result<Settings, String> {
     let policies = (0..DATABASES).map(|database| policies::read(cluster, database.into())).collect::<Result<_, _>>()?;
-    let sources = libraries::open(&cluster.call(0, &["FUNCTION", "DUMP"])?.bulk(), catalog::BYTES_MAX)?;
+    let sources = cluster.functions()?;
     Ok(Settings {
         policies,
         users: users(cluster)?,

@@ -12,14 +12,12 @@ use super::{aof, placeholder};
 use crate::cli::arguments;
 use crate::cli::cluster::Cluster;
 use crate::cli::connection::{Connection, Shapes};
-use crate::cli::local_node::LocalNode;
+use crate::cli::local_node::{LocalNode, ORPHAN_WAIT};
 use crate::cli::progress::{Progress, notice, shown};
 use crate::cli::side::{Cursor, Side, Value};
 use crate::cli::skipped::Skipped;
 use crate::command::rdb::file_reader::{Item, Unsupported};
-use crate::command::rdb::libraries;
 use crate::command::rdb::record::Record;
-use crate::command::script::catalog;
 use crate::config::Config;
 use crate::config::modules::BLOOM_SETTINGS;
 use crate::domain::collection::{Held, Kind};
@@ -33,14 +31,10 @@ use std::fs::{self, File};
 use std::hash::Hash;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 /// The node's clock starts here, in 2001, which is before any expiry time that Redis has logged.
 const CLOCK_START_MS: u64 = 1_000_000_000_000;
-
-/// How long the node of an earlier, killed import may take to end.
-const ORPHAN_WAIT: Duration = Duration::from_secs(30);
 
 /// A directory that is deleted when this is dropped.
 struct Scratch(PathBuf);
@@ -186,22 +180,19 @@ impl Replayed {
             record: Value::absent(key).record,
             unsupported: Some(reason),
         };
-        let sources = libraries::open(&node.call(0, &["FUNCTION", "DUMP"])?.bulk(), catalog::BYTES_MAX)?;
-        sources.into_iter().try_for_each(|source| visit(Item::Library(source)))?;
+        node.functions()?.into_iter().try_for_each(|source| visit(Item::Library(source)))?;
         if self.facts.has_module_data {
             visit(Item::ModuleData)?;
         }
         for index in 0..DATABASES {
             let (database, mut cursor) = (u64::from(index), Cursor::default());
             while let Some(keys) = node.page(database, &mut cursor)? {
-                node.read_each_spooled(
-                    index,
-                    &keys,
-                    &mut |Value { record, unsupported, .. }| match placeholder_reason(&mut lookups, index, &record)? {
+                let mut visit_value =
+                    |Value { record, unsupported, .. }| match placeholder_reason(&mut lookups, index, &record)? {
                         Some(reason) => visit(lacking(database, &record.key, reason)),
                         None => visit(Item::Key { database, record, unsupported }),
-                    },
-                )?;
+                    };
+                node.read_each(index, &keys, true, &mut visit_value)?;
             }
         }
         self.facts

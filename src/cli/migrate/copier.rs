@@ -31,7 +31,6 @@ const CONSUMED_STREAMS_MAX: usize = 100_000;
 /// The maximum number of [witnesses](Copier::witnesses) in each database.
 const WITNESSES_MAX: u64 = 256;
 
-/// Copies keys.
 pub struct Copier<'a> {
     pub source: Box<dyn SourceEnd>,
     pub target: Box<dyn TargetEnd>,

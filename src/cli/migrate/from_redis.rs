@@ -1,8 +1,7 @@
 //! Redis or Valkey as the source of a migration, with one [listener] on each primary.
 
 use super::ends::{SHORT_WAIT, SourceEnd};
-use super::link::Offsets;
-use super::listener::{self, Shared};
+use super::listener::{self, Offsets, Shared};
 use crate::cli::connection::{Endpoint, Shapes};
 use crate::cli::side::Side;
 use crate::cli::source::identity::require_one_data_set;

@@ -70,7 +70,7 @@ impl TargetEnd for ToDynamis {
     }
 
     fn set_functions(&mut self, wanted: &BTreeSet<Bytes>) -> Result<(), String> {
-        if *wanted != self.0.functions()? {
+        if *wanted != BTreeSet::from_iter(self.0.functions()?) {
             self.0.call(0, &[&b"FUNCTION"[..], b"RESTORE", &libraries::pack(wanted.iter()), b"FLUSH"])?;
         }
         Ok(())
