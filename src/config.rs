@@ -30,8 +30,6 @@ pub mod inert;
 pub mod keyspace_events;
 pub mod load;
 pub mod modules;
-pub mod output;
-pub mod percentiles;
 pub mod range;
 pub mod redact;
 pub mod redis_conf;
@@ -48,11 +46,10 @@ pub use dev_cluster::DevCluster;
 pub use error::ConfigError;
 pub use keyspace_events::KeyspaceEvents;
 pub use load::{Asked, Loaded, load};
-pub use output::{OutputLimit, OutputLimits};
 pub use table::Config;
 pub use value::{
     AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, Conflict, DebugCommand, EndpointType, LogFormat,
-    LogLevel, PortChoice, Reads, StorageEngine, TlsAuthClients, TlsCluster, UserLines,
+    LogLevel, OutputLimit, OutputLimits, PortChoice, Reads, StorageEngine, TlsAuthClients, TlsCluster, UserLines,
 };
 
 use table::{ChangedBy, SETTINGS, Setting};
@@ -239,8 +236,20 @@ impl Config {
 
     /// Returns a copy of these settings with the `[[database]]` table for `index` applied, if there is one.
     pub fn for_database(&self, index: u8) -> Config {
-        let database = self.databases.iter().find(|database| database.index == index);
-        database.map_or_else(|| self.clone(), |database| database.overlaid_on(self))
+        let Some(database) = self.databases.iter().find(|database| database.index == index) else {
+            return self.clone();
+        };
+        Config {
+            n: database.n.unwrap_or(self.n),
+            r: database.r.unwrap_or(self.r),
+            w: database.w.unwrap_or(self.w),
+            dw: database.dw.unwrap_or(self.dw),
+            sloppy: database.sloppy.unwrap_or(self.sloppy),
+            conflict: database.conflict.unwrap_or(self.conflict),
+            best_effort: database.best_effort.unwrap_or(self.best_effort),
+            reads: database.reads.unwrap_or(self.reads),
+            ..self.clone()
+        }
     }
 }
 

@@ -19,8 +19,7 @@ impl Config {
             if self.databases[..at].iter().any(|other| other.index == index) {
                 return Err(ConfigError::Database(format!("{index} appears twice; keep one")));
             }
-            let settings = database.overlaid_on(self);
-            check_quorums(&settings).map_err(|why| ConfigError::Database(format!("{index}: {why}")))?;
+            check_quorums(&self.for_database(index)).map_err(|why| ConfigError::Database(format!("{index}: {why}")))?;
         }
         Ok(())
     }

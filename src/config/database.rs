@@ -4,8 +4,6 @@
 //! each Redis database has its own. Only the node that founds a cluster reads these tables. After that the policies are
 //! cluster state, replicated with the member map and changed by `DYN.DATABASE`.
 
-mod overrides;
-
 use super::value::{BestEffort, Conflict, Reads};
 
 /// One `[[database]]` table. Omitted settings default to the top-level ones.

@@ -32,7 +32,6 @@ pub enum ConfigError {
         name: String,
         /// The text, shortened.
         text: String,
-        /// What is wrong with the value.
         why: Refusal,
     },
     /// The setting can only be given at start.
@@ -40,13 +39,7 @@ pub enum ConfigError {
     Immutable { name: &'static str },
     /// An attempt to change a Redis setting that has a fixed value in Dynamis.
     #[error("{name} is always {value:?} here and cannot be set to anything else: {why}")]
-    Fixed {
-        name: &'static str,
-        /// Its fixed value.
-        value: &'static str,
-        /// Why the value is fixed.
-        why: &'static str,
-    },
+    Fixed { name: &'static str, value: &'static str, why: &'static str },
     /// Settings that are valid individually but contradict each other.
     #[error("{0}")]
     Contradiction(String),
@@ -60,7 +53,6 @@ pub enum ConfigError {
         /// The type that was found, such as "a list".
         kind: &'static str,
     },
-    /// The file is not TOML.
     #[error("not a TOML file: {0}")]
     Syntax(String),
     /// The file to rewrite is a `redis.conf`.
@@ -73,12 +65,7 @@ pub enum ConfigError {
     Directives(Vec<String>),
     /// An error together with the file in which it occurred.
     #[error("{}: {why}", path.display())]
-    InFile {
-        path: PathBuf,
-        /// What is wrong in the file.
-        why: Box<ConfigError>,
-    },
-    /// The file cannot be read.
+    InFile { path: PathBuf, why: Box<ConfigError> },
     #[error("the configuration file {} cannot be read: {why}", redacted(&path.to_string_lossy()))]
     Unreadable {
         path: PathBuf,
@@ -90,16 +77,10 @@ pub enum ConfigError {
     SecretFile {
         /// The secret setting.
         name: &'static str,
-        /// What is wrong with the file.
         why: String,
     },
-    /// The file cannot be written.
     #[error("the configuration file {} cannot be written: {why}; the file is unchanged", path.display())]
-    Unwritable {
-        path: PathBuf,
-        /// The operating system's error.
-        why: String,
-    },
+    Unwritable { path: PathBuf, why: String },
     /// The command line cannot be understood.
     #[error("{0}; --help lists all flags")]
     Usage(String),

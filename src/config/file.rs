@@ -5,7 +5,8 @@
 
 use super::database::DatabaseSettings;
 use super::range::Range;
-use super::{Config, ConfigError};
+use super::value::Value as _;
+use super::{Config, ConfigError, DATABASES};
 use std::collections::BTreeSet;
 use std::path::Path;
 use toml::{Table, Value};
@@ -94,12 +95,43 @@ fn database(table: &Table) -> Result<DatabaseSettings, ConfigError> {
     let mut pairs = Vec::with_capacity(table.len());
     for (key, value) in table {
         // Skip the value of an unknown key, so that the more helpful error about the key is reported.
-        pairs.push((
-            key.as_str(),
-            if DatabaseSettings::KEYS.contains(&key.as_str()) { flag_text(key, value)? } else { String::new() },
-        ));
+        let is_known = DatabaseSettings::KEYS.contains(&key.as_str());
+        pairs.push((key.as_str(), is_known.then(|| flag_text(key, value)).transpose()?));
     }
-    DatabaseSettings::read(pairs.into_iter())
+    let (mut database, mut index) = (DatabaseSettings::default(), None);
+    for (key, text) in pairs {
+        match text {
+            Some(text) if key == "index" => index = Some(database_index(&text)?),
+            Some(text) => set_override(&mut database, key, &text)?,
+            None => {
+                return Err(ConfigError::mistyped("key of [[database]]", key, DatabaseSettings::KEYS.iter().copied()));
+            }
+        }
+    }
+    let missing = || ConfigError::Database("has no index; add index = 0 to 15".to_string());
+    Ok(DatabaseSettings { index: index.ok_or_else(missing)?, ..database })
+}
+
+fn database_index(text: &str) -> Result<u8, ConfigError> {
+    let range = Range::Between(0, u64::from(DATABASES) - 1);
+    u8::parse(text, &range).map_err(|why| ConfigError::refused("index", text, why))
+}
+
+/// Parses one setting of a `[[database]]` table with the same rules as at the top level.
+fn set_override(database: &mut DatabaseSettings, key: &str, text: &str) -> Result<(), ConfigError> {
+    let mut parsed = Config::default();
+    parsed.set(key, text)?;
+    match key {
+        "n" => database.n = Some(parsed.n),
+        "r" => database.r = Some(parsed.r),
+        "w" => database.w = Some(parsed.w),
+        "dw" => database.dw = Some(parsed.dw),
+        "sloppy" => database.sloppy = Some(parsed.sloppy),
+        "best-effort" => database.best_effort = Some(parsed.best_effort),
+        "reads" => database.reads = Some(parsed.reads),
+        _ => database.conflict = Some(parsed.conflict),
+    }
+    Ok(())
 }
 
 /// Converts a TOML value to the text that the equivalent flag would have.

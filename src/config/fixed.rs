@@ -11,13 +11,11 @@
 pub struct Fact {
     /// The name in redis.conf.
     pub name: &'static str,
-    /// The fixed value.
     pub value: &'static str,
     /// Why the value is fixed.
     pub why: &'static str,
 }
 
-/// Returns all fixed settings.
 pub fn facts() -> impl Iterator<Item = Fact> {
     let of = |&(why, facts): &Reason| facts.iter().map(move |&(name, value)| Fact { name, value, why });
     BY_REASON.iter().flat_map(of)

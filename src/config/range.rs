@@ -30,7 +30,6 @@ pub enum Range {
     Word(usize, usize),
     /// Any text, with a maximum length in bytes.
     Text(usize),
-    /// A path of the file system.
     Path,
     /// One IP address or host name, or nothing.
     Host,
@@ -97,7 +96,6 @@ fn memory(bytes: u64) -> String {
 /// Why a value was rejected. The messages are the same as in Redis where possible, because clients match on them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The value is not an integer.
     #[error("argument couldn't be parsed into an integer")]
     NoNumber,
     /// An unsigned integer is out of range.
@@ -109,7 +107,6 @@ pub enum Refusal {
     /// An output limit does not have four arguments.
     #[error("Wrong number of arguments in buffer limit configuration.")]
     OutputLimitWords,
-    /// The client class is unknown.
     #[error("Invalid client class specified in buffer limit configuration.")]
     OutputLimitClass,
     /// An output limit has an invalid size or duration.
@@ -118,25 +115,18 @@ pub enum Refusal {
     /// A percentile is not a number.
     #[error("Invalid latency-tracking-info-percentiles parameters")]
     NoPercentile,
-    /// A percentile is not between 0 and 100.
     #[error("latency-tracking-info-percentiles parameters should sit between [0.0,100.0]")]
     PercentileOutside,
-    /// A letter does not name a class of keyspace events.
     #[error("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")]
     NoEventClass,
-    /// The value is not a power of two, or is too large.
     #[error("argument must be a power of two, at most {0}")]
     NoPowerOfTwo(u64),
-    /// The value is not a memory size.
     #[error("argument must be a memory value")]
     NoMemory,
-    /// Neither yes nor no.
     #[error("argument must be 'yes' or 'no'")]
     NeitherYesNorNo,
-    /// None of the known words.
     #[error("argument(s) must be one of the following: {}", .0.join(", "))]
     NoneOf(&'static [&'static str]),
-    /// The number of arguments is wrong.
     #[error("wrong number of arguments")]
     WrongCount,
     /// The scores for the kernel's OOM killer are invalid.
@@ -144,10 +134,8 @@ pub enum Refusal {
     NoOomScores,
     #[error("Hostnames must be less than {} characters", HOST_NAME_MAX + 1)]
     HostNameLong,
-    /// The host name contains invalid characters.
     #[error("Hostnames may only contain alphanumeric characters, hyphens or dots")]
     HostNameCharacters,
-    /// A user is defined twice.
     #[error("Duplicate user found. A user can only be defined once in config files")]
     DuplicateUser,
     /// A string, host or list does not satisfy its [`Range`].

@@ -6,13 +6,11 @@
 use super::database::DatabaseSettings;
 use super::keyspace_events::KeyspaceEvents;
 use super::modules::Fraction;
-use super::output::OutputLimits;
-use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
 use super::value::{
     AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, ClusterViewEvents, Conflict, DebugCommand,
-    EndpointType, EvictionPolicy, LogFormat, LogLevel, PortChoice, Reads, StorageEngine, TlsAuthClients, TlsCluster,
-    UserLines, Value,
+    EndpointType, EvictionPolicy, LogFormat, LogLevel, OutputLimits, Percentiles, PortChoice, Reads, StorageEngine,
+    TlsAuthClients, TlsCluster, UserLines, Value,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -20,8 +20,7 @@ macro_rules! numbers {
     ($($kind:ty),*) => { $(
         impl Value for $kind {
             fn parse(text: &str, range: &Range) -> Result<$kind, Refusal> {
-                let (least, most) = bounds(range);
-                <$kind>::try_from(number(text, range)?).map_err(|_| Refusal::Outside(least, most))
+                <$kind>::try_from(number(text, range)?).map_err(|_| outside(range))
             }
             fn show(&self, _: &Range) -> String {
                 self.to_string()
@@ -69,9 +68,6 @@ words! {
         /// From one home node, under a lease.
         Leased = "leased",
     }
-}
-
-words! {
     /// Whether a database prefers a possibly wrong answer to an error while home nodes are down.
     BestEffort {
         /// Only if R or W is below a majority.
@@ -345,6 +341,96 @@ impl Value for Vec<String> {
     }
 }
 
+/// The output limits of one client class. A size of 0 means no limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OutputLimit {
+    /// The client is disconnected as soon as its output reaches this size.
+    pub hard_bytes: u64,
+    /// The client is disconnected if its output stays above this size for longer than `soft_s`.
+    pub soft_bytes: u64,
+    /// How many seconds the soft limit may be exceeded.
+    pub soft_s: u64,
+}
+
+/// The output limits of all client classes: Redis's `client-output-buffer-limit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OutputLimits {
+    /// Ordinary clients. Only the replies that are being written are buffered for them.
+    pub normal: OutputLimit,
+    /// Redis's replicas, which do not exist here.
+    pub replica: OutputLimit,
+    /// Subscribers and `MONITOR` clients.
+    pub pubsub: OutputLimit,
+}
+
+impl Value for OutputLimits {
+    fn parse(text: &str, _: &Range) -> Result<OutputLimits, Refusal> {
+        let none = OutputLimit { hard_bytes: 0, soft_bytes: 0, soft_s: 0 };
+        OutputLimits { normal: none, replica: none, pubsub: none }.with(text)
+    }
+
+    /// Classes that are not named stay as they are, as in Redis.
+    fn parse_over(&self, text: &str, _: &Range) -> Result<OutputLimits, Refusal> {
+        self.with(text)
+    }
+
+    fn show(&self, _: &Range) -> String {
+        let class =
+            |name, limit: OutputLimit| format!("{name} {} {} {}", limit.hard_bytes, limit.soft_bytes, limit.soft_s);
+        [class("normal", self.normal), class("slave", self.replica), class("pubsub", self.pubsub)].join(" ")
+    }
+}
+
+impl OutputLimits {
+    fn with(mut self, text: &str) -> Result<OutputLimits, Refusal> {
+        let words: Vec<&str> = text.split_ascii_whitespace().collect();
+        if !words.len().is_multiple_of(4) {
+            return Err(Refusal::OutputLimitWords);
+        }
+        for words in words.chunks(4) {
+            let limit = match words[0].to_ascii_lowercase().as_str() {
+                "normal" => &mut self.normal,
+                "slave" | "replica" => &mut self.replica,
+                "pubsub" => &mut self.pubsub,
+                _ => return Err(Refusal::OutputLimitClass),
+            };
+            let (Some(hard_bytes), Some(soft_bytes), Some(soft_s)) =
+                (memory(words[1]), memory(words[2]), digits(words[3]))
+            else {
+                return Err(Refusal::OutputLimitNumber);
+            };
+            *limit = OutputLimit { hard_bytes, soft_bytes, soft_s };
+        }
+        Ok(self)
+    }
+}
+
+/// The command latency percentiles that INFO shows, as they were written, each a number from 0 to 100.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Percentiles(Vec<String>);
+
+impl Percentiles {
+    /// Returns each percentile as text and as a number.
+    pub fn each(&self) -> impl Iterator<Item = (&str, f64)> {
+        self.0.iter().filter_map(|text| Some((text.as_str(), text.parse().ok()?)))
+    }
+}
+
+impl Value for Percentiles {
+    fn parse(text: &str, _: &Range) -> Result<Percentiles, Refusal> {
+        let canonical = |word: &str| match word.parse::<f64>() {
+            Ok(number) if (0.0..=100.0).contains(&number) => Ok(number.to_string()),
+            Ok(_) => Err(Refusal::PercentileOutside),
+            Err(_) => Err(Refusal::NoPercentile),
+        };
+        text.split_ascii_whitespace().map(canonical).collect::<Result<_, _>>().map(Percentiles)
+    }
+
+    fn show(&self, _: &Range) -> String {
+        self.0.join(" ")
+    }
+}
+
 /// The least and the greatest number of a range.
 fn bounds(range: &Range) -> (u64, u64) {
     match range {
@@ -439,7 +525,8 @@ fn is_endpoint(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{PortChoice, Refusal, Value, digits, is_endpoint, is_host, memory};
+    use super::{Percentiles, PortChoice, Refusal, Value, digits, is_endpoint, is_host, memory};
+    use crate::config::Config;
     use crate::config::range::Range;
     use proptest::prelude::proptest;
 
@@ -531,6 +618,38 @@ mod tests {
                 }
             }
             assert_eq!(digits(&text), text.parse().ok().filter(|_| !text.starts_with('+')));
+        }
+    }
+
+    #[test]
+    fn omitted_classes_keep_their_limits() {
+        let mut config = Config::default();
+        config.change("client-output-buffer-limit", "pubsub 1mb 2k 3").unwrap();
+        let shown = config.get("client-output-buffer-limit").unwrap();
+        assert_eq!(shown, "normal 0 0 0 slave 268435456 67108864 60 pubsub 1048576 2000 3");
+        config.change("client-output-buffer-limit", "replica 1 2 3 NORMAL 4 5 6").unwrap();
+        let shown = config.get("client-output-buffer-limit").unwrap();
+        assert_eq!(shown, "normal 4 5 6 slave 1 2 3 pubsub 1048576 2000 3");
+        for (text, refusal) in [
+            ("pubsub 1 2", Refusal::OutputLimitWords),
+            ("master 1 2 3", Refusal::OutputLimitClass),
+            ("pubsub x 2 3", Refusal::OutputLimitNumber),
+            ("pubsub 1 2 -3", Refusal::OutputLimitNumber),
+        ] {
+            assert_eq!(config.output_limits.with(text), Err(refusal), "{text}");
+        }
+    }
+
+    #[test]
+    fn percentiles_are_numbers_up_to_a_hundred() {
+        let parse = |text| Percentiles::parse(text, &Range::Percentiles);
+        let some = parse("50  99.0 99.9").unwrap();
+        assert_eq!(some.show(&Range::Percentiles), "50 99 99.9");
+        assert_eq!(some.each().collect::<Vec<_>>(), [("50", 50.0), ("99", 99.0), ("99.9", 99.9)]);
+        assert_eq!(parse("").unwrap().each().count(), 0);
+        assert_eq!(parse("x"), Err(Refusal::NoPercentile));
+        for text in ["101", "-1", "50 nan"] {
+            assert_eq!(parse(text), Err(Refusal::PercentileOutside), "{text}");
         }
     }
 }
