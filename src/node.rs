@@ -15,12 +15,10 @@
 //! - A [`dev_cluster`] gives its nodes 60 s to start, and kills those that take more than 20 s to exit.
 
 mod error;
-mod clock_lease;
 mod cluster;
 pub mod default_dir;
 pub mod dev_cluster;
 mod disk_watch;
-mod separation;
 mod dismissal;
 mod lone_node;
 mod founding;

@@ -5,8 +5,6 @@
 //! prints how to connect, shows their warnings, and stops them when it is stopped. If the parent is killed, the nodes
 //! exit too ([`follow_parent`]).
 
-mod node_log;
-
 use super::dismissal::REMOVED_FILE;
 use crate::config::load::Loaded;
 use crate::config::{CLUSTER_PORT_OFFSET, Config, DevCluster, VIEW_PORT_OFFSET};
@@ -14,11 +12,11 @@ use crate::node::{hidden_flags, logging};
 use crate::runtime::memory_budget::sizes::Sizes;
 use crate::storage::data_dir::DataDir;
 use bytes::{Buf, Bytes};
-use node_log::NodeLog;
 use redis_protocol::resp2::decode::decode_bytes;
 use redis_protocol::resp2::types::BytesFrame;
 use rustix::process::{Pid, Signal, kill_process};
-use std::io::Write;
+use std::fs::{File, OpenOptions};
+use std::io::{BufRead, BufReader, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -51,22 +49,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Why the cluster did not start or did not become ready. Any running nodes have been stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum DevClusterError {
-    /// The node's process could not be started.
     #[error("could not start the node on port {port}: {why}")]
     Spawn {
         /// The node's client port.
         port: u16,
-        /// The operating system's error.
         why: std::io::Error,
     },
-    /// The node's log file could not be opened.
     #[error("could not open the log file {}: {why}; choose a writable directory with --dir", path.display())]
-    Log {
-        /// The log file.
-        path: PathBuf,
-        /// The operating system's error.
-        why: std::io::Error,
-    },
+    Log { path: PathBuf, why: std::io::Error },
     /// A node exited by itself.
     #[error(
         "the node on port {port} exited ({status}); its reason is printed above; the other nodes have been stopped"
@@ -76,7 +66,6 @@ pub enum DevClusterError {
         port: u16,
         status: String,
     },
-    /// The nodes did not find each other.
     #[error("the nodes did not find each other within {} s and have been stopped; see their log files", READY_TIMEOUT.as_secs())]
     NotReady,
     /// The cluster did not accept its regions.
@@ -85,7 +74,6 @@ pub enum DevClusterError {
     /// The nodes' Sentinel ports would exceed 65535.
     #[error("sentinel-port ({0}) leaves too few ports for the following nodes; choose a lower one")]
     SentinelPort(u16),
-    /// The signal handlers could not be installed.
     #[error("could not install the signal handlers: {0}")]
     Signals(std::io::Error),
 }
@@ -417,6 +405,42 @@ pub fn follow_parent() {
     });
 }
 
+/// Reads what a node appends to its log, to find the warnings that belong on the terminal. The node writes the file
+/// itself and the parent process reads it, so a stalled or closed terminal never blocks a node.
+struct NodeLog {
+    reader: BufReader<File>,
+    /// The start of a line that the node has not finished writing.
+    line: Vec<u8>,
+}
+
+impl NodeLog {
+    /// Opens or creates the log. Returns the file for the node to append to, and a reader of the new lines.
+    fn open(path: &Path) -> std::io::Result<(File, NodeLog)> {
+        let writer = OpenOptions::new().create(true).append(true).open(path)?;
+        let mut reader = File::open(path)?;
+        reader.seek(SeekFrom::End(0))?;
+        Ok((writer, NodeLog { reader: BufReader::new(reader), line: Vec::new() }))
+    }
+
+    /// The next warning or error, if the node has written one.
+    fn next_warning(&mut self) -> Option<String> {
+        loop {
+            self.reader.read_until(b'\n', &mut self.line).ok()?;
+            let line = String::from_utf8_lossy(self.line.strip_suffix(b"\n")?).into_owned();
+            self.line.clear();
+            if !is_routine(&line) {
+                return Some(line);
+            }
+        }
+    }
+}
+
+/// Whether a line of either log format is below the level of a warning. A line without a level says why a node exited.
+fn is_routine(line: &str) -> bool {
+    let level = if line.starts_with('{') { line.split('"').nth(7) } else { line.split_whitespace().nth(1) };
+    matches!(level, Some("INFO" | "DEBUG" | "TRACE"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -427,5 +451,14 @@ mod tests {
         assert_eq!(read("+OK\r\n$12\r\nstate:ok\r\n\r\n\r\n+OK\r\n").as_deref(), Ok("state:ok\r\n\r\n"));
         assert_eq!(read("-WRONGPASS no\r\n-NOAUTH no\r\n"), Err("WRONGPASS no".to_owned()));
         assert_eq!(read("$12\r\nstate"), Ok(String::new()), "it was cut off");
+    }
+
+    #[test]
+    fn lines_are_classified_by_their_log_level_alone() {
+        assert!(is_routine("2026-01-01T00:00:00.000000Z  INFO a WARN b"));
+        assert!(is_routine(r#"{"time":"2026-01-01T00:00:00Z","level":"INFO","message":"WARN"}"#));
+        assert!(!is_routine("2026-01-01T00:00:00.000000Z  WARN a INFO b"));
+        assert!(!is_routine(r#"{"time":"2026-01-01T00:00:00Z","level":"ERROR","message":"INFO"}"#));
+        assert!(!is_routine("dynamis-server: the port is in use"));
     }
 }

@@ -41,7 +41,6 @@ pub enum StartError {
     /// A setting is invalid in a way that can be detected only at startup.
     #[error("{0}")]
     Setting(String),
-    /// The node was stopped before it found its cluster.
     #[error("the node was stopped while it was looking for its cluster")]
     ToldToStop,
     /// The node may not serve.

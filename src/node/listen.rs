@@ -8,35 +8,19 @@ use std::net::SocketAddr;
 /// Why a port cannot be listened on.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// A name in `bind` cannot be resolved.
     #[error("the address {host} in bind or admin-bind cannot be resolved: {why}")]
-    Unresolved {
-        /// The name.
-        host: String,
-        /// The operating system's error.
-        why: io::Error,
-    },
-    /// The port is taken.
+    Unresolved { host: String, why: io::Error },
     #[error(
         "{address} is in use by another program; stop it, or choose another port (port, cluster-view-port, cluster-port, admin-port, sentinel-port)"
     )]
     InUse { address: SocketAddr },
-    /// The Unix socket cannot be opened.
     #[error(
         "cannot listen on unixsocket {path}: {why}; choose an unused path in a directory that the node may write to"
     )]
-    Unix {
-        path: String,
-        /// The operating system's error.
-        why: io::Error,
-    },
+    Unix { path: String, why: io::Error },
     /// Listening failed for another reason.
     #[error("cannot listen on {address}: {why}")]
-    Refused {
-        address: SocketAddr,
-        /// The operating system's error.
-        why: io::Error,
-    },
+    Refused { address: SocketAddr, why: io::Error },
 }
 
 /// Listens at `port` on every host of `bind`, and fails if any of them fails, except those with a leading `-`. Port 0

@@ -4,30 +4,32 @@
 //! # Contract
 //! - With `log-format json`, each line is one JSON object with `time` (UTC), `level`, `message` and `fields`. This
 //!   includes panics.
-//! - Both formats escape control characters, so callers may log any text from a client.
-//! - Each log statement has a [rate limit](rate_limit), so callers may log in a loop.
-
-mod escape;
-mod json;
-mod rate_limit;
+//! - Both formats escape control characters, so callers may log any text from a client or another node, and each
+//!   entry stays on one line.
+//! - Each log statement has a rate limit, so callers may log in a loop: a lasting fault cannot fill a disk or bury other
+//!   lines.
 
 use crate::config::{LogFormat, LogLevel};
-use escape::{EscapedFields, Escaping};
-use rate_limit::RateLimits;
+use parking_lot::Mutex;
 use std::backtrace::{Backtrace, BacktraceStatus};
-use std::fmt::{Display, Write as _};
+use std::collections::HashMap;
+use std::fmt::{Debug, Display, Write};
 use std::io::{IsTerminal, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tracing::{Event, Subscriber};
+use std::time::{Duration, Instant};
+use tracing::callsite::Identifier;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::fmt::format::{Format, Writer};
+use tracing_subscriber::fmt::format::{DefaultFields, Format, Writer};
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
-use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
-use tracing_subscriber::{Registry, fmt};
+use tracing_subscriber::{Registry, fmt, reload};
 
 /// A handle for changing the log's level and format at run time.
 #[derive(Clone)]
@@ -119,7 +121,7 @@ where
     fn format_event(&self, ctx: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> std::fmt::Result {
         match self.limits.admit(event.metadata()) {
             None => Ok(()),
-            Some(suppressed) if self.is_json.load(Ordering::Relaxed) => json::write(event, suppressed, writer),
+            Some(suppressed) if self.is_json.load(Ordering::Relaxed) => write_json(event, suppressed, writer),
             Some(0) => self.text.format_event(ctx, writer, event),
             Some(suppressed) => {
                 let mut line = String::new();
@@ -127,5 +129,212 @@ where
                 writeln!(writer, "{} suppressed={suppressed}", line.trim_end())
             }
         }
+    }
+}
+
+/// Whether a terminal or a log reader may treat the character as a line break or a command.
+fn needs_escape(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}' | '\u{2029}')
+}
+
+/// A writer that replaces control characters with escape sequences such as `\n`.
+struct Escaping<W>(W);
+
+impl<W: Write> Write for Escaping<W> {
+    fn write_str(&mut self, text: &str) -> std::fmt::Result {
+        text.chars().try_for_each(|c| match needs_escape(c) {
+            true => write!(self.0, "{}", c.escape_default()),
+            false => self.0.write_char(c),
+        })
+    }
+}
+
+/// Formats the message and the fields of an event with control characters escaped.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, writer: Writer<'w>, fields: R) -> std::fmt::Result {
+        DefaultFields::new().format_fields(Writer::new(&mut Escaping(writer)), fields)
+    }
+}
+
+/// Writes an event as a line of JSON. `suppressed` counts the lines that the rate limit dropped before it.
+fn write_json(event: &Event<'_>, suppressed: u64, mut out: Writer<'_>) -> std::fmt::Result {
+    let mut time = String::new();
+    SystemTime.format_time(&mut Writer::new(&mut time))?;
+    let mut found = JsonFields::default();
+    event.record(&mut found);
+    if suppressed > 0 {
+        found.add("suppressed", suppressed);
+    }
+    writeln!(
+        out,
+        "{{\"time\":\"{time}\",\"level\":\"{}\",\"message\":{},\"fields\":{{{}}}}}",
+        event.metadata().level(),
+        if found.message.is_empty() { "\"\"" } else { &found.message },
+        found.fields
+    )
+}
+
+/// An event's message and fields, encoded as JSON.
+#[derive(Default)]
+struct JsonFields {
+    message: String,
+    fields: String,
+}
+
+impl JsonFields {
+    /// Adds a field whose value is JSON already.
+    fn add(&mut self, name: &str, value: impl Display) {
+        if !self.fields.is_empty() {
+            self.fields.push(',');
+        }
+        quote(name, &mut self.fields);
+        // Writing to a String cannot fail.
+        let _ = write!(self.fields, ":{value}");
+    }
+}
+
+impl Visit for JsonFields {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        let mut quoted = String::with_capacity(value.len() + 2);
+        quote(value, &mut quoted);
+        match field.name() {
+            "message" => self.message = quoted,
+            _ => self.add(field.name(), quoted),
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.add(field.name(), value);
+    }
+
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.add(field.name(), value);
+    }
+
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.add(field.name(), value);
+    }
+
+    fn record_f64(&mut self, field: &Field, value: f64) {
+        match value.is_finite() {
+            true => self.add(field.name(), value),
+            false => self.record_debug(field, &value),
+        }
+    }
+}
+
+fn quote(text: &str, out: &mut String) {
+    out.push('"');
+    for c in text.chars() {
+        match c {
+            '"' | '\\' => out.extend(['\\', c]),
+            '\n' => out.push_str("\\n"),
+            '\t' => out.push_str("\\t"),
+            // Writing to a String cannot fail.
+            c if needs_escape(c) => drop(write!(out, "\\u{:04x}", u32::from(c))),
+            c => out.push(c),
+        }
+    }
+    out.push('"');
+}
+
+/// A statement may write this many lines at once, which is a few for each node of a large cluster.
+const BURST: u32 = 100;
+
+/// After a burst, a statement may write one line per interval.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The modules that pass on unrelated lines through one statement: backtraces, and the output of `redis.log`.
+const UNLIMITED: [&str; 2] = ["dynamis::node::logging", "dynamis::lua::redis"];
+
+/// The state of each statement that has logged.
+#[derive(Default)]
+struct RateLimits(Mutex<HashMap<Identifier, Bucket>>);
+
+impl RateLimits {
+    /// Returns `None` if the line must be dropped, and otherwise the number dropped since the statement's last line.
+    fn admit(&self, statement: &Metadata<'_>) -> Option<u64> {
+        // An operator who turns on debug output wants all of it.
+        if *statement.level() > Level::INFO || UNLIMITED.iter().any(|module| statement.target().starts_with(module)) {
+            return Some(0);
+        }
+        self.0.lock().entry(statement.callsite()).or_default().admit(Instant::now())
+    }
+}
+
+#[derive(Default)]
+struct Bucket {
+    /// When the statement may write a whole burst again.
+    full_at: Option<Instant>,
+    suppressed: u64,
+}
+
+impl Bucket {
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        let full_at = self.full_at.map_or(now, |at| at.max(now)) + INTERVAL;
+        if full_at > now + BURST * INTERVAL {
+            self.suppressed += 1;
+            return None;
+        }
+        self.full_at = Some(full_at);
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tracing_subscriber::Layer;
+    use tracing_subscriber::layer::Context;
+
+    #[test]
+    fn only_control_characters_are_escaped() {
+        let mut line = Escaping(String::new());
+        line.write_str("a\r\nb\u{85}\u{2028}\u{1b}[2J \"é\" \\").unwrap();
+        assert_eq!(line.0, r#"a\r\nb\u{85}\u{2028}\u{1b}[2J "é" \"#);
+    }
+
+    /// A layer that captures log lines.
+    struct Capture(Arc<Mutex<String>>);
+
+    impl<S: tracing::Subscriber> Layer<S> for Capture {
+        fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+            write_json(event, 0, Writer::new(&mut *self.0.lock())).unwrap();
+        }
+    }
+
+    #[test]
+    fn each_event_is_one_object_on_one_line() {
+        let kept = Arc::new(Mutex::new(String::new()));
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(Capture(kept.clone())), || {
+            let (error, share) = (std::io::Error::other("a \"b\"\n\\\u{1b}[0mc"), f64::NAN);
+            tracing::warn!(%error, keys = 3, left = -1, is_done = true, share, half = 0.5, "it {} on", "goes");
+            tracing::error!("");
+        });
+        let kept = kept.lock();
+        let lines: Vec<&str> = kept.lines().collect();
+        let rest = lines[0].split_once("Z\",").expect("the time is UTC").1;
+        assert_eq!(
+            rest,
+            r#""level":"WARN","message":"it goes on","fields":{"error":"a \"b\"\n\\\u001b[0mc","keys":3,"left":-1,"is_done":true,"share":"NaN","half":0.5}}"#
+        );
+        assert!(lines[1].ends_with(r#""level":"ERROR","message":"","fields":{}}"#), "{}", lines[1]);
+        assert_eq!(lines.len(), 2);
+    }
+
+    #[test]
+    fn a_flood_is_cut_to_one_line_per_interval_and_a_pause_restores_the_burst() {
+        let (mut bucket, start) = (Bucket::default(), Instant::now());
+        let mut flood =
+            |intervals: u32| Vec::from_iter((0..150).filter_map(|_| bucket.admit(start + intervals * INTERVAL)));
+        assert_eq!(flood(0), [0; 100]);
+        assert_eq!([flood(1), flood(2)], [[50], [149]]);
+        assert_eq!(flood(1000).len(), 100);
     }
 }

@@ -76,16 +76,12 @@ fn warnings(config: &Config, is_kept_open: bool) -> Vec<String> {
 
 /// Applies `CONFIG SET protected-mode` to the running node.
 pub(super) struct Protection {
-    peers: Arc<PeerSettings>,
-    data_dir: Arc<DataDir>,
-    is_exposed: bool,
+    pub peers: Arc<PeerSettings>,
+    pub data_dir: Arc<DataDir>,
+    pub is_exposed: bool,
 }
 
 impl Protection {
-    pub(super) fn new(peers: Arc<PeerSettings>, data_dir: Arc<DataDir>, is_exposed: bool) -> Protection {
-        Protection { peers, data_dir, is_exposed }
-    }
-
     /// Applies the setting. Existing connections stay open.
     pub(super) fn set(&self, config: &Config) {
         if self.peers.protected_mode.swap(config.protected_mode, Ordering::Relaxed) == config.protected_mode {

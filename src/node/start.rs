@@ -1,16 +1,14 @@
 //! Starts a node, step by step.
 
-use super::clock_lease::{persist_lease, renew_lease};
 use super::cluster::{CLUSTER_FILE, peer_settings, shared_registers, start_membership};
 use super::error::{Exit, StartError};
 use super::listen::{ListenError, listen};
 use super::logging::LogHandle;
 use super::lone_node::{self, LoneNode};
-use super::notify;
 use super::protection::{self, Protection, is_exposed};
 use super::recovery::{engine, open_storage, restore_clock, take_gc_watermark, take_sums};
 use super::settings::{apply_settings, hint_limits};
-use super::{Node, disk_watch, dismissal, roll_call, upgrade};
+use super::{Node, disk_watch, dismissal, notify, roll_call, upgrade};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
@@ -25,9 +23,8 @@ use crate::coordinator::peer_service::PeerService;
 use crate::domain::causality::Hlc;
 use crate::domain::collection::Evaluator;
 use crate::dynamo::gossip::identity::Dismissal;
-use crate::membership::Membership;
 use crate::membership::healing::HealingInputs;
-use crate::membership::{forced_removals, view};
+use crate::membership::{Membership, forced_removals, view};
 use crate::peer::listener;
 use crate::repair::rebuild::{self, Rebuilder};
 use crate::repair::stability::{self, StabilityDriver};
@@ -36,7 +33,8 @@ use crate::repair::{
     transfer,
 };
 use crate::replica::Replica;
-use crate::runtime::env::{restart_on_panic, spawn};
+use crate::replica::clock::LEASE_RENEW_MS;
+use crate::runtime::env::{restart_on_panic, spawn, spawn_blocking};
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::sizes::Sizes;
 use crate::runtime::tls::Tls;
@@ -125,12 +123,12 @@ impl Node {
         }
         peers.witness.is_checking_itself.store(false, Ordering::Relaxed);
         let stability = StabilityDriver::new(opened.node_id.tag(), peers.clone(), replica.clone());
-        let protection = Protection::new(peers.clone(), data_dir.clone(), is_exposed);
+        let protection = Protection { peers: peers.clone(), data_dir: data_dir.clone(), is_exposed };
         let membership =
             start_membership(&config, given, &opened, &replica, peers.clone(), seeds, is_successor).await?;
-        let (watched, members, place, links) = (replica.clone(), membership.clone(), data_dir.clone(), peers.clone());
-        tasks.push(spawn_supervised("watching the disk", move || {
-            disk_watch::run(watched.clone(), members.clone(), links.clone(), place.clone())
+        let watched = (replica.clone(), membership.clone(), peers.clone(), data_dir.clone());
+        tasks.push(spawn_supervised("watching the disk", watched, |(replica, membership, peers, data_dir)| {
+            disk_watch::run(replica, membership, peers, data_dir)
         }));
         let config = with_place(config, given, membership.view().own());
         let registers = shared_registers(&membership, &data_dir)?;
@@ -153,10 +151,8 @@ impl Node {
         restored.map_err(|error| StartError::of_store(&opened, error))?;
         coordinator.locks.drafts.restore(data_dir.dir(), replica.gc_watermark())?;
         coordinator.participant.detect_reboot(&opened).map_err(|error| StartError::of_store(&opened, error))?;
-        let watcher = coordinator.clone();
-        tasks.push(spawn_supervised("watching requests", move || {
-            let watcher = watcher.clone();
-            async move { watcher.watch().await }
+        tasks.push(spawn_supervised("watching requests", coordinator.clone(), |coordinator| async move {
+            coordinator.watch().await
         }));
         replica.set_hint_limits(hint_limits(&config));
         peer_service.open(coordinator.clone());
@@ -171,25 +167,22 @@ impl Node {
         register_callbacks(&server);
         acl::follow(&server);
         tasks.push(spawn(policy::initialize_reads(coordinator.clone(), Config::clone(&configured))));
-        let watched = server.clone();
-        tasks.push(spawn_supervised("watching the TLS files", move || {
-            let watched = watched.clone();
-            tls.clone().watch(move || watched.config.load_full())
+        tasks.push(spawn_supervised("watching the TLS files", (tls, server.clone()), |(tls, server)| {
+            tls.watch(move || server.config.load_full())
         }));
         for socket in admin {
             tasks.push(spawn(admin::serve(socket, server.clone())));
         }
         // A joining node takes part too, because its join may be waiting for the dead node.
-        let (healed, watched) = (membership.clone(), server.clone());
-        tasks.push(spawn_supervised("self-healing", move || {
-            let (watched, replica) = (watched.clone(), watched.coordinator.replica().clone());
+        tasks.push(spawn_supervised("self-healing", (membership.clone(), server.clone()), |(membership, server)| {
+            let replica = server.coordinator.replica().clone();
             let times = move |catches_up: bool| {
                 if catches_up {
                     replica.clock.advance();
                 }
                 (Hlc::from_ms(replica.clock.now_ms()), replica.collectable_up_to())
             };
-            healed.clone().heal(move || healing_inputs(&watched), times)
+            membership.heal(move || healing_inputs(&server), times)
         }));
 
         let lone_node = LoneNode::detect(&coordinator, &peers, &configured).filter(|_| !newcomer);
@@ -211,17 +204,17 @@ impl Node {
         shared_settings::found(&server, &configured, given).await;
         tracing::info!(%id, port, cluster_port, "ready");
 
-        tasks.extend(lone_node.map(|node| spawn_supervised("watching the seeds", move || node.clone().watch())));
+        tasks.extend(lone_node.map(|node| spawn_supervised("watching the seeds", node, LoneNode::watch)));
         if !is_simulated() {
             tasks.extend(disk_tasks(&server, &data_dir));
         }
-        let watched = server.clone();
-        tasks.push(spawn_supervised("watching the upgrade", move || upgrade::watch(watched.clone())));
+        tasks.push(spawn_supervised("watching the upgrade", server.clone(), upgrade::watch));
         tasks.extend(repairs(&membership, &replica, &data_dir, stability.clone(), exchange_interval));
         tasks.extend(serving_tasks(&server, users, stability, &data_dir));
-        let serving = server.clone();
         let sentinel = sentinel_addresses.map(|addresses| {
-            spawn_supervised("the Sentinel port", move || sentinel::serve(addresses.clone(), serving.clone()))
+            spawn_supervised("the Sentinel port", server.clone(), move |server| {
+                sentinel::serve(addresses.clone(), server)
+            })
         });
         Ok(Node { data_dir, replica, membership, coordinator, server, client_server, sentinel, tasks })
     }
@@ -247,23 +240,20 @@ async fn open_replica(config: &Config, opened: &Opened, checkpoint: &Checkpoint)
 
 /// Spawns the tasks that need only this node's replica.
 fn replica_tasks(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Vec<JoinHandle<()>> {
-    let (stamping, place, steered, counting) = (replica.clone(), data_dir.clone(), replica.clone(), replica.clone());
+    let incarnation = data_dir.start_number();
     let mut tasks = vec![
-        spawn_supervised("renewing the clock lease", move || renew_lease(stamping.clone(), place.clone())),
-        spawn_supervised("controlling background work", move || steer_throttle(steered.clone())),
-        spawn_supervised("counting records", move || backfill::run(counting.clone())),
+        spawn_supervised("renewing the clock lease", (replica.clone(), data_dir.clone()), |(replica, data_dir)| {
+            renew_lease(replica, data_dir)
+        }),
+        spawn_supervised("controlling background work", replica.clone(), steer_throttle),
+        spawn_supervised("counting records", replica.clone(), backfill::run),
+        spawn_supervised("writing checkpoints", replica.clone(), move |replica| checkpoints::run(replica, incarnation)),
+        spawn_supervised("writing back collections", replica.clone(), Replica::write_back),
     ];
-    let (saving, incarnation) = (replica.clone(), data_dir.start_number());
-    tasks.push(spawn_supervised("writing checkpoints", move || checkpoints::run(saving.clone(), incarnation)));
-    let writing = replica.clone();
-    tasks.push(spawn_supervised("writing back collections", move || writing.clone().write_back()));
     if !is_simulated() {
         tasks.push(spawn(replica.store().run_inline()));
-    }
-    // The simulated disk has no files that could become corrupted.
-    if !is_simulated() {
-        let damaged = replica.clone();
-        tasks.push(spawn_supervised("repairing damaged data", move || damage::run(damaged.clone())));
+        // The simulated disk has no files that could become corrupted.
+        tasks.push(spawn_supervised("repairing damaged data", replica.clone(), damage::run));
     }
     tasks
 }
@@ -280,9 +270,9 @@ async fn cluster_tasks(
     let (membership, replica) = (coordinator.membership(), coordinator.replica());
     let (registers, data_dir) = (coordinator.registers.clone(), &opened.data_dir);
     let mut tasks = Vec::new();
-    let (driver, members, place, lost) = (stability.clone(), membership.clone(), data_dir.clone(), opened.lost);
-    tasks.push(spawn_supervised("causal stability", move || {
-        stability::run(driver.clone(), members.clone(), place.clone(), lost)
+    let (shared, lost) = ((stability.clone(), membership.clone(), data_dir.clone()), opened.lost);
+    tasks.push(spawn_supervised("causal stability", shared, move |(driver, membership, data_dir)| {
+        stability::run(driver, membership, data_dir, lost)
     }));
     let parts = resumable_round::Parts {
         stability: stability.clone(),
@@ -291,28 +281,26 @@ async fn cluster_tasks(
         data_dir: data_dir.clone(),
     };
     let (incarnation, has_lost_power) = (data_dir.start_number(), is_volatile || coordinator.participant.is_unsure());
-    tasks.push(spawn_supervised("resumable rounds", move || {
-        resumable_round::run(parts.clone(), incarnation, has_lost_power)
+    tasks.push(spawn_supervised("resumable rounds", parts, move |parts| {
+        resumable_round::run(parts, incarnation, has_lost_power)
     }));
     // This starts before clients are served, because a new node takes part in the ring change that adds it.
-    let (driver, members, copies) = (stability.clone(), membership.clone(), replica.clone());
-    tasks.push(spawn_supervised("changing the ring", move || {
-        transfer::run(members.clone(), driver.clone(), copies.clone())
+    let shared = (membership.clone(), stability.clone(), replica.clone());
+    tasks.push(spawn_supervised("changing the ring", shared, |(membership, stability, replica)| {
+        transfer::run(membership, stability, replica)
     }));
-    let shared = registers.clone();
-    tasks.push(spawn_supervised("comparing shared registers", move || shared.clone().run()));
+    tasks.push(spawn_supervised("comparing shared registers", registers.clone(), |registers| registers.run()));
     rebuild::report::follow(&registers, replica.clone());
     let outdated = is_outdated.then(|| data_dir.clone());
     let rebuilder =
         Rebuilder { membership: membership.clone(), replica: replica.clone(), registers, is_volatile, outdated };
-    let rebuilding = rebuilder.clone();
-    tasks.push(spawn_supervised("rebuilding", move || rebuilding.clone().run()));
+    tasks.push(spawn_supervised("rebuilding", rebuilder.clone(), Rebuilder::run));
     rebuilder.decided_if_alone().await;
     if !membership.is_formed() {
         // A node that restarts while leaving serves no clients, but must still deliver its hints.
-        let (members, copies) = (membership.clone(), replica.clone());
-        tasks.push(spawn_supervised("handing off hints before serving", move || {
-            hand_back_unserved(members.clone(), copies.clone())
+        let shared = (membership.clone(), replica.clone());
+        tasks.push(spawn_supervised("handing off hints before serving", shared, |(membership, replica)| {
+            hand_back_unserved(membership, replica)
         }));
         tracing::info!(seeds = ?config.seeds, "looking for the cluster; clients are not served until it is found");
     }
@@ -343,19 +331,17 @@ fn register_callbacks(server: &Arc<Server>) {
 }
 
 /// Spawns the scrub, eviction and full compactions, which need real files.
-fn disk_tasks(server: &Arc<Server>, data_dir: &Arc<DataDir>) -> Vec<JoinHandle<()>> {
-    let replica = server.coordinator.replica();
-    let mut tasks = Vec::new();
-    let (scrubbed, place, configured) = (replica.clone(), data_dir.clone(), server.clone());
-    tasks.push(spawn_supervised("scrubbing", move || {
-        let configured = configured.clone();
-        scrub::run(scrubbed.clone(), place.clone(), move || configured.config.load().scrub_interval_ms)
-    }));
-    let evicting = server.clone();
-    tasks.push(spawn_supervised("evicting", move || evict(evicting.clone())));
-    let (compacted, stability) = (replica.clone(), server.coordinator.stability().clone());
-    tasks.push(spawn_supervised("reclaiming space", move || reclaim::run(compacted.clone(), stability.clone())));
-    tasks
+fn disk_tasks(server: &Arc<Server>, data_dir: &Arc<DataDir>) -> [JoinHandle<()>; 3] {
+    [
+        spawn_supervised("scrubbing", (server.clone(), data_dir.clone()), |(server, data_dir)| {
+            let replica = server.coordinator.replica().clone();
+            scrub::run(replica, data_dir, move || server.config.load().scrub_interval_ms)
+        }),
+        spawn_supervised("evicting", server.clone(), evict),
+        spawn_supervised("reclaiming space", server.coordinator.clone(), |coordinator| {
+            reclaim::run(coordinator.replica().clone(), coordinator.stability().clone())
+        }),
+    ]
 }
 
 /// Spawns the tasks that watch the node and its cluster while it serves clients.
@@ -365,29 +351,23 @@ fn serving_tasks(
     stability: Arc<StabilityDriver>,
     data_dir: &Arc<DataDir>,
 ) -> Vec<JoinHandle<()>> {
-    let (coordinator, membership) = (&server.coordinator, server.coordinator.membership());
-    let mut tasks = Vec::new();
-    let watched = server.clone();
-    tasks.push(spawn_supervised("watching the log", move || latency::watch_log(watched.clone())));
-    let (followed, place) = (server.clone(), data_dir.clone());
-    tasks.push(spawn_supervised("following the cluster", move || {
-        follow_cluster(followed.clone(), users.clone(), stability.clone(), place.clone())
-    }));
-    let (coordinating, publishing) = (coordinator.clone(), server.clone());
+    let (coordinator, publishing) = (&server.coordinator, server.clone());
     let on_expired: Arc<OnExpired> =
         Arc::new(Box::new(move |expiry| keyspace_events::publish_expired(&publishing, expiry)));
-    tasks.push(spawn_supervised("publishing expiry events", move || {
-        coordinating.clone().publish_expired(on_expired.clone())
-    }));
-    let replacing = coordinator.clone();
-    tasks.push(spawn_supervised("replacing expired values", move || replacing.clone().replace_expired_values()));
-    let watched = server.clone();
-    tasks.push(spawn_supervised("watching rates", move || watched.clone().watch_rates()));
-    let watched = server.clone();
-    tasks.push(spawn_supervised("watching alerts", move || status::watch_alerts(watched.clone())));
-    let watched = membership.clone();
-    tasks.push(spawn_supervised("sending heartbeats", move || watched.clone().watch_contact()));
-    tasks
+    let followed = (server.clone(), users, stability, data_dir.clone());
+    vec![
+        spawn_supervised("watching the log", server.clone(), latency::watch_log),
+        spawn_supervised("following the cluster", followed, |(server, users, stability, data_dir)| {
+            follow_cluster(server, users, stability, data_dir)
+        }),
+        spawn_supervised("publishing expiry events", coordinator.clone(), move |coordinator| {
+            coordinator.publish_expired(on_expired.clone())
+        }),
+        spawn_supervised("replacing expired values", coordinator.clone(), Coordinator::replace_expired_values),
+        spawn_supervised("watching rates", server.clone(), Server::watch_rates),
+        spawn_supervised("watching alerts", server.clone(), status::watch_alerts),
+        spawn_supervised("sending heartbeats", coordinator.membership().clone(), Membership::watch_contact),
+    ]
 }
 
 fn healing_inputs(server: &Server) -> HealingInputs {
@@ -412,12 +392,14 @@ fn with_place(mut config: Config, given: &BTreeSet<String>, own: &view::Node) ->
     config
 }
 
-/// Spawns a task that runs for the node's lifetime, and is restarted if it panics.
-fn spawn_supervised<F>(what: &'static str, work: impl Fn() -> F + Send + Sync + 'static) -> JoinHandle<()>
+/// Spawns a task that runs for the node's lifetime, and is restarted if it panics. Each run gets a clone of `state`.
+fn spawn_supervised<S, F>(what: &'static str, state: S, work: impl Fn(S) -> F + Send + Sync + 'static) -> JoinHandle<()>
 where
+    S: Clone + Send + Sync + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    spawn(async move { restart_on_panic(what, work).await })
+    let run = move || work(state.clone());
+    spawn(async move { restart_on_panic(what, run).await })
 }
 
 /// Spawns the tasks for purging flushed data, hinted handoff, garbage collection and anti-entropy.
@@ -429,14 +411,14 @@ fn repairs(
     exchange_interval: Arc<exchange::Interval>,
 ) -> [JoinHandle<()>; 4] {
     let both = || (membership.clone(), replica.clone());
-    let (purged, noted) = (replica.clone(), data_dir.clone());
-    let ((members, copies), (others, hints), (all, compared)) = (both(), both(), both());
     [
-        spawn_supervised("purging flushed data", move || flush_purge::run(purged.clone(), noted.clone())),
-        spawn_supervised("handoff", move || handoff::run(others.clone(), hints.clone())),
-        spawn_supervised("reaping", move || reap::run(members.clone(), copies.clone())),
-        spawn_supervised("comparing", move || {
-            exchange::run(all.clone(), stability.clone(), compared.clone(), exchange_interval.clone())
+        spawn_supervised("purging flushed data", (replica.clone(), data_dir.clone()), |(replica, data_dir)| {
+            flush_purge::run(replica, data_dir)
+        }),
+        spawn_supervised("handoff", both(), |(membership, replica)| handoff::run(membership, replica)),
+        spawn_supervised("reaping", both(), |(membership, replica)| reap::run(membership, replica)),
+        spawn_supervised("comparing", both(), move |(membership, replica)| {
+            exchange::run(membership, stability.clone(), replica, exchange_interval.clone())
         }),
     ]
 }
@@ -582,4 +564,40 @@ async fn evict(server: Arc<Server>) {
 /// Runs the control loops for the repair throttle and for pauses. It never returns.
 async fn steer_throttle(replica: Arc<Replica>) {
     tokio::join!(replica.throttle.run(), pauses::run(&replica));
+}
+
+/// Persists a new lease immediately, which is needed after the clock has jumped forward. The lease is the upper limit
+/// on the timestamps that this node may issue.
+async fn persist_lease(replica: &Replica, data_dir: &Arc<DataDir>) -> Result<(), StartError> {
+    let (lease, data_dir) = (replica.clock.next_lease(), data_dir.clone());
+    spawn_blocking(move || data_dir.write_lease(lease)).await??;
+    replica.clock.extend(lease);
+    Ok(())
+}
+
+/// Keeps renewing the clock's lease before it runs out. If the disk stalls, the clock stops issuing timestamps at the
+/// end of the lease, and [`disk_watch`] makes the node unavailable.
+async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
+    let mut ticks = tokio::time::interval(Duration::from_millis(LEASE_RENEW_MS));
+    loop {
+        tokio::select! {
+            biased;
+            _ = ticks.tick() => {}
+            () = replica.clock.lease_wanted() => {}
+        }
+        let lease = replica.clock.next_lease();
+        let data_dir = data_dir.clone();
+        match spawn_blocking(move || data_dir.write_lease(lease)).await {
+            Ok(Ok(())) => replica.clock.extend(lease),
+            Ok(Err(error)) => {
+                replica.clock.renewal_failed();
+                tracing::error!(%error, "could not renew the clock lease; if this continues, writes will be refused within seconds; check \
+                     this node's disk")
+            }
+            Err(error) if error.is_panic() => {
+                tracing::error!("saving the clock lease panicked; will retry")
+            }
+            Err(_) => return,
+        }
+    }
 }
