@@ -23,7 +23,6 @@ mod dismissal;
 mod ended;
 mod export;
 mod http;
-mod readiness;
 pub mod admin;
 pub mod connection;
 mod console;

@@ -113,10 +113,7 @@ async fn serve_until_closed(stream: Stream, session: Session, server: Arc<Server
         server,
         stop,
     };
-    let ended = match connection.run().await {
-        Ok(never) => match never {},
-        Err(ended) => ended,
-    };
+    let Err(ended) = connection.run().await;
     match ended {
         Ended::Browser | Ended::Overdue | Ended::InTheWay | Ended::Unreadable => {
             tracing::warn!("connection {id} from {address} closed: {ended}")

@@ -1,24 +1,53 @@
 //! The web console: a page that is embedded in the binary, and the route through which it runs commands.
 //!
 //! The page is a Redis client. It sends RESP to `POST /commands`, and the node serves each such request as a new client
-//! connection ([`commands`]), so the console can do exactly what its user can do with `redis-cli`. The page logs in
-//! with `HELLO` at the start of each request. There are no cookies and no sessions.
+//! connection, so the console can do exactly what its user can do with `redis-cli`. The page logs in with `HELLO` at the
+//! start of each request. There are no cookies and no sessions.
 //!
-//! [`guard`] keeps other websites from using the operator's browser to reach the node.
+//! The request is written to one end of a socket pair, and the other end is served like any client's connection. The
+//! console therefore has no path of its own around ACLs, memory budgets, `CLIENT PAUSE` or `maxclients`.
+//!
+//! # Other websites
+//! Two checks keep other websites from using the operator's browser to reach the node, whether or not a password is set.
+//! - **DNS rebinding:** a website can point its own name at this node, and the browser then treats the node as part of
+//!   that site. Such a request still has the site's name in `Host`, so only known names and IP addresses are accepted.
+//! - **Cross-site requests:** commands must have a content type that a browser sends to another origin only after a
+//!   CORS preflight, which this server never approves. Their `Origin` and `Sec-Fetch-Site` must not be foreign either.
 
-mod commands;
-mod guard;
-
+use super::connection;
 use super::http::{self, Origin, Response, plain};
 use crate::command::Server;
+use crate::config::Config;
+use crate::runtime::env::{net, spawn};
+use crate::runtime::tls::stream::Stream;
+use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, ORIGIN};
+use hyper::http::uri::Authority;
 use hyper::{Method, Request, StatusCode};
+use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::sync::{Semaphore, watch};
+use tokio::time::timeout;
 
 /// The maximum number of requests to `/commands` that run at once. It leaves connections free for probes and metrics.
 const RUNNING_MAX: usize = 16;
+
+/// The maximum size of a request's commands.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// The maximum size of their replies.
+const REPLY_BYTES_MAX: usize = 8 << 20;
+
+/// How long the commands may take.
+const RUN_MAX: Duration = Duration::from_secs(10);
+
+/// The content type of requests and replies in RESP.
+const RESP: &str = "application/x-resp";
 
 /// The page may load only its own files, and cannot turn a string into markup or code.
 const SECURITY_HEADERS: [(&str, &str); 4] = [
@@ -92,7 +121,7 @@ impl Console {
                 "the available paths are / (the console), /metrics, /healthz and /readyz",
             );
         }
-        if let Err(why) = guard::check(request.headers(), origin.is_tls, &config, &view.own().host) {
+        if let Err(why) = check_request(request.headers(), origin.is_tls, &config, &view.own().host) {
             return plain(StatusCode::FORBIDDEN, why);
         }
         match (file, request.method()) {
@@ -106,13 +135,13 @@ impl Console {
     }
 
     async fn run_commands(&self, request: Request<Incoming>, origin: Origin) -> Response {
-        if let Err(why) = guard::check_same_origin(request.headers()) {
+        if let Err(why) = check_same_origin(request.headers()) {
             return plain(StatusCode::FORBIDDEN, why);
         }
         let Ok(_running) = self.running.try_acquire() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "the console is busy; nothing was run; retry in a moment");
         };
-        commands::run(&self.server, request.into_body(), origin).await
+        run_as_client(&self.server, request.into_body(), origin).await
     }
 }
 
@@ -122,5 +151,134 @@ fn media_type(name: &str) -> &'static str {
         Some((_, "css")) => "text/css; charset=utf-8",
         Some((_, "svg")) => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
+    }
+}
+
+/// Checks any request to the console. `own_host` is the name under which other nodes reach this one.
+fn check_request(headers: &HeaderMap, is_tls: bool, config: &Config, own_host: &str) -> Result<(), &'static str> {
+    if !config.console {
+        return Err("the console is turned off; set console yes to turn it on");
+    }
+    if !is_tls && !config.has_plain_port() {
+        return Err("this node accepts only clients that use TLS; open the console with https://");
+    }
+    let authority = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let host = authority.as_ref().map_or("", Authority::host);
+    let mut names = ["localhost", own_host].into_iter().chain(config.console_hosts.split_whitespace());
+    let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    match is_address || names.any(|name| !host.is_empty() && name.eq_ignore_ascii_case(host)) {
+        true => Ok(()),
+        false => Err("the console is not served under this host name; use the node's IP address, or add the name to \
+                      console-hosts"),
+    }
+}
+
+/// Checks that a request with commands comes from the console's own page, or from a program that is not a browser.
+fn check_same_origin(headers: &HeaderMap) -> Result<(), &'static str> {
+    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    // A proxy may terminate TLS, so the scheme is not compared.
+    let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, host)| Some(host) == text(HOST.as_str()));
+    if !text(ORIGIN.as_str()).is_none_or(is_own) || text("sec-fetch-site").is_some_and(|site| site != "same-origin") {
+        return Err(
+            "the request comes from another site; nothing was run; a proxy must pass the Host header unchanged",
+        );
+    }
+    match text(CONTENT_TYPE.as_str()) {
+        Some(RESP) => Ok(()),
+        _ => Err("the content type must be application/x-resp; nothing was run"),
+    }
+}
+
+/// Runs the commands in `body`, which must end with `QUIT`, and responds with all replies.
+async fn run_as_client(server: &Arc<Server>, body: Incoming, origin: Origin) -> Response {
+    // The configured users take effect only once the node has found its cluster.
+    if let Some(why) = http::not_serving(server) {
+        return plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{why}; nothing was run"));
+    }
+    let Ok(commands) = Limited::new(body, REQUEST_BYTES_MAX).collect().await else {
+        let why = format!("the request is incomplete or exceeds {} MiB; nothing was run", REQUEST_BYTES_MAX >> 20);
+        return plain(StatusCode::PAYLOAD_TOO_LARGE, &why);
+    };
+    let socket = match connect(server, origin) {
+        Ok(socket) => socket,
+        Err(why) => return plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{why}; nothing was run")),
+    };
+    let (status, why) = match timeout(RUN_MAX, exchange(socket, &commands.to_bytes())).await {
+        Ok(replies) if replies.len() <= REPLY_BYTES_MAX => return http::response(StatusCode::OK, RESP, replies),
+        Ok(_) => (StatusCode::INSUFFICIENT_STORAGE, format!("the replies exceed {} MiB", REPLY_BYTES_MAX >> 20)),
+        Err(_) => (StatusCode::GATEWAY_TIMEOUT, format!("the commands took more than {} seconds", RUN_MAX.as_secs())),
+    };
+    plain(status, &format!("{why}; a write among the commands may have taken effect"))
+}
+
+/// Opens a client connection that has the browser's address.
+fn connect(server: &Arc<Server>, origin: Origin) -> io::Result<UnixStream> {
+    let (socket, served) = UnixStream::pair()?;
+    let served = net::from_unix(served)?;
+    let session = connection::admit(server, &served, origin.from.to_string(), origin.local.to_string());
+    let session = session.ok_or_else(|| io::Error::other("the number of clients has reached maxclients"))?;
+    let server = server.clone();
+    // A separate task keeps a command from being cancelled halfway when the browser disconnects.
+    spawn(async move {
+        let (_running, stop) = watch::channel(false);
+        connection::serve(Stream::Plain(served), session, server, stop).await;
+    });
+    Ok(socket)
+}
+
+/// Returns what the node sent until it closed the connection, and at most one byte more than is allowed.
+async fn exchange(mut socket: UnixStream, commands: &[u8]) -> Vec<u8> {
+    let (reader, mut writer) = socket.split();
+    let (mut reader, mut replies) = (reader.take(REPLY_BYTES_MAX as u64 + 1), Vec::new());
+    let write = async {
+        // After a protocol error, the node closes the connection early. Its reply says why.
+        let _ = writer.write_all(commands).await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        _ = reader.read_to_end(&mut replies) => {}
+        () = write => {}
+    }
+    replies
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(fields: &[(&'static str, &str)]) -> HeaderMap {
+        fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn only_addresses_and_known_names_are_accepted() {
+        let mut config = Config::default();
+        config.set("console-hosts", "db.example.com other").unwrap();
+        let accepts = |host| check_request(&headers(&[("host", host)]), false, &config, "node-1").is_ok();
+        for host in ["127.0.0.1:9121", "[::1]:9121", "10.0.0.1", "LOCALHOST:1", "node-1:9121", "db.example.com"] {
+            assert!(accepts(host), "{host}");
+        }
+        for host in ["", "example.com", "localhost.example.com", "127.0.0.1.example.com:9121", "x.db.example.com"] {
+            assert!(!accepts(host), "{host}");
+        }
+        assert!(check_request(&HeaderMap::new(), false, &config, "").is_err());
+    }
+
+    #[test]
+    fn commands_from_another_origin_are_refused() {
+        let accepts = |more: &[(&'static str, &str)]| {
+            let mut all = headers(&[("host", "localhost:9121"), ("content-type", RESP)]);
+            all.extend(headers(more));
+            check_same_origin(&all).is_ok()
+        };
+        assert!(accepts(&[]) && accepts(&[("origin", "https://localhost:9121"), ("sec-fetch-site", "same-origin")]));
+        for foreign in [
+            ("origin", "http://localhost:8080"),
+            ("origin", "null"),
+            ("sec-fetch-site", "same-site"),
+            ("content-type", "text/plain"),
+        ] {
+            assert!(!accepts(&[foreign]), "{foreign:?}");
+        }
     }
 }
