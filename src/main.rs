@@ -15,6 +15,7 @@ static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 /// grows them by remapping pages instead of copying.
 #[cfg(feature = "mimalloc")]
 mod allocator {
+    use dynamis::program::FreedMemory;
     use mimalloc::MiMalloc;
     use std::alloc::{GlobalAlloc, Layout, System};
     use std::cell::Cell;
@@ -68,7 +69,7 @@ mod allocator {
 
     /// Returns this thread's cached blocks to mimalloc.
     #[expect(unsafe_code, reason = "the allocator is not written in Rust")]
-    pub fn empty_cache() {
+    fn empty_cache() {
         let mut bytes = 1;
         while bytes <= CACHED_BYTES {
             let class = class_of(bytes);
@@ -159,61 +160,52 @@ mod allocator {
             }
         }
     }
-}
 
-#[cfg(feature = "mimalloc")]
-use allocator::cache_blocks;
+    /// Abandons this thread's heap, so that other threads can reuse its blocks as they are freed. Otherwise the blocks
+    /// would stay idle until this thread allocates again, and a cache that two threads fill in turn would use twice the
+    /// memory.
+    #[expect(unsafe_code, reason = "the allocator is not written in Rust")]
+    pub fn leave_memory() {
+        empty_cache();
+        // SAFETY: mimalloc makes the same call when a thread exits. A thread that continues gets a new heap with its next
+        // allocation.
+        unsafe { libmimalloc_sys::mi_thread_done() }
+    }
 
-#[cfg(not(feature = "mimalloc"))]
-fn cache_blocks() {}
+    /// How long freed memory is kept before it is returned to the system. The kernel zeroes every page that it hands out
+    /// again, which dominates the cost of multi-megabyte values. mimalloc's default of 10 ms expires before the next such
+    /// value arrives.
+    const FREED_MEMORY_KEPT_MS: std::ffi::c_long = 1000;
 
-/// Abandons this thread's heap, so that other threads can reuse its blocks as they are freed. Otherwise the blocks
-/// would stay idle until this thread allocates again, and a cache that two threads fill in turn would use twice the
-/// memory.
-#[cfg(feature = "mimalloc")]
-#[expect(unsafe_code, reason = "the allocator is not written in Rust")]
-fn leave_memory() {
-    allocator::empty_cache();
-    // SAFETY: mimalloc makes the same call when a thread exits. A thread that continues gets a new heap with its next
-    // allocation.
-    unsafe { libmimalloc_sys::mi_thread_done() }
-}
+    /// mimalloc's own default.
+    const FREED_MEMORY_RETURNED_MS: std::ffi::c_long = 10;
 
-#[cfg(not(feature = "mimalloc"))]
-fn leave_memory() {}
-
-/// How long freed memory is kept before it is returned to the system. The kernel zeroes every page that it hands out
-/// again, which dominates the cost of multi-megabyte values. mimalloc's default of 10 ms expires before the next such
-/// value arrives.
-#[cfg(feature = "mimalloc")]
-const FREED_MEMORY_KEPT_MS: std::ffi::c_long = 1000;
-
-/// mimalloc's own default.
-#[cfg(feature = "mimalloc")]
-const FREED_MEMORY_RETURNED_MS: std::ffi::c_long = 10;
-
-/// Sets when freed memory goes back to the system. The operator's `MIMALLOC_*` variables take precedence.
-#[cfg(feature = "mimalloc")]
-#[expect(unsafe_code, reason = "the allocator is not written in Rust")]
-fn set_freed_memory(policy: FreedMemory) {
-    // The bindings have no names for these options.
-    const ABANDONED_PAGE_PURGE: libmimalloc_sys::mi_option_t = 12;
-    const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-    let (delay_ms, purges_abandoned) = match policy {
-        FreedMemory::Keep => (FREED_MEMORY_KEPT_MS, 0),
-        FreedMemory::Return => (FREED_MEMORY_RETURNED_MS, 1),
-    };
-    // SAFETY: each call only sets a number.
-    unsafe {
-        libmimalloc_sys::mi_option_set_default(PURGE_DELAY, delay_ms);
-        libmimalloc_sys::mi_option_set_default(ABANDONED_PAGE_PURGE, purges_abandoned);
+    /// Sets when freed memory goes back to the system. The operator's `MIMALLOC_*` variables take precedence.
+    #[expect(unsafe_code, reason = "the allocator is not written in Rust")]
+    pub fn set_freed_memory(policy: FreedMemory) {
+        // The bindings have no names for these options.
+        const ABANDONED_PAGE_PURGE: libmimalloc_sys::mi_option_t = 12;
+        const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+        let (delay_ms, purges_abandoned) = match policy {
+            FreedMemory::Keep => (FREED_MEMORY_KEPT_MS, 0),
+            FreedMemory::Return => (FREED_MEMORY_RETURNED_MS, 1),
+        };
+        // SAFETY: each call only sets a number.
+        unsafe {
+            libmimalloc_sys::mi_option_set_default(PURGE_DELAY, delay_ms);
+            libmimalloc_sys::mi_option_set_default(ABANDONED_PAGE_PURGE, purges_abandoned);
+        }
     }
 }
 
 #[cfg(not(feature = "mimalloc"))]
-fn set_freed_memory(_: FreedMemory) {}
+mod allocator {
+    pub fn cache_blocks() {}
+    pub fn leave_memory() {}
+    pub fn set_freed_memory(_: dynamis::program::FreedMemory) {}
+}
 
 fn main() -> ExitCode {
-    set_freed_memory(FreedMemory::Keep);
-    dynamis::program::run(cache_blocks, leave_memory, set_freed_memory)
+    allocator::set_freed_memory(FreedMemory::Keep);
+    dynamis::program::run(allocator::cache_blocks, allocator::leave_memory, allocator::set_freed_memory)
 }
