@@ -5,9 +5,8 @@
 //! smaller groups, so one busy or unavailable key does not fail the others.
 
 pub mod group;
-pub mod turn;
 
-use super::options::TransactionOptions;
+use super::mode::TransactionOptions;
 use super::participant::Participant;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::operation::Failure;
@@ -26,7 +25,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use turn::{GroupTurn, Kept};
 
 /// A group gives no further turns once it has written this many bytes.
 const GROUP_BYTES_MAX: usize = 1 << 20;
@@ -321,4 +319,41 @@ async fn give_turns(
         all_kept.extend(kept);
     }
     Some((group, all_kept))
+}
+
+/// A transaction's request to commit: the highest W of its writes, and the channel for the outcome.
+type Kept = (u8, oneshot::Sender<Committed>);
+
+/// Returns the group to its task when a turn ends.
+type HandBack = oneshot::Sender<(Box<RunningGroup>, Option<Kept>)>;
+
+/// The time during which one transaction has its group to itself. Dropping it undoes the transaction's writes.
+pub struct GroupTurn(Option<(Box<RunningGroup>, HandBack)>);
+
+impl GroupTurn {
+    fn new(group: Box<RunningGroup>, back: HandBack) -> GroupTurn {
+        GroupTurn(Some((group, back)))
+    }
+
+    pub fn group(&mut self) -> &mut RunningGroup {
+        &mut self.0.as_mut().expect("a turn has its group until it ends").0
+    }
+
+    /// Ends the turn. The transaction commits with its group.
+    pub fn keep(mut self, w: u8) -> oneshot::Receiver<Committed> {
+        let (report, committed) = oneshot::channel();
+        self.end(Some((w, report)));
+        committed
+    }
+
+    fn end(&mut self, kept: Option<Kept>) {
+        // If the group's task is gone, the group aborts.
+        self.0.take().into_iter().zip([kept]).for_each(|((group, back), kept)| drop(back.send((group, kept))));
+    }
+}
+
+impl Drop for GroupTurn {
+    fn drop(&mut self) {
+        self.end(None);
+    }
 }

@@ -1,4 +1,5 @@
-//! Decides whether commands run isolated, run as plain commands, or are refused. This is a pure function.
+//! The kinds and options of transactions, and the pure function that decides whether their commands run isolated, run as
+//! plain commands, or are refused.
 //!
 //! | Kind | Without a majority of each key's home nodes |
 //! |---|---|
@@ -13,8 +14,13 @@
 //! In a regional database, `MultiKey`, `ComputedWrites` and `MergingCommands` always run as plain commands, which stay
 //! within the region.
 
+use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
+use crate::dynamo::transaction::queue::Sharing;
+use crate::runtime::memory_budget::Holder;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The kind of commands that a transaction runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +74,28 @@ impl TransactionKind {
     pub(super) fn patience(self) -> Duration {
         Duration::from_millis(if matches!(self, Self::Script | Self::OptimisticScripts) { 20 } else { 2000 })
     }
+}
+
+/// The keys and options with which a transaction begins.
+pub struct TransactionOptions {
+    /// The keys that the commands declare.
+    pub keys: Vec<StorageKey>,
+    /// The kind of commands that the transaction runs.
+    pub kind: TransactionKind,
+    /// The connection's R and W. With `None`, the database's value applies.
+    pub quorums: (Option<u8>, Option<u8>),
+    /// Whether the transaction may write, and so needs W home nodes if that is more than a majority.
+    pub writes: bool,
+    /// Whether it is known to write a stream, which in a local database needs the first region.
+    pub writes_stream: bool,
+    /// Whether the caller runs the transaction again if it aborts. It may then be committed as a draft.
+    pub may_repeat: bool,
+    /// Which other transactions may join the same group.
+    pub sharing: Sharing,
+    /// When the first attempt started. In a cluster, this lets a restarted transaction keep its place in the queue.
+    pub first_attempt: Option<Instant>,
+    /// The client's memory account.
+    pub holder: Arc<Holder>,
 }
 
 /// The facts about a transaction's keys in a cluster.

@@ -10,20 +10,18 @@
 
 mod operations;
 mod commit;
-mod immediate;
-mod messages;
-pub mod savepoint;
 
-use super::executor::turn::GroupTurn;
+use super::executor::GroupTurn;
 use super::footprint::{Footprint, LOCK_BYTES};
 use super::locks::Lock;
 use super::mode::TransactionKind;
 use super::unlocked::Unlocked;
 use crate::coordinator::ledger::Ticket;
-use crate::coordinator::pubsub::Received;
-use crate::coordinator::pubsub::held::HeldMessage;
+use crate::coordinator::pubsub::held::{Held, HeldMessage};
+use crate::coordinator::pubsub::{PubSub, Received};
 use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::census::Census;
 use crate::dynamo::interest::Changes;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::publish::Published;
@@ -285,6 +283,11 @@ impl State {
             State::Unlocked(_) | State::Ended => false,
         }
     }
+
+    fn census(&mut self) -> Option<Arc<parking_lot::Mutex<Census>>> {
+        let State::Member(turn, _) = self else { return None };
+        Some(turn.group().census.get_or_insert_default().clone())
+    }
 }
 
 fn held_bytes(published: &Published) -> usize {
@@ -294,4 +297,125 @@ fn held_bytes(published: &Published) -> usize {
 /// The memory that the locks on some keys take.
 pub(super) fn lock_bytes(keys: &[StorageKey]) -> usize {
     keys.iter().map(|key| LOCK_BYTES + key.as_bytes().len()).sum()
+}
+
+/// The pub/sub messages of an open transaction: counts their receivers, and hands them to its group.
+impl Open {
+    /// How many subscribers would receive a message, unless another node has to be asked first.
+    pub fn known_receivers(&self, pubsub: &PubSub, published: &Published) -> Option<u64> {
+        let census = self.state.try_lock().ok().and_then(|mut state| state.census());
+        match census {
+            Some(census) => pubsub.known_count(published, &census.lock()),
+            None => pubsub.known_count(published, &Census::default()),
+        }
+    }
+
+    /// How many subscribers would receive a message.
+    pub async fn count_receivers(&self, pubsub: &PubSub, published: &Published) -> u64 {
+        let census = self.state.lock().await.census().unwrap_or_default();
+        self.is_counting.store(true, Relaxed);
+        let count = pubsub.count(published, &census).await;
+        self.is_counting.store(false, Relaxed);
+        count
+    }
+
+    /// Whether the transaction is waiting for a number of subscribers, which its whole group can use.
+    pub fn is_counting(&self) -> bool {
+        self.is_counting.load(Relaxed)
+    }
+
+    /// Takes the messages just before the commit, and lets the transaction's group publish them. A forwarded transaction
+    /// that only reads leaves them to its origin, which runs it again if the response is lost.
+    pub(super) fn take_messages(
+        &self,
+        pubsub: &Arc<PubSub>,
+        state: &mut State,
+        is_forwarded: impl FnOnce() -> bool,
+    ) -> Option<Arc<Held>> {
+        let messages = std::mem::take(&mut *self.messages.lock());
+        if messages.is_empty() {
+            return None;
+        }
+        let is_forwarded = is_forwarded();
+        let held = Arc::new(Held {
+            pubsub: pubsub.clone(),
+            messages: parking_lot::Mutex::new(messages),
+            request: self.ticket.as_ref().map(|ticket| ticket.id),
+            is_repeatable: is_forwarded && !self.is_in_place(),
+        });
+        if let State::Member(turn, written) = state
+            && (!is_forwarded || self.is_in_place() || !written.is_empty())
+        {
+            turn.group().messages.push(held.clone());
+        }
+        Some(held)
+    }
+}
+
+/// A state to which a transaction can return. Only its latest savepoint is valid.
+#[derive(Clone, Copy)]
+pub struct Savepoint {
+    messages: usize,
+    discovered: usize,
+}
+
+/// Savepoints, which let a script start again while its transaction keeps its locks and its earlier writes.
+///
+/// A script within an `EXEC` also uses one to *speculate*: it reads undeclared keys optimistically, and they are locked
+/// in batches. If one of those reads was stale, the script is rolled back and runs again with the keys locked.
+impl Open {
+    /// Sets a savepoint for the writes to this node's workspace. Returns `None` if the transaction writes in place.
+    pub fn savepoint(&self) -> Option<Savepoint> {
+        self.state.try_lock().ok()?.workspace()?.set_savepoint();
+        Some(Savepoint { messages: self.messages.lock().len(), discovered: self.discovered_count() })
+    }
+
+    /// Undoes the messages and the writes to this node's workspace since a savepoint, which stays valid.
+    pub async fn roll_back(&self, savepoint: Savepoint) {
+        let state = &mut *self.state.lock().await;
+        offload::begin_if(state.is_large()).await;
+        if let Some(workspace) = state.workspace() {
+            workspace.roll_back();
+        }
+        let freed: usize =
+            self.messages.lock().drain(savepoint.messages..).map(|(message, _)| held_bytes(&message)).sum();
+        let drafts = state.size();
+        self.footprint
+            .update(|usage| (usage.drafts, usage.bookkeeping) = (drafts, usage.bookkeeping.saturating_sub(freed)));
+    }
+
+    /// Starts to speculate. Returns `None` on a single node, and if the next writes could not be undone.
+    pub async fn begin_speculation(&self) -> Option<Savepoint> {
+        let is_possible = match &mut *self.state.lock().await {
+            State::Member(turn, _) => turn.group().begin_speculation(),
+            _ => false,
+        };
+        is_possible.then(|| self.savepoint())?.inspect(|_| self.is_speculating.store(true, Relaxed))
+    }
+
+    /// Whether a stale read only stops the running script, instead of failing the transaction.
+    pub fn is_speculating(&self) -> bool {
+        self.is_speculating.load(Relaxed)
+    }
+
+    /// Stops speculating, once the script has ended and its reads were [checked](Open::confirm_reads). Returns whether
+    /// it has to run again, in which case it has been rolled back and the keys that it found are locked.
+    pub async fn end_speculation(&self, savepoint: Savepoint) -> bool {
+        self.is_speculating.store(false, Relaxed);
+        if self.failure().is_some() || !self.has_stale_reads.swap(false, Relaxed) {
+            return false;
+        }
+        self.roll_back(savepoint).await;
+        let State::Member(turn, _) = &mut *self.state.lock().await else { return false };
+        let (group, found) = (turn.group(), self.discovered.lock()[savepoint.discovered..].to_vec());
+        let borrows = found.len() > MANY_KEYS;
+        if let Err(refusal) = Box::pin(group.undo_speculation(found, self.kind.patience())).await {
+            self.fail(self.failure_to_lock(refusal));
+            return false;
+        }
+        if borrows {
+            Box::pin(group.borrow_copies(self.footprint.limit() / 8)).await;
+        }
+        true
+    }
 }

@@ -7,31 +7,23 @@
 //!   ended.
 //! - A vote for writes locks and fences their keys, even if the lock request was lost.
 //! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery). With a
-//!   [full disk](full_disk), it therefore stays out of new groups.
+//!   [full disk](serving), it therefore stays out of new groups.
 //! - A node that has lost data may have lost locks and votes too. It [abstains](abstention) until all earlier
 //!   groups have ended. After a power failure, it [compares](comparing) each key before it grants the lock.
 
-mod large_commits;
 mod notes;
-mod entries;
-mod full_disk;
-mod lost_bases;
+mod groups;
 mod copies;
-mod granting;
 pub(super) mod staging;
-mod accepting;
 mod applying;
 mod abstention;
-mod bars;
 mod reboot;
 mod comparing;
 pub(in crate::coordinator) mod logged_drafts;
 mod offers;
-mod barriers;
 mod serving;
 
 use super::locks::{LockSet, Locks};
-use super::own_groups::OwnGroups;
 use super::scope::{Scope, spare_token};
 use crate::coordinator::first_homes::FirstHomes;
 use crate::coordinator::ledger::SharedLedger;
@@ -39,29 +31,34 @@ use crate::coordinator::peers::Peers;
 use crate::coordinator::read_leases::ReadLeases;
 use crate::coordinator::request::catch_up::CatchUps;
 use crate::coordinator::write_gate::WriteGate;
-use crate::domain::causality::NodeTag;
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::dynamo::lock_table::Keys;
-use crate::dynamo::message::transaction::{GroupHeader, GroupId, LoggedDraft, Write};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, LoggedDraft, Response, Write};
+use crate::dynamo::transaction::receipt::ApplyLog;
 use crate::dynamo::transaction::voter::{Group, Voter};
 use crate::membership::view::View;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::{Memory, Share};
-use foldhash::HashMap;
-use large_commits::Applying;
+use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::sync::{Notify, OnceCell};
+use tokio::time::{Instant, timeout_at};
 
 /// How long a lock request waits before it reports that it is queued.
 pub const QUEUE_WAIT: Duration = Duration::from_millis(50);
+
+/// The number of aborted groups that are remembered.
+const ABORTED_MAX: usize = 4096;
 
 /// The groups in which this node takes part.
 pub struct Participant {
@@ -268,4 +265,104 @@ pub(super) struct Hosted {
     pub(super) member: u16,
     /// The memory of a large workspace.
     pub(super) _memory: Option<Share>,
+}
+
+/// The progress of the groups that this node executes. Its executor records it, and its participant reports it to others.
+#[derive(Default)]
+pub(super) struct OwnGroups {
+    pub running: Mutex<HashSet<GroupId>>,
+    /// The groups that were acknowledged before they were applied.
+    pub applies: Mutex<ApplyLog>,
+    applied: Notify,
+    /// The latest groups that a recovery has aborted.
+    aborted: Mutex<VecDeque<GroupId>>,
+}
+
+impl OwnGroups {
+    pub fn is_running(&self, id: GroupId) -> bool {
+        self.running.lock().contains(&id)
+    }
+
+    pub fn note_aborted(&self, id: GroupId) {
+        let mut aborted = self.aborted.lock();
+        aborted.truncate(ABORTED_MAX - 1);
+        aborted.push_front(id);
+    }
+
+    /// Whether a recovery has recently aborted a group. This is meaningful only for a group that its executor has left in
+    /// doubt, because a late recovery also aborts a committed group that the acceptors have forgotten.
+    pub fn is_aborted(&self, id: GroupId) -> bool {
+        self.aborted.lock().contains(&id)
+    }
+
+    /// Ends a group in `applies`.
+    pub fn note_applied(&self, id: GroupId, missed: &[NodeTag]) {
+        self.applies.lock().end(id.timestamp, missed);
+        self.applied.notify_waiters();
+    }
+
+    /// Waits until some of this node's groups have been applied, and responds with the nodes that have missed them.
+    pub async fn list_missed(&self, groups: RangeInclusive<Hlc>, limit: Duration) -> Response {
+        let deadline = Instant::now() + limit;
+        loop {
+            let applied = self.applied.notified();
+            if !self.applies.lock().is_applying(&groups) {
+                return self.applies.lock().missed(&groups).map_or(Response::Refused, Response::Missed);
+            }
+            if timeout_at(deadline, applied).await.is_err() {
+                return Response::Refused;
+            }
+        }
+    }
+}
+
+/// The large commits that this node is applying. A request that repeats one waits for it, instead of applying the writes
+/// again.
+#[derive(Default)]
+pub(super) struct Applying(Mutex<Vec<Weak<LargeCommit>>>);
+
+pub(super) struct LargeCommit {
+    pub writes: Vec<Write>,
+    pub response: OnceCell<Response>,
+}
+
+impl Applying {
+    fn running(&self) -> Vec<Arc<LargeCommit>> {
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// The running commit that has these writes, or else a new one.
+    pub fn join(&self, writes: Vec<Write>) -> Arc<LargeCommit> {
+        self.running().into_iter().find(|commit| commit.writes == writes).unwrap_or_else(|| {
+            let (commit, mut all) = (Arc::new(LargeCommit { writes, response: OnceCell::new() }), self.0.lock());
+            all.retain(|other| other.strong_count() > 0);
+            all.push(Arc::downgrade(&commit));
+            commit
+        })
+    }
+
+    /// One key of each running commit.
+    pub fn first_keys(&self) -> Vec<StorageKey> {
+        self.running().iter().filter_map(|commit| Some(commit.writes.first()?.key.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dynamo::message::transaction::NewState;
+
+    #[test]
+    fn a_repeated_commit_joins_the_running_one() {
+        let key = StorageKey::any(0, b"key");
+        let writes = |value: &'static str| {
+            vec![Write { key: key.clone(), state: NewState::Object(value.into()), gc_watermark: Default::default() }]
+        };
+        let applying = Applying::default();
+        let first = applying.join(writes("one"));
+        assert!(Arc::ptr_eq(&first, &applying.join(writes("one"))));
+        assert!(!Arc::ptr_eq(&first, &applying.join(writes("other"))));
+        drop(first);
+        assert!(applying.first_keys().is_empty());
+    }
 }

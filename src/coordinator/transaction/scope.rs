@@ -1,7 +1,7 @@
 //! Finds the home nodes that vote on a transaction.
 //!
 //! Usually all N of them do. In a database of the kind `local`, only the three *voters* of the executor's region do,
-//! which also order that region's plain writes. The other home nodes are [learners](super::learners).
+//! which also order that region's plain writes. The other home nodes are [learners](super::distribution::Learners).
 //!
 //! # Contract
 //! - All nodes find the same voters for a group, because they depend only on its header and on the rings.

@@ -2,9 +2,7 @@
 
 mod hosts;
 mod locking;
-mod optimistic;
 mod durability;
-mod patches;
 mod draft;
 mod commit;
 

@@ -7,27 +7,31 @@
 //! # Contract
 //! - Only the node's *neighbors*, which share a partition with it, have to respond. A group that relies on a lost lock
 //!   also needs the lock of a neighbor. The neighbor either has that lock and reports the group, or
-//!   [bars](super::bars) the executors that have not responded, and so never grants it.
+//!   [bars](Participant::bar) the executors that have not responded, and so never grants it.
 //! - All nodes have to respond if a lost lock could have been a majority by itself, or together with the lock of a
 //!   neighbor that has lost data too.
 //! - Until the round completes, the node still abstains from the groups before each executor's
 //!   [horizon](crate::dynamo::transaction::abstention), and from all groups of one that has not responded yet.
 
 use super::Participant;
-use crate::coordinator::transaction::calls::Calls;
+use super::notes::bar_key;
+use crate::coordinator::transaction::calls::{Calls, Respond};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::Partition;
-use crate::dynamo::message::transaction::{GroupId, Request, Response};
+use crate::dynamo::message::transaction::{GroupId, Request, Response, encode};
 use crate::dynamo::transaction::abstention::Findings;
 use crate::dynamo::transaction::homes::Nodes;
+use crate::dynamo::transaction::voter::notes::Note;
 use crate::membership::view::{Node, View};
+use crate::storage::commit::batch::Batch;
+use crate::storage::engine::Keyspace;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A group can move from a node that has not been asked yet to one that has, so one survey is not enough.
 const CLEAN_SURVEYS: usize = 2;
@@ -51,11 +55,7 @@ impl Participant {
     }
 
     /// Asks some nodes for their groups. Those that do not respond are missing from the result.
-    pub(super) async fn groups_at(
-        self: &Arc<Self>,
-        view: &View,
-        nodes: &[u16],
-    ) -> BTreeMap<NodeTag, (Hlc, Vec<GroupId>)> {
+    async fn groups_at(self: &Arc<Self>, view: &View, nodes: &[u16]) -> BTreeMap<NodeTag, (Hlc, Vec<GroupId>)> {
         let (mut calls, mut lists) = (Calls::new(self, view, self.peers.request_timeout()), BTreeMap::new());
         calls.send_to_all(nodes, &Request::ListGroups);
         while let Some((from, response)) = calls.next().await {
@@ -138,7 +138,7 @@ impl Participant {
 }
 
 /// The nodes that have some property, and have not been declared dead.
-pub(super) fn nodes_where(view: &View, is_wanted: impl Fn(&Node) -> bool) -> Nodes {
+fn nodes_where(view: &View, is_wanted: impl Fn(&Node) -> bool) -> Nodes {
     (0..).zip(&view.nodes).filter(|(_, node)| !node.is_dead && is_wanted(node)).map(|(at, _)| at).collect()
 }
 
@@ -158,4 +158,54 @@ fn neighbors(view: &View) -> Nodes {
 fn has_lone_copies(view: &View) -> bool {
     let other = view.other.iter().flat_map(|other| &other.policies);
     view.policies.iter().chain(other).any(|policy| policy.n == 1)
+}
+
+/// Keeps the earlier groups of a silent executor from completing their locks, on behalf of a neighbor that has lost data.
+///
+/// # Contract
+/// - A bar is fsynced before it is confirmed, and restored after a restart.
+/// - This node grants no lock to a barred executor until that executor has responded to a later request. It then grants
+///   the locks of groups that have started since, and lifts the bar once the executor has no earlier group left.
+/// - This node reports a barred group as queued, so the executor soon restarts those transactions in a new group.
+impl Participant {
+    /// Serves [`Request::Bar`](crate::dynamo::message::transaction::Request::Bar).
+    pub(super) fn bar(&self, executors: &[NodeTag], respond: Respond) {
+        if executors.is_empty() {
+            return respond(Response::Barred(Vec::new()));
+        }
+        let (mut state, mut batch) = (self.state.lock(), Batch::new());
+        for &executor in executors {
+            let note = (!is_broken(Mutation::BarsNotLogged)).then(|| encode(&Note::Barred(executor)).into());
+            self.replica.store().put_meta(&mut batch, Keyspace::Meta, bar_key(executor), note);
+        }
+        let groups = state.bar(executors);
+        self.replica.submit(batch, true, |logged| {
+            respond(if logged.is_ok() { Response::Barred(groups) } else { Response::Refused })
+        });
+        self.barred.notify_one();
+    }
+
+    /// Lifts the bars of executors that have returned or have been removed, forever.
+    pub async fn lift_bars(self: &Arc<Self>) {
+        loop {
+            while self.state.lock().bars.horizons.is_empty() {
+                self.barred.notified().await;
+            }
+            sleep(POLL_INTERVAL).await;
+            let view = self.peers.view();
+            let (returned, serial) = {
+                let bars = &self.state.lock().bars;
+                (nodes_where(&view, |node| node.is_reachable() && bars.horizons.contains_key(&node.tag)), bars.serial)
+            };
+            let lists = self.groups_at(&view, &returned).await;
+            let (view, mut state) = (self.peers.view(), self.state.lock());
+            let is_removed = |executor: &NodeTag| view.cluster_id != 0 && view.index_of_tag(*executor).is_none();
+            let mut lifted: Vec<NodeTag> = state.bars.horizons.keys().copied().filter(is_removed).collect();
+            state.bars.horizons.retain(|executor, _| !is_removed(executor));
+            for (executor, (now, groups)) in lists {
+                lifted.extend(state.bars.listed(executor, serial, now, &groups).then_some(executor));
+            }
+            self.forget_notes(lifted.into_iter().map(bar_key));
+        }
+    }
 }

@@ -5,7 +5,8 @@
 //!
 //! - A transaction is *spread* if its keys have different home nodes, whose logs can end at different times.
 //! - A large commit is applied in several records.
-//! - A vote for several writes can survive at a node that has not [staged](super::patches) the patch among them.
+//! - A vote for several writes can survive at a node that has not
+//!   [staged](crate::coordinator::transaction::participant::staging) the patch among them.
 //!
 //! Their locks are fsynced, which saves the state that they build on. So are the acceptors' votes, from which a recovery
 //! completes them, and their writes, before the votes are forgotten. Two of these fsyncs are usually saved:
