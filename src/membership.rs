@@ -84,8 +84,8 @@ use parking_lot::Mutex;
 use ring_request::RingRequest;
 use std::collections::BTreeSet;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -93,6 +93,9 @@ use view::View;
 
 /// How long a stopping node waits for its driver, which may be blocked, usually by a stalled disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The error for a command that the driver did not carry out, because it has ended.
+const STOPPING: &str = "the node is stopping; nothing changed";
 
 /// The settings that [`Membership::start`] needs.
 pub struct Settings {
@@ -178,6 +181,12 @@ pub enum NotDone {
     NotEverywhere(String),
 }
 
+impl NotDone {
+    fn stopping() -> NotDone {
+        NotDone::NothingChanged(STOPPING.to_owned())
+    }
+}
+
 /// The channel that reports whether a change was applied on every reachable node.
 type Done = oneshot::Sender<Result<(), NotDone>>;
 
@@ -208,7 +217,8 @@ pub struct Membership {
     outage: Mutex<Observation>,
     clock: Arc<NodeClock>,
     detector: detector::Settings,
-    counters: Counters,
+    messages_dropped: AtomicU64,
+    packets_refused: AtomicU64,
     leaving: AtomicBool,
     disk: Mutex<DiskState>,
     sound_disks: Mutex<Vec<NodeId>>,
@@ -220,12 +230,6 @@ pub struct Membership {
     confirmed_level: Arc<AtomicU32>,
     /// Whether the previous release refuses this node's directory.
     has_raised_format: AtomicBool,
-}
-
-#[derive(Default)]
-struct Counters {
-    messages_dropped: AtomicU64,
-    packets_refused: AtomicU64,
 }
 
 /// Membership statistics for INFO.
@@ -273,7 +277,28 @@ enum Command {
     Stop(oneshot::Sender<()>),
 }
 
+/// Sends the driver a command from one of its background tasks. The command is dropped if the node is stopping.
+async fn tell_driver(membership: &Weak<Membership>, command: Command) {
+    if let Some(membership) = membership.upgrade() {
+        drop(membership.commands.send(command).await);
+    }
+}
+
 impl Membership {
+    /// Sends the driver a command and waits for its response. Returns `None` if the node is stopping.
+    async fn ask_driver<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+        let (done, response) = oneshot::channel();
+        self.commands.send(command(done)).await.ok()?;
+        response.await.ok()
+    }
+
+    /// Has the driver make a change on every reachable node. `unknown` is the error if the driver ends meanwhile.
+    async fn change_everywhere(&self, command: impl FnOnce(Done) -> Command, unknown: &str) -> Result<(), NotDone> {
+        let (done, outcome) = oneshot::channel();
+        self.commands.send(command(done)).await.map_err(|_| NotDone::stopping())?;
+        outcome.await.unwrap_or_else(|_| Err(NotDone::NotEverywhere(unknown.to_owned())))
+    }
+
     /// The cluster as this node sees it now.
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
@@ -368,15 +393,12 @@ impl Membership {
             )));
         }
         policy.check().map_err(|error| NotDone::NothingChanged(format!("{error}; nothing changed")))?;
-        let stopped = || NotDone::NothingChanged("the node is stopping; nothing changed".to_owned());
         let quorums = Quorums::of(&policy);
         let view = self.view();
         let mut is_voted = false;
         if quorums != Quorums::of(&view.configured[usize::from(index)]) {
             let w = view.policies[usize::from(index)].w.into();
-            let (done, moves) = oneshot::channel();
-            self.commands.send(Command::NeedsVote { w, done }).await.map_err(|_| stopped())?;
-            is_voted = moves.await.map_err(|_| stopped())?;
+            is_voted = self.ask_driver(|done| Command::NeedsVote { w, done }).await.ok_or_else(NotDone::stopping)?;
             if is_voted {
                 self.change_quorums(RingRequest::Quorums, index, quorums).await?;
             }
@@ -387,10 +409,9 @@ impl Membership {
     /// Like [`Membership::set_policy`], for an operator who has named N, R or W. They replace an earlier request that has
     /// not taken effect yet, even if they equal the values in force.
     pub async fn set_quorums_and_policy(&self, index: u8, policy: Policy) -> Result<(), NotDone> {
-        let stopped = || NotDone::NothingChanged("the node is stopping; nothing changed".to_owned());
         let (done, is_requested) = oneshot::channel();
-        self.commands.send(Command::HasRequestedQuorums { index, done }).await.map_err(|_| stopped())?;
-        if policy.check().is_err() || !is_requested.await.map_err(|_| stopped())? {
+        self.commands.send(Command::HasRequestedQuorums { index, done }).await.map_err(|_| NotDone::stopping())?;
+        if policy.check().is_err() || !is_requested.await.map_err(|_| NotDone::stopping())? {
             return self.set_policy(index, policy).await;
         }
         self.change_quorums(RingRequest::Quorums, index, Quorums::of(&policy)).await?;
@@ -405,14 +426,8 @@ impl Membership {
 
     /// Saves the options that need no vote. `is_voted` says that the quorums have been changed already.
     async fn save_policy(&self, index: u8, policy: Policy, is_voted: bool) -> Result<(), NotDone> {
-        let stopped = || NotDone::NothingChanged("the node is stopping; nothing changed".to_owned());
-        let (done, outcome) = oneshot::channel();
-        let unknown =
-            || NotDone::NotEverywhere("the node is stopping, and may or may not have saved the change".to_owned());
-        let set = match self.commands.send(Command::SetPolicy { index, policy, done }).await {
-            Ok(()) => outcome.await.unwrap_or_else(|_| Err(unknown())),
-            Err(_) => Err(stopped()),
-        };
+        let unknown = "the node is stopping, and may or may not have saved the change";
+        let set = self.change_everywhere(|done| Command::SetPolicy { index, policy, done }, unknown).await;
         set.map_err(|not_done| match not_done {
             NotDone::NothingChanged(why) if is_voted => NotDone::NotEverywhere(format!(
                 "N, R and W were changed, but the other options could not be saved ({why}); repeat the command"
@@ -435,8 +450,8 @@ impl Membership {
             downs,
             lates,
             members_down: view.nodes.len() - members_up,
-            messages_dropped: self.counters.messages_dropped.load(Ordering::Relaxed),
-            packets_refused: self.counters.packets_refused.load(Ordering::Relaxed),
+            messages_dropped: self.messages_dropped.load(Ordering::Relaxed),
+            packets_refused: self.packets_refused.load(Ordering::Relaxed),
         }
     }
 
@@ -508,14 +523,7 @@ impl Membership {
 
     /// Sends the driver a shutdown command, and waits a limited time for it to finish.
     async fn stop_driver(&self, command: impl FnOnce(oneshot::Sender<()>) -> Command) {
-        let (done, finished) = oneshot::channel();
-        let sending = async {
-            if self.commands.send(command(done)).await.is_ok() {
-                // An error means that the driver has ended already.
-                drop(finished.await);
-            }
-        };
-        if timeout(STOP_TIMEOUT, sending).await.is_err() {
+        if timeout(STOP_TIMEOUT, self.ask_driver(command)).await.is_err() {
             tracing::warn!("could not notify the other nodes in time that this node is stopping; they will detect it");
         }
     }

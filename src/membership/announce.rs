@@ -13,19 +13,15 @@
 
 use super::announced_address::AnnouncedAddress;
 use super::driver::Driver;
-use super::{Command, Membership, broadcast};
+use super::{Command, Membership, STOPPING, broadcast};
 use crate::dynamo::message::control::Refusal;
 use crate::runtime::env::spawn;
-use tokio::sync::oneshot;
 
 impl Membership {
     /// Announces this node's new address to all nodes. Returns once it is saved and visible locally. On error, nothing
     /// has changed.
     pub async fn announce(&self, announced_address: AnnouncedAddress) -> Result<(), String> {
-        let (done, outcome) = oneshot::channel();
-        let stopped = || "the node is stopping; nothing changed".to_owned();
-        self.commands.send(Command::Announce { announced_address, done }).await.map_err(|_| stopped())?;
-        outcome.await.unwrap_or_else(|_| Err(stopped()))
+        self.ask_driver(|done| Command::Announce { announced_address, done }).await.ok_or(STOPPING)?
     }
 }
 

@@ -4,7 +4,7 @@ use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::membership::call::ask;
 use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::Peer;
-use crate::membership::{Command, Done, Membership, NotDone, Responder};
+use crate::membership::{Command, Done, Membership, NotDone, Responder, tell_driver};
 use crate::peer::link::{CallError, Link};
 use crate::runtime::env::boxed;
 use std::sync::Weak;
@@ -45,10 +45,7 @@ pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Member
         // The node did not respond. The next comparison runs in a second.
         _ => return,
     };
-    if let Some(membership) = membership.upgrade() {
-        // An error means that the node is stopping.
-        drop(membership.commands.send(command).await);
-    }
+    tell_driver(&membership, command).await;
 }
 
 /// Sends a cluster state to the given nodes. A node that misses it catches up when digests are compared.
@@ -121,10 +118,8 @@ pub(super) async fn survey(members: Vec<Peer>, request: JoinRequest, answer: Res
         true => Ok(true),
         false => answers.into_iter().collect::<Result<Vec<bool>, Refusal>>().map(|_| false),
     };
-    if let Some(membership) = membership.upgrade() {
-        // An error means that the node is stopping. The joining node's call then fails when the link closes.
-        drop(membership.commands.send(Command::Surveyed { request, holds_data, answer }).await);
-    }
+    // If the node is stopping, the joining node's call fails when the link closes.
+    tell_driver(&membership, Command::Surveyed { request, holds_data, answer }).await;
 }
 
 /// Asks each node whether it holds data. An error names a node that did not respond.

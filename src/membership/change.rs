@@ -12,7 +12,7 @@ use super::driver::Driver;
 use super::long_request::LongRequest;
 use super::peer_table::Peer;
 use super::view::{Rings, View};
-use super::{Command, Membership, broadcast, call};
+use super::{Command, Membership, broadcast, call, tell_driver};
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::desired_state::DesiredState;
@@ -77,8 +77,7 @@ impl Membership {
     /// Whether a majority of the voters confirm that `version` is the latest configuration. Returns false if too few
     /// respond.
     pub async fn is_latest(&self, version: u64) -> bool {
-        let (done, outcome) = oneshot::channel();
-        self.commands.send(Command::IsLatest { version, done }).await.is_ok() && outcome.await.unwrap_or(false)
+        self.ask_driver(|done| Command::IsLatest { version, done }).await.unwrap_or(false)
     }
 }
 
@@ -261,9 +260,8 @@ impl Driver {
     pub(super) fn start_vote(&mut self, configuration: &Configuration, proposed: Proposal) {
         let voters = configuration.voters();
         if is_broken(Mutation::ChangeWithoutVote) {
-            let ended = self.membership.upgrade().map(|membership| membership.commands.clone());
-            if let Some(commands) = ended {
-                let _ = commands.try_send(Command::VoteEnded(Ok(proposed)));
+            if let Some(membership) = self.membership.upgrade() {
+                let _ = membership.commands.try_send(Command::VoteEnded(Ok(proposed)));
             }
             return;
         }
@@ -424,10 +422,7 @@ async fn propose(
             Counted::Pending => break,
         }
     }
-    if let Some(membership) = membership.upgrade() {
-        // An error means that the node is stopping.
-        drop(membership.commands.send(Command::VoteEnded(outcome)).await);
-    }
+    tell_driver(&membership, Command::VoteEnded(outcome)).await;
 }
 
 /// Sends one request to all voters, and counts responses until the outcome is known. Returns `None` if this node cannot

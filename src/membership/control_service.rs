@@ -42,7 +42,7 @@ impl Membership {
         }
         let command = Command::Message { from, message, answer };
         if let Err(error) = self.commands.try_send(command) {
-            self.counters.messages_dropped.fetch_add(1, Ordering::Relaxed);
+            self.messages_dropped.fetch_add(1, Ordering::Relaxed);
             if let Command::Message { message, answer, .. } = error.into_inner() {
                 answer_refused(&message, answer, Refusal::Busy);
             }
@@ -104,7 +104,6 @@ impl Driver {
                 Err(refusal) => Control::Refused(refusal),
             },
             Control::IsLatest(version, digest) => Control::Latest(self.is_latest(version, digest)),
-            Control::Ping => Control::Pong,
             Control::Reach(databases) => Control::Reached((self.hooks.reached)(databases)),
             other => Control::Refused(Refusal::Malformed(format!(
                 "received a response where a request was expected: {}",

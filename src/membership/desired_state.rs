@@ -8,7 +8,7 @@
 
 use super::driver::Driver;
 use super::ring_request::RingRequest;
-use super::{Command, Membership, NotDone, Responder, broadcast};
+use super::{Command, Membership, NotDone, Responder, STOPPING, broadcast};
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::MemberList;
@@ -26,20 +26,15 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-impl Membership {
-    /// Requests a ring change. On error, nothing has changed.
-    pub async fn requested_change(&self, request: RingRequest) -> Result<(), String> {
-        let (done, outcome) = oneshot::channel();
-        let stopped = || "the node is stopping; nothing changed".to_owned();
-        self.commands.send(Command::RequestChange { request, done }).await.map_err(|_| stopped())?;
-        outcome.await.unwrap_or_else(|_| Err(stopped()))
-    }
-}
-
 /// How long the caller waits for new quorums or regions. After that, the change continues in the background.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Membership {
+    /// Requests a ring change. On error, nothing has changed.
+    pub async fn requested_change(&self, request: RingRequest) -> Result<(), String> {
+        self.ask_driver(|done| Command::RequestChange { request, done }).await.ok_or(STOPPING)?
+    }
+
     /// Changes a database's N, R and W by a vote, with the `request` for them. Returns once they are in effect.
     pub(super) async fn change_quorums(
         &self,

@@ -13,7 +13,7 @@ use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::{Peer, PeerTable};
 use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
-use crate::membership::{Command, Counters, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast, clocks};
+use crate::membership::{Command, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast, clocks};
 use crate::peer::own_address::OwnAddress;
 use crate::runtime::env::{catch_panic, restart_on_panic, spawn};
 use crate::runtime::ticks;
@@ -74,8 +74,8 @@ enum Event {
 }
 
 impl Membership {
-    /// Starts with what an earlier incarnation saved, or looks for a cluster. The node's listener should be up already, so that
-    /// the node can recognise itself among the seeds.
+    /// Starts with what an earlier incarnation saved, which is restored before this returns, or looks for a cluster. The
+    /// node's listener should be up already, so that the node can recognise itself among the seeds.
     pub async fn start(
         settings: Settings,
         hooks: Hooks,
@@ -97,7 +97,8 @@ impl Membership {
             outage: Mutex::default(),
             clock: hooks.clock.clone(),
             detector: settings.detector,
-            counters: Counters::default(),
+            messages_dropped: Default::default(),
+            packets_refused: Default::default(),
             leaving: AtomicBool::new(false),
             disk: Mutex::default(),
             sound_disks: Mutex::default(),
@@ -107,61 +108,49 @@ impl Membership {
             confirmed_level: settings.peers.confirmed_level.clone(),
             has_raised_format: Default::default(),
         });
-        start(membership.clone(), settings, hooks, saved, queue).await?;
+        let mut random = StdRng::seed_from_u64(settings.random_seed);
+        let me = settings.me.clone();
+        let mut driver = Driver {
+            detector: Detector::new(me.id, me.start_number, random.random(), settings.detector),
+            peers: PeerTable::new(me.id, settings.peers.clone()),
+            membership: Arc::downgrade(&membership),
+            state: None,
+            summary: None,
+            before: Vec::new(),
+            rings: None,
+            changes: Changes::saved(settings.vote.as_deref()).map_err(|_| StartError::Vote)?,
+            timers: BTreeSet::new(),
+            mentioned: BTreeSet::new(),
+            is_weighed: false,
+            me,
+            settings,
+            hooks,
+            random,
+        };
+        let returning = saved.is_some();
+        if let Some(bytes) = saved {
+            driver.restore_saved_state(&bytes).await?;
+        }
+        let seeds = SeedClient {
+            peers: driver.settings.peers.clone(),
+            seeds: driver.settings.seeds.clone(),
+            me: driver.me.clone(),
+            membership: Arc::downgrade(&membership),
+            instead_of: driver.settings.instead_of.filter(|_| !returning),
+        };
+        spawn(async move {
+            match returning {
+                true => restart_on_panic("returning to the cluster", || seeds.return_to_cluster()).await,
+                false => restart_on_panic("looking for the cluster", || seeds.find_cluster()).await,
+            }
+            let seeds = SeedClient { instead_of: None, ..seeds };
+            restart_on_panic("looking for unreachable nodes", || seeds.find_unreachable_nodes()).await;
+        });
+        let clock = driver.hooks.clock.clone();
+        driver.settings.peers.inbound.on_last_closed(Box::new(move || clock.time.lose_contact()));
+        spawn(driver.run(queue));
         Ok(membership)
     }
-}
-
-/// Starts the driver's task. The saved state is restored before this returns.
-async fn start(
-    membership: Arc<Membership>,
-    settings: Settings,
-    hooks: Hooks,
-    saved: Option<Vec<u8>>,
-    queue: mpsc::Receiver<Command>,
-) -> Result<(), StartError> {
-    let mut random = StdRng::seed_from_u64(settings.random_seed);
-    let me = settings.me.clone();
-    let mut driver = Driver {
-        detector: Detector::new(me.id, me.start_number, random.random(), settings.detector),
-        peers: PeerTable::new(me.id, settings.peers.clone()),
-        membership: Arc::downgrade(&membership),
-        state: None,
-        summary: None,
-        before: Vec::new(),
-        rings: None,
-        changes: Changes::saved(settings.vote.as_deref()).map_err(|_| StartError::Vote)?,
-        timers: BTreeSet::new(),
-        mentioned: BTreeSet::new(),
-        is_weighed: false,
-        me,
-        settings,
-        hooks,
-        random,
-    };
-    let returning = saved.is_some();
-    if let Some(bytes) = saved {
-        driver.restore_saved_state(&bytes).await?;
-    }
-    let seeds = SeedClient {
-        peers: driver.settings.peers.clone(),
-        seeds: driver.settings.seeds.clone(),
-        me: driver.me.clone(),
-        membership: Arc::downgrade(&membership),
-        instead_of: driver.settings.instead_of.filter(|_| !returning),
-    };
-    spawn(async move {
-        match returning {
-            true => restart_on_panic("returning to the cluster", || seeds.return_to_cluster()).await,
-            false => restart_on_panic("looking for the cluster", || seeds.find_cluster()).await,
-        }
-        let seeds = SeedClient { instead_of: None, ..seeds };
-        restart_on_panic("looking for unreachable nodes", || seeds.find_unreachable_nodes()).await;
-    });
-    let clock = driver.hooks.clock.clone();
-    driver.settings.peers.inbound.on_last_closed(Box::new(move || clock.time.lose_contact()));
-    spawn(driver.run(queue));
-    Ok(())
 }
 
 impl Driver {
@@ -268,7 +257,7 @@ impl Driver {
         let effects = self.detector.tick();
         self.effect(effects);
         if let Some(membership) = self.membership.upgrade() {
-            membership.counters.packets_refused.store(self.detector.refused(), Ordering::Relaxed);
+            membership.packets_refused.store(self.detector.refused(), Ordering::Relaxed);
         }
         self.peers.iter().for_each(|peer| peer.health.age());
         self.hooks.clock.time.review_dispute();
@@ -385,10 +374,8 @@ impl Driver {
                     return drop(done.send(Err(NotDone::NothingChanged(Refusal::NoClusterYet.to_string()))));
                 };
                 state.set_policy(index, policy, (self.hooks.now_ms)(), self.me.id.tag());
-                match self.adopt(state).await {
-                    Ok(()) => self.broadcast(done),
-                    Err(refusal) => drop(done.send(Err(NotDone::NothingChanged(refusal.to_string())))),
-                }
+                let saved = self.adopt(state).await.map_err(|refusal| refusal.to_string());
+                self.broadcast(saved, done);
             }
             Command::Leave(done) => {
                 let message = Control::Leaving(self.me.start_number);
@@ -577,9 +564,13 @@ impl Driver {
         }
     }
 
-    /// Has every reachable node save the current state, and then notifies the caller.
-    pub(super) fn broadcast(&self, done: Done) {
-        spawn(broadcast::broadcast(self.reachable(), self.news(), done));
+    /// If a change was `saved` here, has every reachable node save the current state. Then notifies the caller.
+    pub(super) fn broadcast(&self, saved: Result<(), String>, done: Done) {
+        match saved {
+            Ok(()) => drop(spawn(broadcast::broadcast(self.reachable(), self.news(), done))),
+            // The caller may have stopped waiting.
+            Err(why) => drop(done.send(Err(NotDone::NothingChanged(why)))),
+        }
     }
 
     pub(super) fn reachable(&self) -> Vec<Peer> {

@@ -16,7 +16,7 @@
 use super::call::ask;
 use super::driver::Driver;
 use super::peer_table::Peer;
-use super::{Collected, Command, Done, Membership, NotDone};
+use super::{Collected, Command, Done, Membership, NotDone, tell_driver};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;
 use crate::dynamo::message::control::{Control, Reached, Refusal};
@@ -25,7 +25,6 @@ use crate::peer::link::Link;
 use crate::runtime::env::{boxed, spawn};
 use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 /// How long a node may take to report its latest writes. The request is repeated until a silent node counts as down.
@@ -35,12 +34,8 @@ impl Membership {
     /// Deletes everything written so far to the given databases (bit 0 is database 0). Returns once every reachable
     /// node has saved the flush.
     pub async fn flush(&self, databases: u16) -> Result<(), NotDone> {
-        let (done, outcome) = oneshot::channel();
-        let sent = self.commands.send(Command::Flush { databases, done }).await;
-        sent.map_err(|_| NotDone::NothingChanged("the node is stopping; nothing changed".to_owned()))?;
-        let unknown =
-            || NotDone::NotEverywhere("the node is stopping; the flush may or may not have taken effect".into());
-        outcome.await.unwrap_or_else(|_| Err(unknown()))
+        let unknown = "the node is stopping; the flush may or may not have taken effect";
+        self.change_everywhere(|done| Command::Flush { databases, done }, unknown).await
     }
 
     /// The latest timestamp that the node behind a link has issued; `None` if it does not respond.
@@ -77,11 +72,7 @@ impl Driver {
             (Err(why), _) => Err(why),
             (Ok(_), None) => Err(Refusal::NoClusterYet.to_string()),
         };
-        match applied {
-            Ok(()) => self.broadcast(done),
-            // The caller may have stopped waiting.
-            Err(why) => drop(done.send(Err(NotDone::NothingChanged(why)))),
-        }
+        self.broadcast(applied, done);
     }
 }
 
@@ -105,10 +96,8 @@ async fn collect(
             _ => {}
         }
     }
-    if let Some(membership) = membership.upgrade() {
-        // An error means that the node is stopping. The caller learns of that when `done` is dropped.
-        drop(membership.commands.send(Command::Collected { databases, collected, done }).await);
-    }
+    // If the node is stopping, the caller learns of that when `done` is dropped.
+    tell_driver(&membership, Command::Collected { databases, collected, done }).await;
 }
 
 /// Asks a node for the latest write timestamps that it has seen. Returns `None` if it has become unreachable.

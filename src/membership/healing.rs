@@ -17,7 +17,6 @@ use futures_util::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// How often the other nodes' health is sampled. Time is counted in ticks, so a pause of this process does not count.
 const TICK: Duration = Duration::from_secs(1);
@@ -107,10 +106,9 @@ impl Membership {
             check(&dead, &view.configuration, (&view.ring, view.founded), (&reports, &incomplete), below_n)
         });
         checked.await.map_err(|error| error.to_string())?.map_err(|obstacle| obstacle.to_string())?;
-        let (done, outcome) = oneshot::channel();
-        // A command that cannot be sent drops `done`.
-        drop(self.commands.send(Command::ProposeRemoval { ids: down.iter().copied().collect(), version, done }).await);
-        outcome.await.map_err(|_| "this node is stopping")?.map_err(|refusal| refusal.to_string())
+        let ids = down.iter().copied().collect();
+        let outcome = self.ask_driver(|done| Command::ProposeRemoval { ids, version, done }).await;
+        outcome.ok_or("this node is stopping")?.map_err(|refusal| refusal.to_string())
     }
 
     pub(super) fn outage_response(&self) -> Control {

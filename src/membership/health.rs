@@ -30,11 +30,12 @@ const ANSWERS_PER_TAIL: u32 = 16;
 /// For how many seconds a report of a stalled disk or of failing calls counts. The node repeats it several times a second.
 const STALLED_SECONDS: u32 = 3;
 
-/// What is known of one member's reachability.
-#[derive(Debug)]
+/// What is known of one member's reachability. At first the link is down, and the failure detector considers the node
+/// to be up.
+#[derive(Debug, Default)]
 pub struct Health {
     link_up: AtomicBool,
-    swim_up: AtomicBool,
+    swim_down: AtomicBool,
     /// The failure detector reports the node as down, but this node is checking that with pings.
     disputed: AtomicBool,
     /// The failure detector reports the node as down, but it responds to this node.
@@ -66,38 +67,6 @@ pub struct Health {
     tail_us: AtomicU32,
 }
 
-impl Default for Health {
-    /// The link starts down, and the failure detector considers the node to be up.
-    fn default() -> Health {
-        Health {
-            link_up: AtomicBool::new(false),
-            swim_up: AtomicBool::new(true),
-            disputed: AtomicBool::new(false),
-            vouched: AtomicBool::new(false),
-            suspected: AtomicBool::new(false),
-            silent: AtomicBool::new(false),
-            misses_probe: AtomicBool::new(false),
-            lagging: AtomicBool::new(false),
-            unheard_by_peer: AtomicBool::new(false),
-            slow: AtomicBool::new(false),
-            stalled_seconds_left: AtomicU32::new(0),
-            cannot_call_seconds_left: AtomicU32::new(0),
-            stays_suspected: AtomicBool::new(false),
-            left_incarnation: AtomicU64::new(0),
-            link_since_ms: AtomicU64::new(0),
-            link_lost_ms: AtomicU64::new(0),
-            late_in_a_row: AtomicU32::new(0),
-            pinging: AtomicBool::new(false),
-            downs: AtomicU64::new(0),
-            lates: AtomicU64::new(0),
-            answers: AtomicU32::new(0),
-            latency: Mutex::default(),
-            typical_us: AtomicU32::new(0),
-            tail_us: AtomicU32::new(0),
-        }
-    }
-}
-
 impl Health {
     /// Judges the peer.
     #[inline]
@@ -125,7 +94,7 @@ impl Health {
 
     /// Whether the failure detector suspects the node or has marked it as down.
     pub fn is_suspected(&self) -> bool {
-        self.suspected.load(Ordering::Relaxed) || !self.swim_up.load(Ordering::Relaxed)
+        self.suspected.load(Ordering::Relaxed) || self.swim_down.load(Ordering::Relaxed)
     }
 
     /// Sets whether the failure detector suspects the node.
@@ -196,7 +165,7 @@ impl Health {
 
     /// Whether requests can be sent to the node.
     pub fn is_reachable(&self) -> bool {
-        let is_there = || self.swim_up.load(Ordering::Relaxed) || self.vouched.load(Ordering::Relaxed);
+        let is_there = || !self.swim_down.load(Ordering::Relaxed) || self.vouched.load(Ordering::Relaxed);
         self.link_up.load(Ordering::Relaxed) && is_there() && !self.is_late()
     }
 
@@ -294,7 +263,8 @@ impl Health {
         let vouched = disputed && self.responds();
         self.disputed.store(disputed, Ordering::Relaxed);
         self.vouched.store(vouched, Ordering::Relaxed);
-        if self.swim_up.swap(up, Ordering::Relaxed) && !up && !vouched {
+        let was_up = !self.swim_down.swap(!up, Ordering::Relaxed);
+        if was_up && !up && !vouched {
             self.downs.fetch_add(1, Ordering::Relaxed);
         }
     }

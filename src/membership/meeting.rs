@@ -24,8 +24,7 @@ impl Membership {
     pub async fn meet(&self, other: String) -> Result<(), NotDone> {
         let (done, outcome) = oneshot::channel();
         let known = self.view();
-        let sent = self.commands.send(Command::Meet { other, done }).await;
-        sent.map_err(|_| NotDone::NothingChanged("the node is stopping; nothing changed".to_owned()))?;
+        self.commands.send(Command::Meet { other, done }).await.map_err(|_| NotDone::stopping())?;
         match outcome.await {
             // This node has admitted the other node, which then failed to adopt the cluster state.
             Ok(Err(NotDone::NothingChanged(why))) if self.view().nodes.len() > known.nodes.len() => {

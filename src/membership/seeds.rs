@@ -6,7 +6,7 @@ use crate::dynamo::gossip::bootstrap::{Bootstrap, Effect, SeedResponse};
 use crate::dynamo::gossip::state::address;
 use crate::dynamo::message::control::{Control, JoinRequest, PlaceRequest, Refusal};
 use crate::membership::announced_address::AnnouncedAddress;
-use crate::membership::{Command, Membership};
+use crate::membership::{Command, Membership, tell_driver};
 use crate::peer::dial::{AskError, DialError, ask_address, identify};
 use crate::peer::handshake::{self, HandshakeError};
 use crate::peer::settings::PeerSettings;
@@ -119,10 +119,7 @@ impl SeedClient {
             SeedResponse::Refused(refusal) => Command::Foreign(refusal),
             _ => return,
         };
-        if let Some(membership) = self.membership.upgrade() {
-            // An error means that this node is stopping.
-            let _ = membership.commands.send(command).await;
-        }
+        tell_driver(&self.membership, command).await;
     }
 
     pub(super) async fn tell(

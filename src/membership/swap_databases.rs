@@ -12,7 +12,6 @@ use super::{Command, Done, Membership, NotDone};
 use crate::domain::key::databases::Databases;
 use crate::dynamo::gossip::swaps::{Full, SWAPS_MAX};
 use crate::dynamo::message::control::Refusal;
-use tokio::sync::oneshot;
 
 /// The maximum number of unreachable nodes that the error message lists.
 const NAMED_MAX: usize = 3;
@@ -25,23 +24,16 @@ impl Membership {
 
     /// Swaps two databases, whose indexes must be below 16. Returns once every reachable node has saved the swap.
     pub async fn swap_databases(&self, first: u8, second: u8) -> Result<(), NotDone> {
-        let (done, outcome) = oneshot::channel();
-        let sent = self.commands.send(Command::Swap { pair: (first, second), done }).await;
-        sent.map_err(|_| NotDone::NothingChanged("the node is stopping; nothing changed".to_owned()))?;
-        let unknown =
-            || NotDone::NotEverywhere("the node is stopping; the swap may or may not have taken effect".into());
-        outcome.await.unwrap_or_else(|_| Err(unknown()))
+        let unknown = "the node is stopping; the swap may or may not have taken effect";
+        self.change_everywhere(|done| Command::Swap { pair: (first, second), done }, unknown).await
     }
 }
 
 impl Driver {
     /// Swaps two databases locally, and asks every node to save the swap.
     pub(super) async fn swap(&mut self, pair: (u8, u8), done: Done) {
-        match self.swap_here(pair).await {
-            Ok(()) => self.broadcast(done),
-            // The caller may have stopped waiting.
-            Err(why) => drop(done.send(Err(NotDone::NothingChanged(why)))),
-        }
+        let swapped = self.swap_here(pair).await;
+        self.broadcast(swapped, done);
     }
 
     async fn swap_here(&mut self, pair: (u8, u8)) -> Result<(), String> {
