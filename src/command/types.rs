@@ -6,7 +6,6 @@
 //! - Arity, replies, errors and the order of error checks match Redis 7.0.
 
 pub mod names;
-pub mod scored;
 pub mod held;
 pub mod needs;
 pub mod update;

@@ -81,12 +81,12 @@ fn deadline(form: Form, amount: &[u8], now_ms: u64, command: &[u8]) -> Result<u6
     at.ok_or_else(|| invalid_expire_time(&String::from_utf8_lossy(command).to_lowercase()))
 }
 
-/// A condition on the current deadline of a field.
+/// A condition on the current deadline of a field or a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// `NX`: the field has no deadline.
+    /// `NX`: there is no deadline.
     Absent,
-    /// `XX`: the field has a deadline.
+    /// `XX`: there is a deadline.
     Present,
     /// `GT`: the new deadline is later.
     Later,
@@ -95,13 +95,13 @@ pub enum Condition {
 }
 
 impl Condition {
-    fn of(argument: &[u8]) -> Option<Condition> {
+    pub fn of(argument: &[u8]) -> Option<Condition> {
         let all = [("NX", Self::Absent), ("XX", Self::Present), ("GT", Self::Later), ("LT", Self::Earlier)];
         all.into_iter().find(|(name, _)| is(argument, name)).map(|(_, condition)| condition)
     }
 
     /// Whether `new` may replace `old`. A missing deadline counts as infinitely late.
-    pub fn allows(self, old: Option<u64>, new: u64) -> bool {
+    pub fn allows<T: Ord>(self, old: Option<T>, new: T) -> bool {
         match self {
             Condition::Absent => old.is_none(),
             Condition::Present => old.is_some(),

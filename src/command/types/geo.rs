@@ -3,9 +3,8 @@
 pub mod cell;
 pub mod search;
 
-use super::held::members;
+use super::held::{Scored, members};
 use super::names::Lookup;
-use super::scored::Scored;
 use super::sorted_set::add;
 use super::{Call, Effect};
 use crate::command::arguments::double::double;

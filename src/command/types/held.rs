@@ -1,13 +1,13 @@
 //! Helpers shared by the evaluators of all collection types: get a key's members after checking its type, remove
-//! members, store a result in a key, and scan.
+//! members, store a result in a key, scan, and order members by score.
 
 use super::names::{Lookup, Names};
-use super::scored::Scored;
 use super::{Call, Effect};
 use crate::command::arguments::scan::{Options, read_cursor};
-use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write};
+use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write, score, score_bytes};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use std::cmp::Ordering;
 use std::ops::Range;
 
 /// The error for a key whose type does not match the command.
@@ -114,4 +114,29 @@ pub fn scan(
         false => found.into_iter().for_each(|member| append(member, &mut replies)),
     }
     Effect::reply(Reply::Array(vec![Reply::text("0"), Reply::Array(replies)]))
+}
+
+/// A member of a sorted set, with its score.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Scored<'a> {
+    /// The score, never NaN.
+    pub score: f64,
+    pub name: &'a Bytes,
+}
+
+impl<'a> Scored<'a> {
+    /// Decodes a stored member.
+    pub fn of(member: &'a Member) -> Scored<'a> {
+        Scored { score: score(&member.value).unwrap_or_default(), name: &member.name }
+    }
+
+    /// Encodes the member for storage, normalizing a score of -0 to 0.
+    pub fn kept(&self) -> Member {
+        Member { name: self.name.clone(), value: score_bytes(self.score + 0.0) }
+    }
+
+    /// The order of a sorted set: by score, and then by name.
+    pub fn order(&self, other: &Scored<'_>) -> Ordering {
+        self.score.partial_cmp(&other.score).unwrap_or(Ordering::Equal).then_with(|| self.name.cmp(other.name))
+    }
 }

@@ -4,8 +4,7 @@
 //! and the keys that [`further_keys`] returns. Those begin with one key per element for the `BY` pattern, followed by
 //! the keys of the `GET` patterns for each element in the result.
 
-use super::held::{store_at, wrong_type};
-use super::scored::Scored;
+use super::held::{Scored, store_at, wrong_type};
 use super::sorted_set::ranked;
 use super::{Call, Effect};
 use crate::command::arguments::double::sort_weight;
@@ -19,7 +18,7 @@ use std::cmp::Ordering;
 /// The memory per element and pattern for the reference, its value and its reply, excluding the key name.
 const REFERENCE_BYTES: usize = 192;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Options<'a> {
     descending: bool,
     alphabetic: bool,
@@ -35,16 +34,7 @@ struct Options<'a> {
 
 impl<'a> Options<'a> {
     fn read(arguments: &'a [Bytes], stores: bool) -> Result<Options<'a>, Reply> {
-        let mut options = Options {
-            descending: false,
-            alphabetic: false,
-            offset: 0,
-            limit: -1,
-            by: None,
-            unsorted: false,
-            gets: Vec::new(),
-            stored: false,
-        };
+        let mut options = Options { limit: -1, ..Options::default() };
         let mut rest = arguments;
         while let [argument, after @ ..] = rest {
             let mut used = 1;

@@ -2,16 +2,14 @@
 
 pub mod add;
 pub mod algebra;
-pub mod bounds;
 pub mod pop;
 pub mod range;
 
-use super::held::{members, number, remove, scan};
+use super::held::{Scored, bulks, members, number, pairs, remove, scan};
 use super::names::Lookup;
-use super::scored::Scored;
 use super::{Call, Effect};
 use crate::command::arguments::{is, syntax_error, wrong_number_of_arguments};
-use crate::domain::collection::{Held, Kind, Member};
+use crate::domain::collection::{Change, Held, Kind, Member};
 use crate::resp::encode::double;
 use crate::resp::reply::Reply;
 use std::cmp::Ordering;
@@ -39,6 +37,30 @@ pub fn ranked(mut members: Vec<Scored<'_>>, start: usize, end: usize) -> Vec<Sco
     }
     members.sort_unstable_by(Scored::order);
     members
+}
+
+/// Up to `count` members from rank `start`, in descending order if `reverse` is set.
+fn window(members: Vec<Scored<'_>>, start: usize, count: usize, reverse: bool) -> Vec<Scored<'_>> {
+    let length = members.len();
+    let (start, end) = (start.min(length), start.saturating_add(count).min(length));
+    if !reverse {
+        return ranked(members, start, end);
+    }
+    let mut found = ranked(members, length - end, length - start);
+    found.reverse();
+    found
+}
+
+/// The names of some members, alone or with their scores. With `nests`, each name and its score form an array.
+fn members_reply(members: &[Scored<'_>], with_scores: bool, nests: bool) -> Reply {
+    match with_scores {
+        true => pairs(nests, members.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))),
+        false => Reply::Array(bulks(members.iter().map(|member| member.name))),
+    }
+}
+
+fn removals(members: &[Scored<'_>]) -> Vec<Change> {
+    members.iter().map(|member| Change::Remove(member.name.clone())).collect()
 }
 
 /// `ZREM key member [member …]`: returns the number of members removed.

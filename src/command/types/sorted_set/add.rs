@@ -9,9 +9,8 @@
 use super::SORTED_SET;
 use crate::command::arguments::double::double;
 use crate::command::arguments::{is, syntax_error};
-use crate::command::types::held::{change, members, number};
+use crate::command::types::held::{Scored, change, members, number};
 use crate::command::types::names::{Lookup, Names};
-use crate::command::types::scored::Scored;
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::{Change, Held};
 use crate::resp::reply::Reply;

@@ -1,11 +1,10 @@
 //! Weighted union, intersection and difference of sorted sets and sets, including the variants that store the result.
 
-use super::SORTED_SET;
+use super::{SORTED_SET, members_reply};
 use crate::command::arguments::double::double_or;
 use crate::command::arguments::{integer, integer_from, is, syntax_error};
-use crate::command::types::held::{bulks, number, pairs, store, wrong_type};
+use crate::command::types::held::{Scored, number, store, wrong_type};
 use crate::command::types::names::{Lookup, Names};
-use crate::command::types::scored::Scored;
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::{Held, Kind, Member};
 use crate::resp::reply::Reply;
@@ -153,10 +152,7 @@ fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, output: Output
         return Effect::reply(number(found.len()));
     }
     found.sort_unstable_by(Scored::order);
-    Effect::reply(match options.with_scores {
-        true => pairs(call.resp3, found.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))),
-        false => Reply::Array(bulks(found.iter().map(|member| member.name))),
-    })
+    Effect::reply(members_reply(&found, options.with_scores, call.resp3))
 }
 
 fn union<'a>(sources: &[Source<'a>], aggregate: Aggregate) -> Vec<Scored<'a>> {

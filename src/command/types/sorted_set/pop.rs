@@ -1,14 +1,12 @@
 //! `ZPOPMIN`, `ZPOPMAX` and `ZMPOP`: remove and return the members with the lowest or highest scores.
 
-use super::{SORTED_SET, ranked, scored};
+use super::{SORTED_SET, members_reply, removals, scored, window};
 use crate::command::arguments::{count, is, syntax_error};
-use crate::command::types::held::{change, change_at, members, pairs};
+use crate::command::types::held::{change, change_at, members};
 use crate::command::types::many::Pop;
-use crate::command::types::scored::Scored;
 use crate::command::types::{Call, Effect};
-use crate::domain::collection::{Change, Held};
+use crate::domain::collection::Held;
 use crate::resp::reply::Reply;
-use bytes::Bytes;
 
 /// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores.
 pub fn zpopmin(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
@@ -26,10 +24,10 @@ fn pop(call: &Call<'_>, keys: &[Held], from_end: bool) -> Result<Effect, Reply> 
         [wanted] => Some(count(wanted)?),
         _ => return Err(syntax_error()),
     };
-    let taken = take(scored(keys, 0)?, wanted.unwrap_or(1), from_end);
+    let taken = window(scored(keys, 0)?, 0, wanted.unwrap_or(1), from_end);
     // RESP3 nests the pairs only if the request has a count.
-    let reply = pairs(call.resp3 && wanted.is_some(), with_scores(&taken));
-    change(reply, SORTED_SET, removed(&taken))
+    let reply = members_reply(&taken, true, call.resp3 && wanted.is_some());
+    change(reply, SORTED_SET, removals(&taken))
 }
 
 /// `ZMPOP numkeys key [key …] MIN|MAX [COUNT count]`: returns the first non-empty key and its popped members.
@@ -41,29 +39,11 @@ pub fn zmpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
         if members(keys, place, SORTED_SET)?.is_empty() {
             continue;
         }
-        let taken = take(scored(keys, place)?, request.count, request.from_end);
-        let reply = Reply::Array(vec![Reply::Bulk(name.clone()), pairs(true, with_scores(&taken))]);
-        return change_at(place, reply, SORTED_SET, removed(&taken));
+        let taken = window(scored(keys, place)?, 0, request.count, request.from_end);
+        let reply = Reply::Array(vec![Reply::Bulk(name.clone()), members_reply(&taken, true, true)]);
+        return change_at(place, reply, SORTED_SET, removals(&taken));
     }
     Effect::reply(Reply::NullArray)
-}
-
-fn take(members: Vec<Scored<'_>>, wanted: usize, from_end: bool) -> Vec<Scored<'_>> {
-    let length = members.len();
-    if !from_end {
-        return ranked(members, 0, wanted);
-    }
-    let mut taken = ranked(members, length.saturating_sub(wanted), length);
-    taken.reverse();
-    taken
-}
-
-fn with_scores<'a>(taken: &'a [Scored<'_>]) -> impl Iterator<Item = (Bytes, Reply)> + 'a {
-    taken.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))
-}
-
-fn removed(taken: &[Scored<'_>]) -> Vec<Change> {
-    taken.iter().map(|member| Change::Remove(member.name.clone())).collect()
 }
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! Ranges of a sorted set by rank, by score and by name: ZRANGE with its older forms, ZRANGESTORE, ZCOUNT, ZLEXCOUNT,
 //! ZREMRANGEBY….
 
-use super::bounds::Bounds;
-use super::{SORTED_SET, ranked, scored};
+use super::{SORTED_SET, members_reply, removals, scored, window};
+use crate::command::arguments::double::range_end;
 use crate::command::arguments::{integer, is, syntax_error};
-use crate::command::types::held::{bulks, change, number, pairs, places, store};
-use crate::command::types::scored::Scored;
+use crate::command::types::held::{Scored, change, number, places, store};
 use crate::command::types::{Call, Effect};
-use crate::domain::collection::{AccessPattern, Change, Held};
+use crate::domain::collection::{AccessPattern, Ends, Held, score_order};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -20,6 +19,90 @@ pub enum By {
     Score,
     /// Member names.
     Name,
+}
+
+/// One end of a range of names.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum End<'a> {
+    /// `-`: before all names.
+    Before,
+    /// `[name` includes the name, and `(name` excludes it.
+    At { name: &'a [u8], included: bool },
+    /// `+`: after all names.
+    After,
+}
+
+/// A range of scores or names that selects members, such as `(1.5 +inf`, `[a (b` or `- +`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Bounds<'a> {
+    /// Each bound is paired with a flag that says whether it is inclusive.
+    Scores {
+        min: (f64, bool),
+        max: (f64, bool),
+    },
+    Names {
+        min: End<'a>,
+        max: End<'a>,
+    },
+}
+
+impl<'a> Bounds<'a> {
+    /// Reads a range of scores.
+    fn scores(min: &[u8], max: &[u8]) -> Result<Bounds<'a>, Reply> {
+        let end = |argument: &[u8]| match argument {
+            [b'(', number @ ..] => range_end(number).map(|number| (number, false)),
+            number => range_end(number).map(|number| (number, true)),
+        };
+        let ends = end(min).zip(end(max)).ok_or_else(|| Reply::error("ERR min or max is not a float"))?;
+        Ok(Bounds::Scores { min: ends.0, max: ends.1 })
+    }
+
+    /// Parses a lexicographic range, which assumes that all members have the same score.
+    fn names(min: &'a [u8], max: &'a [u8]) -> Result<Bounds<'a>, Reply> {
+        let end = |argument: &'a [u8]| match argument {
+            b"-" => Some(End::Before),
+            b"+" => Some(End::After),
+            [b'[', name @ ..] => Some(End::At { name, included: true }),
+            [b'(', name @ ..] => Some(End::At { name, included: false }),
+            _ => None,
+        };
+        let ends = end(min).zip(end(max));
+        let (min, max) = ends.ok_or_else(|| Reply::error("ERR min or max not valid string range item"))?;
+        Ok(Bounds::Names { min, max })
+    }
+
+    /// The bounds in the form that a B+ tree lookup uses.
+    fn ends(&self) -> Ends {
+        match *self {
+            Bounds::Scores { min: (min, with_min), max: (max, with_max) } => {
+                Ends::Scores(score_order(min) + u64::from(!with_min), score_order(max) + u64::from(with_max))
+            }
+            Bounds::Names { .. } => Ends::Names,
+        }
+    }
+
+    fn contains(&self, member: &Scored<'_>) -> bool {
+        match *self {
+            Bounds::Scores { min: (min, with_min), max: (max, with_max) } => {
+                let (score, above, below) = (member.score, member.score > min, member.score < max);
+                (above || (with_min && score == min)) && (below || (with_max && score == max))
+            }
+            Bounds::Names { min, max } => {
+                let name = &member.name[..];
+                let is_above = match min {
+                    End::Before => true,
+                    End::At { name: min, included } => name > min || (included && name == min),
+                    End::After => false,
+                };
+                is_above
+                    && match max {
+                        End::Before => false,
+                        End::At { name: max, included } => name < max || (included && name == max),
+                        End::After => true,
+                    }
+            }
+        }
+    }
 }
 
 /// The options that follow the bounds of a range.
@@ -93,18 +176,6 @@ impl Options {
     }
 }
 
-/// Up to `count` members from rank `start`, in descending order if `reverse` is set.
-fn window(members: Vec<Scored<'_>>, start: usize, count: usize, reverse: bool) -> Vec<Scored<'_>> {
-    let length = members.len();
-    let (start, end) = (start.min(length), start.saturating_add(count).min(length));
-    if !reverse {
-        return ranked(members, start, end);
-    }
-    let mut found = ranked(members, length - end, length - start);
-    found.reverse();
-    found
-}
-
 /// The access pattern of a range command. A request with invalid arguments needs no members. `by` and `reverse` are
 /// `None` if the options choose them.
 pub fn needs(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>) -> AccessPattern {
@@ -134,10 +205,7 @@ pub fn needs(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>) -> Acce
 fn reply_with_range(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>) -> Result<Effect, Reply> {
     let options = Options::read(&call.arguments[4..], by, reverse, false)?;
     let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
-    Effect::reply(match options.with_scores {
-        true => pairs(call.resp3, found.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))),
-        false => Reply::Array(bulks(found.iter().map(|member| member.name))),
-    })
+    Effect::reply(members_reply(&found, options.with_scores, call.resp3))
 }
 
 /// `ZRANGE key min max [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`
@@ -209,8 +277,7 @@ pub fn zremrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 fn remove(call: &Call<'_>, keys: &[Held], by: By) -> Result<Effect, Reply> {
     let options = Options::read(&[], Some(by), Some(false), false)?;
     let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
-    let changes: Vec<Change> = found.iter().map(|member| Change::Remove(member.name.clone())).collect();
-    change(number(changes.len()), SORTED_SET, changes)
+    change(number(found.len()), SORTED_SET, removals(&found))
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::domain::object::Object;
 use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
-use foldhash::{HashMap, HashMapExt};
+use indexmap::IndexMap;
 use smallvec::smallvec;
 
 /// `GET key`: the value, or nil.
@@ -192,20 +192,8 @@ fn mset_answer(outcomes: Outcomes, _now_ms: u64) -> Reply {
 }
 
 /// Removes repeated keys. Each key keeps its first position and its last value.
-fn last_values(pairs: &[Bytes]) -> Vec<(&Bytes, &Bytes)> {
-    let mut places: HashMap<&Bytes, usize> = HashMap::with_capacity(pairs.len() / 2);
-    let mut distinct: Vec<(&Bytes, &Bytes)> = Vec::with_capacity(pairs.len() / 2);
-    for pair in pairs.chunks_exact(2) {
-        let (key, value) = (&pair[0], &pair[1]);
-        match places.get(key) {
-            Some(place) => distinct[*place].1 = value,
-            None => {
-                places.insert(key, distinct.len());
-                distinct.push((key, value));
-            }
-        }
-    }
-    distinct
+fn last_values(pairs: &[Bytes]) -> IndexMap<&Bytes, &Bytes, foldhash::fast::RandomState> {
+    pairs.chunks_exact(2).map(|pair| (&pair[0], &pair[1])).collect()
 }
 
 fn ask(operation: Result<Operation, Reply>, then: fn(Outcomes, u64) -> Reply) -> Step {

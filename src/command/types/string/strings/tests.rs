@@ -59,7 +59,7 @@ fn mset_returns_ok_only_if_every_key_is_acknowledged() {
 #[test]
 fn mset_writes_a_key_named_twice_once_with_its_last_value() {
     let arguments = arguments("a 1 b 2 a 3");
-    let pairs = last_values(&arguments);
+    let pairs: Vec<_> = last_values(&arguments).into_iter().collect();
     assert_eq!(pairs, [(&arguments[0], &arguments[5]), (&arguments[2], &arguments[3])]);
 }
 
