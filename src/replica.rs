@@ -44,6 +44,7 @@ use crate::domain::collection::Evaluator;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::Object;
+use crate::domain::object::value::Value;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::OperationKind;
@@ -54,6 +55,7 @@ use crate::storage::commit::store::{Committed, Done, Store};
 use crate::storage::engine::Pending;
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
+use bytes::Bytes;
 use clock::NodeClock;
 use damage::suspects::{DamagedValues, Suspects};
 use flush::state::Flushes;
@@ -363,7 +365,7 @@ impl Replica {
             if let Err(error) = &result {
                 replica.stats.commits_failed.fetch_add(1, Ordering::Relaxed);
                 replica.recount_after_failure();
-                replica.actor_epochs_valid_from.fetch_max(replica.clock.last().0 + 1, Ordering::AcqRel);
+                replica.retire_all_actors();
                 tracing::error!(%error, "could not store a batch; this node did not acknowledge its writes; check this node's disk");
             }
             done(result);
@@ -376,7 +378,7 @@ impl Replica {
     fn actor_epochs_valid_from(&self) -> Hlc {
         let losses = self.store.losses();
         if self.losses_seen.load(Ordering::Acquire) != losses {
-            self.actor_epochs_valid_from.fetch_max(self.clock.last().0 + 1, Ordering::AcqRel);
+            self.retire_all_actors();
             self.losses_seen.fetch_max(losses, Ordering::AcqRel);
         }
         Hlc(self.actor_epochs_valid_from.load(Ordering::Acquire))
@@ -469,6 +471,13 @@ fn refusal(what: &str, error: &StorageError) -> Refusal {
         tracing::error!(%error, "{what}");
     }
     if error.is_in_doubt() { Refusal::Storage } else { Refusal::Unwritable }
+}
+
+/// Encodes an object for another node.
+pub(crate) fn to_bytes<V: Value>(object: &Object<V>) -> Bytes {
+    let mut bytes = Vec::with_capacity(object.encoded_bytes());
+    object.encode(&mut bytes);
+    bytes.into()
 }
 
 /// Whether an injected fault allows writes with timestamps that are already causally stable.

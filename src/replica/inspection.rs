@@ -53,14 +53,7 @@ pub(super) fn note_restamped(key: &StorageKey, object: &Object<Held>, dots: Opti
     let mut given = Context::new();
     given.add(before);
     let Some(sibling) = object.siblings.iter().find(|sibling| sibling.dot == after) else { return };
-    minted(Minted {
-        key: key.as_bytes().to_vec(),
-        dot: after,
-        value: sibling.value.as_ref().and_then(Held::at_hand).map(<[u8]>::to_vec),
-        expires: sibling.expiry.1.is_some(),
-        replaced: vec![before],
-        given: Some(given),
-    });
+    note_minted(key, sibling, &Object::default(), Some(&given), Some(before));
 }
 
 impl Replica {

@@ -1,6 +1,6 @@
 //! Creates and applies [patches](crate::domain::object::patch), using this node's records as their bases.
 
-use super::Replica;
+use super::{Replica, to_bytes};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::changes::{encode_changes, encode_patched_changes};
@@ -54,9 +54,6 @@ impl Replica {
         if is_whole(record) {
             return Some(record::object_bytes(record));
         }
-        let object = self.read_blob(Record::decode(record).ok()?.object).ok()??;
-        let mut encoded = Vec::with_capacity(object.encoded_bytes());
-        object.encode(&mut encoded);
-        Some(encoded.into())
+        Some(to_bytes(&self.read_blob(Record::decode(record).ok()?.object).ok()??))
     }
 }

@@ -112,7 +112,7 @@ impl Replica {
     /// Invalidates the actors and recomputes the summaries, because records may have changed without this replica's
     /// knowledge.
     fn distrust_records(&self) {
-        self.actor_epochs_valid_from.fetch_max(self.clock.last().0 + 1, Ordering::AcqRel);
+        self.retire_all_actors();
         self.begin_backfill();
         // Recently purged data may have reappeared.
         self.flushes.purge_again(u16::MAX);

@@ -7,7 +7,7 @@
 //! - A lost or damaged value makes its whole copy damaged. Reads of that copy fail, and anti-entropy treats it as
 //!   absent, until a peer's copy replaces it.
 
-use super::{CopyReadError, Refusal, Replica, refusal};
+use super::{CopyReadError, Refusal, Replica, refusal, to_bytes};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -129,10 +129,7 @@ impl Replica {
     /// Encodes the current local object for other nodes. Returns `None` if it cannot be read.
     pub fn object_now(&self, key: &StorageKey) -> Option<Bytes> {
         let _memory = self.large_work.charge(self.decoded_bytes(key));
-        let object = self.read(key).ok()?;
-        let mut bytes = Vec::with_capacity(object.encoded_bytes());
-        object.encode(&mut bytes);
-        Some(bytes.into())
+        self.read(key).ok().map(|object| to_bytes(&object))
     }
 
     pub(super) fn refused(&self, key: &StorageKey, trouble: CopyReadError) -> Refusal {

@@ -211,7 +211,12 @@ impl Replica {
     }
 
     fn serve_one(&self, batch: &mut Batch, request: &Request, are_puts: bool, terms: Terms<'_>) -> Response {
-        let policies = terms.policies;
+        let conflict = |key: &StorageKey| terms.policies[usize::from(key.database())].conflict;
+        let to_response = |merged: Result<(), Refusal>| match merged {
+            Ok(()) => Response::Applied { durable: false },
+            Err(Refusal::Behind) => Response::Behind(self.collectable_up_to()),
+            Err(refusal) => Response::Refused(refusal),
+        };
         match request {
             Request::Read { key, .. } | Request::ReadSmall { key, .. } | Request::Compare { key, .. }
                 if terms.is_copying.is_some_and(|is_copying| is_copying(key)) =>
@@ -243,29 +248,18 @@ impl Replica {
             }
             Request::Compare { key, known, is_mutual } => self.compare(key, known, *is_mutual),
             Request::WriteChanges { key, changes, home, gc_watermark, .. } => {
-                match self.merge_changes(batch, key, changes, *gc_watermark, *home) {
-                    Ok(()) => Response::Applied { durable: false },
-                    Err(Refusal::Behind) => Response::Behind(self.collectable_up_to()),
-                    Err(refusal) => Response::Refused(refusal),
-                }
+                to_response(self.merge_changes(batch, key, changes, *gc_watermark, *home))
             }
             Request::WriteMetadata { key, head, home, gc_watermark, .. } => {
-                let conflict = policies[usize::from(key.database())].conflict;
-                match self.merge_metadata(batch, key, (**head).clone(), (*gc_watermark, are_puts), conflict, *home) {
-                    Ok(()) => Response::Applied { durable: false },
+                match self.merge_metadata(batch, key, (**head).clone(), (*gc_watermark, are_puts), conflict(key), *home)
+                {
                     // The sender then sends the whole object, which can be checked.
                     Err(Refusal::Old) => Response::Refused(Refusal::Lacks),
-                    Err(Refusal::Behind) => Response::Behind(self.collectable_up_to()),
-                    Err(refusal) => Response::Refused(refusal),
+                    merged => to_response(merged),
                 }
             }
             Request::Write { key, object, home, gc_watermark, .. } => {
-                let conflict = policies[usize::from(key.database())].conflict;
-                match self.merge_encoded(batch, key, object, (*gc_watermark, are_puts), conflict, *home) {
-                    Ok(()) => Response::Applied { durable: false },
-                    Err(Refusal::Behind) => Response::Behind(self.collectable_up_to()),
-                    Err(refusal) => Response::Refused(refusal),
-                }
+                to_response(self.merge_encoded(batch, key, object, (*gc_watermark, are_puts), conflict(key), *home))
             }
         }
     }

@@ -14,8 +14,7 @@ use super::Replica;
 use super::clock::{NodeClock, wall_ms};
 use super::serve::Terms;
 use super::write::apply::OtherCopies;
-use super::write::edit::Change;
-use super::write::increment::Addition;
+use super::write::increment::Reading;
 use super::write::{NotStored, Stored};
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::key::{Slots, StorageKey};
@@ -27,7 +26,7 @@ use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::{
     ONE_OF_SEVERAL, Refusal, Request, Response, SEND_ONCE_BYTES_MIN, looking, read_responses, responses_body,
 };
-use crate::dynamo::message::operation::{Basis, Failure, Operation, OperationKind, Put};
+use crate::dynamo::message::operation::{Basis, Edit, Failure, Operation, OperationKind, Put};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::{Store, StoreSettings};
 use crate::storage::data_dir::commit_id::CommitId;
@@ -348,25 +347,12 @@ impl Replica {
         &self,
         batch: &mut Batch,
         key: &StorageKey,
-        Change { edit, reading }: Change<'_>,
+        (edit, reading): (&Edit, Reading),
         conflict: Conflict,
         home: Option<NodeTag>,
         now_ms: u64,
     ) -> Result<Stored, NotStored> {
         let operation = Operation::new(key.clone(), OperationKind::Edit(Box::new(edit.clone())));
-        self.apply(batch, &operation, OtherCopies::Read(reading), (conflict, home), now_ms)
-    }
-
-    pub(crate) fn increment(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        Addition { amounts, reading }: Addition<'_>,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-        now_ms: u64,
-    ) -> Result<Stored, NotStored> {
-        let operation = Operation::new(key.clone(), OperationKind::Increment(amounts.into()));
         self.apply(batch, &operation, OtherCopies::Read(reading), (conflict, home), now_ms)
     }
 }

@@ -19,13 +19,14 @@ pub mod update;
 pub mod workspace;
 mod committed;
 
-use super::Replica;
 use super::summary::share::Share;
+use super::{Replica, to_bytes};
 use crate::domain::causality::token::{ENTRIES_MAX, ENTRIES_MAX_BEFORE_V8};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
+use crate::domain::object::edit::Editor;
 use crate::domain::object::record::{Record, is_whole, object_bytes};
 use crate::domain::object::request::actor_of;
 use crate::domain::object::request_ids::{self, request_actor};
@@ -134,12 +135,8 @@ impl From<NotStored> for Outcome {
 impl Replica {
     /// Adds the metadata to a write of a large object, so that its values need not be sent.
     fn with_head(&self, key: &StorageKey, stored: Stored) -> Stored {
-        let head = stored.object.is_none().then(|| self.peek(key).ok()).flatten().map(|copy| {
-            let mut head = Vec::new();
-            copy.into_metadata().encode(&mut head);
-            Bytes::from(head)
-        });
-        Stored { head, ..stored }
+        let copy = stored.object.is_none().then(|| self.peek(key).ok()).flatten();
+        Stored { head: copy.map(|copy| to_bytes(&copy.into_metadata())), ..stored }
     }
 
     /// Gives a locally stored write a new timestamp, above everything that this node now knows to be causally stable.
@@ -347,6 +344,19 @@ impl Replica {
         let valid_from = self.actor_epochs_valid_from();
         let kept = kept.filter(|actor_epoch| *actor_epoch >= valid_from);
         Ok(actor_of(self.tag, kept.map_or_else(|| self.timestamp(now_ms, above), Ok)?))
+    }
+
+    /// An editor for a complete home node, which may increment any sibling.
+    #[inline]
+    fn editor<'a>(
+        &self,
+        database: u8,
+        actor: Actor,
+        now_ms: u64,
+        timestamp: &'a mut dyn FnMut(Hlc) -> Option<Hlc>,
+    ) -> Editor<'a, Held> {
+        let tracks = self.tracks_increments(database);
+        Editor { actor, writer: self.tag, now_ms, timestamp, doubtful: &|_| false, tracks }
     }
 
     /// Fails if a client's context or request ID has grown an object's context beyond the limit.

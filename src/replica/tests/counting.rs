@@ -10,7 +10,6 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::{Name, Sibling};
 use crate::dynamo::message::operation::Counted;
 use crate::dynamo::message::transaction::{self, NewState};
-use crate::replica::write::increment::{Addition, Reading};
 
 fn try_add(
     replica: &Arc<Replica>,
@@ -19,8 +18,9 @@ fn try_add(
     home: Option<NodeTag>,
 ) -> Result<Counted, NotStored> {
     let mut batch = Batch::new();
-    let addition = Addition { amounts, reading };
-    let stored = replica.increment(&mut batch, &key(), addition, Conflict::Siblings, home, wall_ms());
+    let operation = Operation::new(key(), OperationKind::Increment(amounts.into()));
+    let stored =
+        replica.apply(&mut batch, &operation, OtherCopies::Read(reading), (Conflict::Siblings, home), wall_ms());
     replica.submit(batch, false, |result| assert!(result.is_ok()));
     stored.map(|stored| *stored.counted.unwrap())
 }

@@ -17,7 +17,7 @@ use crate::replica::clock::wall_ms;
 use crate::replica::gc::candidates::Reaped;
 use crate::replica::serve::{OldCopy, Terms};
 use crate::replica::summary::due_index::Consumer;
-use crate::replica::write::edit::Change;
+use crate::replica::write::increment::Reading;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
@@ -358,7 +358,7 @@ fn a_dropped_stable_sibling_does_not_return_after_a_crash() {
 /// Sets a hash field on a replica that lacks the key, and returns its copy.
 fn create_hash(replica: &Arc<Replica>, home: Option<NodeTag>) -> Object {
     let work = Work::Write { writes: vec![test_support::put("new", "v")], expiry: None, if_absent: false };
-    let change = Change { edit: &Edit { work, seen: None, is_atomic: false }, reading: Default::default() };
+    let change = (&Edit { work, seen: None, is_atomic: false }, Reading::default());
     let mut batch = Batch::new();
     replica.edit(&mut batch, &key(), change, Conflict::Siblings, home, wall_ms()).unwrap();
     replica.submit(batch, false, |result| assert!(result.is_ok()));

@@ -4,8 +4,7 @@
 //! [draft](super::draft) calls them on its private record, and [`Replica::apply`] on the stored one, under the key's
 //! lock. A paged collection is [edited through its index](super::indexed) instead.
 
-use super::edit::Change;
-use super::increment::{Addition, Reading};
+use super::increment::Reading;
 use super::packed::PackedChange;
 use super::{NotStored, Stored, WriteTerms, Written};
 use crate::domain::causality::NodeTag;
@@ -124,12 +123,12 @@ impl Replica {
         (key, record): (&StorageKey, &Record),
         kind: &OperationKind,
         reading: Reading,
-        WriteTerms { conflict, at_home, now_ms, .. }: WriteTerms,
+        terms: WriteTerms,
     ) -> Result<(Option<Record>, Stored), NotStored> {
         let result = |record: &Record| Stored { context: record.object.context.clone(), ..Stored::default() };
         match kind {
             OperationKind::Put(put) => {
-                let new = self.apply_put(record, key, put, conflict, now_ms)?;
+                let new = self.apply_put(record, key, put, terms.conflict, terms.now_ms)?;
                 let mut stored = result(new.as_ref().unwrap_or(record));
                 // A node of release 0.7 would pass the entry on to its client.
                 if !matches!(put.basis, Basis::Local | Basis::Covering(_))
@@ -141,17 +140,15 @@ impl Replica {
                 Ok((new, stored))
             }
             OperationKind::Increment(amounts) => {
-                let addition = Addition { amounts, reading };
-                let (new, (numbers, entry)) = self.add((key, record), addition, conflict, at_home, now_ms)?;
+                let (new, (numbers, entry)) = self.add((key, record), amounts, reading, terms)?;
                 let counted = Some(Box::new(Counted { numbers, context: new.object.context.clone(), entry }));
                 let stored = Stored { counted, ..result(&new) };
                 Ok((Some(new), stored))
             }
             OperationKind::Edit(edit) => {
-                let (mut new, change) = (record.clone(), Change { edit, reading });
-                let made = self.apply_edit((key, &mut new, None), change, conflict, at_home, now_ms)?;
-                let mut stored = result(&new);
-                made.add_to(&mut stored);
+                let mut new = record.clone();
+                let made = self.apply_edit((key, &mut new, None), edit, reading, terms)?;
+                let stored = Stored { context: new.object.context.clone(), ..made };
                 Ok((Some(new), stored))
             }
             _ => unreachable!("a read or a sequence is not a write"),

@@ -32,9 +32,9 @@ use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Evaluated};
 use crate::dynamo::message::operation::{Edit, EditResult, Edited, Failure, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::NewState;
-use crate::replica::Replica;
 use crate::replica::patch::encode_for_replicas;
 use crate::replica::read_indexed::answer;
+use crate::replica::{Replica, to_bytes};
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
@@ -75,12 +75,8 @@ impl Draft {
 
     /// Starts from another node's copy.
     pub fn of_object(object: Object, conflict: Conflict) -> Draft {
-        Draft {
-            form: Form::Decoded(Record { actor_epoch: None, object: object.into_held() }),
-            conflict,
-            epoch: None,
-            is_changed: false,
-        }
+        let record = Record { actor_epoch: None, object: object.into_held() };
+        Draft { form: Form::Decoded(record), conflict, epoch: None, is_changed: false }
     }
 
     /// Starts from the index of a paged collection, if it has a current one. Also returns the collection's digest.
@@ -485,13 +481,10 @@ impl Draft {
         {
             return Some(state);
         }
-        let mut encoded = Vec::with_capacity(record.object.encoded_bytes());
-        if record.object.apart().next().is_some() {
-            with_values(replica, key, record.object, conflict)?.encode(&mut encoded);
-        } else {
-            record.object.encode(&mut encoded);
+        if record.object.apart().next().is_none() {
+            return Some(NewState::Object(to_bytes(&record.object)));
         }
-        Some(NewState::Object(encoded.into()))
+        Some(NewState::Object(to_bytes(&with_values(replica, key, record.object, conflict)?)))
     }
 
     /// Like [`Draft::into_state`], for replicas that can catch up with this node, and may therefore get patches.

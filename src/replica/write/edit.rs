@@ -12,9 +12,11 @@
 use super::increment::Reading;
 use super::merging::increments_string;
 use super::update::{unchanged, work_for};
-use super::{NotStored, Stored};
+use super::{NotStored, Stored, WriteTerms};
 use crate::domain::causality::{Actor, Context, Dot, Hlc};
-use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Query, Request, Write};
+use crate::domain::collection::{
+    Change, EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Query, Request, Write,
+};
 use crate::domain::key::StorageKey;
 use crate::domain::object::changes::encode_changes;
 use crate::domain::object::counter::Entry;
@@ -26,12 +28,10 @@ use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Register, Sibling, paged_bytes_min};
-use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Evaluated, Update};
-use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
-use crate::replica::Replica;
+use crate::dynamo::message::operation::{self, Edit, Failure, NewExpiry, Work};
+use crate::replica::{Replica, to_bytes};
 use crate::util::simulated::is_simulated;
-use bytes::Bytes;
 
 /// The maximum size of a collection. The merge of two such copies after a network partition still fits into one frame.
 pub const COLLECTION_BYTES_MAX: usize = 256 << 20;
@@ -68,14 +68,6 @@ impl Size {
 /// The error returned when too many inserts are nested at one list position.
 pub const TOO_DEEP: &str = "ERR too many inserts are nested at one position of this list; nothing was changed; \
                             delete the list and write it again";
-
-/// An edit, together with the result of its quorum read.
-#[derive(Clone, Debug)]
-pub struct Change<'a> {
-    pub edit: &'a Edit,
-    /// The result of the quorum read.
-    pub reading: Reading,
-}
 
 struct RecordEdit<'a> {
     replica: &'a Replica,
@@ -124,22 +116,16 @@ impl Replica {
         if settlement.effect == Effect::Replicate && !own.descends(seen) { Err(NotStored::Raced) } else { Ok(()) }
     }
 
-    /// Edits a decoded record, or its part if there is a `rest`. After an error, the record must be discarded.
+    /// Edits a decoded record, or its part if there is a `rest`. After an error, the record must be discarded. The
+    /// result lacks the context, and the fields that need the record's encoding.
     pub(super) fn apply_edit(
         &self,
         (key, Record { actor_epoch, object }, rest): (&StorageKey, &mut Record, Option<&mut Untouched>),
-        Change { edit, mut reading }: Change<'_>,
-        conflict: Conflict,
-        at_home: bool,
-        now_ms: u64,
-    ) -> Result<Made, NotStored> {
-        if at_home {
-            reading.object.drop_forgotten_past(self.gc_watermark(), object, now_ms);
-            if self.may_be_forgotten(&reading, object) {
-                return Err(NotStored::Raced);
-            }
-        }
-        let doubts = self.doubts(key, &reading, at_home);
+        edit: &Edit,
+        mut reading: Reading,
+        terms @ WriteTerms { conflict, now_ms, .. }: WriteTerms,
+    ) -> Result<Stored, NotStored> {
+        let doubts = self.check_reading(key, &mut reading, object, terms)?;
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
         if rest.is_none() {
             *object = std::mem::take(object).merge(reading.object.into_held(), conflict);
@@ -192,12 +178,9 @@ impl Replica {
         }
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
         let result = edit.work.result(replies.unwrap_or(work_replies), is_changed);
+        let context = object.context.clone();
         if !is_changed {
-            return Err(NotStored::Unchanged(Box::new(operation::Edited {
-                result,
-                context: object.context.clone(),
-                entry: None,
-            })));
+            return Err(NotStored::Unchanged(Box::new(operation::Edited { result, context, entry: None })));
         }
         let changes = before.and_then(|before| {
             let delta = Delta::between(&before, object)?;
@@ -205,13 +188,11 @@ impl Replica {
         });
         // A string has a single new timestamp, like that of a put.
         let first = first.filter(|_| decided.is_none() || object.has_members()).unwrap_or_default();
-        let head = (matches!(work, Work::Expire(_)) && object.apart().next().is_some()).then(|| {
-            let mut head = Vec::new();
-            object.clone().into_metadata().encode(&mut head);
-            Bytes::from(head)
-        });
+        let head = (matches!(work, Work::Expire(_)) && object.apart().next().is_some())
+            .then(|| to_bytes(&object.clone().into_metadata()));
         *actor_epoch = Some(actor.actor_epoch);
-        Ok(Made { result, entry, first, changes, head })
+        let edited = Some(Box::new(operation::Edited { result, context, entry }));
+        Ok(Stored { edited, first, changes, head, ..Stored::default() })
     }
 }
 
@@ -230,28 +211,6 @@ fn highest_in(rest: &Option<&mut Untouched>) -> Hlc {
 fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool {
     let Some(write @ Write::Change(kind, _)) = writes.first() else { return false };
     !write.frees_space() && object.shown(now_ms).is_some_and(|shown| shown.kind() != Some(*kind))
-}
-
-/// The result of an edit.
-pub(super) struct Made {
-    result: EditResult,
-    /// The counter entry that was incremented last.
-    entry: Option<Entry>,
-    /// The edit's first timestamp.
-    first: Hlc,
-    /// See [`Stored::changes`].
-    changes: Option<Bytes>,
-    /// See [`Stored::head`].
-    head: Option<Bytes>,
-}
-
-impl Made {
-    /// Completes the write that has stored the edit.
-    pub(super) fn add_to(self, stored: &mut Stored) {
-        let Made { result, entry, first, changes, head } = self;
-        stored.edited = Some(Box::new(operation::Edited { result, context: stored.context.clone(), entry }));
-        (stored.first, stored.changes, stored.head) = (first, changes, head);
-    }
 }
 
 /// The limit that an edit would exceed.
@@ -405,12 +364,8 @@ impl RecordEdit<'_> {
             Some(timestamp)
         };
         let mut editor = Editor {
-            actor: self.actor,
-            writer: replica.tag,
-            now_ms,
-            timestamp: &mut timestamp,
             doubtful: self.doubtful,
-            tracks: replica.tracks_increments(self.key.database()),
+            ..replica.editor(self.key.database(), self.actor, now_ms, &mut timestamp)
         };
         let is_new = self.object.siblings.is_empty() && self.object.lifetime == Register::default();
         if is_new {
@@ -449,7 +404,6 @@ impl Full {
 
 /// Whether a write inserts a list element between two others.
 fn inserts(writes: &[Write]) -> bool {
-    use crate::domain::collection::Change;
     writes.iter().any(|write| match write {
         Write::Change(_, changes) => changes.iter().any(|change| matches!(change, Change::Insert { .. })),
         Write::Replace(_) | Write::Update(_) => false,

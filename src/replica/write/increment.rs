@@ -9,7 +9,7 @@
 //!   acknowledged and then dropped with that sibling. A complete home node holds only live siblings. Any other node
 //!   adds to a sibling at or below the GC watermark only if a home node has just returned that sibling.
 
-use super::NotStored;
+use super::{NotStored, WriteTerms};
 use crate::domain::causality::{Dot, Hlc};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -18,7 +18,6 @@ use crate::domain::object::record::Record;
 use crate::domain::object::request::actor_of;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
-use crate::domain::policy::Conflict;
 use crate::dynamo::message::operation::Failure;
 use crate::replica::Replica;
 use bytes::Bytes;
@@ -50,32 +49,16 @@ impl Reading {
     }
 }
 
-/// The input of an increment.
-#[derive(Clone, Debug)]
-pub struct Addition<'a> {
-    /// The amounts, which are added in order.
-    pub amounts: &'a [i64],
-    /// The result of the quorum read, which is merged with the local copy first.
-    pub reading: Reading,
-}
-
 impl Replica {
-    /// Merges the result of the quorum read, and then adds the amounts to the number that GET would return.
+    /// Merges the result of the quorum read, and then adds the amounts, in order, to the number that GET would return.
     pub(super) fn add(
         &self,
         (key, record): (&StorageKey, &Record),
-        Addition { amounts, mut reading }: Addition<'_>,
-        conflict: Conflict,
-        at_home: bool,
-        now_ms: u64,
+        amounts: &[i64],
+        mut reading: Reading,
+        terms @ WriteTerms { conflict, now_ms, .. }: WriteTerms,
     ) -> Result<(Record, (Numbers, Entry)), NotStored> {
-        if at_home {
-            reading.object.drop_forgotten_past(self.gc_watermark(), &record.object, now_ms);
-            if self.may_be_forgotten(&reading, &record.object) {
-                return Err(NotStored::Raced);
-            }
-        }
-        let doubts = self.doubts(key, &reading, at_home);
+        let doubts = self.check_reading(key, &mut reading, &record.object, terms)?;
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
         let mut object = record.object.clone().merge(reading.object.into_held(), conflict);
         let (timestamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest())?;
@@ -100,23 +83,32 @@ impl Replica {
         Ok((Record { actor_epoch: Some(actor_epoch), object }, added))
     }
 
-    /// Whether a read result is too old for a home node to merge: see [`Replica::merge`].
-    pub(super) fn may_be_forgotten(&self, reading: &Reading, held: &Object<Held>) -> bool {
-        let gc_watermark = self.gc_watermark();
-        !self.can_evaluate(reading.gc_watermark)
-            || (reading.gc_watermark < gc_watermark && reading.object.has_forgotten(gc_watermark, held))
-    }
-
-    /// Returns the siblings that must not be incremented, or `None` on a complete home node, which has no such
-    /// siblings.
-    pub(super) fn doubts(&self, key: &StorageKey, reading: &Reading, at_home: bool) -> Option<Doubts> {
-        if at_home && !self.is_incomplete(key) {
-            return None;
+    /// Prepares a read result for merging with `held`. A home node fails if the result is too old: see
+    /// [`Replica::merge`]. Returns the siblings that must not be incremented, or `None` on a complete home node, which
+    /// has no such siblings.
+    pub(super) fn check_reading(
+        &self,
+        key: &StorageKey,
+        reading: &mut Reading,
+        held: &Object<Held>,
+        WriteTerms { at_home, now_ms, .. }: WriteTerms,
+    ) -> Result<Option<Doubts>, NotStored> {
+        if at_home {
+            reading.object.drop_forgotten_past(self.gc_watermark(), held, now_ms);
+            let gc_watermark = self.gc_watermark();
+            if !self.can_evaluate(reading.gc_watermark)
+                || (reading.gc_watermark < gc_watermark && reading.object.has_forgotten(gc_watermark, held))
+            {
+                return Err(NotStored::Raced);
+            }
+            if !self.is_incomplete(key) {
+                return Ok(None);
+            }
         }
         let gc_watermark = if self.knows_gc_watermark() { self.gc_watermark() } else { Hlc(u64::MAX) };
         let is_sure = reading.of_home && self.can_evaluate(reading.gc_watermark);
         let shown = reading.object.siblings.iter().map(|sibling| sibling.dot);
-        Some(Doubts { gc_watermark, shown: shown.filter(|_| is_sure).collect() })
+        Ok(Some(Doubts { gc_watermark, shown: shown.filter(|_| is_sure).collect() }))
     }
 }
 

@@ -19,7 +19,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::changes::{read_patched_changes, resolve};
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, PatchedDelta};
-use crate::domain::object::edit::{Editor, NotEdited, Settlement};
+use crate::domain::object::edit::{NotEdited, Settlement};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::in_place::Unlogged;
 use crate::domain::object::record::Record;
@@ -31,7 +31,6 @@ use crate::replica::clock::wall_ms;
 use crate::replica::patch::encode_for_replicas;
 use crate::replica::summary::due_index::Consumer;
 use crate::replica::summary::share::Share;
-
 use crate::replica::{Replica, refusal};
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
@@ -162,19 +161,10 @@ impl Replica {
                 let edited = Box::new(Edited { result, context: context.clone(), entry });
                 match changed {
                     None => Err(NotStored::Unchanged(edited)),
-                    Some((newest, changes)) => Ok(Stored {
-                        object: None,
-                        head: None,
-                        changes,
-                        base: None,
-                        newest,
-                        bytes: 0,
-                        context,
-                        gc_watermark: Hlc(0),
-                        counted: None,
-                        edited: Some(edited),
-                        first: first.unwrap_or_default(),
-                    }),
+                    Some((newest, changes)) => {
+                        let first = first.unwrap_or_default();
+                        Ok(Stored { changes, newest, context, edited: Some(edited), first, ..Stored::default() })
+                    }
                 }
             }
         })
@@ -384,14 +374,7 @@ impl IndexEdit<'_> {
         let (before, actor, highest) = (before.ok_or(Stop::NeedsAll)?, self.actor()?, self.indexed.highest());
         let (replica, now_ms, mut after) = (self.replica, self.now_ms, before.clone());
         let mut timestamp = |above: Hlc| replica.timestamp(now_ms, above.max(highest)).ok();
-        let mut editor = Editor {
-            actor,
-            writer: replica.tag,
-            now_ms,
-            timestamp: &mut timestamp,
-            doubtful: &|_| false,
-            tracks: replica.tracks_increments(self.database),
-        };
+        let mut editor = replica.editor(self.database, actor, now_ms, &mut timestamp);
         after.settle_member((kind, member), terms, replica.sibling_limits(), &mut editor)?;
         // If all untouched fields have expired, a removal may have deleted the key.
         if !after.has_members() {
@@ -437,14 +420,7 @@ impl IndexEdit<'_> {
         }
         let (replica, actor, now_ms) = (self.replica, self.actor()?, self.now_ms);
         let mut timestamp = |above: Hlc| replica.timestamp(now_ms, above).ok();
-        let mut editor = Editor {
-            actor,
-            writer: replica.tag,
-            now_ms,
-            timestamp: &mut timestamp,
-            doubtful: &|_| false,
-            tracks: replica.tracks_increments(self.database),
-        };
+        let mut editor = replica.editor(self.database, actor, now_ms, &mut timestamp);
         self.planned = self.indexed.plan(write, &mut editor);
         if self.planned.is_some() {
             self.indexed.set_actor_epoch(Some(actor.actor_epoch));
@@ -472,14 +448,7 @@ impl IndexEdit<'_> {
             first.get_or_insert(timestamp);
             Some(timestamp)
         };
-        let mut editor = Editor {
-            actor,
-            writer: replica.tag,
-            now_ms,
-            timestamp: &mut timestamp,
-            doubtful: &|_| false,
-            tracks: replica.tracks_increments(self.database),
-        };
+        let mut editor = replica.editor(self.database, actor, now_ms, &mut timestamp);
         if let [write] = writes
             && size.has_room(write.bytes())
             && self.indexed.edit_in_place(write, &mut editor, &mut self.unlogged)?

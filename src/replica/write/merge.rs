@@ -28,10 +28,9 @@ use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
 use crate::replica::summary::share::Share;
-use crate::storage::error::StorageError;
-
-use crate::replica::{Refusal, Replica, refusal};
+use crate::replica::{Refusal, Replica, refusal, to_bytes};
 use crate::storage::commit::batch::Batch;
+use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 
@@ -152,14 +151,12 @@ impl Replica {
     }
 
     fn merge_whole(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
-        let bytes = object.encoded_bytes();
-        if bytes <= inline_collection_bytes_max() || !object.has_members() {
+        if object.encoded_bytes() <= inline_collection_bytes_max() || !object.has_members() {
             return self.merge_decoded(batch, key, object.into_held(), terms);
         }
-        let mut encoded = Vec::with_capacity(bytes);
-        object.encode(&mut encoded);
+        let encoded = to_bytes(&object);
         drop(object);
-        self.merge_bytes(batch, key, &encoded.into(), terms)
+        self.merge_bytes(batch, key, &encoded, terms)
     }
 
     fn merge_bytes(&self, batch: &mut Batch, key: &StorageKey, object: &Bytes, terms: Terms) -> Result<(), Refusal> {

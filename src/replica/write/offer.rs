@@ -20,7 +20,7 @@ use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::NewState;
-use crate::replica::Replica;
+use crate::replica::{Replica, to_bytes};
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
@@ -182,9 +182,7 @@ impl Offer {
             let new = keyed(key, &after);
             self.base = before.digest(key);
             self.state = if after.object.apart().next().is_some() {
-                let mut metadata = Vec::new();
-                after.object.clone().into_metadata().encode(&mut metadata);
-                Some(Offered::Metadata(metadata.into()))
+                Some(Offered::Metadata(to_bytes(&after.object.clone().into_metadata())))
             } else {
                 whole(&new)
             };
@@ -228,29 +226,19 @@ impl Offer {
     pub fn store(&mut self, replica: &Replica, batch: &mut Batch, key: &StorageKey, now_ms: u64) -> bool {
         // The write was admitted when it ran, so a disk that has become full since does not refuse it.
         batch.removing(true);
-        match self.result.take() {
-            None => true,
-            Some(Finished::Paged(draft)) => draft.store(replica, batch, key, now_ms).is_ok(),
+        let base = || Base { record: self.record.clone(), flushed: self.flushed };
+        let stored = match self.result.take() {
+            None => Ok(()),
+            Some(Finished::Paged(draft)) => draft.store(replica, batch, key, now_ms),
             Some(Finished::Packed(new, change, _)) => {
-                self.replace(replica, batch, (key, &new), now_ms, || replica.note_packed(key, change))
+                base().replace(replica, batch, (key, &new, self.conflict), now_ms, || replica.note_packed(key, change))
             }
             Some(Finished::Decoded(new, objects)) => {
-                self.replace(replica, batch, (key, &new), now_ms, || replica.note_change(key, &objects[0], &objects[1]))
+                let note = || replica.note_change(key, &objects[0], &objects[1]);
+                base().replace(replica, batch, (key, &new, self.conflict), now_ms, note)
             }
-        }
-    }
-
-    /// Stores a record as it is and calls `note`, or merges it if the stored copy has changed meanwhile.
-    fn replace(
-        &self,
-        replica: &Replica,
-        batch: &mut Batch,
-        (key, new): (&StorageKey, &KeyValue),
-        now_ms: u64,
-        note: impl FnOnce(),
-    ) -> bool {
-        let base = Base { record: self.record.clone(), flushed: self.flushed };
-        base.replace(replica, batch, (key, new, self.conflict), now_ms, note).is_ok()
+        };
+        stored.is_ok()
     }
 }
 

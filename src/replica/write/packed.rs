@@ -5,7 +5,6 @@
 //! key has expired, or anything was flushed or may be garbage-collected, these functions change nothing, and the record
 //! is decoded.
 
-use super::edit::Change;
 use super::increment::Reading;
 use super::update::unchanged;
 use super::{Stored, WriteTerms, Written};
@@ -232,7 +231,7 @@ impl Replica {
         &self,
         (key, old): (&StorageKey, &Bytes),
         edit: &Edit,
-        (reading, WriteTerms { conflict, at_home, epoch, now_ms }): (&Reading, WriteTerms),
+        (reading, terms @ WriteTerms { at_home, epoch, now_ms, .. }): (&Reading, WriteTerms),
         note: impl FnOnce(PackedChange, Copies),
     ) -> Option<Written> {
         // The limits on collections are checked on the part alone, so the result has to stay far below them.
@@ -245,16 +244,15 @@ impl Replica {
         let before = share(key, Some(&held));
         let (object, mut rest) = held.split(old, now_ms);
         let reading = Reading { gc_watermark: reading.gc_watermark, of_home: reading.of_home, ..Reading::default() };
-        let (mut part, change) = (Record { actor_epoch: epoch.or(actor_epoch), object }, Change { edit, reading });
-        let made = match self.apply_edit((key, &mut part, Some(&mut rest)), change, conflict, true, now_ms) {
+        let mut part = Record { actor_epoch: epoch.or(actor_epoch), object };
+        let made = match self.apply_edit((key, &mut part, Some(&mut rest)), edit, reading, terms) {
             Ok(edited) => edited,
             Err(refused) => return Some((Err(refused), None)),
         };
         let (new, change, copies) = self.splice((key, old), before, &rest, &part)?;
         note(change, copies);
-        let mut stored = Stored::whole(&new, part.object.context);
-        made.add_to(&mut stored);
-        Some((Ok(stored), Some(new)))
+        let Stored { object, bytes, context, .. } = Stored::whole(&new, part.object.context);
+        Some((Ok(Stored { object, bytes, context, ..made }), Some(new)))
     }
 
     /// Builds the record of an edited collection. Also returns the ranges of the old object that it has kept.

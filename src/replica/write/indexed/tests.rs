@@ -11,7 +11,6 @@ use crate::dynamo::message::data::Response;
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{key, replica};
-use crate::replica::write::edit;
 use crate::replica::write::increment::Reading;
 use crate::replica::write::offer::{Budget, Offer, Offered};
 use bytes::Bytes;
@@ -78,8 +77,7 @@ fn change(replica: &Arc<Replica>, line: &str) -> (Edited, Option<Bytes>, bool) {
     let is_indexed = by_index.is_some();
     let outcome = by_index.unwrap_or_else(|| {
         let reading = Reading { gc_watermark: Hlc(1), of_home: true, ..Reading::default() };
-        let change = edit::Change { edit: &edit, reading };
-        replica.edit(&mut batch, &key(), change, Conflict::Siblings, None, wall_ms())
+        replica.edit(&mut batch, &key(), (&edit, reading), Conflict::Siblings, None, wall_ms())
     });
     let (edited, changes) = match outcome {
         Ok(stored) => (stored.edited.unwrap(), stored.changes),

@@ -394,7 +394,7 @@ fn an_edit_merges_a_read_record_that_differs_from_the_stored_one() {
     home.edit(&[], &test_support::put("b", "2"), 2);
     let record = Some(Record { actor_epoch: None, object: home.object.into_held() }.encode());
     let edit = &Edit { work: Work::Run(vec![request("set k c 3")]), seen: None, is_atomic: false };
-    let change = Change { edit, reading: Reading { record, ..Reading::own(Hlc(1)) } };
+    let change = (edit, Reading { record, ..Reading::own(Hlc(1)) });
     twins.fast.edit(&mut Batch::new(), &key, change, Siblings, None, wall_ms()).unwrap();
     assert_eq!(twins.fast.read(&key).unwrap().siblings.len(), 3);
 }
