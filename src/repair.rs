@@ -53,8 +53,15 @@ pub mod damage;
 pub mod scrub;
 pub mod transfer;
 
+use crate::replica::Replica;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::Committed;
+use crate::storage::error::StorageError;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// The extra time allowed for a request that fetches or stores `bytes` of copies. It assumes 4 MB/s, the rate for
 /// collection members, which are the slowest to merge.
@@ -70,3 +77,19 @@ const COPIES_TIMEOUT: Duration = Duration::from_secs(30).saturating_add(time_to_
 /// while they are in transit. The watermark stops rising soon after a task enters an epoch and stays in it. If each
 /// attempt used a new epoch, a large collection could be refused as too old every time it arrived.
 const ASKED_MAX: usize = 4;
+
+/// Runs work that reads or writes the store on a thread that may block.
+async fn on_disk<T: Send + 'static>(
+    replica: &Arc<Replica>,
+    work: impl FnOnce(&Arc<Replica>) -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, StorageError> {
+    let replica = replica.clone();
+    spawn_blocking(move || work(&replica)).await.unwrap_or(Err(StorageError::Stopped))
+}
+
+/// [Submits](Replica::submit) a batch, and waits for its commit.
+async fn submit_and_wait(replica: &Arc<Replica>, batch: Batch, sync: bool) -> Result<Committed, StorageError> {
+    let (sender, receiver) = oneshot::channel();
+    replica.submit(batch, sync, move |result| drop(sender.send(result)));
+    receiver.await.unwrap_or(Err(StorageError::Stopped))
+}

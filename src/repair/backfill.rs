@@ -6,8 +6,9 @@
 //! - If the store cannot be read, it retries later. The counts are treated as unknown meanwhile.
 
 use super::checkpoints::INDEX_BYTES_MAX;
+use super::on_disk;
 use crate::replica::Replica;
-use crate::runtime::env::{Instant, spawn_blocking};
+use crate::runtime::env::Instant;
 use crate::runtime::throttle::task::Task;
 use crate::storage::error::StorageError;
 use std::sync::Arc;
@@ -41,9 +42,7 @@ async fn read_all(replica: &Arc<Replica>) -> Result<(), StorageError> {
             tokio::time::sleep(PAUSE / 10).await;
         }
         let begun = Instant::now();
-        let reader = replica.clone();
-        let page = spawn_blocking(move || reader.backfill_page()).await.map_err(|_| StorageError::Stopped)??;
-        let Some(bytes) = page else { return Ok(()) };
+        let Some(bytes) = on_disk(replica, |replica| replica.backfill_page()).await? else { return Ok(()) };
         tokio::select! {
             biased;
             () = replica.backfill_hurried() => {}

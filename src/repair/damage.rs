@@ -2,10 +2,9 @@
 //!
 //! It cannot be paused, because reads of the damaged data fail until it has run.
 
+use super::on_disk;
 use crate::replica::Replica;
-use crate::runtime::env::spawn_blocking;
 use crate::runtime::ticks;
-use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -20,9 +19,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 pub async fn run(replica: Arc<Replica>) {
     let mut pause = POLL;
     loop {
-        let repairing = replica.clone();
-        let repaired = spawn_blocking(move || repairing.repair_damage()).await.unwrap_or(Err(StorageError::Stopped));
-        if let Err(error) = repaired {
+        if let Err(error) = on_disk(&replica, |replica| replica.repair_damage()).await {
             tracing::warn!(%error, "could not repair damaged data; will retry; check this node's disk and its free space");
             sleep(pause).await;
             pause = (pause * 2).min(PAUSE_MAX);

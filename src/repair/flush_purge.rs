@@ -9,16 +9,16 @@
 //! - It reclaims space, so a full disk does not stop it. If the store refuses its writes anyway, it retries later, and
 //!   the flushed data stays invisible meanwhile.
 
+use super::{on_disk, submit_and_wait};
 use crate::replica::Replica;
 use crate::replica::flush::Purge;
-use crate::runtime::env::{Instant, spawn_blocking};
+use crate::runtime::env::Instant;
 use crate::runtime::throttle::task::Task;
 use crate::storage::commit::batch::Batch;
 use crate::storage::data_dir::DataDir;
 use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// How long to wait after a failure.
@@ -49,8 +49,7 @@ pub async fn run(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
 }
 
 async fn purge(replica: &Arc<Replica>) -> Result<(), StorageError> {
-    let beginner = replica.clone();
-    let mut purge = spawn_blocking(move || beginner.begin_purge()).await.map_err(|_| StorageError::Stopped)?;
+    let mut purge = on_disk(replica, |replica| Ok(replica.begin_purge())).await?;
     loop {
         let begun = Instant::now();
         replica.writable().await;
@@ -64,30 +63,26 @@ async fn purge(replica: &Arc<Replica>) -> Result<(), StorageError> {
 }
 
 async fn record_purge(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Result<(), StorageError> {
-    let (purger, data_dir) = (replica.clone(), data_dir.clone());
-    let noted = spawn_blocking(move || {
-        if let Err(error) = data_dir.write_checksummed(PURGED_FILE, &purger.purged_saved()?) {
+    let data_dir = data_dir.clone();
+    let noted = on_disk(replica, move |replica| {
+        if let Err(error) = data_dir.write_checksummed(PURGED_FILE, &replica.purged_saved()?) {
             tracing::warn!(%error, "could not record that flushed data was purged; a crash will repeat the purge; check this node's disk");
         }
         Ok(())
     });
-    noted.await.map_err(|_| StorageError::Stopped)?
+    noted.await
 }
 
 /// Purges and commits one page. Returns its size in bytes, or `None` if it was the last page.
 async fn page(replica: &Arc<Replica>, mut purge: Purge) -> Result<(Purge, Option<usize>), StorageError> {
-    let purger = replica.clone();
-    let (purge, batch, bytes) = spawn_blocking(move || {
+    let purging = on_disk(replica, move |replica| {
         let mut batch = Batch::freeing_space();
-        let bytes = purger.purge_page(&mut purge, &mut batch)?;
-        Ok::<_, StorageError>((purge, batch, bytes))
-    })
-    .await
-    .map_err(|_| StorageError::Stopped)??;
+        let bytes = replica.purge_page(&mut purge, &mut batch)?;
+        Ok((purge, batch, bytes))
+    });
+    let (purge, batch, bytes) = purging.await?;
     if !batch.is_empty() {
-        let (sender, receiver) = oneshot::channel();
-        replica.submit(batch, false, move |result| drop(sender.send(result)));
-        receiver.await.map_err(|_| StorageError::Stopped)??;
+        submit_and_wait(replica, batch, false).await?;
     }
     Ok((purge, bytes))
 }

@@ -22,7 +22,7 @@
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::dynamo::handoff::hint_limits::{HintLimits, HintScheduler, HintTask, HomeHints};
+use crate::dynamo::handoff::hint_limits::{HintScheduler, HintTask, HomeHints};
 use crate::dynamo::handoff::{ALL_HOMES, End, Handoff, Page, Settings};
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::message::pieces::Offer;
@@ -30,7 +30,7 @@ use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::peer::link::CallError;
 use crate::repair::homes::{homes, is_home, is_reachable};
-use crate::repair::{pieces, time_to_merge};
+use crate::repair::{on_disk, pieces, time_to_merge};
 use crate::replica::Replica;
 use crate::replica::hints::rescan::HintFor;
 use crate::replica::hints::{HintedCopy, HintedPage};
@@ -175,7 +175,8 @@ async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: 
         Ok(gone) => {
             let left = damaged || gone < taken || sent.failed;
             if last.is_none() {
-                recount(&replica, page.home).await;
+                // Count the hints that remain after a full pass. If that fails, it is repeated when new hints arrive.
+                let _ = on_disk(&replica, move |replica| replica.recount_hints(page.home, wall_ms())).await;
             }
             End::Tried { left, last }
         }
@@ -277,21 +278,13 @@ fn targets(view: &View, copy: &HintedCopy) -> Vec<usize> {
     targets.into_iter().filter(|node| *node != view.me).collect()
 }
 
-/// Counts the hints that remain after a full pass over one home node's hints.
-async fn recount(replica: &Arc<Replica>, home: NodeTag) {
-    let counter = replica.clone();
-    // If the count fails, it is repeated when new hints arrive.
-    let _ = spawn_blocking(move || counter.recount_hints(home, wall_ms())).await;
-}
-
 /// Deletes the delivered copies, and returns the number of hints removed.
 async fn delete_delivered(
     replica: &Arc<Replica>,
     view: Arc<View>,
     given: Vec<HintedCopy>,
 ) -> Result<usize, StorageError> {
-    let replica = replica.clone();
-    let deleting = spawn_blocking(move || {
+    let deleting = on_disk(replica, move |replica| {
         let mut gone = 0;
         for kept in given {
             let stays = |marked: &[NodeTag]| {
@@ -304,7 +297,7 @@ async fn delete_delivered(
         replica.store().commit_barrier()?;
         Ok(gone)
     });
-    deleting.await.unwrap_or(Err(StorageError::Stopped))
+    deleting.await
 }
 
 /// Keeps hints within their limits, and never returns. The hints and orphan markers of earlier incarnations must have
@@ -322,7 +315,9 @@ async fn limit_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
         let now_ms = begun.elapsed().as_millis() as u64;
         let ended = match machine.next(now_ms, replica.hint_limits(), &all_hints) {
             None => continue,
-            Some(HintTask::Trim(home)) => trim(&replica, home).await,
+            Some(HintTask::Trim(home)) => {
+                on_disk(&replica, move |replica| replica.trim(home, wall_ms()).map(drop)).await
+            }
             Some(HintTask::Rescan(home)) => rescan(&membership, &replica, view, home).await,
         };
         if let Err(error) = ended {
@@ -332,12 +327,6 @@ async fn limit_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
     }
 }
 
-async fn trim(replica: &Arc<Replica>, home: NodeTag) -> Result<(), StorageError> {
-    let replica = replica.clone();
-    let trimmed = spawn_blocking(move || replica.trim(home, wall_ms())).await;
-    trimmed.unwrap_or(Err(StorageError::Stopped)).map(drop)
-}
-
 /// Scans all local copies and creates hints for those that `home` needs, so that handoff delivers them.
 async fn rescan(
     membership: &Arc<Membership>,
@@ -345,22 +334,23 @@ async fn rescan(
     view: Arc<View>,
     home: NodeTag,
 ) -> Result<(), StorageError> {
-    let opener = replica.clone();
-    spawn_blocking(move || opener.accept_hints(home)).await.unwrap_or(Err(StorageError::Stopped))?;
+    on_disk(replica, move |replica| replica.accept_hints(home)).await?;
     let mut after: Option<Bytes> = None;
     loop {
         if replica.throttle.is_paused(Task::Handoff) {
             return Ok(());
         }
-        while !has_room(replica.hint_limits(), replica, home) {
+        while !replica.hint_limits().has_room(replica.hinted_bytes(home)) {
             if !is_reachable(&membership.view(), home) {
                 return Ok(());
             }
             sleep(ROOM_PAUSE).await;
         }
-        let (seeker, members) = (replica.clone(), view.clone());
-        let page = spawn_blocking(move || seeker.rescan(after.as_ref(), wall_ms(), |key| wanted(&members, key, home)));
-        let page = page.await.unwrap_or(Err(StorageError::Stopped))?;
+        let members = view.clone();
+        let page = on_disk(replica, move |replica| {
+            replica.rescan(after.as_ref(), wall_ms(), |key| wanted(&members, key, home))
+        });
+        let page = page.await?;
         replica.throttle.take(Task::Handoff, page.bytes).await;
         if membership.view().epoch != view.epoch {
             return Ok(());
@@ -370,14 +360,9 @@ async fn rescan(
             None => break,
         }
     }
-    let replica = replica.clone();
-    spawn_blocking(move || replica.clear_orphans(home)).await.unwrap_or(Err(StorageError::Stopped))?;
+    on_disk(replica, move |replica| replica.clear_orphans(home)).await?;
     tracing::info!(home = format!("{:016x}", home.0), "restored the hints of all copies held for this home node");
     Ok(())
-}
-
-fn has_room(bounds: HintLimits, replica: &Replica, home: NodeTag) -> bool {
-    bounds.has_room(replica.hinted_bytes(home))
 }
 
 /// Decides which hint a copy gets during a search for the orphans of `home`. If `home` is unknown or no longer a home

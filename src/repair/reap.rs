@@ -13,6 +13,7 @@
 //! - It also runs on a full disk.
 //! - It keeps the metric for the most siblings up to date.
 
+use super::on_disk;
 use crate::domain::causality::{Actor, Hlc};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -70,9 +71,8 @@ async fn pass(membership: &Membership, replica: &Arc<Replica>, gc_watermark: Hlc
         replica.throttle.allowed(Task::Reap).await;
         replica.writable().await;
         let begun = Instant::now();
-        let (view, reaper) = (membership.view(), replica.clone());
-        let reaping = spawn_blocking(move || reap(&reaper, &view, gc_watermark));
-        let reaped = reaping.await.map_err(|_| StorageError::Stopped)??;
+        let view = membership.view();
+        let reaped = on_disk(replica, move |replica| reap(replica, &view, gc_watermark)).await?;
         replica.throttle.take(Task::Reap, reaped.bytes).await;
         sleep(begun.elapsed()).await;
         has_more = reaped.has_more;

@@ -12,6 +12,7 @@
 //! - The cost is one report per [cycle](Membership::cycle) to each node, and about one fsync per second on each, which `appendfsync
 //!   everysec` performs anyway.
 
+use super::submit_and_wait;
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
@@ -35,7 +36,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -218,7 +219,7 @@ impl StabilityDriver {
     pub async fn flush(&self, from: NodeId, incarnation: u64) -> bool {
         self.has_one_connection(from)
             && !self.peers.inbound.has_older(from, incarnation)
-            && commit_nothing(&self.replica, false).await.is_some()
+            && submit_and_wait(&self.replica, Batch::new(), false).await.is_ok()
     }
 
     fn has_one_connection(&self, from: NodeId) -> bool {
@@ -228,7 +229,7 @@ impl StabilityDriver {
 
     /// Fsyncs everything that this node has applied. Returns false if that fails, or if the node has lost writes.
     pub async fn fsync_now(&self) -> bool {
-        commit_nothing(&self.replica, true).await.is_some_and(|committed| committed.durable)
+        submit_and_wait(&self.replica, Batch::new(), true).await.is_ok_and(|committed| committed.durable)
             && !self.replica.is_rebuilding()
     }
 
@@ -283,22 +284,13 @@ impl StabilityDriver {
 /// Waits until all writes applied so far are fsynced. Returns false if that fails, or if lost data has not been rebuilt
 /// yet.
 async fn fsynced(replica: &Arc<Replica>) -> bool {
-    fsync(replica).await && !replica.is_rebuilding()
-}
-
-async fn fsync(replica: &Arc<Replica>) -> bool {
-    let Some(committed) = commit_nothing(replica, false).await else { return false };
+    let Ok(committed) = submit_and_wait(replica, Batch::new(), false).await else { return false };
     let wait = if replica.store().fsync() == Fsync::No { SHARED_SYNC_WAIT } else { PERIODIC_SYNC_WAIT };
     if committed.durable || timeout(wait, replica.store().durable(committed.number)).await.is_ok() {
-        return true;
+        return !replica.is_rebuilding();
     }
-    commit_nothing(replica, true).await.is_some_and(|committed| committed.durable)
-}
-
-async fn commit_nothing(replica: &Arc<Replica>, sync: bool) -> Option<crate::storage::commit::store::Committed> {
-    let (sender, hear) = oneshot::channel();
-    replica.submit(Batch::new(), sync, move |result| drop(sender.send(result)));
-    hear.await.ok()?.ok()
+    submit_and_wait(replica, Batch::new(), true).await.is_ok_and(|committed| committed.durable)
+        && !replica.is_rebuilding()
 }
 
 /// Drives causal stability, and never returns. `lost` means that copies were lost before this incarnation started.
@@ -372,11 +364,10 @@ impl Driver {
                 self.stability.machine.lock().synced(generation, node);
             }
         }
-        let inputs = self.inputs(&view);
+        let mut inputs = self.inputs(&view);
         let stability = self.stability.clone();
         let mut machine = stability.machine.lock();
         let watermark = machine.report(Hlc(0)).watermark;
-        let mut inputs = inputs;
         if is_broken(Mutation::WatermarksRiseInChange) {
             inputs = Inputs { closed: true, keeps_copies: false, ..inputs };
         }
@@ -401,8 +392,7 @@ impl Driver {
             }
         }
         if machine.wanted() == Action::ReadClock {
-            let goal = machine.clock_goal(replica.may_have_garbage());
-            let goal = match goal {
+            let goal = match machine.clock_goal(replica.may_have_garbage()) {
                 ClockGoal::Watermark(_)
                     if is_broken(Mutation::NewcomerTimestampsLow) || is_broken(Mutation::StableTimestampsAccepted) =>
                 {

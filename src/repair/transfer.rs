@@ -30,8 +30,8 @@ use crate::dynamo::transfer::{Effect, Placement, Settings, Share, Transfer, shar
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::peer::link::Link;
-use crate::repair::exchange::compare;
-use crate::repair::exchange::peer::Direction;
+use crate::repair::exchange::compare::{compare_partitions, counts, give_one};
+use crate::repair::exchange::peer::{Direction, Urgency};
 use crate::repair::homes::homes_of;
 use crate::repair::partition::{Cursor, Failed, Job, Purpose, commit, copy, drop_collected};
 use crate::repair::stability::StabilityDriver;
@@ -186,12 +186,10 @@ enum Ended {
 
 /// Copies the partitions that this node gains, and returns once it has reported them as complete.
 async fn copy_gained(ctx: &Ctx, view: &View, mut progress: Progress) {
-    let planned = planned(view);
-    let planned = if is_broken(Mutation::CompleteForEver) && ctx.was_complete.load(Ordering::Relaxed) {
-        Vec::new()
-    } else {
-        planned
-    };
+    let mut planned = planned(view);
+    if is_broken(Mutation::CompleteForEver) && ctx.was_complete.load(Ordering::Relaxed) {
+        planned.clear();
+    }
     let mut transfer = Transfer::new(SETTINGS, planned.into());
     let previous = ctx.copied.lock().take();
     if previous.is_some_and(|pass| pass.version + 1 == ctx.version && pass.shares == *transfer.shares()) {
@@ -307,8 +305,7 @@ fn planned(view: &View) -> Vec<Share> {
     let old = Placement { ring: &view.ring, policies: &view.policies };
     let next = Placement { ring: &next.ring, policies: &next.policies };
     let living = |node: u16| Some(&view.nodes[usize::from(node)]).filter(|node| !node.is_dead).map(|node| node.tag);
-    let planned = shares(view.me as u16, old, next, living);
-    let mut planned = planned;
+    let mut planned = shares(view.me as u16, old, next, living);
     if is_broken(Mutation::CopyFromOne) {
         planned.iter_mut().for_each(|share| share.needed = 1);
     }
@@ -370,7 +367,8 @@ async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<Atomi
             };
             let of = |database: u8| partitions.get(&database).cloned().unwrap_or_default();
             let compared =
-                compare::compare_partitions(&ctx.membership, &ctx.replica, &view, peer, Direction::Take, &of).await;
+                compare_partitions(&ctx.membership, &ctx.replica, &view, (peer, Urgency::Wanted), Direction::Take, &of)
+                    .await;
             match compared {
                 Ok(_) => Ended::Compared(shares),
                 Err(error) => Ended::NotCompared(format!("{}: {error}", view.nodes[peer].address())),
@@ -417,8 +415,7 @@ async fn stream(
 async fn is_mostly_missing(ctx: &Ctx, view: &View, share: &Share, link: &Link) -> Result<bool, String> {
     let bits = view.ring.partitions().count().trailing_zeros() as u8;
     let Some(run) = Run::new(bits, u32::from(share.partition.0)) else { return Ok(true) };
-    let counts = compare::counts(link, &ctx.replica, share.databases, run).await;
-    let (mine, theirs) = counts.map_err(|error| error.to_string())?;
+    let (mine, theirs) = counts(link, &ctx.replica, share.databases, run).await.map_err(|error| error.to_string())?;
     Ok(mine < theirs / 2 || (mine == 0 && theirs > 0))
 }
 
@@ -539,12 +536,13 @@ async fn give(ctx: &Ctx, view: &View, strays: &Strays, peer: usize) -> Result<()
     }
     let node = &view.nodes[peer];
     let with_address = |why: &dyn std::fmt::Display| format!("{}: {why}", node.address());
-    let given = compare::compare_partitions(&ctx.membership, &ctx.replica, view, peer, Direction::Give, &shared);
+    let given =
+        compare_partitions(&ctx.membership, &ctx.replica, view, (peer, Urgency::Wanted), Direction::Give, &shared);
     given.await.map_err(|error| with_address(&error))?;
     let link = node.link.as_ref().ok_or("there is no link to the other node")?;
     let Some(key) = some_key(ctx, view, &shared).await? else { return Ok(()) };
     let conflict = view.policies[usize::from(key.database())].conflict;
-    compare::give_one(link, &ctx.replica, key, conflict).await.map_err(|error| with_address(&error))
+    give_one(link, &ctx.replica, key, conflict).await.map_err(|error| with_address(&error))
 }
 
 /// Returns any local key in the given partitions.

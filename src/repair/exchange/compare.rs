@@ -42,22 +42,11 @@ pub(in crate::repair) async fn compare_with(
     urgency: Urgency<'_>,
 ) -> Result<u64, Broken> {
     let shared = |database: u8| shared(view, peer, usize::from(view.policies[usize::from(database)].n));
-    compare(membership, replica, view, (peer, urgency), Direction::Both, &shared).await
+    compare_partitions(membership, replica, view, (peer, urgency), Direction::Both, &shared).await
 }
 
 /// Compares the given partitions of each database with `peer` and repairs them. Returns the number of repaired keys.
 pub(in crate::repair) async fn compare_partitions(
-    membership: &Membership,
-    replica: &Arc<Replica>,
-    view: &View,
-    peer: usize,
-    direction: Direction,
-    partitions: &(dyn Fn(u8) -> Vec<u32> + Send + Sync),
-) -> Result<u64, Broken> {
-    compare(membership, replica, view, (peer, Urgency::Wanted), direction, partitions).await
-}
-
-async fn compare(
     membership: &Membership,
     replica: &Arc<Replica>,
     view: &View,
