@@ -44,7 +44,6 @@ pub mod contact;
 pub mod announced_address;
 pub mod change;
 pub mod desired_state;
-mod coverage;
 pub mod forced_removals;
 pub mod healing;
 pub mod meeting;
@@ -57,7 +56,6 @@ mod control_service;
 mod peer_table;
 mod seeds;
 mod broadcast;
-mod long_request;
 pub mod registers;
 #[cfg(test)]
 mod tests;

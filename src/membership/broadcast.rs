@@ -1,8 +1,7 @@
 //! Broadcasts to many nodes, which the driver does not wait for: state pushes, confirmations and surveys.
 
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
-use crate::membership::call::ask;
-use crate::membership::long_request::LongRequest;
+use crate::membership::call::{LongRequest, ask};
 use crate::membership::peer_table::Peer;
 use crate::membership::{Command, Done, Membership, NotDone, Responder, tell_driver};
 use crate::peer::link::{CallError, Link};

@@ -7,12 +7,12 @@
 //!   that meets another proposer [backs off](crate::dynamo::gossip::vote::backoff).
 //! - [`Membership::versions`] wakes its receivers only after the view with that version is visible.
 
+use super::call::{self, LongRequest};
 use super::change_state::ChangeStatus;
 use super::driver::Driver;
-use super::long_request::LongRequest;
 use super::peer_table::Peer;
 use super::view::{Rings, View};
-use super::{Command, Membership, broadcast, call, tell_driver};
+use super::{Command, Membership, broadcast, tell_driver};
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::desired_state::DesiredState;

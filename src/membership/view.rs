@@ -16,6 +16,7 @@ use crate::domain::ring_config::{Configuration, MemberList, Phase, Quorums, Ring
 use crate::dynamo::gossip::state::{ClusterState, Member, address};
 use crate::dynamo::gossip::swaps::Places;
 use crate::dynamo::message::control::{Announced, JoinRequest};
+use crate::dynamo::snapshot::Coverage;
 use crate::dynamo::standing::Standing;
 use crate::membership::health::Health;
 use crate::peer::link::Link;
@@ -282,6 +283,29 @@ impl View {
         self.nodes[usize::from(node)].is_distant
     }
 
+    /// Whether the nodes that `has_copy` accepts are enough for the keys of a database in one partition.
+    pub fn covers(
+        &self,
+        coverage: Coverage,
+        (database, partition): (u8, Partition),
+        has_copy: impl Fn(u16) -> bool,
+    ) -> bool {
+        let (policy, quorums) =
+            (self.policies[usize::from(database)], self.configuration.ring.quorums[usize::from(database)]);
+        let voters = policy.within_region().filter(|_| quorums.is_local()).map(|within| usize::from(within.n));
+        let region = |node: u16| self.nodes[usize::from(node)].region.as_str();
+        coverage.is_met(self.ring.homes(partition, policy.n.into()), voters, region, has_copy)
+    }
+
+    /// Whether `nodes` are enough for every key.
+    pub fn covers_all_keys(&self, coverage: Coverage, nodes: &[u16]) -> bool {
+        let mut databases = Vec::from_iter(0..DATABASES);
+        databases.dedup_by_key(|database| self.configuration.ring.quorums[usize::from(*database)]);
+        (0..self.ring.partitions().count()).map(|number| Partition(number as u16)).all(|partition| {
+            databases.iter().all(|database| self.covers(coverage, (*database, partition), |node| nodes.contains(&node)))
+        })
+    }
+
     pub fn own(&self) -> &Node {
         &self.nodes[self.me]
     }
@@ -345,9 +369,7 @@ impl Rings {
         };
         rings.find(|(known, _)| is_same(known)).map(|(_, ring)| ring)
     }
-}
 
-impl Rings {
     /// The rings as they would be after the vote to switch, for [`Mutation::ReadOnceCopied`](crate::domain::fault_injection::Mutation).
     pub(super) fn switched(&self) -> Option<Rings> {
         let mut configuration = Configuration::clone(&self.configuration);

@@ -7,6 +7,7 @@ use super::outbox::Outbox;
 use crate::domain::causality::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
@@ -34,6 +35,11 @@ pub struct InboundConnections {
     open: Mutex<BTreeMap<(NodeId, u64, u64), Inbound>>,
     contact_flags: Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>,
     on_last_closed: OnceLock<Box<dyn Fn() + Send + Sync>>,
+}
+
+/// The keys of a node's connections, over all its incarnations.
+fn all_of(node: NodeId) -> RangeInclusive<(NodeId, u64, u64)> {
+    (node, 0, 0)..=(node, u64::MAX, u64::MAX)
 }
 
 impl InboundConnections {
@@ -76,18 +82,13 @@ impl InboundConnections {
 
     /// How many connections of a node can deliver writes, over all its incarnations.
     pub fn count(&self, node: NodeId) -> usize {
-        self.open
-            .lock()
-            .range((node, 0, 0)..=(node, u64::MAX, u64::MAX))
-            .filter(|(_, inbound)| !inbound.is_bulk)
-            .count()
+        self.open.lock().range(all_of(node)).filter(|(_, inbound)| !inbound.is_bulk).count()
     }
 
     /// Closes the connections that a node has replaced. If their end was lost, only TCP keepalive would notice that.
     pub fn close_replaced(&self, node: NodeId, now_ms: u64) {
         let inbound = self.open.lock();
-        let mut links =
-            inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).filter(|(_, inbound)| !inbound.is_bulk);
+        let mut links = inbound.range(all_of(node)).filter(|(_, inbound)| !inbound.is_bulk);
         if links.next_back().is_some_and(|(_, latest)| now_ms.abs_diff(latest.since_ms) >= BULK_MARK_MS) {
             for (_, replaced) in links {
                 replaced.outbox.close();
@@ -97,7 +98,7 @@ impl InboundConnections {
 
     pub(super) fn close(&self, node: NodeId) {
         let inbound = self.open.lock();
-        for (_, connection) in inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)) {
+        for (_, connection) in inbound.range(all_of(node)) {
             connection.outbox.close();
         }
     }
@@ -105,8 +106,7 @@ impl InboundConnections {
     /// The latest connection of a node's latest incarnation, apart from those for bulk reads.
     pub(super) fn latest(&self, node: NodeId) -> Option<InboundStats> {
         let inbound = self.open.lock();
-        let (_, latest) =
-            inbound.range((node, 0, 0)..=(node, u64::MAX, u64::MAX)).rfind(|(_, inbound)| !inbound.is_bulk)?;
+        let (_, latest) = inbound.range(all_of(node)).rfind(|(_, inbound)| !inbound.is_bulk)?;
         Some(InboundStats { since_ms: latest.since_ms, unsent_bytes: latest.outbox.unsent_bytes() })
     }
 }

@@ -37,12 +37,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-mod bulk;
 mod connection;
 mod fault_injection;
-mod reconnect;
 mod round_trip;
 
 /// The upper limit on a call's timeout.
@@ -50,6 +48,9 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How often the sweep wakes by itself. A call with a much longer timeout, such as a heartbeat, need not wake it.
 const IDLE_SWEEP: Duration = Duration::from_secs(1);
+
+/// A bulk connection is closed once a whole period of this length has passed without a call.
+const BULK_IDLE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The throughput that even a slow network and disk achieve (16 MB/s).
 const BYTES_PER_MS_MIN: u64 = 16 << 10;
@@ -129,12 +130,25 @@ impl State {
     }
 }
 
-/// Keeps a link's [second connection](bulk) open until it is dropped.
+/// A link's second connection, which carries the pages of backups and transfers. It stays open until this is dropped.
+///
+/// No frame can overtake the bytes in a socket's buffers, so on a shared connection each page would delay the responses
+/// to clients' requests. The second connection is opened on demand, and closed when it is idle or the first one breaks.
 struct BulkLink(Arc<Link>);
 
 impl Drop for BulkLink {
     fn drop(&mut self) {
         self.0.stop();
+    }
+}
+
+async fn keep_while_used(bulk: Arc<BulkLink>) {
+    loop {
+        let sent_bytes = bulk.0.sent_bytes();
+        sleep(BULK_IDLE_PERIOD).await;
+        if bulk.0.sent_bytes() == sent_bytes {
+            return;
+        }
     }
 }
 
@@ -144,7 +158,7 @@ pub struct Link {
     address: String,
     peer: NodeId,
     on_change: OnChange,
-    /// Whether this is the [second connection](bulk) of another link.
+    /// Whether this is the [second connection](BulkLink) of another link.
     is_bulk: bool,
     runtime: Handle,
     state: Mutex<State>,
@@ -256,6 +270,33 @@ impl Link {
         // The caller may have stopped waiting.
         self.call(body, timeout, Box::new(move |outcome| drop(sender.send(outcome))));
         receiver.await.unwrap_or(Err(CallError::Lost))
+    }
+
+    /// Like [`Link::ask`], for a request with a large response. The request must store nothing, because it is not
+    /// ordered with the link's other calls. It uses the first connection if no second one can be opened.
+    pub async fn ask_bulk(&self, body: impl Into<Body>, timeout: Duration) -> Result<Bytes, CallError> {
+        if let Some(bulk) = self.bulk() {
+            bulk.0.dialed().await;
+            if bulk.0.is_up() {
+                return bulk.0.ask(body, timeout).await;
+            }
+        }
+        self.ask(body, timeout).await
+    }
+
+    fn bulk(&self) -> Option<Arc<BulkLink>> {
+        let mut state = self.state.lock();
+        state.outbox.as_ref()?;
+        if let Some(bulk) = state.bulk.upgrade() {
+            return Some(bulk);
+        }
+        // The caller may be on a background thread, whose runtime serves no sockets.
+        let _runtime = self.runtime.enter();
+        let link = Link::open(self.settings.clone(), self.address.clone(), self.peer, Arc::new(|_, _| {}), true);
+        let bulk = Arc::new(BulkLink(link));
+        state.bulk = Arc::downgrade(&bulk);
+        spawn(keep_while_used(bulk.clone()));
+        Some(bulk)
     }
 
     /// When the first call was sent since any data last arrived from the peer.

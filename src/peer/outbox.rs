@@ -103,6 +103,7 @@ pub enum Hold {
 }
 
 /// The send queue of one connection. The module documentation lists its invariants.
+#[derive(Default)]
 pub struct Outbox {
     state: Mutex<State>,
     gathering: AtomicBool,
@@ -129,17 +130,7 @@ pub enum NotQueued {
 impl Outbox {
     /// An empty outbox. [`Outbox::room`] waits above `load_max`; above `bytes_max` unsent bytes nothing is queued.
     pub fn new(load_max: usize, bytes_max: usize) -> Outbox {
-        Outbox {
-            state: Mutex::default(),
-            gathering: AtomicBool::new(false),
-            load: AtomicUsize::new(0),
-            slow_load: AtomicUsize::new(0),
-            has_exempt_call: AtomicBool::new(false),
-            load_max,
-            bytes_max,
-            writer: Notify::new(),
-            room: Notify::new(),
-        }
+        Outbox { load_max, bytes_max, ..Outbox::default() }
     }
 
     /// Queues a frame and returns the number of its batch. The last accepted frame may take the queue over `bytes_max`.

@@ -89,7 +89,6 @@ impl Default for Limits {
 /// Shared by all links and the listener of one node.
 pub struct PeerSettings {
     pub identity: Identity,
-    /// The size limits and timeouts.
     pub limits: Limits,
     /// The traffic and error counters.
     pub stats: PeerStats,

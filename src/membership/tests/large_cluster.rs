@@ -14,7 +14,7 @@ use crate::dynamo::gossip::state::tests::member;
 use crate::dynamo::gossip::state::{ClusterState, Member};
 use crate::dynamo::message::change::{Ballot, ChangeReport, Progress, Proposal, VoteRequest};
 use crate::dynamo::message::control::Control;
-use crate::membership::long_request::LongRequest;
+use crate::membership::call::LongRequest;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
