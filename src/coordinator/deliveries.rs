@@ -16,7 +16,6 @@
 //!   element that is still there, so it never leaves two copies in the key.
 
 mod journal;
-mod legacy;
 
 use super::peers::Peers;
 use super::transaction::calls::frame_body;
@@ -25,16 +24,17 @@ use crate::domain::causality::NodeTag;
 use crate::domain::collection::Write;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
+use crate::dynamo::message::failover::Request;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::pops::{Message, Pop, PopId};
-use crate::dynamo::message::transaction::{GroupHeader, decode, encode};
+use crate::dynamo::message::transaction::{GroupHeader, RequestId, decode, encode};
 use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::runtime::env::{random_u64, spawn};
 use crate::runtime::ticks;
 use bytes::Bytes;
-use journal::{Held, Journal};
+use journal::{Held, Journal, LEGACY};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -57,6 +57,9 @@ const FSYNCED_BYTES_MIN: usize = 64 << 10;
 
 /// A node that holds this many pops takes no copies of further ones. Each client has at most one pop in progress.
 const HELD_MAX: usize = 16_384;
+
+/// The pause before each request about a pop of release 0.6.
+const ASK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The elements that a pop has removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -283,7 +286,8 @@ impl Deliveries {
     fn offer_if_committed(self: &Arc<Self>, pop: Pop, holder: NodeTag, is_in_doubt: bool) {
         match pop.group.as_ref().map_or(Some(false), |group| self.participant.was_aborted(group.id)) {
             None => {}
-            // A late recovery also aborts a committed group, but not one that its executor has left in doubt.
+            // A late recovery also reports a committed group as aborted. The report is therefore reliable only if the
+            // executor has left the commit in doubt.
             Some(true) if is_in_doubt => self.settle(pop.id, false),
             Some(_) => self.send(self.owner(&pop), Message::Offer(pop, holder)),
         }
@@ -312,7 +316,7 @@ impl Deliveries {
             let (own, Some(popped)) = (self.clone(), decode::<Popped>(&elements)) else { continue };
             spawn(async move {
                 let forget = || own.state.lock().journal.forget_legacy(name.clone());
-                match legacy::is_settled(&own.peers, &name).await {
+                match is_legacy_settled(&own.peers, &name).await {
                     true => forget(),
                     false => own.write_back(own.delay_stop(), popped, forget).await,
                 }
@@ -364,5 +368,25 @@ impl Deliveries {
     /// Starts no more writes. If a shutdown came between such a write and its record, the next start would repeat it.
     pub fn stop(&self) {
         self.is_stopping.store(true, SeqCst);
+    }
+}
+
+/// Whether another node has taken care of the elements in a record of release 0.6, in which the executor of a forwarded
+/// pop put them back. A node that is down or has restarted cannot confirm that.
+///
+/// A record's name has 16 unique bytes after its prefix. That of a forwarded pop continues with its origin and request.
+async fn is_legacy_settled(peers: &Peers, name: &[u8]) -> bool {
+    let Some((origin, id)) = name.get(LEGACY.len() + 16..).and_then(decode::<(NodeTag, RequestId)>) else {
+        return false;
+    };
+    loop {
+        sleep(ASK_INTERVAL).await;
+        let view = peers.view();
+        let node = view.index_of_tag(origin).map(|at| &view.nodes[at]).filter(|node| !node.standing().is_lost());
+        let Some(link) = node.and_then(|node| node.link.as_ref()) else { return false };
+        let response = link.ask(Request::IsPopSettled(id).body(), peers.request_timeout()).await;
+        if let Some(Some(is_settled)) = response.ok().and_then(|body| decode::<Option<bool>>(&body)) {
+            return is_settled;
+        }
     }
 }

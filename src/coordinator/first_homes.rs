@@ -7,13 +7,11 @@
 //!   It holds none while it reads, waits for a lock or waits for a forwarded operation, because another node may be
 //!   waiting to take over. It [resumes](FirstHomes::resume) before it writes.
 
-mod executor;
-mod rivals;
-mod routing_table;
-
 use super::request::placement::{
-    has_full_link, has_learners, homes, ordered_homes, policy, unrelated_outages, voter_count,
+    has_full_link, has_learners, homes, is_switching, ordered_homes, other_homes, policy, unrelated_outages,
+    voter_count,
 };
+use super::request::plan::is_unconditional_write;
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Configuration;
@@ -29,12 +27,10 @@ use crate::replica::Replica;
 use crate::runtime::env::{random_u64, spawn};
 use crate::util::codec::body::Body;
 use parking_lot::Mutex;
-use rivals::rivals;
-use routing_table::RoutingTable;
 use smallvec::SmallVec;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -492,6 +488,27 @@ impl FirstHomes {
             }
         }
     }
+
+    /// Returns the first candidate that is available to execute a transaction. If a candidate has not responded recently,
+    /// this waits up to `wait_max` for a probe, because a transaction that is sent to a failed node would end in doubt.
+    pub(super) async fn executor(
+        self: &Arc<Self>,
+        view: &View,
+        candidates: &[u16],
+        wait_max: Duration,
+    ) -> Option<usize> {
+        let mut started = None;
+        loop {
+            let changed = self.changed.notified();
+            match self.with_leases(|leases, now| leases.executor(candidates.iter().map(|at| home(view, *at, &[])), now))
+            {
+                Choice::At(node) => return view.index_of_tag(node),
+                Choice::Wait if started.get_or_insert_with(Instant::now).elapsed() < wait_max => {}
+                _ => return None,
+            }
+            let _ = Box::pin(timeout(TICK, changed)).await;
+        }
+    }
 }
 
 /// Whether a regional database has this many copies, in either ring.
@@ -510,5 +527,137 @@ fn home(view: &View, at: u16, avoid: &[NodeTag]) -> Home {
         is_connecting: node.health.link_since_ms() == 0,
         is_leaving: node.is_leaving(),
         is_distant: node.is_distant,
+    }
+}
+
+/// Remembers the first home for each list of home nodes, so that a busy node evaluates its leases once per [`TICK`]
+/// instead of once per write. Many partitions have the same list.
+///
+/// An entry may miss up to a tick of a peer's silence. The table therefore serves only writes that a majority decides.
+///
+/// It has at most one entry per partition.
+#[derive(Default)]
+struct RoutingTable {
+    /// The view that the positions of the home nodes refer to.
+    view: Weak<View>,
+    generation: Generation,
+    until: Duration,
+    first_homes: foldhash::HashMap<[u16; 3], NodeTag>,
+}
+
+impl RoutingTable {
+    /// Drops all entries if they are old, or if the view or the leases have changed.
+    pub fn refresh(&mut self, view: &Arc<View>, generation: Generation, now: Duration) {
+        if now >= self.until || generation != self.generation || !std::ptr::eq(self.view.as_ptr(), Arc::as_ptr(view)) {
+            (self.view, self.generation, self.until) = (Arc::downgrade(view), generation, now + TICK);
+            self.first_homes.clear();
+        }
+    }
+
+    pub fn get(&self, homes: [u16; 3]) -> Option<NodeTag> {
+        self.first_homes.get(&homes).copied()
+    }
+
+    pub fn insert(&mut self, homes: [u16; 3], first: NodeTag) {
+        self.first_homes.insert(homes, first);
+    }
+}
+
+/// Finds the writes that have to wait until their home nodes have saved the same ring.
+///
+/// Around the switch of a ring change, a moving key can have a first home in each ring. Most of its writes are then
+/// transactions, which need a majority of both rings and are safe on any node. Only the leases order the others.
+///
+/// Returns the key's home nodes in the other ring, if one of them could run a conflicting write. `holds_locks` says
+/// that the write belongs to a transaction that writes in place.
+fn rivals<'a>(view: &'a View, operation: &Operation, holds_locks: bool) -> Option<&'a [u16]> {
+    let (other, key) = (view.other.as_ref()?, &operation.key);
+    let (policy, database) = (policy(view, operation), usize::from(key.database()));
+    let others = other_homes(view, view.ring.partitions().of(key.token()), key.database())?;
+    // A forward without a record would travel back and forth between the two first homes.
+    let is_recorded_transaction = || {
+        is_unconditional_write(&operation.kind)
+            && !holds_locks
+            && !operation.local.is_direct
+            && policy.uses_majorities()
+            && policy.tolerates_a_failure()
+            && !has_learners(view, key, policy)
+            && other.policies[database] == view.policies[database]
+            && Homes::new(homes(view, key, policy.n).collect(), others.into())
+                .has_majority(|node| !view.nodes[usize::from(node)].standing().is_lost())
+    };
+    let changes_regions = view.configuration.other.as_ref()?.regions != view.configuration.ring.regions;
+    let has_rivals = changes_regions || (is_switching(view, key) && !is_recorded_transaction());
+    has_rivals.then_some(others)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::ring_config::Phase;
+    use crate::dynamo::message::operation::OperationKind;
+
+    #[test]
+    fn an_entry_lasts_until_the_view_or_the_leases_change_or_a_tick_passes() {
+        let (first, second) = (Arc::new(View::five()), Arc::new(View::five()));
+        let soon = TICK / 2;
+        for (view, generation, now, is_kept) in
+            [(&first, 1, soon, true), (&second, 1, soon, false), (&first, 2, soon, false), (&first, 1, TICK, false)]
+        {
+            let mut table = RoutingTable::default();
+            table.refresh(&first, 1, Duration::ZERO);
+            table.insert([0, 1, 2], NodeTag(7));
+            table.refresh(view, generation, now);
+            assert_eq!([table.get([0, 1, 2]), table.get([1, 0, 2])], [is_kept.then_some(NodeTag(7)), None]);
+        }
+    }
+
+    /// A view in which the last of five nodes is leaving.
+    fn shrinking(phase: Phase) -> View {
+        let view = View::five();
+        let mut list = view.configuration.ring.clone();
+        list.positions[4].left = Some(2);
+        view.changing_to(&View::five().with_list(list), phase)
+    }
+
+    /// A write to a key that gets other home nodes, or to one that does not.
+    fn write(is_moving: bool) -> Operation {
+        let view = shrinking(Phase::Transfer);
+        let mut keys = (0..=u8::MAX).map(|at| StorageKey::new(0, &[at]).unwrap());
+        let key = keys.find(|key| is_switching(&view, key) == is_moving).unwrap();
+        Operation::new(key, OperationKind::Increment([1].into_iter().collect()))
+    }
+
+    #[test]
+    fn only_a_moving_key_has_rivals_and_only_around_the_switch() {
+        assert_eq!(rivals(&View::five(), &write(true), true), None);
+        assert_eq!(rivals(&shrinking(Phase::PreCopy), &write(true), true), None);
+        for view in [Phase::Transfer, Phase::Switched].map(shrinking) {
+            assert_eq!(rivals(&view, &write(false), true), None);
+            assert!(rivals(&view, &write(true), true).is_some_and(|nodes| nodes.len() == 3 && !nodes.contains(&4)));
+        }
+    }
+
+    #[test]
+    fn a_write_has_rivals_unless_it_can_run_as_a_recorded_transaction() {
+        let has_rivals = |change: fn(&mut View, &mut Operation)| {
+            let (mut view, mut operation) = (shrinking(Phase::Transfer), write(true));
+            change(&mut view, &mut operation);
+            rivals(&view, &operation, false).is_some()
+        };
+        assert!(!has_rivals(|_, _| {}));
+        assert!(!has_rivals(|view, _| view.nodes[4].is_dead = true));
+        assert!(has_rivals(|view, _| view.nodes[1..].iter_mut().for_each(|node| node.is_dead = true)));
+        assert!(has_rivals(|view, _| view.other.as_mut().unwrap().policies[0].w = 3));
+        assert!(has_rivals(|_, operation| operation.w = Some(1)));
+        assert!(has_rivals(|_, operation| operation.w = Some(3)));
+        assert!(has_rivals(|_, operation| operation.local.is_direct = true));
+    }
+
+    #[test]
+    fn every_key_has_rivals_while_the_regions_change() {
+        let mut view = shrinking(Phase::PreCopy);
+        Arc::make_mut(&mut view.configuration).other.as_mut().unwrap().regions.0.push("a".to_owned());
+        assert!(rivals(&view, &write(false), false).is_some());
     }
 }

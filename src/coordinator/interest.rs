@@ -10,7 +10,6 @@
 //! - While no node is interested, a batch of writes costs two relaxed loads, and no timer runs.
 
 pub mod feed;
-mod isolation;
 pub(super) mod writes;
 
 use super::peers::Peers;
@@ -19,9 +18,11 @@ use crate::domain::key::databases::Databases;
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::request_ids::is_archive;
 use crate::dynamo::interest::{Changes, Subscriber, Subscriptions, Unread};
+use crate::dynamo::message::control::Control;
 use crate::dynamo::message::interest::{Report, Subscribe, Topic, WakeUp, body};
 use crate::dynamo::message::transaction::decode;
-use crate::membership::view::View;
+use crate::dynamo::transaction::homes::majority;
+use crate::membership::view::{Node, View};
 use crate::replica::Replica;
 use crate::runtime::env::random_u64;
 use bytes::Bytes;
@@ -29,11 +30,12 @@ use foldhash::HashMap;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 /// The time between two renewals of a subscription.
@@ -44,6 +46,9 @@ const LATE_AFTER: Duration = Duration::from_millis(40);
 
 /// The maximum number of keys that wait to be reported a second time. Beyond that, all keys are reported.
 const UNSETTLED_MAX: usize = 10_000;
+
+/// How long the peers have to respond, in addition to a round trip. The subscriptions' tick waits meanwhile.
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(300);
 
 /// Receives the changed keys (`None`: any key may have changed) and their
 /// [writer](crate::coordinator::caller::CallerState::writer). It must not block.
@@ -273,7 +278,8 @@ impl Interests {
             };
             match node.and_then(|node| Some((node.link.as_ref()?, node.is_distant))) {
                 Some((link, is_distant)) => {
-                    // A wake-up that crossed the regions would delay the workers of its own.
+                    // This node joins no line in another region. The blocked clients of that region would otherwise
+                    // wait while a wake-up travels here and back.
                     for topic in request.topics.iter_mut().filter(|_| is_distant) {
                         *topic = topic.without_line();
                     }
@@ -292,7 +298,7 @@ impl Interests {
             }
             tokio::time::sleep(TICK).await;
             let lost = self.state.lock().subscriber.lost().copied().collect();
-            let isolated = isolation::isolated(&self.peers, lost).await;
+            let isolated = find_isolated(&self.peers, lost).await;
             let view = self.peers.view();
             let (has_missed, unsettled) = {
                 let state = &mut *self.state.lock();
@@ -404,4 +410,36 @@ impl Interests {
         let now = (subscriber.settled(), subscriber.settled_at_prompt_nodes());
         self.settled.send_if_modified(|settled| now != std::mem::replace(settled, now));
     }
+}
+
+/// Finds the `candidates` that no peer reaches, and whose writes therefore cannot become visible here without a repair.
+/// All other nodes that this one hears have to confirm that, and have to be a majority, because clients on the smaller
+/// side of a network partition should not keep their caches.
+async fn find_isolated(peers: &Peers, candidates: Vec<NodeId>) -> BTreeSet<NodeId> {
+    let view = peers.view();
+    let members = || view.nodes.iter().filter(|node| !node.is_dead);
+    // A node that can still call a peer, although no peer can call it, refutes the failure detector's suspicion.
+    let is_silent =
+        |node: &&Node| candidates.contains(&node.id) && !node.standing().is_heard() && node.health.is_suspected();
+    let mut silent: Vec<&Node> = members().filter(is_silent).collect();
+    let witnesses: Vec<_> =
+        members().filter(|node| node.standing().is_heard()).filter_map(|node| node.link.as_ref()).collect();
+    let can_confirm = witnesses.len() + 1 >= majority(members().count());
+    if silent.is_empty() || !can_confirm {
+        return BTreeSet::new();
+    }
+    let (time, mut responses) = (RESPONSE_TIME_MAX + peers.round_trip(), Vec::new());
+    for link in witnesses {
+        let (sender, response) = oneshot::channel();
+        // The caller stops waiting at the first failure.
+        link.call(Control::Heartbeat.encode_probe(), time, Box::new(move |body| drop(sender.send(body.ok()))));
+        responses.push(response);
+    }
+    for response in responses {
+        match response.await.ok().flatten().map(|body| Control::decode(&body)) {
+            Some(Ok(Control::Unheard(unheard))) => silent.retain(|node| unheard.contains(&node.tag)),
+            _ => return BTreeSet::new(),
+        }
+    }
+    silent.iter().map(|node| node.id).collect()
 }

@@ -1,13 +1,13 @@
 //! The service that handles requests from other nodes, at the receiving end of the peer links.
 
-mod stale_copy;
 mod copies;
-mod transactions;
 
 use super::ledger::Ticket;
+use super::request::placement::homes;
 use super::request::voted::voter::{self, Trailer};
+use super::transaction::calls::{frame_body, spawn_work};
+use super::transaction::participant::logged_drafts::vote_in;
 use super::{Caller, Coordinator};
-use crate::coordinator::transaction::participant::logged_drafts::vote_in;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Token;
 use crate::dynamo::message::control::{Control, Refusal};
@@ -21,18 +21,21 @@ use crate::dynamo::message::probe::Probe;
 use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
 use crate::dynamo::message::rebuild::RebuildRequest;
 use crate::dynamo::message::reconcile::ReconcileRequest;
-use crate::dynamo::message::transaction::SecondOffers;
-use crate::dynamo::message::transaction::{decode, encode};
+use crate::dynamo::message::transaction::{Request, Response, SecondOffers, decode, encode};
 use crate::dynamo::message::{data, forward};
+use crate::dynamo::quorum::draft::Vote;
+use crate::dynamo::transaction::receipt::{Receipt, Written};
 use crate::peer::handshake::Hello;
 use crate::peer::listener::{Responder, Service};
 use crate::repair::exchange::serve;
 use crate::repair::{pieces, rebuild, reconcile};
 use crate::runtime::env::{boxed, spawn};
+use crate::runtime::offload;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
 use copies::{read_without_waiting, replicate, replicate_when_unlocked};
 use std::sync::{Arc, OnceLock};
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// The receiving end of the peer links. It is created before the coordinator, so that a node can recognise itself among
@@ -206,7 +209,7 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
             let ticket = Ticket::take(from.tag(), &mut body)?;
             run_shared(node, forward::read_request(&body)?, ticket, answer)
         }
-        Kind::Transaction => transactions::serve(node, body, answer),
+        Kind::Transaction => serve_transaction(node, body, answer),
         Kind::Execute => node.routing.serve(body, ticket, answer),
         Kind::Probe => answer.send(node.first_homes.probed(from, &Probe::read(&body)?).body()),
         // This runs on the link's task, so that messages keep the order in which they were sent.
@@ -282,6 +285,57 @@ async fn serve_slow(
         _ => return Err(Damaged::Malformed("kind of request")),
     }
     Ok(())
+}
+
+/// Serves an encoded transaction request, and reports progress to the caller until the response is ready. A small one
+/// starts before this returns, and so before the link's next frame.
+fn serve_transaction(coordinator: Arc<Coordinator>, body: Bytes, mut responder: Responder) {
+    let if_large = offload::is_large(0, body.len()).then(|| coordinator.replica.clone());
+    let (respond, mut responded) = oneshot::channel::<Response>();
+    let start = move || {
+        let Some(request) = decode(&body) else {
+            return tracing::warn!(
+                "ignored an unreadable step of a transaction; check whether a node runs another release"
+            );
+        };
+        drop(body);
+        let respond = move |response| drop(respond.send(response));
+        match request {
+            Request::Run(id, step) => spawn_work(async move { respond(coordinator.run_step(id, step).await) }),
+            Request::Offer(ref draft, true) if !draft.records.is_empty() && !draft.bases.is_empty() => {
+                let (forwards, id, records) = (coordinator.forwards.clone(), draft.id, draft.records.clone());
+                let view = coordinator.glance();
+                let homes = homes(&view, &draft.bases[0].0, 3).map(|node| view.nodes[usize::from(node)].tag).collect();
+                let respond = move |response: Response| {
+                    let is_accepted = response == Response::Voted(Vote::Accepted);
+                    respond(response);
+                    let receipt = Receipt::new(id, &[Written { homes, voters: 3, w: 2 }]);
+                    forwards.take_records(id.executor, records.iter().filter(|_| is_accepted), receipt.as_ref());
+                };
+                coordinator.participant.serve(request, Box::new(respond));
+            }
+            request => coordinator.participant.serve(request, Box::new(respond)),
+        }
+    };
+    match if_large {
+        Some(replica) => drop(spawn(async move { replica.large_work.run(0, start).await })),
+        None => start(),
+    }
+    if let Ok(response) = responded.try_recv() {
+        return send_response(responder, response);
+    }
+    if !responded.is_terminated() {
+        spawn(async move {
+            if let Ok(response) = responder.with_progress(responded).await {
+                send_response(responder, response);
+            }
+        });
+    }
+}
+
+fn send_response(responder: Responder, response: Response) {
+    let is_large = offload::is_large(0, response.bytes());
+    offload::run_if(is_large, move || responder.send(frame_body(encode(&response))));
 }
 
 fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Request, answer: Responder) {

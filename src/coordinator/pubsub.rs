@@ -9,18 +9,19 @@
 //! - Delivery is at most once, as in Redis. A node that is unreachable, or whose link is full, misses the message.
 //!   Nothing is stored for later, and nothing is delivered twice.
 //! - After [`PubSub::delivered`], the messages of other nodes cannot overtake the caller's. That waits for at most half of
-//!   `request-timeout-ms`. With [relays](relay), the same [within a region](PubSub::within_region) needs no other region.
+//!   `request-timeout-ms`. With [relays](PubSub::relay_for), the same [within a region](PubSub::within_region)
+//!   needs no other region.
 //! - The receivers on a node that does not respond within `request-timeout-ms` are not counted. Delivery of the message
 //!   never waits for a response.
 
-mod counting;
 pub mod held;
-mod relay;
 
 use super::peers::Peers;
+use super::transaction::scope::has_local_database;
 use crate::domain::causality::NodeId;
 use crate::domain::key::slot;
 use crate::dynamo::audience::{Announcer, Audience, Contact};
+use crate::dynamo::census::Census;
 use crate::dynamo::message::audience::{Channels, Count, Counted, EVENTS, Request};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::put_trailer;
@@ -32,6 +33,7 @@ use crate::peer::link::{CallError, Link};
 use crate::peer::listener::Responder;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -40,6 +42,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// How often failed announcements are repeated, and how often a subscriber checks which nodes are still connected.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -352,4 +355,126 @@ fn contact(node: &Node) -> Contact {
 
 fn link_to<'a>(view: &'a View, node: &NodeId) -> Option<&'a Link> {
     view.nodes[view.index_of(node)?].link.as_deref()
+}
+
+/// Counts the receivers of a script's message before it is sent. It drives [`crate::dynamo::census`].
+impl PubSub {
+    /// How many subscribers in this region would receive a message, unless another node has to be asked first.
+    pub fn known_count(&self, published: &Published, census: &Census) -> Option<u64> {
+        let view = self.peers.glance();
+        let counts = self.counted_nodes(&view, published).into_iter().map(|node| census.count(node.id, published).ok());
+        Some(counts.sum::<Option<u64>>()? + self.count_here(published))
+    }
+
+    /// How many subscribers in this region would receive a message.
+    pub async fn count(&self, published: &Published, census: &Mutex<Census>) -> u64 {
+        let (view, mut counts) = (self.peers.view(), Vec::new());
+        for node in self.counted_nodes(&view, published) {
+            counts.push(self.count_at(node, published, census));
+        }
+        join_all(counts).await.into_iter().sum::<u64>() + self.count_here(published)
+    }
+
+    fn count_here(&self, published: &Published) -> u64 {
+        self.subscribers.get().map_or(0, |subscribers| subscribers.count(published.shard, &published.channel))
+    }
+
+    fn counted_nodes<'a>(&self, view: &'a View, published: &Published) -> Vec<&'a Node> {
+        let near = view.nodes.iter().filter(|node| node.link.is_some() && node.is_reachable() && !node.is_distant);
+        near.filter(|node| self.may_send_to(node, &published.channel)).collect()
+    }
+
+    async fn count_at(&self, node: &Node, published: &Published, census: &Mutex<Census>) -> u64 {
+        let known = census.lock().count(node.id, published);
+        if let Err(request) = known {
+            let response = self.ask_for_count(node, request).await;
+            census.lock().learn(node.id, published, response);
+        }
+        census.lock().count(node.id, published).unwrap_or(0)
+    }
+
+    async fn ask_for_count(&self, node: &Node, request: Count) -> Option<Counted> {
+        let link = node.link.as_ref().filter(|_| !self.unconfirmed.lock().is_behind(node.id, Instant::now()))?;
+        decode(&link.ask(Request::Count(request).body(), self.patience()).await.ok()?)
+    }
+}
+
+/// Sends a region's messages for a distant node through one *relay* in that region, so that no write to a local database
+/// has to wait for a subscriber's confirmation from another region.
+///
+/// # Contract
+/// - The nodes of a region choose the same relay while they agree on which of them are reachable.
+/// - The relay passes a message on before it serves the sender's next request. Once it has responded to a barrier, no
+///   later message from that region can therefore overtake the sender's.
+/// - If the relay has no link to the distant node, the sender uses its own.
+impl PubSub {
+    /// The relay for the messages to a node, which may be this one. Returns `None` if they need none.
+    fn relay_for<'a>(&self, view: &'a View, to: &Node) -> Option<&'a Node> {
+        if !to.is_distant || !has_local_database(view) {
+            return None;
+        }
+        let near = view.nodes.iter().filter(|node| !node.is_distant && !node.is_dead && node.is_reachable());
+        near.max_by_key(|node| (!node.is_leaving(), xxh3_64_with_seed(&to.id.0, node.tag.0)))
+    }
+
+    /// Sends a message through another node, or directly if that has not passed it on.
+    fn send_through(
+        self: &Arc<Self>,
+        relay: &Node,
+        to: NodeId,
+        (published, copy): (&Published, Option<(MessageId, Sender)>),
+        done: Receivers,
+    ) {
+        let Some(link) = &relay.link else { return self.send_to(to, (published, copy), done) };
+        let (pubsub, published) = (self.clone(), published.clone());
+        let body = Request::Relay(to, published.clone(), copy).body();
+        let relayed = move |response: Result<Bytes, CallError>| match response {
+            Err(CallError::NotSent) => pubsub.send_to(to, (&published, copy), done),
+            Ok(body) if body.is_empty() => pubsub.send_to(to, (&published, copy), done),
+            response => done(response),
+        };
+        link.call(body, self.peers.request_timeout(), Box::new(relayed));
+    }
+
+    /// Passes another node's message on. An empty response says that it was not sent.
+    fn serve_relay(&self, to: NodeId, message: (&Published, Option<(MessageId, Sender)>), answer: Responder) {
+        let respond = move |response: Result<Bytes, CallError>| match response {
+            Ok(count) => answer.send(count.to_vec()),
+            Err(CallError::NotSent) => answer.send(Vec::new()),
+            // The message may have arrived, so the sender must not repeat it.
+            Err(CallError::Lost | CallError::Late) => answer.send(0u64.to_le_bytes().to_vec()),
+        };
+        self.send_to(to, message, Box::new(respond));
+    }
+
+    /// The marks to wait for before a node may publish for a connection. This forgets the connection's confirmed ones.
+    pub fn awaited_before(self: &Arc<Self>, node: NodeId, marks: &mut Marks) -> Marks {
+        marks.retain(|id, number| self.unconfirmed.lock().has_pending(*id, *number));
+        let is_near = |view: &View| view.index_of(&node).is_some_and(|at| !view.nodes[at].is_distant);
+        if !marks.is_empty() && is_near(&self.peers.view()) { self.within_region(marks) } else { marks.clone() }
+    }
+
+    /// Turns marks into those that only keep later messages from this region behind them.
+    pub fn within_region(self: &Arc<Self>, marks: &Marks) -> Marks {
+        let (view, mut near) = (self.peers.view(), Marks::new());
+        let mut relays = Vec::new();
+        for (id, number) in marks {
+            match view.index_of(id).and_then(|at| self.relay_for(&view, &view.nodes[at])) {
+                Some(relay) if relays.contains(&relay.id) => {}
+                Some(relay) => relays.push(relay.id),
+                None => drop(near.insert(*id, *number)),
+            }
+        }
+        for id in relays {
+            let Some(link) = link_to(&view, &id) else { continue };
+            let (pubsub, number) = (self.clone(), self.unconfirmed.lock().send(id, Instant::now() + self.patience()));
+            near.insert(id, number);
+            link.call(
+                Request::Barrier.body(),
+                self.peers.request_timeout(),
+                Box::new(move |_| pubsub.confirm(id, number)),
+            );
+        }
+        near
+    }
 }

@@ -12,28 +12,33 @@
 //!   separately, the reads.
 
 pub mod count;
-pub mod all_keys;
 pub(super) mod local_keys;
-mod range_quorum;
 
 use super::caller::CallerState;
+use super::request::placement::{among_voters, candidates_in, read_quorum, readable, typical_us, with_r};
 use super::request::read_budget::ReadBudget;
 use super::snapshot::{Snapshot, flush_digest};
 use super::transaction::open::Open;
 use super::{Caller, Coordinator};
-use crate::domain::key::{SLOTS, StorageKey, Token};
+use crate::domain::causality::Hlc;
+use crate::domain::key::{SLOTS, Slots, StorageKey, Token};
+use crate::domain::policy::Policy;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::quorum::get::{Asks, Get, Wanted, quickest_first};
 use crate::dynamo::scan::Position;
 use crate::dynamo::scan::merge::{Found, Merged, NodePage, merge};
 use crate::dynamo::scan::page::PAGE_KEYS;
-use crate::dynamo::scan::range_quorum::RangeRequest;
+use crate::dynamo::scan::range_quorum::{RangeQuorum, RangeRequest};
 use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges, joined};
 use crate::membership::view::View;
+use crate::runtime::env::{boxed, random_u64};
 use crate::runtime::memory_budget::policy::Lane;
-use range_quorum::{policy, slots, survey};
+use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 /// How many keys are read in one batch when copies differ.
@@ -41,6 +46,15 @@ const READS_MAX: usize = 512;
 
 /// The minimum number of keys requested for a page. With fewer, the frame would cost more than its keys.
 const PAGE_KEYS_MIN: u32 = 16;
+
+/// The number of concurrent scans for one KEYS.
+const SCANS: usize = 4;
+
+/// A scan fails once this many of its steps have timed out in total.
+const STEP_TRIES: u32 = 6;
+
+/// The number of keys that a scan requests at a time after a step has timed out.
+const KEYS_WHEN_SLOW: usize = 256;
 
 /// A scan through the keys of a database, in the order of their tokens.
 pub struct Scan {
@@ -266,5 +280,190 @@ impl Scan {
             transaction: self.transaction.clone(),
             ..Scan::new(&self.coordinator, self.database, self.r, cover, from)
         }
+    }
+}
+
+/// The slots that a request covers.
+fn slots(question: &RangeRequest, partition_ranges: &[PartitionRange]) -> Vec<Slots> {
+    question.partition_ranges.iter().map(|at| partition_ranges[*at].slots).collect()
+}
+
+/// Pairs a database with its read policy. `r` overrides the database's R.
+fn policy(view: &View, database: u8, r: Option<u8>) -> (u8, Policy) {
+    (database, among_voters(view, with_r(view.policies[usize::from(database)], r)))
+}
+
+/// Queries each range of a database until R nodes have responded, including at least one home node, by driving a
+/// [`RangeQuorum`]. `ask` sends one request with a timeout, and yields `None` if the node refuses or fails. Returns each
+/// response with its request.
+///
+/// `asks_all` adds the remaining home nodes that keep up. Until the nodes have compared their data after a restart, one
+/// may have lost a key in a power failure while another has yet to receive it.
+async fn survey<A, F>(
+    (view, asks_all): (&View, bool),
+    (database, policy): (u8, Policy),
+    partition_ranges: &[PartitionRange],
+    deadline: Instant,
+    ask: impl Fn(RangeRequest, Duration) -> F,
+) -> Result<Vec<(RangeRequest, A)>, Failure>
+where
+    A: Send + 'static,
+    F: Future<Output = Option<A>> + Send + 'static,
+{
+    let mut survey = RangeQuorum::default();
+    for partition_range in partition_ranges {
+        let (mut get, mut asks) = start(view, (database, policy), partition_range)?;
+        if asks_all
+            && policy.quorums_overlap()
+            && get
+                .reachable_homes()
+                .all(|node| !view.is_distant(node) && view.nodes[usize::from(node)].standing().keeps_up())
+        {
+            (policy.r..policy.n).for_each(|_| asks.extend(get.hedge()));
+        }
+        survey.add((get, asks));
+    }
+    let mut asked = JoinSet::new();
+    let mut answers = Vec::new();
+    loop {
+        for question in survey.requests() {
+            let left = deadline.saturating_duration_since(Instant::now());
+            // Leave time to try another node, if there is one.
+            let timeout = if question.has_spare { left * 2 / 5 } else { left };
+            let answer = ask(question.clone(), timeout);
+            asked.spawn(boxed(async move { (question, answer.await) }));
+        }
+        match asked.join_next().await {
+            Some(Ok((question, Some(answer)))) => {
+                survey.answered(&question);
+                answers.push((question, answer));
+            }
+            Some(Ok((question, None))) => survey.failed(&question),
+            // The task has panicked or was cancelled, so its request stays unanswered.
+            Some(Err(_)) => {}
+            None => break,
+        }
+    }
+    match survey.missed() {
+        Some((answered, needed)) => Err(Failure::ReadShort { answered, needed }),
+        None => Ok(answers),
+    }
+}
+
+fn start(
+    view: &View,
+    (database, policy): (u8, Policy),
+    partition_range: &PartitionRange,
+) -> Result<(Get, Asks), Failure> {
+    let mut candidates = readable(view, candidates_in(view, (partition_range.partition, database), policy.n, &[]));
+    if !candidates.iter().any(|candidate| candidate.home && candidate.reachable) {
+        return Err(Failure::NoReplicas { reachable: 0, needed: policy.r });
+    }
+    let me = view.me as u16;
+    quickest_first(&mut candidates, me, |node| typical_us(view, node), |_| false);
+    // This machine merges no objects, so the GC watermark does not matter.
+    let r = read_quorum(view, &candidates, policy);
+    let wanted = Wanted { n: policy.n, r, sloppy: policy.sloppy, conflict: policy.conflict, gc_watermark: Hlc(0) };
+    Get::start(me, candidates, wanted)
+        .map_err(|few| Failure::NoReplicas { reachable: few.reachable, needed: few.needed })
+}
+
+/// Tracks a scan's failed steps, which determine its page size and whether it retries.
+#[derive(Debug, Default)]
+struct Retries {
+    failed: u32,
+}
+
+impl Retries {
+    fn keys_max(&self) -> usize {
+        if self.failed == 0 { usize::MAX } else { KEYS_WHEN_SLOW }
+    }
+
+    /// Records a failed step, and returns whether to retry. A slow node may respond in time to a smaller request.
+    fn allows_another(&mut self, failure: &Failure) -> bool {
+        self.failed += 1;
+        matches!(failure, Failure::ReadShort { .. }) && self.failed < STEP_TRIES
+    }
+}
+
+pub type KeyFilter = dyn Fn(&[u8]) -> bool + Send + Sync;
+
+/// KEYS and RANDOMKEY, implemented as scans that run to completion.
+impl Scan {
+    /// Returns the keys of a database that pass `keep`, in no particular order. Several scans run concurrently, and the
+    /// whole result is held in memory.
+    pub async fn keys(&self, keep: Arc<KeyFilter>) -> Result<Vec<Bytes>, Failure> {
+        let wide = self.coordinator.view().ring.partitions().count() as usize / (SCANS * SCANS);
+        let mut walkers = JoinSet::new();
+        for part in self.cover.split(SCANS as u32) {
+            let mut scan = self.over(part, 0).wide(wide);
+            let keep = keep.clone();
+            walkers.spawn(boxed(async move {
+                let mut kept = Vec::new();
+                let mut retries = Retries::default();
+                while !scan.is_over() {
+                    let scanned = match scan.step(retries.keys_max()).await {
+                        Ok(scanned) => scanned,
+                        Err(failure) => match retries.allows_another(&failure) {
+                            true => continue,
+                            false => return Err(failure),
+                        },
+                    };
+                    let wanted = scanned.keys.iter().map(StorageKey::user_key).filter(|key| keep(key));
+                    // The keys are copied, because a slice would keep its whole page alive.
+                    kept.extend(wanted.map(Bytes::copy_from_slice));
+                }
+                Ok(kept)
+            }));
+        }
+        let mut keys = Vec::new();
+        while let Some(walked) = walkers.join_next().await {
+            keys.append(&mut walked.map_err(|_| Failure::ReadShort { answered: 0, needed: 1 })??);
+        }
+        Ok(keys)
+    }
+
+    /// Returns a random live key in the scan's slots, or `None` if there is none. Every key can be chosen. Keys in
+    /// the slots that this node stores are about equally likely; in other slots, a key that follows a large gap is more
+    /// likely.
+    pub async fn random_key(&self) -> Result<Option<Bytes>, Failure> {
+        let [kind, place, token, which] = [random_u64(), random_u64(), random_u64(), random_u64()];
+        let view = self.coordinator.view();
+        let n = u64::from(view.policies[usize::from(self.database)].n);
+        let is_kept_here = kind % 8 > 0 && kind / 8 % (view.nodes.len() as u64) < n;
+        let weighed = || self.coordinator.replica.slot_of_key(self.database, &self.cover, place);
+        let slot = if is_kept_here { weighed() } else { None };
+        let slot = slot.or_else(|| self.cover.nth((place % u64::from(self.cover.count().max(1))) as u32));
+        let Some(slot) = slot else { return Ok(None) };
+        let from = Token::first_of(slot).0 | (token >> (64 - Token::SLOT_SHIFT));
+        for from in [from, 0] {
+            let mut scan = self.over(self.cover.clone(), from);
+            while !scan.is_over() {
+                let keys = scan.step(1).await?.keys;
+                // Picks any of the next keys rather than the first, because tokens are unevenly spaced.
+                if let Some(at) = which.checked_rem(keys.len() as u64) {
+                    return Ok(Some(Bytes::copy_from_slice(keys[at as usize].user_key())));
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_that_times_out_retries_a_few_times_with_smaller_pages() {
+        let (mut retries, slow) = (Retries::default(), Failure::ReadShort { answered: 1, needed: 2 });
+        assert_eq!(retries.keys_max(), usize::MAX);
+        for _ in 1..STEP_TRIES {
+            assert!(retries.allows_another(&slow));
+            assert_eq!(retries.keys_max(), KEYS_WHEN_SLOW);
+        }
+        assert!(!retries.allows_another(&slow));
+        let gone = Failure::NoReplicas { reachable: 0, needed: 2 };
+        assert!(!Retries::default().allows_another(&gone), "a retry would fail in the same way");
     }
 }

@@ -9,8 +9,7 @@
 //! - A node has to read the slots in which keys have expired, including their tombstones. If that exceeds the request
 //!   timeout, the partitions are counted a few at a time.
 
-use super::Scan;
-use super::range_quorum::{policy, slots, survey};
+use super::{Scan, policy, slots, survey};
 use crate::dynamo::message::keys::{Count, read_counts};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::scan::Position;
