@@ -264,14 +264,14 @@ fn between(start: Option<i64>, end: Option<i64>, arguments: u8) -> AccessPattern
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
     use crate::command::table::{Found, find};
     use crate::domain::collection::{Ends, score_order};
 
     #[test]
     fn access_patterns_are_derived_from_the_arguments() {
         let needs = |line: &str| {
-            let arguments: Vec<Bytes> =
-                line.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
+            let arguments = arguments(line);
             let Found::Command(entry) = find(&arguments) else { panic!("{line} is not a command") };
             (entry.command.needs)(&arguments)
         };

@@ -11,7 +11,6 @@ pub mod layout;
 pub mod producers;
 pub mod idempotency;
 pub mod delete;
-pub mod trim;
 pub mod entries;
 pub mod lag;
 pub mod groups;

@@ -2,11 +2,10 @@
 //! nearly every command, and clients rely on that.
 
 use super::job::{Job, no_such_key, stored, wrong_value};
-use super::limits::VALUE_STEPS;
+use super::limits::{Budget, VALUE_STEPS};
 use super::path::{Path, is_legacy};
-use super::printer::Style;
 use super::select::Search;
-use super::text::{Node, Type, begin_entry, quote, unquote};
+use super::text::{Node, Type, begin_entry, quote, string_end, unquote};
 use crate::command::arguments::is;
 use crate::command::types::held::number;
 use crate::command::types::{Call, Effect};
@@ -15,6 +14,53 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::collections::HashSet;
+
+const PRINT_STEPS_PER_BYTE: usize = 4;
+
+/// The whitespace that the options of `JSON.GET` ask for.
+#[derive(Default, PartialEq, Eq)]
+struct Style<'a> {
+    indent: &'a [u8],
+    newline: &'a [u8],
+    space: &'a [u8],
+}
+
+impl Style<'_> {
+    fn print(&self, text: &[u8], budget: &Budget<'_>) -> Result<Vec<u8>, Reply> {
+        budget.spend(text.len() * PRINT_STEPS_PER_BYTE)?;
+        budget.reserve(text.len())?;
+        let (mut out, mut at, mut depth) = (Vec::with_capacity(text.len()), 0, 0_usize);
+        while at < text.len() {
+            let token = match text[at..] {
+                [b'"', ..] => &text[at..string_end(text, at)],
+                [b'[', b']', ..] | [b'{', b'}', ..] => &text[at..at + 2],
+                _ => &text[at..=at],
+            };
+            at += token.len();
+            if matches!(token, b"]" | b"}") {
+                depth = depth.saturating_sub(1);
+                self.break_line(depth, &mut out, budget)?;
+            }
+            out.extend_from_slice(token);
+            if token == b":" {
+                budget.reserve(self.space.len())?;
+                out.extend_from_slice(self.space);
+            } else if matches!(token, b"[" | b"{" | b",") {
+                depth += usize::from(token != b",");
+                self.break_line(depth, &mut out, budget)?;
+            }
+        }
+        Ok(out)
+    }
+
+    fn break_line(&self, depth: usize, out: &mut Vec<u8>, budget: &Budget<'_>) -> Result<(), Reply> {
+        budget.spend(VALUE_STEPS + depth)?;
+        budget.reserve(self.newline.len() + depth * self.indent.len())?;
+        out.extend_from_slice(self.newline);
+        (0..depth).for_each(|_| out.extend_from_slice(self.indent));
+        Ok(())
+    }
+}
 
 /// `JSON.GET key [INDENT text] [NEWLINE text] [SPACE text] [path …]`
 pub fn get(job: Job<'_>) -> Result<Effect, Reply> {

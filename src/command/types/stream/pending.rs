@@ -2,7 +2,7 @@
 
 use super::groups::{self, quoted, see_consumer};
 use super::id::Id;
-use super::layout::{Fields, Group, Pending, Stream};
+use super::layout::{Fields, Group, Pending, Stream, first};
 use crate::command::arguments::{integer, is, parse_integer, syntax_error};
 use crate::command::types::Call;
 use crate::command::types::held::number;
@@ -41,7 +41,7 @@ pub fn xpending(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply
     let (count, start, end) = (integer(count)?.max(0) as usize, Id::parse_start(start)?, Id::parse_end(end)?);
     groups::find(stream, key, group, "")?;
     let ranks = stream.pending_ranks(group, consumer.first().map(|name| &name[..]), start, end);
-    let ranks = if min_idle_ms == 0 { ranks.start..ranks.start + ranks.len().min(count) } else { ranks };
+    let ranks = if min_idle_ms == 0 { first(ranks, count) } else { ranks };
     let mut replies = Vec::new();
     let is_idle = |(_, pending): &(Id, Pending)| pending.is_idle(min_idle_ms, call.now_ms);
     for (id, pending) in stream.pending_at(group, ranks).filter(is_idle).take(count) {

@@ -7,7 +7,6 @@
 
 pub mod bitfield;
 pub mod bitmap;
-pub mod field;
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got, or_reply, put, string};
