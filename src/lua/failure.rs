@@ -7,22 +7,14 @@ use super::native::{self, Call, get, one, set, string, until_nul};
 use super::prelude;
 use super::state::Halt;
 use mlua::{Error, Lua, MultiValue, Result, Table, Value};
-use std::fmt;
 
 /// An error that reaches the script as a table with an `err` field.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{line}")]
 struct Raised {
     line: String,
     is_from_command: bool,
 }
-
-impl fmt::Display for Raised {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.line)
-    }
-}
-
-impl std::error::Error for Raised {}
 
 /// Raises an error line as an error table.
 pub fn raise(line: &str, is_from_command: bool) -> Error {

@@ -10,12 +10,8 @@ pub struct Flags {
     pub no_writes: bool,
     /// `allow-oom`: the script may run when the server is out of memory.
     pub allow_oom: bool,
-    /// `allow-stale`: the script may run on a stale replica.
-    pub allow_stale: bool,
     /// `no-cluster`: the script must not run in cluster mode.
     pub no_cluster: bool,
-    /// `allow-cross-slot-keys`: the script may use keys of several slots.
-    pub allow_cross_slot_keys: bool,
 }
 
 /// A script whose shebang is valid. Its Lua code has not been checked yet.
@@ -66,9 +62,9 @@ fn parse_flags(line: &str) -> Result<Flags, String> {
             match name {
                 "no-writes" => flags.no_writes = true,
                 "allow-oom" => flags.allow_oom = true,
-                "allow-stale" => flags.allow_stale = true,
                 "no-cluster" => flags.no_cluster = true,
-                "allow-cross-slot-keys" => flags.allow_cross_slot_keys = true,
+                // These are accepted, and have no effect.
+                "allow-stale" | "allow-cross-slot-keys" => {}
                 _ => return Err(format!("ERR Unexpected flag in script shebang: {name}")),
             }
         }
