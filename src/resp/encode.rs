@@ -56,9 +56,8 @@ impl Reply {
             Reply::Ok => out.end().extend_from_slice(b"+OK\r\n"),
             Reply::Bulk(bytes) => put_value(bytes, out),
             Reply::Integer(number) => put_header(b':', *number, out),
-            Reply::Null if resp3 => out.end().extend_from_slice(b"_\r\n"),
+            Reply::Null | Reply::NullArray if resp3 => out.end().extend_from_slice(b"_\r\n"),
             Reply::Null => out.end().extend_from_slice(b"$-1\r\n"),
-            Reply::NullArray if resp3 => out.end().extend_from_slice(b"_\r\n"),
             Reply::NullArray => out.end().extend_from_slice(b"*-1\r\n"),
             Reply::Simple(text) => put_line(b'+', text, out),
             Reply::Status(text) => put_line(b'+', text, out),
@@ -67,14 +66,18 @@ impl Reply {
             Reply::Set(items) => put_items(if resp3 { b'~' } else { b'*' }, items, protocol, out),
             Reply::Push(items) => put_items(if resp3 { b'>' } else { b'*' }, items, protocol, out),
             Reply::Several(replies) => replies.iter().for_each(|reply| reply.encode(protocol, out)),
-            Reply::Map(pairs) => put_map(pairs, protocol, out),
+            Reply::Map(pairs) => {
+                put_map_length(pairs.len(), protocol, out);
+                put_each(pairs, protocol, out);
+            }
             Reply::Boolean(truth) if resp3 => put_line(b'#', if *truth { "t" } else { "f" }, out),
             Reply::Boolean(truth) => put_header(b':', i64::from(*truth), out),
             Reply::BigNumber(digits) if resp3 => put_line(b'(', digits, out),
             Reply::BigNumber(digits) => put_bulk(digits.as_bytes(), out),
             Reply::Attributed(attributes, reply) => {
                 if resp3 {
-                    put_pairs(b'|', attributes, protocol, out);
+                    put_length(b'|', attributes.len(), out);
+                    put_each(attributes, protocol, out);
                 }
                 reply.encode(protocol, out);
             }
@@ -111,10 +114,7 @@ impl Reply {
             }
             Reply::Map(pairs) => {
                 if is_first {
-                    match protocol {
-                        Protocol::Resp2 => put_length(b'*', pairs.len() * 2, out),
-                        Protocol::Resp3 => put_length(b'%', pairs.len(), out),
-                    }
+                    put_map_length(pairs.len(), protocol, out);
                 }
                 put_some(pairs, (from, bytes_max), out, |pair, out| put_each(std::slice::from_ref(pair), protocol, out))
             }
@@ -224,19 +224,11 @@ fn put_items(kind: u8, items: &[Reply], protocol: Protocol, out: &mut Body) {
     }
 }
 
-fn put_map(pairs: &[(Reply, Reply)], protocol: Protocol, out: &mut Body) {
+fn put_map_length(pairs: usize, protocol: Protocol, out: &mut Body) {
     match protocol {
-        Protocol::Resp2 => {
-            put_length(b'*', pairs.len() * 2, out);
-            put_each(pairs, protocol, out);
-        }
-        Protocol::Resp3 => put_pairs(b'%', pairs, protocol, out),
+        Protocol::Resp2 => put_length(b'*', pairs * 2, out),
+        Protocol::Resp3 => put_length(b'%', pairs, out),
     }
-}
-
-fn put_pairs(kind: u8, pairs: &[(Reply, Reply)], protocol: Protocol, out: &mut Body) {
-    put_length(kind, pairs.len(), out);
-    put_each(pairs, protocol, out);
 }
 
 fn put_each(pairs: &[(Reply, Reply)], protocol: Protocol, out: &mut Body) {

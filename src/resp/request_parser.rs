@@ -26,6 +26,7 @@
 //! `Host:`.
 
 use crate::resp::request::Request;
+use crate::util::codec::integer::parse_integer;
 use crate::util::inline;
 use bytes::{Buf, Bytes, BytesMut};
 use smallvec::SmallVec;
@@ -116,7 +117,7 @@ pub enum ProtocolError {
 type Span = (usize, usize);
 
 /// One connection's parser. It must always get the same buffer, and must be the only consumer of that buffer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RequestParser {
     limits: Limits,
     authenticated: bool,
@@ -140,18 +141,7 @@ pub struct RequestParser {
 impl RequestParser {
     /// A parser for a fresh connection, which has not authenticated.
     pub fn new(limits: Limits) -> RequestParser {
-        RequestParser {
-            limits,
-            authenticated: false,
-            cursor: 0,
-            searched: 0,
-            spans: Vec::new(),
-            arguments_left: 0,
-            bulk: None,
-            wanted: 0,
-            skipping: None,
-            broken: None,
-        }
+        RequestParser { limits, ..RequestParser::default() }
     }
 
     /// Changes the limits for every length announced from now on.
@@ -255,7 +245,7 @@ impl RequestParser {
             [_, ones @ b'0'..=b'9', b'\r', _, ..] => (self.cursor + 2, i64::from(ones - b'0')),
             _ => {
                 let Some(end) = self.line_end(buffer, ProtocolError::TooBigMultibulkCount)? else { return Ok(None) };
-                (end, number(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidMultibulkLength)?)
+                (end, parse_integer(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidMultibulkLength)?)
             }
         };
         let arguments = usize::try_from(count).unwrap_or(0);
@@ -331,7 +321,9 @@ impl RequestParser {
             _ => match self.line_end(buffer, ProtocolError::TooBigBulkCount)? {
                 None => return Ok(None),
                 Some(_) if buffer[self.cursor] != b'$' => return Err(ProtocolError::ExpectedBulk(buffer[self.cursor])),
-                Some(end) => (end, number(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidBulkLength)?),
+                Some(end) => {
+                    (end, parse_integer(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidBulkLength)?)
+                }
             },
         };
         let length = usize::try_from(announced).map_err(|_| ProtocolError::InvalidBulkLength)?;
@@ -411,26 +403,6 @@ impl RequestParser {
             buffer.extend_from_slice(&rest);
         }
     }
-}
-
-/// Parses a 64-bit length as Redis does, rejecting a plus sign, leading zeros and surrounding text.
-fn number(text: &[u8]) -> Option<i64> {
-    let (negative, digits) = match text {
-        [b'-', digits @ ..] => (true, digits),
-        digits => (false, digits),
-    };
-    if digits.is_empty() || digits.len() > 19 || (digits[0] == b'0' && text.len() > 1) {
-        return None;
-    }
-    let mut value: i64 = 0;
-    for digit in digits {
-        if !digit.is_ascii_digit() {
-            return None;
-        }
-        // Accumulate a negative value, so that `i64::MIN` does not overflow.
-        value = value.checked_mul(10)?.checked_sub(i64::from(digit - b'0'))?;
-    }
-    if negative { Some(value) } else { value.checked_neg() }
 }
 
 #[cfg(test)]

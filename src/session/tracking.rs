@@ -9,17 +9,19 @@
 //! - In a cluster, a transaction reads the copies that it found when it took its locks. Its keys are registered before
 //!   that, and a read is invalidated if its key's bucket has changed since the batch began.
 
-mod messages;
 pub mod table;
 
 use super::client::Client;
 use super::clients::Clients;
-use crate::config::Config;
+use crate::config::{Config, OutputLimit};
 use crate::coordinator::Coordinator;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::interest::Topic;
+use crate::resp::encode::Protocol;
+use crate::resp::reply::Reply;
+use crate::util::codec::body::Body;
 use bytes::Bytes;
-use messages::Messenger;
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -59,8 +61,9 @@ pub struct Tracker {
 
 impl Tracker {
     /// Creates the tracker and registers it as the coordinator's change listener.
-    pub fn new(coordinator: Arc<Coordinator>, clients: Arc<Clients>, config: &Config) -> Arc<Tracker> {
-        let state = Mutex::new((Table::default(), Messenger::new(clients, config.output_limits.pubsub)));
+    pub fn new(coordinator: Arc<Coordinator>, connected: Arc<Clients>, config: &Config) -> Arc<Tracker> {
+        let messenger = Messenger { connected, clients: HashMap::default(), limit: config.output_limits.pubsub };
+        let state = Mutex::new((Table::default(), messenger));
         let tracker = Arc::new(Tracker { coordinator, state });
         tracker.configure(config);
         let weak = Arc::downgrade(&tracker);
@@ -240,5 +243,51 @@ impl Drop for Tracking {
         client.redirect.store(-1, Relaxed);
         client.is_redirect_broken.store(false, Relaxed);
         client.is_broadcast.store(false, Relaxed);
+    }
+}
+
+/// The channel on which RESP2 clients receive the messages.
+const CHANNEL: &str = "__redis__:invalidate";
+
+/// Encodes invalidation messages, and queues them for the tracking client or for the one to which it redirects.
+struct Messenger {
+    connected: Arc<Clients>,
+    /// The tracking clients, by their ids in the table.
+    clients: HashMap<u64, Arc<Client>>,
+    /// A client that leaves more than this unread is disconnected.
+    limit: OutputLimit,
+}
+
+impl Messenger {
+    /// Invalidates some keys at a tracking client; `None` stands for all keys.
+    fn send(&self, id: u64, keys: Option<Vec<Bytes>>) {
+        let Some(client) = self.clients.get(&id) else { return };
+        let redirect = client.redirect.load(Relaxed);
+        let receiver = if redirect > 0 { self.connected.get(redirect as u64) } else { Some(client.clone()) };
+        let Some(receiver) = receiver.filter(|receiver| !receiver.has_quit.load(Relaxed)) else {
+            client.is_redirect_broken.store(true, Relaxed);
+            if client.protocol() == Protocol::Resp3 {
+                self.push(client, vec![Reply::text("tracking-redir-broken"), Reply::Integer(redirect)]);
+            }
+            return;
+        };
+        let keys = keys.map_or(Reply::Null, |keys| Reply::Array(keys.into_iter().map(Reply::Bulk).collect()));
+        if receiver.protocol() == Protocol::Resp3 {
+            self.push(&receiver, vec![Reply::text("invalidate"), keys]);
+        } else if redirect > 0 && receiver.is_subscribed() {
+            self.push(&receiver, vec![Reply::text("message"), Reply::text(CHANNEL), keys]);
+        }
+    }
+
+    fn push(&self, client: &Client, items: Vec<Reply>) {
+        let mut out = Body::default();
+        Reply::Push(items).encode(client.protocol(), &mut out);
+        if !client.send(out.into_bytes(), &self.limit) {
+            tracing::warn!(
+                id = client.id,
+                address = client.address,
+                "disconnected a client that did not read its invalidation messages fast enough"
+            );
+        }
     }
 }

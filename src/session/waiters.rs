@@ -202,13 +202,7 @@ impl Waiters {
             if keys.is_empty() {
                 return;
             }
-            let probe = |key: &StorageKey| Operation {
-                key: key.clone(),
-                kind: OperationKind::Probe,
-                r: None,
-                w: None,
-                local: Default::default(),
-            };
+            let probe = |key: &StorageKey| Operation::new(key.clone(), OperationKind::Probe);
             for keys in keys.chunks(PROBES_MAX) {
                 let outcomes = coordinator.run(keys.iter().map(probe).collect(), &CallerState::default()).await;
                 let now_ms = coordinator.now_ms();

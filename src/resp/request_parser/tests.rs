@@ -247,13 +247,13 @@ proptest! {
 
     #[test]
     fn numbers_are_read_as_printed(value: i64) {
-        prop_assert_eq!(number(value.to_string().as_bytes()), Some(value));
+        prop_assert_eq!(parse_integer(value.to_string().as_bytes()), Some(value));
     }
 
     #[test]
     fn only_canonical_numbers_are_accepted(text in "[-+ 0-9]{0,21}") {
         let printed = text.parse::<i64>().ok().filter(|value| value.to_string() == text);
-        prop_assert_eq!(number(text.as_bytes()), printed);
+        prop_assert_eq!(parse_integer(text.as_bytes()), printed);
     }
 }
 

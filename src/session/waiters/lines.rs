@@ -35,13 +35,8 @@ impl Line {
 }
 
 /// The lines of one key. Tickets increase with the time of arrival.
+#[derive(Default)]
 pub struct Lines<T>(BTreeMap<Line, BTreeMap<u64, T>>);
-
-impl<T> Default for Lines<T> {
-    fn default() -> Self {
-        Lines(BTreeMap::new())
-    }
-}
 
 impl<T> Lines<T> {
     /// Whether no client waits.
