@@ -16,16 +16,12 @@ use crate::command::types::{Evaluate, EvaluateIndex, FurtherKeys};
 use crate::peer::handshake::Level;
 use crate::resp::listed::Shape;
 
-pub const fn command(name: &'static str, arity: i8, flags: u16, group: Group) -> Command {
-    blank(name, arity, flags, group)
-}
-
 /// A command that is only a container for `subcommands`.
 pub const fn container(name: &'static str, group: Group, subcommands: &'static [Command]) -> Command {
-    Command { subcommands, complexity: "Depends on the subcommand.", ..blank(name, -2, 0, group) }
+    Command { subcommands, complexity: "Depends on the subcommand.", ..command(name, -2, 0, group) }
 }
 
-const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Command {
+pub const fn command(name: &'static str, arity: i8, flags: u16, group: Group) -> Command {
     Command {
         name,
         arity,

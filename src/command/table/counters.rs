@@ -11,25 +11,20 @@ use crate::command::types::string::{increx, updates};
 
 const KEY: Argument = key("key");
 
+/// A command that adds to a number. Its event is `incrby` unless the row names another.
 const fn counter(name: &'static str, arguments: i8) -> Command {
-    command(name, arguments, WRITE | DENYOOM | FAST, Group::String).one_key(&["RW", "access", "update"])
+    command(name, arguments, WRITE | DENYOOM | FAST, Group::String)
+        .one_key(&["RW", "access", "update"])
+        .emits(b'$', "incrby")
 }
 
 pub(super) const COMMANDS: &[Command] = &[
-    counter("incr", 2)
-        .emits(b'$', "incrby")
-        .help("1.0.0", "Increments the integer value of a key by one.")
-        .takes_arguments(&[KEY]),
-    counter("decr", 2)
-        .emits(b'$', "incrby")
-        .help("1.0.0", "Decrements the integer value of a key by one.")
-        .takes_arguments(&[KEY]),
+    counter("incr", 2).help("1.0.0", "Increments the integer value of a key by one.").takes_arguments(&[KEY]),
+    counter("decr", 2).help("1.0.0", "Decrements the integer value of a key by one.").takes_arguments(&[KEY]),
     counter("incrby", 3)
-        .emits(b'$', "incrby")
         .help("1.0.0", "Increments the integer value of a key by a number.")
         .takes_arguments(&[KEY, integer("increment")]),
     counter("decrby", 3)
-        .emits(b'$', "incrby")
         .help("1.0.0", "Decrements the integer value of a key by a number.")
         .takes_arguments(&[KEY, integer("decrement")]),
     counter("incrbyfloat", 3)

@@ -1,9 +1,11 @@
 //! Command table rows for the `DYN.*` commands, which expose siblings, contexts, quorums and replica placement.
 
-use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
+use super::argument::{Argument, block, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
+use super::strings::EXPIRATION;
 use super::{Command, Group};
+use crate::command::arguments::is;
 use crate::domain::causality::token::is_of_document;
 use crate::peer::handshake::Level;
 use bytes::Bytes;
@@ -20,20 +22,16 @@ const CHANGES: u16 = ADMIN | LOADING;
 
 /// Whether a `DYN.SET` has an `ID` for a member or a document.
 fn has_id_for_member(arguments: &[Bytes]) -> bool {
-    let is_field = arguments[2].eq_ignore_ascii_case(b"FIELD");
+    let is_field = is(&arguments[2], "FIELD");
     let options = || arguments.windows(2).skip(3);
-    options().any(|pair| pair[0].eq_ignore_ascii_case(b"ID"))
+    options().any(|pair| is(&pair[0], "ID"))
         && ((is_field && arguments.len() > 6)
-            || options().any(|pair| pair[0].eq_ignore_ascii_case(b"CONTEXT") && is_of_document(&pair[1])))
+            || options().any(|pair| is(&pair[0], "CONTEXT") && is_of_document(&pair[1])))
 }
 
 /// Whether a `DYN.DEL` has a `FIELD` or an `ID`.
 fn has_field_or_id(arguments: &[Bytes]) -> bool {
-    arguments
-        .iter()
-        .skip(2)
-        .step_by(2)
-        .any(|name| name.eq_ignore_ascii_case(b"FIELD") || name.eq_ignore_ascii_case(b"ID"))
+    arguments.iter().skip(2).step_by(2).any(|name| is(name, "FIELD") || is(name, "ID"))
 }
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -51,25 +49,7 @@ pub(super) const COMMANDS: &[Command] = &[
             SINCE,
             "Writes a value that replaces the siblings covered by the context. Without a context, adds a sibling.",
         )
-        .takes_arguments(&[
-            KEY,
-            FIELD,
-            string("value"),
-            CONTEXT,
-            W,
-            one_of(
-                "expiration",
-                &[
-                    integer("seconds").after("EX"),
-                    integer("milliseconds").after("PX"),
-                    unix_time("unix-time-seconds").after("EXAT"),
-                    unix_time("unix-time-milliseconds").after("PXAT"),
-                    token("keepttl", "KEEPTTL"),
-                ],
-            )
-            .optional(),
-            ID,
-        ]),
+        .takes_arguments(&[KEY, FIELD, string("value"), CONTEXT, W, one_of("expiration", &EXPIRATION).optional(), ID]),
     command("dyn.del", -2, WRITE, Group::Dynamis)
         .needs_level(Level::V8, has_field_or_id)
         .one_key(&["RM", "delete"])
@@ -168,9 +148,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[R, W]),
     command("dyn.database", -2, ADMIN, Group::Dynamis)
         .needs_level(Level::V8, |arguments| {
-            arguments
-                .get(2)
-                .is_some_and(|name| name.eq_ignore_ascii_case(b"FIRST-HOMES") || name.eq_ignore_ascii_case(b"READS"))
+            arguments.get(2).is_some_and(|name| is(name, "FIRST-HOMES") || is(name, "READS"))
         })
         .help(SINCE, "Gets or sets a database's policy, on all nodes.")
         .takes_arguments(&[

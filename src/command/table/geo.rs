@@ -5,7 +5,7 @@ use super::build::command;
 use super::flag::{DENYOOM, READONLY, WRITE};
 use super::place::Options;
 use super::{Command, Group, cost};
-use crate::command::types::{geo, needs};
+use crate::command::types::{Evaluate, geo, needs};
 
 const KEY: Argument = key("key");
 const RADIUS_OPTIONS: Options = Options(&[("COUNT", 1), ("STORE", 1), ("STOREDIST", 1)]);
@@ -31,6 +31,24 @@ const COORDINATES: Argument = token("withcoord", "WITHCOORD").optional();
 const DISTANCE: Argument = token("withdist", "WITHDIST").optional();
 const HASH: Argument = token("withhash", "WITHHASH").optional();
 
+/// A command that reads the members that it names.
+const fn reads_members(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
+    command(name, arity, READONLY, Group::Geo)
+        .evaluates(evaluate)
+        .needs(needs::named)
+        .one_key(&["RO", "access"])
+        .costs(cost::EACH)
+}
+
+/// A command that searches near a place.
+const fn searches(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> Command {
+    command(name, arity, flags, Group::Geo)
+        .evaluates(evaluate)
+        .needs(needs::near)
+        .one_key(&["RO", "access"])
+        .costs(NEAR)
+}
+
 pub(super) const COMMANDS: &[Command] = &[
     command("geoadd", -5, WRITE | DENYOOM, Group::Geo)
         .blind_if(super::sorted_set::adds_blindly)
@@ -46,32 +64,16 @@ pub(super) const COMMANDS: &[Command] = &[
             token("change", "CH").optional(),
             block("longitude_latitude_member", &[double("longitude"), double("latitude"), string("member")]).multiple(),
         ]),
-    command("geopos", -2, READONLY, Group::Geo)
-        .evaluates(geo::geopos)
-        .needs(needs::named)
-        .one_key(&["RO", "access"])
-        .costs(cost::EACH)
+    reads_members("geopos", -2, geo::geopos)
         .help("3.2.0", "Returns the longitude and latitude of members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    command("geohash", -2, READONLY, Group::Geo)
-        .evaluates(geo::geohash)
-        .needs(needs::named)
-        .one_key(&["RO", "access"])
-        .costs(cost::EACH)
+    reads_members("geohash", -2, geo::geohash)
         .help("3.2.0", "Returns the positions of members as geohashes.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    command("geodist", -4, READONLY, Group::Geo)
-        .evaluates(geo::geodist)
-        .needs(needs::named)
-        .one_key(&["RO", "access"])
-        .costs(cost::EACH)
+    reads_members("geodist", -4, geo::geodist)
         .help("3.2.0", "Returns the distance between two members.")
         .takes_arguments(&[KEY, string("member1"), string("member2"), UNIT.optional()]),
-    command("geosearch", -7, READONLY, Group::Geo)
-        .evaluates(geo::search::geosearch)
-        .needs(needs::near)
-        .one_key(&["RO", "access"])
-        .costs(NEAR)
+    searches("geosearch", -7, READONLY, geo::search::geosearch)
         .help("6.2.0", "Returns the members within a circle or a box.")
         .takes_arguments(&[KEY, FROM, BY, ORDER, COUNT, COORDINATES, DISTANCE, HASH]),
     command("geosearchstore", -8, WRITE | DENYOOM, Group::Geo)
@@ -91,16 +93,12 @@ pub(super) const COMMANDS: &[Command] = &[
             COUNT,
             token("storedist", "STOREDIST").optional(),
         ]),
-    command("georadius", -6, WRITE | DENYOOM, Group::Geo)
-        .evaluates(geo::search::georadius)
-        .needs(needs::near)
+    searches("georadius", -6, WRITE | DENYOOM, geo::search::georadius)
         .stores_in_last_key()
         .emits(b'z', "georadiusstore")
-        .one_key(&["RO", "access"])
         .key_behind("STORE", RADIUS_OPTIONS, 6, &["OW", "update"])
         .key_behind("STOREDIST", RADIUS_OPTIONS, 6, &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
-        .costs(NEAR)
         .help("3.2.0", "Returns or stores the members within a distance of a point.")
         .takes_arguments(&[
             KEY,
@@ -116,12 +114,8 @@ pub(super) const COMMANDS: &[Command] = &[
             key("key").of_second_keys().after("STORE").optional(),
             key("key").of_third_keys().after("STOREDIST").optional(),
         ]),
-    command("georadius_ro", -6, READONLY, Group::Geo)
-        .evaluates(geo::search::georadius_ro)
-        .needs(needs::near)
-        .one_key(&["RO", "access"])
+    searches("georadius_ro", -6, READONLY, geo::search::georadius_ro)
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` argument")
-        .costs(NEAR)
         .help("3.2.10", "Returns the members within a distance of a point.")
         .takes_arguments(&[
             KEY,
@@ -135,16 +129,12 @@ pub(super) const COMMANDS: &[Command] = &[
             COUNT,
             ORDER,
         ]),
-    command("georadiusbymember", -5, WRITE | DENYOOM, Group::Geo)
-        .evaluates(geo::search::georadius)
-        .needs(needs::near)
+    searches("georadiusbymember", -5, WRITE | DENYOOM, geo::search::georadius)
         .stores_in_last_key()
         .emits(b'z', "georadiusstore")
-        .one_key(&["RO", "access"])
         .key_behind("STORE", RADIUS_OPTIONS, 5, &["OW", "update"])
         .key_behind("STOREDIST", RADIUS_OPTIONS, 5, &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
-        .costs(NEAR)
         .help("3.2.0", "Returns or stores the members within a distance of another member.")
         .takes_arguments(&[
             KEY,
@@ -159,12 +149,8 @@ pub(super) const COMMANDS: &[Command] = &[
             key("key").of_second_keys().after("STORE").optional(),
             key("key").of_third_keys().after("STOREDIST").optional(),
         ]),
-    command("georadiusbymember_ro", -5, READONLY, Group::Geo)
-        .evaluates(geo::search::georadius_ro)
-        .needs(needs::near)
-        .one_key(&["RO", "access"])
+    searches("georadiusbymember_ro", -5, READONLY, geo::search::georadius_ro)
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments")
-        .costs(NEAR)
         .help("3.2.10", "Returns the members within a distance of another member.")
         .takes_arguments(&[KEY, string("member"), double("radius"), UNIT, COORDINATES, DISTANCE, HASH, COUNT, ORDER]),
 ];

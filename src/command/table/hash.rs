@@ -4,84 +4,71 @@ use super::argument::{Argument, block, double, integer, key, pattern, string, to
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::types::{hash, in_place, needs, random};
+use crate::command::types::{Evaluate, hash, in_place, needs, random};
 use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");
 
-pub(super) const COMMANDS: &[Command] = &[
-    command("hset", -4, WRITE | DENYOOM | FAST, Group::Hash)
-        .blind()
-        .evaluates(hash::hset)
+/// A command that writes the fields that it names.
+const fn writes_fields(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
+    command(name, arity, WRITE | DENYOOM | FAST, Group::Hash)
+        .evaluates(evaluate)
         .needs(needs::named_with_values)
+        .costs(cost::EACH)
+}
+
+/// A command that reads the fields that it names.
+const fn reads_fields(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
+    command(name, arity, READONLY | FAST, Group::Hash).evaluates(evaluate).needs(needs::named).costs(cost::EACH)
+}
+
+/// A command that returns something of every field.
+const fn reads_all(name: &'static str, evaluate: Evaluate) -> Command {
+    command(name, 2, READONLY, Group::Hash)
+        .evaluates(evaluate)
+        .needs(needs::each)
+        .one_key(&["RO", "access"])
+        .tips(&["nondeterministic_output_order"])
+        .costs(cost::ALL)
+        .takes_arguments(&[KEY])
+}
+
+pub(super) const COMMANDS: &[Command] = &[
+    writes_fields("hset", -4, hash::hset)
+        .blind()
         .emits(b'h', "hset")
         .even_if_unchanged()
         .one_key(&["RW", "update"])
-        .costs(cost::EACH)
         .help("2.0.0", "Sets fields of a hash and returns the number of new fields.")
         .takes_arguments(&[KEY, block("field_value", &[string("field"), string("value")]).multiple()]),
-    command("hmset", -4, WRITE | DENYOOM | FAST, Group::Hash)
+    writes_fields("hmset", -4, hash::hmset)
         .blind()
-        .evaluates(hash::hmset)
-        .needs(needs::named_with_values)
         .emits(b'h', "hset")
         .even_if_unchanged()
         .one_key(&["RW", "update"])
         .deprecated("4.0.0", "`HSET` with multiple field-value pairs")
-        .costs(cost::EACH)
         .help("2.0.0", "Sets fields of a hash.")
         .takes_arguments(&[KEY, block("field_value", &[string("field"), string("value")]).multiple()]),
-    command("hsetnx", 4, WRITE | DENYOOM | FAST, Group::Hash)
+    writes_fields("hsetnx", 4, hash::hsetnx)
         .conditional()
-        .evaluates(hash::hsetnx)
-        .needs(needs::named_with_values)
         .emits(b'h', "hset")
         .one_key(&["RW", "insert"])
-        .costs(cost::EACH)
         .help("2.0.0", "Sets a field of a hash only if the field does not exist.")
         .takes_arguments(&[KEY, string("field"), string("value")]),
-    command("hget", 3, READONLY | FAST, Group::Hash)
-        .evaluates(hash::hget)
-        .needs(needs::named)
+    reads_fields("hget", 3, hash::hget)
         .one_key(&["RO", "access"])
-        .costs(cost::EACH)
         .help("2.0.0", "Returns the value of a field.")
         .takes_arguments(&[KEY, string("field")]),
-    command("hmget", -3, READONLY | FAST, Group::Hash)
-        .evaluates(hash::hmget)
-        .needs(needs::named)
+    reads_fields("hmget", -3, hash::hmget)
         .one_key(&["RO", "access"])
-        .costs(cost::EACH)
         .help("2.0.0", "Returns the values of several fields.")
         .takes_arguments(&[KEY, string("field").multiple()]),
-    command("hgetall", 2, READONLY, Group::Hash)
-        .evaluates(hash::hgetall)
-        .needs(needs::each)
+    reads_all("hgetall", hash::hgetall)
         .streams(Shape::Map)
         .answers_in_place(in_place::hgetall)
-        .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output_order"])
-        .costs(cost::ALL)
-        .help("2.0.0", "Returns all fields and values of a hash.")
-        .takes_arguments(&[KEY]),
-    command("hkeys", 2, READONLY, Group::Hash)
-        .evaluates(hash::hkeys)
-        .needs(needs::each)
-        .streams(Shape::Names)
-        .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output_order"])
-        .costs(cost::ALL)
-        .help("2.0.0", "Returns all fields of a hash.")
-        .takes_arguments(&[KEY]),
-    command("hvals", 2, READONLY, Group::Hash)
-        .evaluates(hash::hvals)
-        .needs(needs::each)
-        .streams(Shape::Values)
-        .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output_order"])
-        .costs(cost::ALL)
-        .help("2.0.0", "Returns all values of a hash.")
-        .takes_arguments(&[KEY]),
+        .help("2.0.0", "Returns all fields and values of a hash."),
+    reads_all("hkeys", hash::hkeys).streams(Shape::Names).help("2.0.0", "Returns all fields of a hash."),
+    reads_all("hvals", hash::hvals).streams(Shape::Values).help("2.0.0", "Returns all values of a hash."),
     command("hlen", 2, READONLY | FAST, Group::Hash)
         .evaluates(hash::hlen)
         .needs(needs::number)
@@ -89,18 +76,12 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO"])
         .help("2.0.0", "Counts the fields of a hash.")
         .takes_arguments(&[KEY]),
-    command("hexists", 3, READONLY | FAST, Group::Hash)
-        .evaluates(hash::hexists)
-        .needs(needs::named)
+    reads_fields("hexists", 3, hash::hexists)
         .one_key(&["RO"])
-        .costs(cost::EACH)
         .help("2.0.0", "Checks whether a field exists in a hash.")
         .takes_arguments(&[KEY, string("field")]),
-    command("hstrlen", 3, READONLY | FAST, Group::Hash)
-        .evaluates(hash::hstrlen)
-        .needs(needs::named)
+    reads_fields("hstrlen", 3, hash::hstrlen)
         .one_key(&["RO"])
-        .costs(cost::EACH)
         .help("3.2.0", "Returns the length in bytes of a field's value.")
         .takes_arguments(&[KEY, string("field")]),
     command("hdel", -3, WRITE | FAST, Group::Hash)
@@ -111,22 +92,16 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help("2.0.0", "Removes fields from a hash and returns the number removed.")
         .takes_arguments(&[KEY, string("field").multiple()]),
-    command("hincrby", 4, WRITE | DENYOOM | FAST, Group::Hash)
-        .evaluates(hash::hincrby)
-        .needs(needs::named_with_values)
+    writes_fields("hincrby", 4, hash::hincrby)
         .emits(b'h', "hincrby")
         .even_if_unchanged()
         .one_key(&["RW", "access", "update"])
-        .costs(cost::EACH)
         .help("2.0.0", "Increments the integer value of a field. Concurrent increments on different nodes all count.")
         .takes_arguments(&[KEY, string("field"), integer("increment")]),
-    command("hincrbyfloat", 4, WRITE | DENYOOM | FAST, Group::Hash)
-        .evaluates(hash::hincrbyfloat)
-        .needs(needs::named_with_values)
+    writes_fields("hincrbyfloat", 4, hash::hincrbyfloat)
         .emits(b'h', "hincrbyfloat")
         .even_if_unchanged()
         .one_key(&["RW", "access", "update"])
-        .costs(cost::EACH)
         .help("2.6.0", "Increments the floating-point value of a field, as a read followed by a write.")
         .takes_arguments(&[KEY, string("field"), double("increment")]),
     command("hrandfield", -2, READONLY, Group::Hash)

@@ -6,6 +6,7 @@ use super::execution::MultiKey;
 use super::flag::{FAST, NOSCRIPT, READONLY, WRITE};
 use super::{Command, Group};
 use crate::command::types::any;
+use crate::command::types::update::Updater;
 
 const KEY: Argument = key("key");
 const KEYS: Argument = key("key").multiple();
@@ -13,84 +14,65 @@ const SUM: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
 const CONDITION: Argument =
     one_of("condition", &[token("nx", "NX"), token("xx", "XX"), token("gt", "GT"), token("lt", "LT")]).optional();
 
+/// A command that counts the keys on which it has acted.
+const fn on_each_key(name: &'static str, flags: u16) -> Command {
+    command(name, -2, flags, Group::Generic)
+        .multi_key(MultiKey::OneRound)
+        .tips(SUM)
+        .costs("O(N) in the number of keys")
+        .takes_arguments(&[KEYS])
+}
+
+/// A command that reports a key's expiry.
+const fn reads_expiry(name: &'static str) -> Command {
+    command(name, 2, READONLY | FAST, Group::Generic).one_key(&["RO", "access"]).takes_arguments(&[KEY])
+}
+
+/// A command that changes a key's expiry.
+const fn changes_expiry(name: &'static str, arity: i8, update: Updater) -> Command {
+    command(name, arity, WRITE | FAST, Group::Generic).updates(update).one_key(&["RW", "update"])
+}
+
 pub(super) const COMMANDS: &[Command] = &[
-    command("del", -2, WRITE, Group::Generic)
+    on_each_key("del", WRITE)
         .updates(any::del)
-        .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RM", "delete"])
-        .tips(SUM)
-        .costs("O(N) in the number of keys")
-        .help("1.0.0", "Deletes keys and returns the number deleted.")
-        .takes_arguments(&[KEYS]),
-    command("unlink", -2, WRITE | FAST, Group::Generic)
+        .help("1.0.0", "Deletes keys and returns the number deleted."),
+    on_each_key("unlink", WRITE | FAST)
         .updates(any::del)
-        .multi_key(MultiKey::OneRound)
         .keys(-1, 1, &["RM", "delete"])
-        .tips(SUM)
-        .costs("O(N) in the number of keys")
-        .help("4.0.0", "Deletes keys and returns the number deleted. Memory is always reclaimed in the background.")
-        .takes_arguments(&[KEYS]),
-    command("exists", -2, READONLY | FAST, Group::Generic)
-        .multi_key(MultiKey::OneRound)
+        .help("4.0.0", "Deletes keys and returns the number deleted. Memory is always reclaimed in the background."),
+    on_each_key("exists", READONLY | FAST)
         .keys(-1, 1, &["RO"])
-        .tips(SUM)
-        .costs("O(N) in the number of keys")
-        .help("1.0.0", "Returns how many of the keys exist. A key given twice counts twice.")
-        .takes_arguments(&[KEYS]),
-    command("touch", -2, READONLY | FAST, Group::Generic)
-        .multi_key(MultiKey::OneRound)
+        .help("1.0.0", "Returns how many of the keys exist. A key given twice counts twice."),
+    on_each_key("touch", READONLY | FAST)
         .keys(-1, 1, &["RO"])
-        .tips(SUM)
-        .costs("O(N) in the number of keys")
-        .help("3.2.1", "Reads keys and returns how many of them exist.")
-        .takes_arguments(&[KEYS]),
+        .help("3.2.1", "Reads keys and returns how many of them exist."),
     command("type", 2, READONLY | FAST, Group::Generic)
         .one_key(&["RO"])
         .help("1.0.0", "Returns the type of a key's value.")
         .takes_arguments(&[KEY]),
-    command("ttl", 2, READONLY | FAST, Group::Generic)
-        .one_key(&["RO", "access"])
+    reads_expiry("ttl")
         .tips(&["nondeterministic_output"])
-        .help("1.0.0", "Returns a key's remaining time to live in seconds.")
-        .takes_arguments(&[KEY]),
-    command("pttl", 2, READONLY | FAST, Group::Generic)
-        .one_key(&["RO", "access"])
+        .help("1.0.0", "Returns a key's remaining time to live in seconds."),
+    reads_expiry("pttl")
         .tips(&["nondeterministic_output"])
-        .help("2.6.0", "Returns a key's remaining time to live in milliseconds.")
-        .takes_arguments(&[KEY]),
-    command("expiretime", 2, READONLY | FAST, Group::Generic)
-        .one_key(&["RO", "access"])
-        .help("7.0.0", "Returns a key's expiry as a Unix time in seconds.")
-        .takes_arguments(&[KEY]),
-    command("pexpiretime", 2, READONLY | FAST, Group::Generic)
-        .one_key(&["RO", "access"])
-        .help("7.0.0", "Returns a key's expiry as a Unix time in milliseconds.")
-        .takes_arguments(&[KEY]),
-    command("expire", -3, WRITE | FAST, Group::Generic)
-        .updates(any::expire)
-        .one_key(&["RW", "update"])
+        .help("2.6.0", "Returns a key's remaining time to live in milliseconds."),
+    reads_expiry("expiretime").help("7.0.0", "Returns a key's expiry as a Unix time in seconds."),
+    reads_expiry("pexpiretime").help("7.0.0", "Returns a key's expiry as a Unix time in milliseconds."),
+    changes_expiry("expire", -3, any::expire)
         .help("1.0.0", "Sets a key's time to live in seconds.")
         .takes_arguments(&[KEY, integer("seconds"), CONDITION]),
-    command("pexpire", -3, WRITE | FAST, Group::Generic)
-        .updates(any::pexpire)
-        .one_key(&["RW", "update"])
+    changes_expiry("pexpire", -3, any::pexpire)
         .help("2.6.0", "Sets a key's time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), CONDITION]),
-    command("expireat", -3, WRITE | FAST, Group::Generic)
-        .updates(any::expireat)
-        .one_key(&["RW", "update"])
+    changes_expiry("expireat", -3, any::expireat)
         .help("1.2.0", "Sets a key's expiry to a Unix time in seconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-seconds"), CONDITION]),
-    command("pexpireat", -3, WRITE | FAST, Group::Generic)
-        .updates(any::pexpireat)
-        .one_key(&["RW", "update"])
+    changes_expiry("pexpireat", -3, any::pexpireat)
         .help("2.6.0", "Sets a key's expiry to a Unix time in milliseconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-milliseconds"), CONDITION]),
-    command("persist", 2, WRITE | FAST, Group::Generic)
-        .updates(any::persist)
-        .one_key(&["RW", "update"])
-        .help("2.2.0", "Removes a key's expiry.")
-        .takes_arguments(&[KEY]),
+    changes_expiry("persist", 2, any::persist).help("2.2.0", "Removes a key's expiry.").takes_arguments(&[KEY]),
     command("wait", 3, NOSCRIPT, Group::Generic)
         .categories(&["connection"])
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])

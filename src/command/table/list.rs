@@ -8,53 +8,40 @@ use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
 use crate::command::arguments::is;
 use crate::command::types::many::Pop;
-use crate::command::types::{in_place, list, needs};
+use crate::command::types::{Evaluate, in_place, list, needs};
 use crate::resp::listed::Shape;
 use bytes::Bytes;
 
 const KEY: Argument = key("key");
 
-pub(super) const COMMANDS: &[Command] = &[
-    command("lpush", -3, WRITE | DENYOOM | FAST, Group::List)
+/// A command that adds elements at one end.
+const fn pushes(name: &'static str, evaluate: Evaluate) -> Command {
+    command(name, -3, WRITE | DENYOOM | FAST, Group::List)
+        .evaluates(evaluate)
         .signals()
-        .blind()
-        .evaluates(list::lpush)
         .needs(needs::existence)
         .counts_omitted()
-        .emits(b'l', "lpush")
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
+}
+
+pub(super) const COMMANDS: &[Command] = &[
+    pushes("lpush", list::lpush)
+        .blind()
+        .emits(b'l', "lpush")
         .help("1.0.0", "Prepends elements to a list and returns its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
-    command("rpush", -3, WRITE | DENYOOM | FAST, Group::List)
-        .signals()
+    pushes("rpush", list::rpush)
         .blind()
-        .evaluates(list::rpush)
-        .needs(needs::existence)
-        .counts_omitted()
         .emits(b'l', "rpush")
-        .one_key(&["RW", "insert"])
-        .costs(cost::EACH)
         .help("1.0.0", "Appends elements to a list and returns its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
-    command("lpushx", -3, WRITE | DENYOOM | FAST, Group::List)
-        .signals()
-        .evaluates(list::lpushx)
-        .needs(needs::existence)
-        .counts_omitted()
+    pushes("lpushx", list::lpushx)
         .emits(b'l', "lpush")
-        .one_key(&["RW", "insert"])
-        .costs(cost::EACH)
         .help("2.2.0", "Prepends elements to a list only if the list exists.")
         .takes_arguments(&[KEY, string("element").multiple()]),
-    command("rpushx", -3, WRITE | DENYOOM | FAST, Group::List)
-        .signals()
-        .evaluates(list::rpushx)
-        .needs(needs::existence)
-        .counts_omitted()
+    pushes("rpushx", list::rpushx)
         .emits(b'l', "rpush")
-        .one_key(&["RW", "insert"])
-        .costs(cost::EACH)
         .help("2.2.0", "Appends elements to a list only if the list exists.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("lpop", -2, WRITE | FAST, Group::List)

@@ -5,27 +5,31 @@ use super::build::command;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::types::{needs, random, set};
+use crate::command::types::{Evaluate, needs, random, set};
 use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");
 
+/// A command that stores a combination of sets.
+const fn stores(name: &'static str, evaluate: Evaluate) -> Command {
+    command(name, -3, WRITE | DENYOOM, Group::Set).evaluates(evaluate).stores_in_first_key().emits(b's', name)
+}
+
+/// A command that needs only the members that it names.
+const fn on_members(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> Command {
+    command(name, arity, flags, Group::Set).evaluates(evaluate).needs(needs::named).costs(cost::EACH)
+}
+
 pub(super) const COMMANDS: &[Command] = &[
-    command("sadd", -3, WRITE | DENYOOM | FAST, Group::Set)
+    on_members("sadd", -3, WRITE | DENYOOM | FAST, set::sadd)
         .blind()
-        .evaluates(set::sadd)
-        .needs(needs::named)
         .emits(b's', "sadd")
         .one_key(&["RW", "insert"])
-        .costs(cost::EACH)
         .help("1.0.0", "Adds members to a set and returns the number of new members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    command("srem", -3, WRITE | FAST, Group::Set)
-        .evaluates(set::srem)
-        .needs(needs::named)
+    on_members("srem", -3, WRITE | FAST, set::srem)
         .emits_removal(b's', "srem")
         .one_key(&["RW", "delete"])
-        .costs(cost::EACH)
         .help("1.0.0", "Removes members from a set and returns the number removed.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smembers", 2, READONLY, Group::Set)
@@ -44,27 +48,18 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO"])
         .help("1.0.0", "Counts the members of a set.")
         .takes_arguments(&[KEY]),
-    command("sismember", 3, READONLY | FAST, Group::Set)
-        .evaluates(set::sismember)
-        .needs(needs::named)
+    on_members("sismember", 3, READONLY | FAST, set::sismember)
         .one_key(&["RO"])
-        .costs(cost::EACH)
         .help("1.0.0", "Checks whether a member belongs to a set.")
         .takes_arguments(&[KEY, string("member")]),
-    command("smismember", -3, READONLY | FAST, Group::Set)
-        .evaluates(set::smismember)
-        .needs(needs::named)
+    on_members("smismember", -3, READONLY | FAST, set::smismember)
         .one_key(&["RO", "access"])
-        .costs(cost::EACH)
         .help("6.2.0", "Checks whether each of several members belongs to a set.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    command("smove", 4, WRITE | FAST, Group::Set)
-        .evaluates(set::smove)
-        .needs(needs::named)
+    on_members("smove", 4, WRITE | FAST, set::smove)
         .multi_key(MultiKey::MovesMember)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
-        .costs(cost::EACH)
         .help("1.0.0", "Moves a member from one set to another, in two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys(), string("member")]),
     command("spop", -2, WRITE | FAST, Group::Set)
@@ -114,31 +109,22 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::DIFFERENCE)
         .help("1.0.0", "Returns the difference between the first set and the others.")
         .takes_arguments(&[key("key").multiple()]),
-    command("sinterstore", -3, WRITE | DENYOOM, Group::Set)
-        .evaluates(set::algebra::sinterstore)
+    stores("sinterstore", set::algebra::sinterstore)
         .multi_key(MultiKey::Intersection)
-        .stores_in_first_key()
-        .emits(b's', "sinterstore")
         .one_key(&["RW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("1.0.0", "Stores the intersection of sets in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
-    command("sunionstore", -3, WRITE | DENYOOM, Group::Set)
-        .evaluates(set::algebra::sunionstore)
+    stores("sunionstore", set::algebra::sunionstore)
         .multi_key(MultiKey::Union)
-        .stores_in_first_key()
-        .emits(b's', "sunionstore")
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
         .help("1.0.0", "Stores the union of sets in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
-    command("sdiffstore", -3, WRITE | DENYOOM, Group::Set)
-        .evaluates(set::algebra::sdiffstore)
+    stores("sdiffstore", set::algebra::sdiffstore)
         .multi_key(MultiKey::Difference)
-        .stores_in_first_key()
-        .emits(b's', "sdiffstore")
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::DIFFERENCE)

@@ -8,7 +8,7 @@ use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
 use crate::command::arguments::{has_option, is};
 use crate::command::types::many::Pop;
-use crate::command::types::{needs, random, sorted_set};
+use crate::command::types::{Evaluate, needs, random, sorted_set};
 use bytes::Bytes;
 
 const KEY: Argument = key("key");
@@ -18,6 +18,26 @@ const AGGREGATE: Argument =
         .after("AGGREGATE")
         .optional();
 const WITH_SCORES: Argument = token("withscores", "WITHSCORES").optional();
+
+/// A command that reads a combination of sorted sets.
+const fn combines(name: &'static str, evaluate: Evaluate) -> Command {
+    command(name, -3, READONLY, Group::SortedSet).evaluates(evaluate).counted_keys(1, &["RO", "access"])
+}
+
+/// A command that stores a combination of sorted sets.
+const fn stores(name: &'static str, evaluate: Evaluate) -> Command {
+    command(name, -4, WRITE | DENYOOM, Group::SortedSet)
+        .evaluates(evaluate)
+        .stores_in_first_key()
+        .emits(b'z', name)
+        .one_key(&["OW", "update"])
+        .counted_keys(2, &["RO", "access"])
+}
+
+/// A command that reads one sorted set.
+const fn reads(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> Command {
+    command(name, arity, flags, Group::SortedSet).evaluates(evaluate).one_key(&["RO", "access"])
+}
 
 pub(super) const COMMANDS: &[Command] = &[
     command("zadd", -4, WRITE | DENYOOM | FAST, Group::SortedSet)
@@ -60,33 +80,25 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO"])
         .help("1.2.0", "Counts the members of a sorted set.")
         .takes_arguments(&[KEY]),
-    command("zscore", 3, READONLY | FAST, Group::SortedSet)
-        .evaluates(sorted_set::zscore)
+    reads("zscore", 3, READONLY | FAST, sorted_set::zscore)
         .needs(needs::named)
-        .one_key(&["RO", "access"])
         .costs(cost::EACH)
         .help("1.2.0", "Returns the score of a member.")
         .takes_arguments(&[KEY, string("member")]),
-    command("zmscore", -3, READONLY | FAST, Group::SortedSet)
-        .evaluates(sorted_set::zmscore)
+    reads("zmscore", -3, READONLY | FAST, sorted_set::zmscore)
         .needs(needs::named)
-        .one_key(&["RO", "access"])
         .costs(cost::EACH)
         .help("6.2.0", "Returns the scores of several members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    command("zrank", -3, READONLY | FAST, Group::SortedSet)
-        .evaluates(sorted_set::zrank)
+    reads("zrank", -3, READONLY | FAST, sorted_set::zrank)
         .needs(needs::rank)
         .counts_omitted()
-        .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by ascending score.")
         .takes_arguments(&[KEY, string("member"), token("withscore", "WITHSCORE").optional()]),
-    command("zrevrank", -3, READONLY | FAST, Group::SortedSet)
-        .evaluates(sorted_set::zrevrank)
+    reads("zrevrank", -3, READONLY | FAST, sorted_set::zrevrank)
         .needs(needs::reverse_rank)
         .counts_omitted()
-        .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by descending score.")
         .takes_arguments(&[KEY, string("member"), token("withscore", "WITHSCORE").optional()]),
@@ -128,19 +140,15 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
             integer("count").after("COUNT").optional(),
         ]),
-    command("zrandmember", -2, READONLY, Group::SortedSet)
+    reads("zrandmember", -2, READONLY, random::zrandmember)
         .random()
-        .evaluates(random::zrandmember)
         .needs(needs::sampled)
-        .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
         .help("6.2.0", "Returns random members of a sorted set.")
         .takes_arguments(&[KEY, block("options", &[integer("count"), WITH_SCORES]).optional()]),
-    command("zscan", -3, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::zscan)
+    reads("zscan", -3, READONLY, sorted_set::zscan)
         .needs(needs::page)
-        .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
         .help("2.8.0", "Iterates over the members and scores of a sorted set.")
@@ -151,34 +159,23 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("count").after("COUNT").optional(),
             token("noscores", "NOSCORES").optional(),
         ]),
-    command("zunion", -3, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::algebra::zunion)
+    combines("zunion", sorted_set::algebra::zunion)
         .multi_key(MultiKey::Union)
-        .counted_keys(1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
         .help("6.2.0", "Returns the union of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
-    command("zinter", -3, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::algebra::zinter)
+    combines("zinter", sorted_set::algebra::zinter)
         .multi_key(MultiKey::Intersection)
-        .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("6.2.0", "Returns the intersection of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
-    command("zdiff", -3, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::algebra::zdiff)
+    combines("zdiff", sorted_set::algebra::zdiff)
         .multi_key(MultiKey::Difference)
-        .counted_keys(1, &["RO", "access"])
         .costs(cost::DIFFERENCE)
         .help("6.2.0", "Returns the difference between the first sorted set and the others.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WITH_SCORES]),
-    command("zunionstore", -4, WRITE | DENYOOM, Group::SortedSet)
-        .evaluates(sorted_set::algebra::zunionstore)
+    stores("zunionstore", sorted_set::algebra::zunionstore)
         .multi_key(MultiKey::Union)
-        .stores_in_first_key()
-        .emits(b'z', "zunionstore")
-        .one_key(&["OW", "update"])
-        .counted_keys(2, &["RO", "access"])
         .costs(cost::ALL_KEYS)
         .help("2.0.0", "Stores the union of sorted sets in a key.")
         .takes_arguments(&[
@@ -188,13 +185,8 @@ pub(super) const COMMANDS: &[Command] = &[
             WEIGHTS,
             AGGREGATE,
         ]),
-    command("zinterstore", -4, WRITE | DENYOOM, Group::SortedSet)
-        .evaluates(sorted_set::algebra::zinterstore)
+    stores("zinterstore", sorted_set::algebra::zinterstore)
         .multi_key(MultiKey::Intersection)
-        .stores_in_first_key()
-        .emits(b'z', "zinterstore")
-        .one_key(&["OW", "update"])
-        .counted_keys(2, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("2.0.0", "Stores the intersection of sorted sets in a key.")
         .takes_arguments(&[
@@ -204,20 +196,13 @@ pub(super) const COMMANDS: &[Command] = &[
             WEIGHTS,
             AGGREGATE,
         ]),
-    command("zdiffstore", -4, WRITE | DENYOOM, Group::SortedSet)
-        .evaluates(sorted_set::algebra::zdiffstore)
+    stores("zdiffstore", sorted_set::algebra::zdiffstore)
         .multi_key(MultiKey::Difference)
-        .stores_in_first_key()
-        .emits(b'z', "zdiffstore")
-        .one_key(&["OW", "update"])
-        .counted_keys(2, &["RO", "access"])
         .costs(cost::DIFFERENCE)
         .help("6.2.0", "Stores the difference between the first sorted set and the others in a key.")
         .takes_arguments(&[key("destination"), integer("numkeys"), key("key").of_second_keys().multiple()]),
-    command("zintercard", -3, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::algebra::zintercard)
+    combines("zintercard", sorted_set::algebra::zintercard)
         .multi_key(MultiKey::Intersection)
-        .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("7.0.0", "Counts the members in the intersection of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),

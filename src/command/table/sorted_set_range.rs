@@ -5,7 +5,7 @@ use super::build::command;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::types::{needs, sorted_set};
+use crate::command::types::{Evaluate, needs, sorted_set};
 use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");
@@ -14,13 +14,27 @@ const LIMIT: Argument = block("offset_count", &[integer("offset"), integer("coun
 const SORT_BY: Argument = one_of("sortby", &[token("byscore", "BYSCORE"), token("bylex", "BYLEX")]).optional();
 const REVERSE: Argument = token("rev", "REV").optional();
 
-pub(super) const COMMANDS: &[Command] = &[
-    command("zrange", -4, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::range::zrange)
-        .needs(needs::span)
+/// A command that returns the members in a range.
+const fn reads_range(name: &'static str, evaluate: Evaluate) -> Command {
+    command(name, -4, READONLY, Group::SortedSet)
+        .evaluates(evaluate)
         .streams(Shape::Scores)
         .one_key(&["RO", "access"])
         .costs(cost::RANGE)
+}
+
+/// A command that removes the members in a range.
+const fn removes_range(name: &'static str, evaluate: Evaluate) -> Command {
+    command(name, 4, WRITE, Group::SortedSet)
+        .evaluates(evaluate)
+        .emits_removal(b'z', name)
+        .one_key(&["RW", "delete"])
+        .costs(cost::RANGE)
+}
+
+pub(super) const COMMANDS: &[Command] = &[
+    reads_range("zrange", sorted_set::range::zrange)
+        .needs(needs::span)
         .help("1.2.0", "Returns the members in a rank, score or lexicographical range.")
         .takes_arguments(&[KEY, string("start"), string("stop"), SORT_BY, REVERSE, LIMIT, WITH_SCORES]),
     command("zrangestore", -5, WRITE | DENYOOM, Group::SortedSet)
@@ -41,49 +55,29 @@ pub(super) const COMMANDS: &[Command] = &[
             REVERSE,
             LIMIT,
         ]),
-    command("zrevrange", -4, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::range::zrevrange)
+    reads_range("zrevrange", sorted_set::range::zrevrange)
         .needs(needs::reversed_ranks)
-        .streams(Shape::Scores)
-        .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` argument")
-        .costs(cost::RANGE)
         .help("1.2.0", "Returns the members in a rank range, by descending score.")
         .takes_arguments(&[KEY, integer("start"), integer("stop"), WITH_SCORES]),
-    command("zrangebyscore", -4, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::range::zrangebyscore)
+    reads_range("zrangebyscore", sorted_set::range::zrangebyscore)
         .needs(needs::scores)
-        .streams(Shape::Scores)
-        .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument")
-        .costs(cost::RANGE)
         .help("1.0.5", "Returns the members in a score range.")
         .takes_arguments(&[KEY, double("min"), double("max"), WITH_SCORES, LIMIT]),
-    command("zrevrangebyscore", -4, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::range::zrevrangebyscore)
+    reads_range("zrevrangebyscore", sorted_set::range::zrevrangebyscore)
         .needs(needs::reversed_scores)
-        .streams(Shape::Scores)
-        .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments")
-        .costs(cost::RANGE)
         .help("2.2.0", "Returns the members in a score range, by descending score.")
         .takes_arguments(&[KEY, double("max"), double("min"), WITH_SCORES, LIMIT]),
-    command("zrangebylex", -4, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::range::zrangebylex)
+    reads_range("zrangebylex", sorted_set::range::zrangebylex)
         .needs(needs::names)
-        .streams(Shape::Scores)
-        .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `BYLEX` argument")
-        .costs(cost::RANGE)
         .help("2.8.9", "Returns the members in a lexicographical range. All scores must be equal.")
         .takes_arguments(&[KEY, string("min"), string("max"), LIMIT]),
-    command("zrevrangebylex", -4, READONLY, Group::SortedSet)
-        .evaluates(sorted_set::range::zrevrangebylex)
+    reads_range("zrevrangebylex", sorted_set::range::zrevrangebylex)
         .needs(needs::reversed_names)
-        .streams(Shape::Scores)
-        .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments")
-        .costs(cost::RANGE)
         .help("2.8.9", "Returns the members in a lexicographical range, in reverse order. All scores must be equal.")
         .takes_arguments(&[KEY, string("max"), string("min"), LIMIT]),
     command("zcount", 4, READONLY | FAST, Group::SortedSet)
@@ -102,28 +96,16 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::RANK)
         .help("2.8.9", "Counts the members in a lexicographical range. All scores must be equal.")
         .takes_arguments(&[KEY, string("min"), string("max")]),
-    command("zremrangebyrank", 4, WRITE, Group::SortedSet)
-        .evaluates(sorted_set::range::zremrangebyrank)
+    removes_range("zremrangebyrank", sorted_set::range::zremrangebyrank)
         .needs(needs::ranks)
-        .emits_removal(b'z', "zremrangebyrank")
-        .one_key(&["RW", "delete"])
-        .costs(cost::RANGE)
         .help("2.0.0", "Removes the members in a rank range and returns the number removed.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
-    command("zremrangebyscore", 4, WRITE, Group::SortedSet)
-        .evaluates(sorted_set::range::zremrangebyscore)
+    removes_range("zremrangebyscore", sorted_set::range::zremrangebyscore)
         .needs(needs::scores)
-        .emits_removal(b'z', "zremrangebyscore")
-        .one_key(&["RW", "delete"])
-        .costs(cost::RANGE)
         .help("1.2.0", "Removes the members in a score range and returns the number removed.")
         .takes_arguments(&[KEY, double("min"), double("max")]),
-    command("zremrangebylex", 4, WRITE, Group::SortedSet)
-        .evaluates(sorted_set::range::zremrangebylex)
+    removes_range("zremrangebylex", sorted_set::range::zremrangebylex)
         .needs(needs::names)
-        .emits_removal(b'z', "zremrangebylex")
-        .one_key(&["RW", "delete"])
-        .costs(cost::RANGE)
         .help(
             "2.8.9",
             "Removes the members in a lexicographical range and returns the number removed. All scores must be equal.",

@@ -5,6 +5,7 @@ use super::build::{command, container};
 use super::flag::{DENYOOM, FAST, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group, cost};
 use crate::command::types::blocking;
+use crate::command::types::stream::layout::EvaluateStream;
 use crate::command::types::stream::{delete, entries, groups, idempotency, info, pending, read, redelivery};
 
 const KEY: Argument = key("key");
@@ -27,11 +28,19 @@ const IDMP: Argument = block("idmp", &[string("pid"), string("iid")]).after("IDM
 const EACH_ENTRY: &str = "O(log N) for each entry that is added, removed or returned";
 const VARIES: &[&str] = &["nondeterministic_output"];
 
+/// A command that changes one stream.
+const fn updates(name: &'static str, arity: i8, flags: u16, evaluate: EvaluateStream) -> Command {
+    command(name, arity, flags, Group::Stream).evaluates_stream(evaluate).one_key(&["RW", "update"])
+}
+
+/// A command that removes entries of one stream, or their deliveries.
+const fn deletes(name: &'static str, arity: i8, flags: u16, evaluate: EvaluateStream) -> Command {
+    command(name, arity, flags, Group::Stream).evaluates_stream(evaluate).one_key(&["RW", "delete"])
+}
+
 pub(super) const COMMANDS: &[Command] = &[
-    command("xadd", -5, WRITE | DENYOOM | FAST, Group::Stream)
+    updates("xadd", -5, WRITE | DENYOOM | FAST, entries::xadd)
         .signals()
-        .evaluates_stream(entries::xadd)
-        .one_key(&["RW", "update"])
         .note("UPDATE instead of INSERT because of the optional trimming feature")
         .tips(VARIES)
         .costs(EACH_ENTRY)
@@ -63,22 +72,16 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::RANGE)
         .help("5.0.0", "Returns the entries between two IDs, newest first.")
         .takes_arguments(&[KEY, string("end"), string("start"), COUNT]),
-    command("xdel", -3, WRITE | FAST, Group::Stream)
-        .evaluates_stream(delete::xdel)
-        .one_key(&["RW", "delete"])
+    deletes("xdel", -3, WRITE | FAST, delete::xdel)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Deletes entries and returns the number deleted.")
         .takes_arguments(&[KEY, string("id").multiple()]),
-    command("xtrim", -4, WRITE, Group::Stream)
-        .evaluates_stream(entries::xtrim)
-        .one_key(&["RW", "delete"])
+    deletes("xtrim", -4, WRITE, entries::xtrim)
         .tips(VARIES)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Removes the oldest entries of a stream and returns the number removed.")
         .takes_arguments(&[KEY, block("trim", &[STRATEGY, OPERATOR, string("threshold"), LIMIT, POLICY])]),
-    command("xsetid", -3, WRITE | DENYOOM | FAST, Group::Stream)
-        .evaluates_stream(entries::xsetid)
-        .one_key(&["RW", "update"])
+    updates("xsetid", -3, WRITE | DENYOOM | FAST, entries::xsetid)
         .costs(cost::RANK)
         .help("5.0.0", "Sets the last ID and the counters of a stream.")
         .takes_arguments(&[
@@ -108,9 +111,7 @@ pub(super) const COMMANDS: &[Command] = &[
             token("noack", "NOACK").optional(),
             STREAMS,
         ]),
-    command("xack", -4, WRITE | FAST, Group::Stream)
-        .evaluates_stream(pending::xack)
-        .one_key(&["RW", "update"])
+    updates("xack", -4, WRITE | FAST, pending::xack)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Acknowledges pending entries and returns the number acknowledged.")
         .takes_arguments(&[KEY, GROUP, string("id").multiple()]),
@@ -121,9 +122,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(log N) for each consumer or pending entry that is examined")
         .help("5.0.0", "Summarizes or lists the pending entries of a group.")
         .takes_arguments(&[KEY, GROUP, block("filters", PENDING_FILTERS).optional()]),
-    command("xclaim", -6, WRITE | FAST, Group::Stream)
-        .evaluates_stream(pending::xclaim)
-        .one_key(&["RW", "update"])
+    updates("xclaim", -6, WRITE | FAST, pending::xclaim)
         .tips(VARIES)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Transfers pending entries to a consumer.")
@@ -140,16 +139,12 @@ pub(super) const COMMANDS: &[Command] = &[
             JUSTID,
             string("lastid").after("LASTID").optional(),
         ]),
-    command("xautoclaim", -6, WRITE | FAST, Group::Stream)
-        .evaluates_stream(pending::xautoclaim)
-        .one_key(&["RW", "delete"])
+    deletes("xautoclaim", -6, WRITE | FAST, pending::xautoclaim)
         .tips(VARIES)
         .costs("O(log N) for each pending entry that is examined")
         .help("6.2.0", "Finds idle pending entries and transfers them to a consumer.")
         .takes_arguments(&[KEY, GROUP, CONSUMER, string("min-idle-time"), string("start"), COUNT, JUSTID]),
-    command("xdelex", -5, WRITE | FAST, Group::Stream)
-        .evaluates_stream(delete::xdelex)
-        .one_key(&["RW", "delete"])
+    deletes("xdelex", -5, WRITE | FAST, delete::xdelex)
         .costs("O(log N) for each ID, and with DELREF or ACKED for each group")
         .help("8.2.0", "Deletes entries, with a policy for those that a group has not acknowledged.")
         .takes_arguments(&[KEY, POLICY, IDS]),
@@ -159,9 +154,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(log N) for each ID, and with DELREF or ACKED for each group")
         .help("8.2.0", "Acknowledges pending entries and deletes them.")
         .takes_arguments(&[KEY, GROUP, POLICY, IDS]),
-    command("xnack", -7, WRITE | FAST, Group::Stream)
-        .evaluates_stream(redelivery::xnack)
-        .one_key(&["RW", "update"])
+    updates("xnack", -7, WRITE | FAST, redelivery::xnack)
         .costs("O(log N) for each ID")
         .help("8.8.0", "Releases pending entries, so that any consumer can claim them at once.")
         .takes_arguments(&[
@@ -172,9 +165,7 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("count").after("RETRYCOUNT").optional(),
             token("force", "FORCE").optional(),
         ]),
-    command("xcfgset", -2, WRITE | FAST, Group::Stream)
-        .evaluates_stream(idempotency::xcfgset)
-        .one_key(&["RW", "update"])
+    updates("xcfgset", -2, WRITE | FAST, idempotency::xcfgset)
         .costs("O(log N) for each idempotent ID that is removed")
         .help("8.6.0", "Sets how many idempotent IDs a stream remembers, and for how long.")
         .takes_arguments(&[
@@ -182,9 +173,7 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("idmp-duration").after("IDMP-DURATION").optional(),
             integer("idmp-maxsize").after("IDMP-MAXSIZE").optional(),
         ]),
-    command("xidmprecord", 5, WRITE | DENYOOM | FAST, Group::Stream)
-        .evaluates_stream(idempotency::xidmprecord)
-        .one_key(&["RW", "update"])
+    updates("xidmprecord", 5, WRITE | DENYOOM | FAST, idempotency::xidmprecord)
         .costs(cost::RANK)
         .help("8.6.2", "Gives an existing entry an idempotent ID.")
         .takes_arguments(&[KEY, string("pid"), string("iid"), string("stream-id")]),

@@ -22,7 +22,7 @@ const CONDITIONS: &[Argument] = &[
     integer("ifdeq-digest").after("IFDEQ"),
     integer("ifdne-digest").after("IFDNE"),
 ];
-const EXPIRATION: [Argument; 5] = [
+pub(super) const EXPIRATION: [Argument; 5] = [
     integer("seconds").after("EX"),
     integer("milliseconds").after("PX"),
     unix_time("unix-time-seconds").after("EXAT"),
