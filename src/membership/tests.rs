@@ -73,18 +73,7 @@ async fn listen() -> (TcpListener, u16) {
 }
 
 fn request(n: u8, start_number: u64, port: u16) -> JoinRequest {
-    JoinRequest {
-        cluster_name: "town".into(),
-        cluster_id: None,
-        id: NodeId([n; 20]),
-        host: "127.0.0.1".into(),
-        port: 1,
-        cluster_port: port,
-        zone: String::new(),
-        weight: 1,
-        start_number,
-        announced: Announced::default(),
-    }
+    JoinRequest { host: "127.0.0.1".into(), port: 1, cluster_port: port, start_number, ..JoinRequest::of_node(n) }
 }
 
 fn hooks(disk: &Arc<Disk>) -> Hooks {
@@ -114,16 +103,8 @@ fn hooks(disk: &Arc<Disk>) -> Hooks {
 }
 
 fn settings(me: JoinRequest, seeds: &[u16]) -> Settings {
-    let identity = Identity {
-        cluster_name: me.cluster_name.clone(),
-        secret: b"sesame".to_vec(),
-        previous_secret: None,
-        lineage: Default::default(),
-        node_id: me.id,
-        start_number: me.start_number,
-        host: me.host.clone(),
-        cluster_port: me.cluster_port,
-    };
+    let (start_number, cluster_port) = (me.start_number, me.cluster_port);
+    let identity = Identity { start_number, cluster_port, ..Identity::of_node(me.id.0[0]) };
     Settings {
         random_seed: u64::from(me.id.0[0]),
         vote: None,
@@ -184,6 +165,11 @@ impl TestNode {
         self.membership.stop().await;
     }
 
+    /// Starts the second incarnation of a closed node, at another address and without seeds.
+    async fn restarted(&self) -> TestNode {
+        try_open((self.id.0[0], 2), listen().await, &[], self.disk.clone()).await.unwrap()
+    }
+
     fn reachable(&self) -> usize {
         self.membership.stats().members_up
     }
@@ -206,6 +192,13 @@ async fn three_nodes() -> [TestNode; 3] {
     let test_nodes = [open(1, one, &seeds).await, open(2, two, &seeds).await, open(3, three, &seeds).await];
     until("the three nodes find each other", || test_nodes.iter().all(|test_node| test_node.reachable() == 3)).await;
     test_nodes
+}
+
+/// Stops the third node, and waits until the other two have noticed.
+async fn stop_third(test_nodes: &[TestNode]) {
+    test_nodes[2].close().await;
+    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
+        .await;
 }
 
 fn same_view(test_nodes: &[TestNode]) -> bool {
@@ -319,13 +312,13 @@ fn reach(test_node: &TestNode, own: u64, seen: &[(u8, &TestNode, u64)]) {
 
 #[tokio::test]
 async fn a_restarted_node_catches_up_only_after_it_has_tried_every_link() {
-    let [_running, mut slow, restarted] = three_nodes().await;
-    restarted.close().await;
+    let [_running, mut slow, stopped] = three_nodes().await;
+    stopped.close().await;
     slow.close().await;
     drop((&mut slow.serving).await);
     // The kernel accepts connections to this port, but the handshake gets no response.
     let silent = TcpListener::bind(("127.0.0.1", slow.port)).await.unwrap();
-    let restarted = try_open((3, 2), listen().await, &[], restarted.disk).await.unwrap();
+    let restarted = stopped.restarted().await;
     until("the running node responds", || *restarted.membership.compared.borrow()).await;
     let mut caught_up = std::pin::pin!(restarted.membership.caught_up(2 * SOON));
     assert!(timeout(Duration::ZERO, &mut caught_up).await.is_err(), "one link is still connecting");
@@ -336,9 +329,7 @@ async fn a_restarted_node_catches_up_only_after_it_has_tried_every_link() {
 #[tokio::test]
 async fn a_flush_covers_every_write_that_a_reachable_node_made_or_received() {
     let mut test_nodes = three_nodes().await;
-    test_nodes[2].close().await;
-    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
-        .await;
+    stop_third(&test_nodes).await;
     reach(&test_nodes[0], 50, &[(1, &test_nodes[2], 7), (2, &test_nodes[2], 90)]);
     reach(&test_nodes[1], 40, &[(1, &test_nodes[2], 9), (1, &test_nodes[0], 8)]);
     test_nodes[0].membership.flush(0b10).await.unwrap();
@@ -357,8 +348,7 @@ async fn a_flush_covers_every_write_that_a_reachable_node_made_or_received() {
         (lines.len(), lines[&1].of(test_nodes[0].id.tag()), lines[&1].of(test_nodes[2].id.tag())),
         (16, Hlc(51), Hlc(9))
     );
-    let disk = test_nodes[2].disk.clone();
-    test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
+    test_nodes[2] = test_nodes[2].restarted().await;
     test_nodes[2].membership.caught_up(SOON).await;
     assert_eq!(*test_nodes[2].disk.lines.lock(), lines, "a returning node catches up first");
 }
@@ -385,13 +375,10 @@ async fn an_acknowledged_swap_applies_everywhere_and_reaches_a_returning_node() 
     let stored = |test_node: &TestNode| [0, 1, 2].map(|index| test_node.membership.databases().stored(index));
     test_nodes[0].membership.swap_databases(0, 1).await.unwrap();
     test_nodes.iter().for_each(|test_node| assert_eq!(stored(test_node), [1, 0, 2]));
-    test_nodes[2].close().await;
-    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
-        .await;
+    stop_third(&test_nodes).await;
     test_nodes[1].membership.swap_databases(1, 2).await.unwrap();
     test_nodes[..2].iter().for_each(|test_node| assert_eq!(stored(test_node), [1, 2, 0]));
-    let disk = test_nodes[2].disk.clone();
-    test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
+    test_nodes[2] = test_nodes[2].restarted().await;
     test_nodes[2].membership.caught_up(SOON).await;
     assert_eq!(stored(&test_nodes[2]), [1, 2, 0], "a returning node catches up first");
     assert_eq!(test_nodes[2].membership.view().places.databases(), test_nodes[2].membership.databases());
@@ -427,9 +414,7 @@ async fn the_swap_log_is_compacted_unless_a_node_is_down() {
     until("the swap log is compacted", || test_nodes.iter().all(|test_node| kept(test_node) < compacted_bytes_max))
         .await;
     test_nodes.iter().for_each(|test_node| assert_eq!(test_node.membership.databases().stored(3), 3));
-    test_nodes[2].close().await;
-    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
-        .await;
+    stop_third(&test_nodes).await;
     let refused = async |test_node: &TestNode| {
         for _ in 0..=SWAPS_MAX {
             if let Err(why) = test_node.membership.swap_databases(3, 4).await {
@@ -441,8 +426,7 @@ async fn the_swap_log_is_compacted_unless_a_node_is_down() {
     let why = refused(&test_nodes[1]).await;
     let before = test_nodes[0].membership.databases();
     assert!(matches!(&why, NotDone::NothingChanged(why) if why.contains(&test_nodes[2].id.to_string())), "{why}");
-    let disk = test_nodes[2].disk.clone();
-    test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
+    test_nodes[2] = test_nodes[2].restarted().await;
     test_nodes[2].membership.caught_up(SOON).await;
     assert_eq!(test_nodes[2].membership.databases(), before);
     wait_until_swapped(&test_nodes[0]).await;
@@ -465,9 +449,7 @@ async fn wait_until_swapped(test_node: &TestNode) {
 #[tokio::test]
 async fn a_stopped_node_stays_a_member_and_rejoins_from_its_saved_state() {
     let mut test_nodes = three_nodes().await;
-    test_nodes[2].close().await;
-    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
-        .await;
+    stop_third(&test_nodes).await;
     assert_eq!(test_nodes[0].membership.view().nodes.len(), 3, "a node that is down stays a member");
     let policy = Policy { n: 5, ..Policy::default() };
     test_nodes[0].membership.set_policy(1, policy).await.unwrap();
@@ -475,8 +457,7 @@ async fn a_stopped_node_stays_a_member_and_rejoins_from_its_saved_state() {
     for test_node in &test_nodes {
         test_node.disk.holds_data.store(true, Ordering::Relaxed);
     }
-    let disk = test_nodes[2].disk.clone();
-    test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
+    test_nodes[2] = test_nodes[2].restarted().await;
     assert!(test_nodes[2].membership.is_formed(), "the node resumes without seeds");
     until("all nodes are reachable", || {
         test_nodes.iter().all(|test_node| test_node.reachable() == 3) && same_view(&test_nodes)

@@ -405,54 +405,16 @@ fn node(member: &Member, is_dead: bool, way: Option<(Arc<Link>, Arc<Health>)>) -
 impl View {
     /// The first node's view of five nodes with N=3. It has no links, so all nodes count as reachable.
     pub(crate) fn five() -> View {
-        let ids: Vec<NodeId> = (1..=5).map(|n| NodeId([n; 20])).collect();
-        let position =
-            |id: &NodeId| RingPosition { joined: 1, id: *id, left: None, node: *id, zone: String::new(), weight: 1 };
-        let quorums = [Quorums::new(3, 2, 2); 16];
-        let list = MemberList {
-            positions: ids.iter().map(position).collect(),
-            splits: Vec::new(),
-            quorums,
-            is_even: false,
-            regions: Default::default(),
+        let alone = |n: u8| {
+            let (cluster_name, host) = (String::new(), String::new());
+            let me = JoinRequest { cluster_name, host, port: 0, cluster_port: 0, ..JoinRequest::of_node(n) };
+            View::alone(&me, Partitions::new(16).unwrap(), &[Policy::default(); 16])
         };
-        let founded = Partitions::new(16).unwrap();
-        let node = |id: NodeId| Node {
-            id,
-            incarnation: 1,
-            tag: id.tag(),
-            host: String::new(),
-            port: 0,
-            cluster_port: 0,
-            announced: Announced::default(),
-            zone: String::new(),
-            weight: 1,
-            region: String::new(),
-            is_distant: false,
-            is_dead: false,
-            link: None,
-            health: Arc::new(Health::default()),
-        };
-        let policies = [Policy { n: 3, ..Policy::default() }; 16];
-        View {
-            leased_databases: 0,
-            me: 0,
-            ring: Arc::new(list.ring(founded, &ids)),
-            nodes: ids.into_iter().map(node).collect(),
-            other: None,
-            phase: Phase::Stable,
-            version: 0,
-            configuration: Arc::new(Configuration::first(list)),
-            founded,
-            epoch: 1,
-            membership_fingerprint: 1,
-            ring_fingerprint: 1,
-            places: Places::default(),
-            policies,
-            configured: policies,
-            cluster_name: String::new(),
-            cluster_id: 1,
-        }
+        let mut list = alone(1).configuration.ring.clone();
+        list.positions = (1..=5).flat_map(|n| alone(n).configuration.ring.positions.clone()).collect();
+        let nodes = (1..=5).flat_map(|n| alone(n).nodes).collect();
+        View { nodes, epoch: 1, membership_fingerprint: 1, ring_fingerprint: 1, cluster_id: 1, ..alone(1) }
+            .with_list(list)
     }
 
     /// This view with the ring and the quorums of another list.

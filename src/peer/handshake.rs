@@ -332,16 +332,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn identity(node: u8) -> Identity {
-        Identity {
-            cluster_name: "town".into(),
-            secret: b"sesame".to_vec(),
-            previous_secret: None,
-            lineage: Default::default(),
-            node_id: NodeId([node; 20]),
-            start_number: 7,
-            host: "127.0.0.1".into(),
-            cluster_port: 17000,
-        }
+        Identity { start_number: 7, cluster_port: 17000, ..Identity::of_node(node) }
     }
 
     fn run(dialing: &Identity, accepting: &Identity) -> Result<(Hello, Hello), HandshakeError> {

@@ -40,6 +40,23 @@ pub struct Identity {
     pub cluster_port: u16,
 }
 
+#[cfg(test)]
+impl Identity {
+    /// The identity of a node whose id consists of the byte `node`.
+    pub(crate) fn of_node(node: u8) -> Identity {
+        Identity {
+            cluster_name: "town".into(),
+            secret: b"sesame".to_vec(),
+            previous_secret: None,
+            lineage: Default::default(),
+            node_id: NodeId([node; 20]),
+            start_number: 1,
+            host: "127.0.0.1".into(),
+            cluster_port: 0,
+        }
+    }
+}
+
 /// Size limits and timeouts. The defaults are for production; tests and simulations reduce them.
 #[derive(Clone, Debug)]
 pub struct Limits {

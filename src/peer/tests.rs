@@ -25,16 +25,7 @@ use tokio::time::timeout;
 const SOON: Duration = Duration::from_secs(10);
 
 fn identity(node: u8) -> Identity {
-    Identity {
-        cluster_name: "town".into(),
-        secret: b"sesame".to_vec(),
-        previous_secret: None,
-        lineage: Default::default(),
-        node_id: NodeId([node; 20]),
-        start_number: 1,
-        host: "127.0.0.1".into(),
-        cluster_port: 0,
-    }
+    Identity::of_node(node)
 }
 
 fn settings(identity: Identity) -> Arc<PeerSettings> {
@@ -115,6 +106,12 @@ async fn pair(ours: Arc<PeerSettings>) -> (TestNode, Arc<Link>, Changes) {
     let (link, mut changes) = link_to(&test_node.address, &ours, 2);
     assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
     (test_node, link, changes)
+}
+
+/// Whether the other end closes the connection without sending anything.
+async fn is_closed(connection: &mut Connection) -> bool {
+    let (frames, mut buffer) = (FrameReader::new(1000), BytesMut::new());
+    timeout(SOON, connection.reader.read_buf(&frames, &mut buffer)).await.expect("in time").unwrap_or(0) == 0
 }
 
 async fn until(what: impl Fn() -> bool) {
@@ -439,13 +436,7 @@ async fn a_corrupt_frame_closes_the_link_on_either_side() {
 
     let mut connection = dial(&settings(identity(1)), &test_node.address, None).await.unwrap();
     connection.writer.write_all(&bytes).await.unwrap();
-    assert_eq!(
-        timeout(SOON, connection.reader.read_buf(&FrameReader::new(1000), &mut BytesMut::new()))
-            .await
-            .unwrap()
-            .unwrap_or(0),
-        0
-    );
+    assert!(is_closed(&mut connection).await);
     assert_eq!(PeerStats::read(&test_node.settings.stats.frames_corrupt), 1);
     assert!(test_node.echo.notifications.lock().is_empty());
 
@@ -477,13 +468,7 @@ async fn new_incarnation_closes_the_connections_of_the_old_one() {
     let mut old = dial(&settings(identity(1)), &test_node.address, None).await.unwrap();
     let with_new_epoch = settings(Identity { start_number: 2, ..identity(1) });
     let mut new = dial(&with_new_epoch, &test_node.address, None).await.unwrap();
-    assert_eq!(
-        timeout(SOON, old.reader.read_buf(&FrameReader::new(1000), &mut BytesMut::new()))
-            .await
-            .expect("closed")
-            .unwrap_or(0),
-        0
-    );
+    assert!(is_closed(&mut old).await);
     let mut call = BytesMut::new();
     encode_into(&mut call, Kind::Call, 9, b"alive");
     new.writer.write_all(&call).await.unwrap();

@@ -167,18 +167,7 @@ mod tests {
     use crate::dynamo::message::control::Announced;
 
     fn request(n: u8) -> JoinRequest {
-        JoinRequest {
-            cluster_name: "town".into(),
-            cluster_id: None,
-            id: NodeId([n; 20]),
-            host: format!("node-{n}"),
-            port: 7000,
-            cluster_port: 17000,
-            zone: String::new(),
-            weight: 1,
-            start_number: 1,
-            announced: Announced::default(),
-        }
+        JoinRequest::of_node(n)
     }
 
     fn refused(request: &JoinRequest, holds_data: bool) -> Refusal {

@@ -231,6 +231,25 @@ pub struct JoinRequest {
     pub announced: Announced,
 }
 
+#[cfg(test)]
+impl JoinRequest {
+    /// The request of a new node whose id consists of the byte `n`.
+    pub(crate) fn of_node(n: u8) -> JoinRequest {
+        JoinRequest {
+            cluster_name: "town".into(),
+            cluster_id: None,
+            id: NodeId([n; 20]),
+            host: format!("node-{n}"),
+            port: 7000,
+            cluster_port: 17000,
+            zone: String::new(),
+            weight: 1,
+            start_number: 1,
+            announced: Announced::default(),
+        }
+    }
+}
+
 /// The parts of a node's address, other than its host, that are announced to cluster clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Announced {
@@ -390,18 +409,8 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let request = JoinRequest {
-            cluster_name: "town".into(),
-            cluster_id: Some(7),
-            id: NodeId([3; 20]),
-            host: "node-3".into(),
-            port: 7003,
-            cluster_port: 17003,
-            zone: String::new(),
-            weight: 1,
-            start_number: 2,
-            announced: Announced { port: 8003, hostname: "node-3.example".into() },
-        };
+        let announced = Announced { port: 8003, hostname: "node-3.example".into() };
+        let request = JoinRequest { cluster_id: Some(7), start_number: 2, announced, ..JoinRequest::of_node(3) };
         for message in [
             Control::Join(request),
             Control::JoinResponse(Err(Refusal::HoldsData)),

@@ -98,7 +98,7 @@ async fn a_new_node_joins_a_cluster_with_data_and_serves_once_all_nodes_know_it(
     assert!(test_nodes[0].membership.is_latest(4).await && !test_nodes[0].membership.is_latest(3).await);
     // The new node is a full member, so it can restart without seeds.
     four.close().await;
-    let four = try_open((4, 2), listen().await, &[], four.disk.clone()).await.unwrap();
+    let four = four.restarted().await;
     assert!(four.membership.is_formed());
 }
 
@@ -152,7 +152,7 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
         assert_eq!(named(&before), named(&after));
     }
     // The dead node restarts. No node contacts it, but it discovers that it was removed.
-    let dead = try_open((3, 2), super::listen().await, &[], dead.disk.clone()).await.unwrap();
+    let dead = dead.restarted().await;
     timeout(SOON, dead.membership.gone()).await.expect("the dead node learns of its removal");
 }
 
@@ -191,9 +191,7 @@ async fn a_vote_that_its_proposer_has_abandoned_is_decided_without_it() {
 #[tokio::test]
 async fn a_change_blocked_by_an_unreachable_node_can_be_cancelled() {
     let test_nodes = three_with_data().await;
-    test_nodes[2].close().await;
-    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
-        .await;
+    stop_third(&test_nodes).await;
     let four = newcomer(4, &test_nodes[0]).await;
     let waits = |test_node: &TestNode| format!("{:?}", test_node.membership.change().waits_for);
     until("the change waits for the third node", || waits(&test_nodes[0]).contains(&test_nodes[2].id.to_string()))
