@@ -59,7 +59,6 @@ impl CallerState {
         self.ticket().is_some_and(|ticket| ticket.is_declined.load(Ordering::Relaxed))
     }
 
-    /// Sets the [ticket](CallerState::ticket).
     pub fn set_ticket(&self, ticket: Option<Arc<Ticket>>) {
         *self.ticket.lock() = ticket;
     }

@@ -60,7 +60,6 @@ impl Ticket {
         self.is_in_doubt.store(true, Relaxed);
     }
 
-    /// Whether [`Ticket::set_in_doubt`] was called.
     pub(super) fn is_in_doubt(&self) -> bool {
         self.is_in_doubt.load(Relaxed)
     }

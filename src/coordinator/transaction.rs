@@ -91,6 +91,13 @@ pub struct Transaction {
 }
 
 impl Transaction {
+    /// Makes `open` the caller's transaction, until the result is dropped.
+    fn new(coordinator: &Arc<Coordinator>, caller: &Arc<CallerState>, open: Open) -> Transaction {
+        let (coordinator, caller, open) = (coordinator.clone(), caller.clone(), Arc::new(open));
+        caller.set_transaction(Some(open.clone()));
+        Transaction { coordinator, caller, open, records: Vec::new(), is_released: false }
+    }
+
     /// Whether the transaction is in a group, in which case its writes are not visible before its [`Commit`] is done.
     pub fn is_in_group(&self) -> bool {
         !self.open.is_alone()
@@ -287,15 +294,8 @@ impl Coordinator {
                 Box::pin(turn.group().borrow_copies(footprint.limit() / 8)).await;
             }
         }
-        let open = Arc::new(Open::new(kind, self.now_ms(), state, footprint, named, ticket, &self.replica));
-        caller.set_transaction(Some(open.clone()));
-        let transaction = Transaction {
-            coordinator: self.clone(),
-            caller: caller.clone(),
-            open,
-            records: Vec::new(),
-            is_released: false,
-        };
+        let open = Open::new(kind, self.now_ms(), state, footprint, named, ticket, &self.replica);
+        let transaction = Transaction::new(self, caller, open);
         if mode == Mode::InPlace {
             Box::pin(transaction.continue_in_place()).await?;
         }
@@ -304,26 +304,10 @@ impl Coordinator {
 
     /// Starts a transaction in a cluster that is expected to change nothing. It supports only [`Open::try_run`].
     pub fn begin_unlocked(self: &Arc<Self>, caller: &Arc<CallerState>, holder: Arc<Holder>) -> Option<Transaction> {
-        let state = State::Unlocked(
-            Unlocked::new(&self.participant).filter(|_| !self.executor.always_locks_first.load(Relaxed))?,
-        );
-        let open = Arc::new(Open::new(
-            TransactionKind::StrictCommands,
-            self.now_ms(),
-            state,
-            Footprint::new(holder),
-            0,
-            None,
-            &self.replica,
-        ));
-        caller.set_transaction(Some(open.clone()));
-        Some(Transaction {
-            coordinator: self.clone(),
-            caller: caller.clone(),
-            open,
-            records: Vec::new(),
-            is_released: false,
-        })
+        let unlocked = Unlocked::new(&self.participant).filter(|_| !self.executor.always_locks_first.load(Relaxed))?;
+        let (kind, state) = (TransactionKind::StrictCommands, State::Unlocked(unlocked));
+        let open = Open::new(kind, self.now_ms(), state, Footprint::new(holder), 0, None, &self.replica);
+        Some(Transaction::new(self, caller, open))
     }
 
     /// The clock reading that a connection's expiry checks use. As in Redis, it is frozen during a transaction.

@@ -257,7 +257,12 @@ impl AckLog {
     /// Waits until `replicas` replicas besides the coordinator have acknowledged each of the connection's writes since
     /// the last call, or until the timeout, if there is one. Returns how many have, or `all` if nothing was written.
     pub async fn wait(&self, replicas: usize, timeout: Option<Duration>, all: usize) -> usize {
-        self.answer(self.wait_for(replicas, timeout, all, |log| log.least).await)
+        let standing = self.wait_for(replicas, timeout, all, |log| log.least).await;
+        // The next WAIT ignores the finished writes that this one has covered.
+        let mut log = self.log.lock();
+        log.prune();
+        log.least = None;
+        standing
     }
 
     /// When the first write that WAITAOF has to cover ended, in Unix milliseconds; `None` if nothing was ever written.
@@ -321,14 +326,6 @@ impl AckLog {
                 return self.log.lock().standing(finished).unwrap_or(all);
             }
         }
-    }
-
-    /// Resets the count, so that the next WAIT ignores the finished writes that this one has covered.
-    fn answer(&self, standing: usize) -> usize {
-        let mut log = self.log.lock();
-        log.prune();
-        log.least = None;
-        standing
     }
 }
 

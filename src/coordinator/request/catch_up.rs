@@ -60,7 +60,6 @@ pub struct Waiting {
     pub waited: u8,
 }
 
-/// How catching up ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CaughtUp {
     /// The lagging node now has everything that the other node had when the catch-up was requested.
@@ -163,20 +162,16 @@ impl CatchUps {
 pub async fn copy_at(node: &Node, key: &StorageKey, timeout: Duration) -> Result<Object, String> {
     let mut requests = Requests::default();
     requests.read(key, Digest::default());
-    match ask(node, requests, timeout).await? {
+    let link = node.link.as_ref().ok_or("there is no link to it")?;
+    let body = link.ask(requests.into_body(), timeout).await.map_err(|error| error.to_string())?;
+    let response = spawn_blocking(move || read_responses(&body, 1).ok()?.pop()).await;
+    match response.ok().flatten().ok_or("its response is unreadable")? {
         Response::Object(object) => Ok(object),
         Response::Same => Ok(Object::default()),
         Response::Refused(Refusal::Damaged) => Err("its record is damaged".to_owned()),
         Response::Refused(Refusal::Rebuilding) => Err("it is starting, or rebuilding its copies".to_owned()),
         _ => Err("it could not read the key; check its log".to_owned()),
     }
-}
-
-async fn ask(node: &Node, requests: Requests, timeout: Duration) -> Result<Response, String> {
-    let link = node.link.as_ref().ok_or("there is no link to it")?;
-    let body = link.ask(requests.into_body(), timeout).await.map_err(|error| error.to_string())?;
-    let response = spawn_blocking(move || read_responses(&body, 1).ok()?.pop()).await;
-    response.ok().flatten().ok_or_else(|| "its response is unreadable".to_owned())
 }
 
 #[cfg(test)]

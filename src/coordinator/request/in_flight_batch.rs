@@ -50,7 +50,7 @@ pub struct InFlightBatch {
     /// The frames that replicas have yet to answer. The links time them out unless the replicas report progress.
     unanswered: AtomicUsize,
     /// The lease generation under which this node is the first home of some of the batch's keys.
-    generation: Option<Generation>,
+    pub(super) generation: Option<Generation>,
     /// Whether a write that this node cannot store may still go to another one.
     may_leave: bool,
     /// See [`Caller::holds_locks`].
@@ -446,11 +446,6 @@ impl InFlightBatch {
 /// Connects batches with [drafts](crate::coordinator::request::voted): takes their outcomes, and completes their
 /// replication.
 impl InFlightBatch {
-    /// The generation of the leases under which this node is the first home of some of its keys.
-    pub fn generation(&self) -> Option<Generation> {
-        self.generation
-    }
-
     /// Prepares for a draft of a large value, which takes longer and may repeat an earlier attempt's claims for memory.
     pub(super) fn expect_large_draft(&self, bytes: usize) {
         self.extend_deadline(Instant::now(), bytes);

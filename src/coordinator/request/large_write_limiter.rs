@@ -97,9 +97,8 @@ mod tests {
     fn batch(bytes: usize) -> Vec<Operation> {
         let key = StorageKey::new(0, &Bytes::from_static(b"k")).unwrap();
         let put = Put { value: Some(Bytes::from(vec![0; bytes])), expiry: None, basis: Basis::Local, id: None };
-        let read =
-            Operation { key: key.clone(), kind: OperationKind::Get, r: None, w: None, local: Default::default() };
-        vec![read, Operation { key, kind: OperationKind::Put(put), r: None, w: None, local: Default::default() }]
+        let read = Operation::new(key.clone(), OperationKind::Get);
+        vec![read, Operation::new(key, OperationKind::Put(put))]
     }
 
     fn now<T>(future: impl Future<Output = T>) -> Option<T> {

@@ -43,7 +43,6 @@ pub enum Ended {
 /// One operation of a batch.
 pub struct Op {
     key: StorageKey,
-    /// The operation's progress.
     pub state: OpState,
     ended: Option<Ended>,
     decided: bool,
@@ -64,7 +63,6 @@ pub struct Op {
 pub enum OpState {
     /// A write coordinated here.
     Put {
-        /// The write's quorum machine.
         machine: put::Put,
         /// The copy to send. It is dropped once every replica has responded.
         stored: Option<Stored>,

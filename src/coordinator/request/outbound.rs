@@ -145,7 +145,6 @@ impl Outbound {
         }
     }
 
-    /// The frame of a peer.
     pub fn frame(&mut self, node: u16) -> &mut Frame {
         let at = self.frames.iter().position(|(to, _)| *to == node).unwrap_or_else(|| {
             self.frames.push((node, Frame::default()));

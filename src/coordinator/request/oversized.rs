@@ -43,18 +43,7 @@ mod tests {
     #[test]
     fn an_oversized_key_reads_as_absent_and_cannot_be_written() {
         let view = View::five();
-        let of = |bytes: usize, kind| {
-            outcome(
-                &view,
-                &Operation {
-                    key: StorageKey::any(0, &vec![b'k'; bytes]),
-                    kind,
-                    r: None,
-                    w: None,
-                    local: Default::default(),
-                },
-            )
-        };
+        let of = |bytes: usize, kind| outcome(&view, &Operation::new(StorageKey::any(0, &vec![b'k'; bytes]), kind));
         assert!(of(KEY_BYTES_MAX, OperationKind::Get).is_none() && of(KEY_BYTES_MAX, put(None)).is_none());
         assert!(
             matches!(of(KEY_BYTES_MAX + 1, OperationKind::Get), Some(Outcome::Got(object)) if object == Object::default())
@@ -66,13 +55,7 @@ mod tests {
     fn a_value_larger_than_a_frame_is_refused_if_it_must_be_replicated() {
         let mut view = View::five();
         let value = Bytes::from(vec![0; SENT_BYTES_MAX + 1]);
-        let write = |value: Bytes| Operation {
-            key: StorageKey::any(0, b"k"),
-            kind: put(Some(value)),
-            r: None,
-            w: None,
-            local: Default::default(),
-        };
+        let write = |value: Bytes| Operation::new(StorageKey::any(0, b"k"), put(Some(value)));
         assert!(outcome(&view, &write(value.slice(1..))).is_none());
         assert!(matches!(outcome(&view, &write(value.clone())), Some(Outcome::Failed(Failure::ValueTooLong))));
         view.policies[0].n = 1;

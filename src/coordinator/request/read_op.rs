@@ -61,7 +61,6 @@ pub struct ReadOp<V = Bytes> {
     pub record: Option<Bytes>,
 }
 
-/// What a read is for.
 #[derive(Debug)]
 pub enum Purpose {
     /// The result answers this read.

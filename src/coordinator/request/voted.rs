@@ -93,7 +93,7 @@ impl Coordinator {
     pub(super) fn queue_for_drafts(self: &Arc<Self>, batch: &Arc<InFlightBatch>, operations: Vec<(u32, Operation)>) {
         let queued = operations.into_iter().map(|(at, operation)| Queued {
             batch: Arc::downgrade(batch),
-            generation: batch.generation(),
+            generation: batch.generation,
             ticket: batch.ticket.clone(),
             at,
             operation,

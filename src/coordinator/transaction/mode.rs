@@ -130,7 +130,6 @@ pub enum Mode {
     Downgraded(&'static str),
     /// The commands wait for a majority or for a confirmed network partition, and are refused if neither comes.
     Waiting(Failure),
-    /// The commands are refused.
     Refused(Failure),
 }
 

@@ -153,7 +153,6 @@ impl Open {
         }
     }
 
-    /// The transaction's failure, if any.
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.get()
     }
@@ -236,7 +235,6 @@ impl Open {
         }
     }
 
-    /// Marks the transaction as failed.
     pub fn fail(&self, failure: Failure) {
         self.fail_with(failure);
     }

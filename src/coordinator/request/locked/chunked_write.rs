@@ -150,8 +150,7 @@ async fn write_chunks(
         (operations, rests)
     });
     let Ok((operations, rests)) = cutting.await else {
-        let times = Times { begun: now, ended: now, waits: Default::default() };
-        return (vec![Outcome::Failed(Failure::NoMemory); count], times);
+        return (vec![Outcome::Failed(Failure::NoMemory); count], Times::at(now));
     };
     let (mut outcomes, times) = coordinator.run_part(operations, caller).await;
     for (outcome, rest) in outcomes.iter_mut().zip(rests) {
@@ -212,7 +211,7 @@ mod tests {
     fn storing(kind: Kind, members: Vec<Member>, expiry: Option<u64>) -> Operation {
         let writes = vec![Write::Replace(Held::Collection(Collection::new(kind, members)))];
         let kind = Edit::kind(Work::Write { writes, expiry, if_absent: true });
-        Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None, local: Default::default() }
+        Operation::new(StorageKey::new(0, b"key").unwrap(), kind)
     }
 
     #[test]

@@ -353,7 +353,6 @@ impl Records {
         }
     }
 
-    /// Whether there is no vote.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
