@@ -59,3 +59,6 @@ pub mod slot_file;
 pub mod reopen;
 pub mod stats;
 pub mod open;
+
+#[cfg(test)]
+mod test_support;

@@ -204,19 +204,8 @@ impl ObjectSnapshot for MemorySnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::test_support::entries;
     use proptest::prelude::*;
-    use std::ops::ControlFlow;
-
-    fn content(engine: &MemoryEngine) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let mut seen = Vec::new();
-        engine
-            .scan(Keyspace::Objects, b"", None, &mut |key, value| {
-                seen.push((key.to_vec(), value.to_vec()));
-                ControlFlow::Continue(())
-            })
-            .unwrap();
-        seen
-    }
 
     proptest! {
         #[test]
@@ -226,7 +215,7 @@ mod tests {
             kept in 0usize..6,
         ) {
             let engine = MemoryEngine::with_crashes();
-            let mut states = vec![content(&engine)];
+            let mut states = vec![entries(&engine, Keyspace::Objects)];
             let mut synced = 0;
             for (writes, sync) in &commits {
                 let writes: Vec<Write> = writes
@@ -236,14 +225,14 @@ mod tests {
                     })
                     .collect();
                 engine.commit(&writes, *sync).unwrap();
-                states.push(content(&engine));
+                states.push(entries(&engine, Keyspace::Objects));
                 if *sync {
                     synced = states.len() - 1;
                 }
             }
             let left = (synced + kept).min(commits.len());
             prop_assert_eq!(engine.crash(kept), commits.len() - left);
-            prop_assert_eq!(&content(&engine), &states[left]);
+            prop_assert_eq!(&entries(&engine, Keyspace::Objects), &states[left]);
             let bytes: usize = states[left].iter().map(|(key, value)| key.len() + value.len()).sum();
             prop_assert_eq!(engine.disk_bytes(), bytes as u64);
             prop_assert_eq!(engine.crash(0), 0);

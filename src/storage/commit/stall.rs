@@ -78,51 +78,20 @@ impl WriteStall {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::engine::{Keyspace, Visit, Write};
-    use bytes::Bytes;
-
-    /// An engine that a test can mark as full.
-    #[derive(Default)]
-    struct Full(AtomicBool);
-
-    impl Engine for Full {
-        fn get(&self, _: Keyspace, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
-            Ok(None)
-        }
-
-        fn commit(&self, _: &[Write], _: bool) -> Result<(), StorageError> {
-            Ok(())
-        }
-
-        fn is_full(&self) -> bool {
-            self.0.load(Ordering::Relaxed)
-        }
-
-        fn sync(&self) -> Result<(), StorageError> {
-            Ok(())
-        }
-
-        fn scan(&self, _: Keyspace, _: &[u8], _: Option<&[u8]>, _: &mut Visit<'_>) -> Result<(), StorageError> {
-            Ok(())
-        }
-
-        fn disk_bytes(&self) -> u64 {
-            0
-        }
-    }
+    use crate::storage::commit::store::tests::GatedEngine;
 
     #[test]
     fn after_a_stall_times_out_later_commits_fail_immediately() {
-        let (engine, stall) = (Full::default(), WriteStall::new(Duration::from_millis(20)));
+        let (engine, stall) = (GatedEngine::default(), WriteStall::new(Duration::from_millis(20)));
         assert_eq!((stall.wait(&engine), stall.stats()), (Ok(()), (0, 0)));
-        engine.0.store(true, Ordering::Relaxed);
+        engine.is_full.store(true, Ordering::Relaxed);
         assert_eq!(stall.check(&engine), Ok(()), "no write has waited yet");
         let stalled = Err(StorageError::Stalled { waited_ms: 20 });
         assert_eq!(stall.wait(&engine), stalled);
         let (stalls, stalled_us) = stall.stats();
         assert!(stalls == 1 && stalled_us >= 20_000);
         assert_eq!((stall.wait(&engine), stall.check(&engine), stall.stats().0), (stalled.clone(), stalled, 1));
-        engine.0.store(false, Ordering::Relaxed);
+        engine.is_full.store(false, Ordering::Relaxed);
         assert_eq!((stall.check(&engine), stall.wait(&engine), stall.check(&engine)), (Ok(()), Ok(()), Ok(())));
     }
 }

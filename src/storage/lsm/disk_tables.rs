@@ -344,15 +344,10 @@ fn read_error(error: ::fjall::Error) -> StorageError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::lsm::sstables::tests::TINY;
 
-    const SETTINGS: Settings = Settings {
-        cache_bytes: 1 << 20,
-        open_files: 20,
-        table_bytes: 10_000,
-        partition_bytes: 50_000,
-        partitions_max: 4,
-        filter_bytes: 1 << 20,
-    };
+    const SETTINGS: Settings =
+        Settings { open_files: 20, table_bytes: 10_000, partition_bytes: 50_000, partitions_max: 4, ..TINY };
 
     type Entry = (Bytes, Option<Bytes>);
 

@@ -42,4 +42,4 @@ pub(super) use manifest::has_manifest;
 pub(super) use tree::{Settings, SsTables, TableSnapshot};
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -2,23 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 
 use super::settings::{FULL_TABLES_MAX, LOG_SHARE, MIB, UNFLUSHED_BYTES};
 use super::*;
+use crate::storage::test_support::{copy, entries, wait_until};
 
 /// Returns settings with memtables so small that a few commits fill one.
 fn small() -> DiskSettings {
-    DiskSettings {
-        cache_bytes: 1 << 20,
-        record_bytes: 5_000,
-        value_bytes: 0,
-        memtable_bytes: 2_000,
-        disk_limit: None,
-        checkpoint: None,
-    }
+    let settings = DiskSettings::default().with_memtables(2_000);
+    DiskSettings { cache_bytes: 1 << 20, record_bytes: 5_000, value_bytes: 0, ..settings }
 }
 
 fn write(space: Keyspace, key: u8, value: Option<u8>) -> Write {
@@ -38,35 +32,12 @@ fn files(folder: &Path, end: &str) -> Vec<std::path::PathBuf> {
 
 /// Lists a keyspace, except for the engine's log position.
 fn listing(engine: &DiskEngine, space: Keyspace) -> Vec<(Bytes, Bytes)> {
-    let mut seen = Vec::new();
-    let mut note = |key: &[u8], value: &[u8]| {
-        if key != FLUSHED_KEY {
-            seen.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
-        }
-        ControlFlow::Continue(())
-    };
-    engine.scan(space, &[], None, &mut note).unwrap();
-    seen
-}
-
-fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &to.join(entry.file_name())),
-            false => drop(std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap()),
-        }
-    }
+    entries(engine, space).into_iter().filter(|(key, _)| *key != FLUSHED_KEY).collect()
 }
 
 /// Waits until all full memtables are flushed.
 fn rest(engine: &DiskEngine) {
-    let begun = Instant::now();
-    while engine.state.full_tables() > 0 {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the memtables were not flushed");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_until("the memtables are flushed", || engine.state.full_tables() == 0);
 }
 
 #[derive(Clone, Debug)]
@@ -203,11 +174,7 @@ fn a_value_file_exists_until_its_memtable_is_flushed() {
     assert_eq!(files(folder.path(), ".value").len(), 2, "the previous unused file is deleted");
     (0..30).for_each(|key| engine.commit(&[large(key + 10, key)], false).unwrap());
     rest(&engine);
-    let begun = Instant::now();
-    while files(folder.path(), ".value").len() > 1 {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the value file outlived the flush");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_until("the flush deletes the value file", || files(folder.path(), ".value").len() <= 1);
     drop(engine);
     let engine = open();
     assert_eq!(engine.get(Keyspace::Objects, &[1, 1]).unwrap(), kept.keyed.shared_value());
@@ -293,17 +260,13 @@ fn a_flush_deletes_its_log_segments() {
         engine.commit(&[write(Keyspace::Objects, round, Some(8))], false).unwrap();
     }
     rest(&engine);
-    let begun = Instant::now();
     // Preallocated segments are empty, and a segment may be deleted at any moment.
     let bytes = |entry: std::io::Result<std::fs::DirEntry>| {
         entry.and_then(|entry| entry.metadata()).map_or(0, |file| file.len())
     };
     let segments =
         || std::fs::read_dir(log_folder(folder.path())).unwrap().map(bytes).filter(|bytes| *bytes > 0).count();
-    while segments() > 1 {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{} segments", segments());
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    wait_until("one segment is left", || segments() <= 1);
     assert_eq!(listing(&engine, Keyspace::Objects).len(), 60);
     assert!(engine.disk_bytes() > 60 * 400);
 }

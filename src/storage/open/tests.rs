@@ -7,6 +7,7 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Fsync;
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
+use crate::storage::test_support::copy;
 
 fn settings(dir: &Path) -> Settings {
     let disk = DiskSettings { cache_bytes: 1 << 20, ..DiskSettings::default() };
@@ -28,18 +29,6 @@ fn put(store: &Store, key: &str, value: &str) {
 
 fn get(store: &Store, key: &str) -> Option<String> {
     store.get(key.as_bytes()).unwrap().map(|value| String::from_utf8(value.to_vec()).unwrap())
-}
-
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &target),
-            false => drop(fs::copy(entry.path(), target).unwrap()),
-        }
-    }
 }
 
 fn condition(opened: &Opened) -> (u64, bool, bool, bool) {

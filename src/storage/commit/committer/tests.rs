@@ -33,6 +33,15 @@ fn wait_for_inline_committer(engine: &GatedEngine, store: &Store) -> Duration {
     begun.elapsed()
 }
 
+/// Creates a store whose inline committer runs until the returned runtime is dropped.
+fn running(fsync: Fsync) -> (Arc<GatedEngine>, Store, tokio::runtime::Runtime) {
+    let engine = GatedEngine::new();
+    let store = store(engine.clone(), fsync, false);
+    let runtime = spawn_inline_committer(&store);
+    wait_for_inline_committer(&engine, &store);
+    (engine, store, runtime)
+}
+
 /// Waits until `count` commits have started.
 fn until_committed(engine: &GatedEngine, count: usize) {
     let begun = Instant::now();
@@ -103,10 +112,7 @@ fn batches_from_ready_tasks_share_one_commit_and_complete_in_order() {
 
 #[test]
 fn the_commit_thread_takes_over_during_an_fsync() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::EverySec, false);
-    let _inline_committer = spawn_inline_committer(&store);
-    wait_for_inline_committer(&engine, &store);
+    let (engine, store, _inline_committer) = running(Fsync::EverySec);
     let held_up = engine.syncing.lock();
     let begun = Instant::now();
     while (0..20).any(|_| committed_by(&engine, &store, one(&store), false) != "commit") {
@@ -119,10 +125,7 @@ fn the_commit_thread_takes_over_during_an_fsync() {
 
 #[test]
 fn batches_submitted_during_an_fsync_form_the_next_group() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::Always, false);
-    let _inline_committer = spawn_inline_committer(&store);
-    wait_for_inline_committer(&engine, &store);
+    let (engine, store, _inline_committer) = running(Fsync::Always);
     let before = engine.threads.lock().len();
     let held_up = engine.syncing.lock();
     let first = submit(&store, one(&store), false);
@@ -142,10 +145,7 @@ fn batches_submitted_during_an_fsync_form_the_next_group() {
 #[test]
 fn the_commit_thread_completes_a_held_group_in_order() {
     for leaves in [true, false] {
-        let engine = GatedEngine::new();
-        let store = store(engine.clone(), Fsync::Always, false);
-        let inline_committer = spawn_inline_committer(&store);
-        wait_for_inline_committer(&engine, &store);
+        let (engine, store, inline_committer) = running(Fsync::Always);
         let before = engine.threads.lock().len();
         let held_up = engine.syncing.lock();
         let (deliver, results) = std::sync::mpsc::channel();
@@ -168,10 +168,7 @@ fn the_commit_thread_completes_a_held_group_in_order() {
 
 #[test]
 fn a_failed_fsync_is_reported_to_the_submitter() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::Always, false);
-    let _inline_committer = spawn_inline_committer(&store);
-    wait_for_inline_committer(&engine, &store);
+    let (engine, store, _inline_committer) = running(Fsync::Always);
     let (before, losses) = (engine.threads.lock().len(), store.losses());
     let held_up = engine.syncing.lock();
     let first = submit(&store, one(&store), false);
@@ -210,10 +207,7 @@ fn a_barrier_on_the_inline_committer_thread_does_not_deadlock() {
 
 #[test]
 fn a_slow_commit_pauses_the_inline_committer_for_a_second() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
-    let _inline_committer = spawn_inline_committer(&store);
-    wait_for_inline_committer(&engine, &store);
+    let (engine, store, _inline_committer) = running(Fsync::No);
     engine.shut(true);
     let slow = submit(&store, one(&store), false);
     std::thread::sleep(Duration::from_millis(60));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -17,6 +17,7 @@ use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 use crate::storage::reopen::Reopenable;
+use crate::storage::test_support::wait_until;
 
 /// A store on a disk that outlives its engine, with hooks to observe and control reopening.
 struct Bench {
@@ -56,14 +57,6 @@ fn put(store: &Store, key: &'static str) -> Result<(), StorageError> {
     outcome_of(&submit(store, batch, false)).map(drop)
 }
 
-fn until(what: &str, ready: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(10);
-    while !ready() {
-        assert!(Instant::now() < end, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn a_disk_error_makes_the_store_read_only_until_it_reopens() {
     let bench = bench(Fsync::Always, false, None);
@@ -77,7 +70,7 @@ fn a_disk_error_makes_the_store_read_only_until_it_reopens() {
     assert_eq!(bench.opened.load(Ordering::Relaxed), 0, "the engine stays open until its data is durable");
     assert_eq!(bench.store.get(b"a").unwrap(), Some("v".into()));
     bench.disk.refuse_writes(false);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     put(&bench.store, "d").unwrap();
     assert_eq!((bench.store.get(b"a").unwrap(), bench.store.get(b"b").unwrap()), (Some("v".into()), None));
     assert!(bench.notifications.lock().iter().all(|reopened| !reopened.lost));
@@ -94,7 +87,7 @@ fn reopening_detects_and_records_a_lost_acknowledged_write() {
     bench.disk.refuse_writes(true);
     put(&bench.store, "failed").unwrap_err();
     bench.disk.refuse_writes(false);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     assert!(data_dir.loss_found().unwrap());
     assert_eq!(bench.store.get(b"a").unwrap(), None, "the write is really lost");
@@ -107,7 +100,7 @@ fn data_from_a_failed_fsync_is_durable_before_writes_resume() {
     bench.disk.refuse_writes(true);
     bench.store.sync().unwrap_err();
     bench.disk.refuse_writes(false);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.disk.crash(0), 0, "every write was reported as durable");
     assert_eq!(bench.disk.get(Keyspace::Objects, b"acknowledged").unwrap(), Some("v".into()));
 }
@@ -134,7 +127,7 @@ fn reopening_detects_an_outdated_commit_id() {
     // Keep the record, but replace the engine's commit id with an older one.
     let older = CommitId { number: 0, checksum: 7 }.write();
     bench.disk.commit(&[older], true).unwrap();
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     put(&bench.store, "c").unwrap();
 }
@@ -147,9 +140,9 @@ fn reads_fail_immediately_until_the_engine_reopens() {
     bench.disk.refuse_writes(true);
     put(&bench.store, "b").unwrap_err();
     bench.disk.refuse_writes(false);
-    until("the engine is closed", || bench.store.get(b"a") == Err(StorageError::Closed));
+    wait_until("the engine is closed", || bench.store.get(b"a") == Err(StorageError::Closed));
     bench.refuses_to_open.store(false, Ordering::Relaxed);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.store.get(b"a").unwrap(), Some("v".into()));
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: false }]);
 }
@@ -173,7 +166,7 @@ fn reopening_waits_for_a_running_scan() {
             })
         })
     };
-    until("the scan has started", || reads.load(Ordering::Acquire));
+    wait_until("the scan has started", || reads.load(Ordering::Acquire));
     engine.reopen(&mut |_| if read.load(Ordering::Acquire) { Ok(()) } else { Err(StorageError::Stopped) }).unwrap();
     reader.join().unwrap().unwrap();
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
@@ -186,14 +179,14 @@ fn a_full_disk_allows_only_edits_that_free_space() {
     let bench = bench(Fsync::No, false, Some(data_dir));
     put(&bench.store, "a").unwrap();
     bench.store.set_free_bytes_min(u64::MAX);
-    until("the store refuses writes", || !bench.store.is_writable());
+    wait_until("the store refuses writes", || !bench.store.is_writable());
     assert!(matches!(put(&bench.store, "b"), Err(StorageError::DiskFull { .. })));
     let mut batch = Batch::freeing_space();
     bench.store.edit(&mut batch, b"a", |_| ((), crate::storage::commit::batch::Edit::Remove)).unwrap();
     outcome_of(&submit(&bench.store, batch, false)).unwrap();
     assert_eq!(bench.store.get(b"a").unwrap(), None);
     bench.store.set_free_bytes_min(0);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     put(&bench.store, "b").unwrap();
     assert!(bench.store.stats().free_bytes < u64::MAX);
 }

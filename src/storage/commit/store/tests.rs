@@ -21,6 +21,7 @@ use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 
 /// A memory engine whose commits wait while the gate is shut, so that tests decide what falls into one group.
+#[derive(Default)]
 pub(in crate::storage) struct GatedEngine {
     pub(in crate::storage) memory: MemoryEngine,
     shut: Mutex<bool>,
@@ -29,6 +30,9 @@ pub(in crate::storage) struct GatedEngine {
     /// The name of the thread of each commit.
     pub(in crate::storage) threads: Mutex<Vec<String>>,
     pub(in crate::storage) commits_inline: AtomicBool,
+    pub(in crate::storage) is_full: AtomicBool,
+    /// Whether every commit panics.
+    panics: AtomicBool,
     /// A test holds this lock to block fsyncs.
     pub(in crate::storage) syncing: Mutex<()>,
     /// A test holds this lock to block `write_blobs_ahead`.
@@ -37,16 +41,8 @@ pub(in crate::storage) struct GatedEngine {
 
 impl GatedEngine {
     pub(in crate::storage) fn new() -> Arc<GatedEngine> {
-        Arc::new(GatedEngine {
-            memory: MemoryEngine::with_crashes(),
-            shut: Mutex::new(false),
-            opened: Condvar::new(),
-            commits: Mutex::default(),
-            threads: Mutex::default(),
-            commits_inline: AtomicBool::new(true),
-            syncing: Mutex::default(),
-            preparing: Mutex::default(),
-        })
+        let memory = MemoryEngine::with_crashes();
+        Arc::new(GatedEngine { memory, commits_inline: AtomicBool::new(true), ..GatedEngine::default() })
     }
 
     pub(in crate::storage) fn shut(&self, shut: bool) {
@@ -61,6 +57,7 @@ impl Engine for GatedEngine {
     }
 
     fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
+        assert!(!self.panics.load(Ordering::Relaxed), "injected panic");
         self.commits.lock().push(writes.to_vec());
         self.threads.lock().push(std::thread::current().name().unwrap_or_default().to_owned());
         let mut shut = self.shut.lock();
@@ -77,6 +74,10 @@ impl Engine for GatedEngine {
 
     fn can_commit_inline(&self) -> bool {
         self.commits_inline.load(Ordering::Relaxed)
+    }
+
+    fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -118,6 +119,18 @@ pub(in crate::storage) fn outcome_of(
     receiver.recv_timeout(Duration::from_secs(5)).unwrap()
 }
 
+/// Submits a batch with one write.
+fn submit_put(store: &Store, key: &'static str, value: &'static str) -> Receiver<Result<Committed, StorageError>> {
+    let mut batch = Batch::new();
+    put(store, &mut batch, key, value);
+    submit(store, batch, false)
+}
+
+/// Whether a batch is durable, and the number of its commit.
+fn progress_of(receiver: &Receiver<Result<Committed, StorageError>>) -> Result<(bool, u64), StorageError> {
+    outcome_of(receiver).map(|committed| (committed.durable, committed.number))
+}
+
 fn is_ready(future: impl Future<Output = ()>) -> bool {
     matches!(pin!(future).poll(&mut Context::from_waker(Waker::noop())), Poll::Ready(()))
 }
@@ -126,9 +139,7 @@ fn is_ready(future: impl Future<Output = ()>) -> bool {
 fn stand_at_gate(engine: &GatedEngine, store: &Store) -> Receiver<Result<Committed, StorageError>> {
     engine.shut(true);
     let before = engine.commits.lock().len();
-    let mut batch = Batch::new();
-    put(store, &mut batch, "gate", "shut");
-    let receiver = submit(store, batch, false);
+    let receiver = submit_put(store, "gate", "shut");
     while engine.commits.lock().len() == before {
         std::thread::yield_now();
     }
@@ -152,9 +163,9 @@ fn changes_are_visible_at_once_and_a_group_writes_each_key_once() {
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), None);
     assert!(receivers.iter().all(|receiver| receiver.try_recv().is_err()));
     engine.shut(false);
-    assert_eq!(outcome_of(&gate).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
+    assert_eq!(progress_of(&gate), Ok((true, 1)));
     for receiver in &receivers {
-        assert_eq!(outcome_of(receiver).map(|committed| (committed.durable, committed.number)), Ok((true, 2)));
+        assert_eq!(progress_of(receiver), Ok((true, 2)));
     }
     let commits = engine.commits.lock();
     let keys: Vec<_> = commits[1].iter().map(|write| (write.key(), write.space)).collect();
@@ -181,13 +192,10 @@ fn a_batch_that_reads_an_unsubmitted_value_commits_it() {
     put(&store, &mut writer, "a", "1");
     assert_eq!(keep(&store, &mut looker, "a"), Some("1".into()));
     let looked = submit(&store, looker, true);
-    assert_eq!(outcome_of(&looked).map(|committed| (committed.durable, committed.number)), Ok((true, 1)));
+    assert_eq!(progress_of(&looked), Ok((true, 1)));
     assert_eq!(engine.memory.crash(0), 0);
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
-    assert_eq!(
-        outcome_of(&submit(&store, writer, false)).map(|committed| (committed.durable, committed.number)),
-        Ok((true, 1))
-    );
+    assert_eq!(progress_of(&submit(&store, writer, false)), Ok((true, 1)));
 
     let mut nothing = Batch::new();
     keep(&store, &mut nothing, "a");
@@ -219,12 +227,7 @@ fn a_failed_group_is_rolled_back_and_fails_dependent_batches() {
     assert_eq!(store.get(b"a").unwrap(), None);
     engine.refuse_writes(false);
     assert_eq!(outcome_of(&submit(&store, looker, false)), Err(StorageError::Overtaken));
-    let mut later = Batch::new();
-    put(&store, &mut later, "a", "2");
-    assert_eq!(
-        outcome_of(&submit(&store, later, false)).map(|committed| (committed.durable, committed.number)),
-        Ok((true, 1))
-    );
+    assert_eq!(progress_of(&submit_put(&store, "a", "2")), Ok((true, 1)));
     assert_eq!(store.stats().failures, 1);
 }
 
@@ -232,25 +235,13 @@ fn a_failed_group_is_rolled_back_and_fails_dependent_batches() {
 fn a_commit_is_reported_as_durable_only_after_an_fsync() {
     let engine = Arc::new(MemoryEngine::with_crashes());
     let store = store(engine.clone(), Fsync::No, false);
-    let mut batch = Batch::new();
-    put(&store, &mut batch, "a", "1");
-    assert_eq!(
-        outcome_of(&submit(&store, batch, false)).map(|committed| (committed.durable, committed.number)),
-        Ok((false, 1))
-    );
+    assert_eq!(progress_of(&submit_put(&store, "a", "1")), Ok((false, 1)));
     assert!(is_ready(store.durable(0)) && !is_ready(store.durable(1)));
-    assert_eq!(
-        outcome_of(&submit(&store, Batch::new(), true)).map(|committed| (committed.durable, committed.number)),
-        Ok((true, 1))
-    );
+    assert_eq!(progress_of(&submit(&store, Batch::new(), true)), Ok((true, 1)));
     assert!(is_ready(store.durable(1)));
-    let mut batch = Batch::new();
-    put(&store, &mut batch, "a", "2");
-    outcome_of(&submit(&store, batch, false)).unwrap();
+    outcome_of(&submit_put(&store, "a", "2")).unwrap();
     store.set_fsync(Fsync::EverySec);
-    let mut batch = Batch::new();
-    put(&store, &mut batch, "b", "2");
-    assert!(!outcome_of(&submit(&store, batch, false)).unwrap().durable);
+    assert!(!outcome_of(&submit_put(&store, "b", "2")).unwrap().durable);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let waited = runtime.block_on(async { tokio::time::timeout(Duration::from_secs(5), store.durable(3)).await });
     assert!(waited.is_ok(), "everysec fsyncs without a request");
@@ -263,14 +254,9 @@ fn commits_continue_during_a_periodic_fsync_unless_it_hangs() {
     let held_up = engine.syncing.lock();
     let store = store(engine.clone(), Fsync::EverySec, false);
     let begun = std::time::Instant::now();
-    let write = |value: &'static str| {
-        let mut batch = Batch::new();
-        put(&store, &mut batch, "a", value);
-        submit(&store, batch, false)
-    };
     let mut heard_since = Vec::new();
     let waiting = loop {
-        let receiver = write("1");
+        let receiver = submit_put(&store, "a", "1");
         match receiver.recv_timeout(Duration::from_millis(300)) {
             Ok(committed) => heard_since.push((begun.elapsed(), committed.unwrap().number)),
             Err(_) => break receiver,
@@ -368,34 +354,11 @@ fn callers_wait_while_the_queue_is_full() {
     assert!(waiting.poll(&mut context).is_ready());
 }
 
-/// An engine that panics on every commit.
-struct Faulty;
-
-impl Engine for Faulty {
-    fn get(&self, _: Keyspace, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        Ok(None)
-    }
-
-    fn commit(&self, _: &[Write], _: bool) -> Result<(), StorageError> {
-        panic!("injected panic")
-    }
-
-    fn sync(&self) -> Result<(), StorageError> {
-        Ok(())
-    }
-
-    fn scan(&self, _: Keyspace, _: &[u8], _: Option<&[u8]>, _: &mut Visit<'_>) -> Result<(), StorageError> {
-        Ok(())
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        0
-    }
-}
-
 #[test]
 fn a_panic_on_the_commit_thread_releases_all_waiters() {
-    let store = store(Arc::new(Faulty), Fsync::No, false);
+    let engine = GatedEngine::new();
+    engine.panics.store(true, Ordering::Relaxed);
+    let store = store(engine, Fsync::No, false);
     let batches = ["a", "b", "c"].map(|key| {
         let mut batch = Batch::new();
         store.update(&mut batch, key.as_bytes(), |_| ((), Some(KeyValue::copied(key, [0; 2000])))).unwrap();
@@ -510,9 +473,7 @@ fn only_light_work_overtakes_a_large_record() {
     store.put_meta(&mut batch, Keyspace::Hints, "hint".into(), Some("1".into()));
     let hint_done = submit(&store, batch, false);
     let synced = submit(&store, Batch::new(), true);
-    let mut batch = Batch::new();
-    put(&store, &mut batch, "light", "1");
-    outcome_of(&submit(&store, batch, false)).unwrap();
+    outcome_of(&submit_put(&store, "light", "1")).unwrap();
     assert!([&large_done, &hint_done, &synced].iter().all(|done| done.try_recv().is_err()));
     assert_eq!(engine.get(Keyspace::Objects, b"large").unwrap(), None);
 

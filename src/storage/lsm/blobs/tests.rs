@@ -14,19 +14,14 @@ use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use crate::storage::key_value::KeyValue;
 use crate::storage::lsm::*;
+use crate::storage::test_support::entries;
 
 const KEYS: u8 = 5;
 
 /// Returns settings with memtables of a few hundred bytes.
 fn small() -> DiskSettings {
-    DiskSettings {
-        cache_bytes: 1 << 20,
-        record_bytes: 1_000,
-        value_bytes: 100_000,
-        memtable_bytes: 600,
-        disk_limit: None,
-        checkpoint: None,
-    }
+    let settings = DiskSettings::default().with_memtables(600);
+    DiskSettings { cache_bytes: 1 << 20, record_bytes: 1_000, value_bytes: 100_000, ..settings }
 }
 
 fn open(folder: &Path) -> DiskEngine {
@@ -66,14 +61,9 @@ fn seen(engine: &DiskEngine, record: &Bytes) -> Seen {
 }
 
 fn listing(engine: &DiskEngine) -> BTreeMap<u8, Seen> {
-    let mut found = Vec::new();
-    let mut note = |key: &[u8], value: &[u8]| {
-        assert!(value.len() < BLOB_BYTES_MIN, "a scan returned a large value inline");
-        found.push((key[0], Bytes::copy_from_slice(value)));
-        ControlFlow::Continue(())
-    };
-    engine.scan(Keyspace::Objects, &[], None, &mut note).unwrap();
-    found.into_iter().map(|(key, record)| (key, seen(engine, &record))).collect()
+    let found = entries(engine, Keyspace::Objects);
+    assert!(found.iter().all(|(_, record)| record.len() < BLOB_BYTES_MIN), "a scan returned a large value inline");
+    found.into_iter().map(|(key, record)| (key[0], seen(engine, &record))).collect()
 }
 
 fn files(folder: &Path) -> Vec<PathBuf> {
@@ -244,15 +234,8 @@ fn large_values_of_an_older_release_move_to_blobs_after_a_scan() {
     tables.ingest(Keyspace::Objects, records.iter(), |keyed| (keyed.key(), keyed.value())).unwrap();
     drop(tables);
     let engine = open(folder.path());
-    let mut sizes = BTreeSet::new();
-    let mut look = || {
-        sizes.clear();
-        let mut note = |_: &[u8], value: &[u8]| {
-            sizes.insert(value.len() / BLOB_BYTES_MIN);
-            ControlFlow::Continue(())
-        };
-        engine.scan(Keyspace::Objects, &[], None, &mut note).unwrap();
-        sizes.clone()
+    let look = || -> BTreeSet<usize> {
+        entries(&engine, Keyspace::Objects).iter().map(|(_, record)| record.len() / BLOB_BYTES_MIN).collect()
     };
     assert_eq!(look().into_iter().collect::<Vec<_>>(), [1]);
     engine.tidy().unwrap();

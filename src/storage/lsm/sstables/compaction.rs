@@ -441,21 +441,13 @@ impl Worker {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Settings;
+    use super::super::tests::TINY;
     use super::*;
 
     #[test]
     fn an_idle_thread_sleeps_after_the_retry_time_of_a_failed_merge_has_passed() {
         let folder = tempfile::tempdir().unwrap();
-        let settings = Settings {
-            cache_bytes: 1,
-            filter_bytes: 1,
-            open_files: 10,
-            table_bytes: 100,
-            partition_bytes: 100,
-            partitions_max: 1,
-        };
-        let tree = Arc::new(SsTables::create(folder.path(), settings, &[]).unwrap());
+        let tree = Arc::new(SsTables::create(folder.path(), TINY, &[]).unwrap());
         let now = Instant::now();
         let failed = HashMap::from([(Bytes::new(), (now, PAUSES.0)), (Bytes::from("b"), (now + PAUSES.0, PAUSES.0))]);
         Worker { tree, free_bytes: Box::new(|| None), failed, open: Vec::new(), survey_at: now }.rest();

@@ -15,8 +15,9 @@ use crate::domain::key::Slots;
 use crate::storage::damage::{Discard, slot_of};
 use crate::storage::engine::Background;
 use crate::storage::error::StorageError;
+use crate::storage::test_support::wait_until;
 
-const TINY: Settings = Settings {
+pub(in crate::storage::lsm) const TINY: Settings = Settings {
     cache_bytes: 1 << 20,
     filter_bytes: 1 << 20,
     open_files: 100,
@@ -54,14 +55,6 @@ fn listing(tree: &SsTables, from: &[u8], to: Option<&[u8]>) -> Vec<(Vec<u8>, Vec
         .range(from, to)
         .map(|entry| entry.map(|(key, value)| (key.to_vec(), value.to_vec())).unwrap())
         .collect()
-}
-
-fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < Duration::from_secs(30), "not within 30 s: {what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
 }
 
 fn files(folder: &Path) -> usize {
@@ -326,15 +319,21 @@ fn flushes_continue_at_a_steady_pace_during_a_long_merge() {
     assert!(listing(&tree, &[], None).into_iter().eq(model));
 }
 
-#[test]
-fn a_damaged_block_does_not_stall_flushes() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = (create(folder.path()), Model::new());
+/// Creates a tree whose only table, `1.sst`, has a flipped bit in its data block.
+fn with_damaged_table(folder: &Path) -> (Arc<SsTables>, Model) {
+    let (tree, mut model) = (create(folder), Model::new());
     ingest(&tree, &mut model, &numbered(0, 3, Some(20)));
-    let damaged = folder.path().join("1.sst");
+    let damaged = folder.join("1.sst");
     let mut bytes = std::fs::read(&damaged).unwrap();
     bytes[60] ^= 1;
     std::fs::write(&damaged, bytes).unwrap();
+    (tree, model)
+}
+
+#[test]
+fn a_damaged_block_does_not_stall_flushes() {
+    let folder = tempfile::tempdir().unwrap();
+    let (tree, mut model) = with_damaged_table(folder.path());
     let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
     for round in 0..100 {
         ingest(&tree, &mut model, &numbered(100 + round, 3, Some(20)));
@@ -393,19 +392,14 @@ fn a_flipped_bit_in_a_table_loses_only_reported_slots_and_exposes_no_old_values(
 #[test]
 fn a_damaged_table_stays_until_its_loss_is_recorded_and_then_compaction_continues() {
     let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = (create(folder.path()), Model::new());
-    ingest(&tree, &mut model, &numbered(0, 3, Some(20)));
-    let damaged = folder.path().join("1.sst");
-    let mut bytes = std::fs::read(&damaged).unwrap();
-    bytes[60] ^= 1;
-    std::fs::write(&damaged, bytes).unwrap();
+    let (tree, mut model) = with_damaged_table(folder.path());
     let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
     (0..25).for_each(|round| ingest(&tree, &mut model, &numbered(100 + round, 3, Some(20))));
     wait_until("compaction finds the damage", || tree.has_damage());
     assert_eq!(tree.repair(&mut |_, _| Err(StorageError::Poisoned)), Err(StorageError::Poisoned));
     assert!(tree.has_damage() && tree.get(&1u32.to_be_bytes()).is_err());
     tree.repair(&mut |_, discard| discard()).unwrap();
-    wait_until("compaction continues", || tree.background().compactions > 0 && !damaged.exists());
+    wait_until("compaction continues", || tree.background().compactions > 0 && !folder.path().join("1.sst").exists());
 }
 
 #[test]

@@ -13,6 +13,7 @@ use crate::storage::commit::store::StoreSettings;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::Engine;
 use crate::storage::memory::MemoryEngine;
+use crate::storage::test_support::entries;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -28,9 +29,13 @@ fn key() -> StorageKey {
     StorageKey::new(0, b"list").unwrap()
 }
 
-fn store(engine: &Arc<MemoryEngine>) -> Store {
-    let settings = StoreSettings { inline: true, ..StoreSettings::default() };
+fn store_of(engine: &Arc<MemoryEngine>, index_bytes: u64) -> Store {
+    let settings = StoreSettings { inline: true, index_bytes, ..StoreSettings::default() };
     Store::new(engine.clone(), settings, None, CommitId::default()).unwrap()
+}
+
+fn store(engine: &Arc<MemoryEngine>) -> Store {
+    store_of(engine, StoreSettings::default().index_bytes)
 }
 
 fn edit(object: &mut Object<Held>, write: &Write) {
@@ -77,6 +82,13 @@ fn push_indexed(store: &Store, batch: &mut Batch, number: usize) {
     write_indexed(store, batch, &push(number));
 }
 
+/// Appends a number in a batch of its own. Returns whether that batch was committed.
+fn commit_push(store: &Store, number: usize) -> bool {
+    let mut batch = Batch::new();
+    push_indexed(store, &mut batch, number);
+    submit(store, batch)
+}
+
 fn write_indexed(store: &Store, batch: &mut Batch, write: &Write) {
     let written = store.edit_indexed(batch, key().as_bytes(), |indexed| {
         let before = indexed.part(std::slice::from_ref(write))?;
@@ -102,13 +114,7 @@ fn numbers(store: &Store) -> Vec<usize> {
 
 /// Counts the records, blocks and pages in the engine.
 fn kept(engine: &MemoryEngine) -> usize {
-    let mut count = 0;
-    let mut visit = |_: &[u8], _: &[u8]| {
-        count += 1;
-        ControlFlow::Continue(())
-    };
-    engine.scan(Keyspace::Objects, &[], None, &mut visit).unwrap();
-    count
+    entries(engine, Keyspace::Objects).len()
 }
 
 #[test]
@@ -155,9 +161,7 @@ fn a_crash_leaves_a_prefix_of_the_changes() {
         put_list(&before);
         before.sync().unwrap();
         for number in FIRST..FIRST + 1200 {
-            let mut batch = Batch::new();
-            push_indexed(&before, &mut batch, number);
-            assert!(submit(&before, batch));
+            assert!(commit_push(&before, number));
         }
         drop(before);
         engine.crash(1200 - lost);
@@ -190,11 +194,7 @@ fn later_changes_do_not_build_on_a_failed_commit() {
     let engine = Arc::new(MemoryEngine::new());
     let store_before = store(&engine);
     put_list(&store_before);
-    let push_number = |number| {
-        let mut batch = Batch::new();
-        push_indexed(&store_before, &mut batch, number);
-        submit(&store_before, batch)
-    };
+    let push_number = |number| commit_push(&store_before, number);
     (FIRST..FIRST + 100).for_each(|number| assert!(push_number(number)));
     let mut open = Batch::new();
     push_indexed(&store_before, &mut open, 7777);
@@ -225,16 +225,10 @@ fn a_damaged_block_invalidates_the_whole_collection() {
     let engine = Arc::new(MemoryEngine::new());
     let before = store(&engine);
     put_list(&before);
-    let mut batch = Batch::new();
-    push_indexed(&before, &mut batch, FIRST);
-    assert!(submit(&before, batch));
-    let mut block = None;
-    let mut visit = |name: &[u8], value: &[u8]| {
-        block = record_of(name).map(|_| (name.to_vec(), value.to_vec())).or(block.take());
-        ControlFlow::Continue(())
-    };
-    engine.scan(Keyspace::Objects, &[], None, &mut visit).unwrap();
-    let (name, mut value) = block.unwrap();
+    assert!(commit_push(&before, FIRST));
+    let mut all = entries(&*engine, Keyspace::Objects).into_iter();
+    let (name, block) = all.rfind(|(name, _)| record_of(name).is_some()).unwrap();
+    let mut value = block.to_vec();
     *value.last_mut().unwrap() ^= 1;
     engine.commit(&[crate::storage::engine::Write::put(Keyspace::Objects, name, value)], false).unwrap();
     let record = store(&engine).get(key().as_bytes()).unwrap().unwrap();
@@ -246,12 +240,8 @@ type Fields = BTreeMap<Bytes, Bytes>;
 /// Returns the fields of the hash as a restarted store would find them.
 fn committed_fields(engine: &MemoryEngine) -> Fields {
     let copy = Arc::new(MemoryEngine::new());
-    let mut all = Vec::new();
-    let mut visit = |name: &[u8], value: &[u8]| {
-        all.push(crate::storage::engine::Write::put(Keyspace::Objects, name, value));
-        ControlFlow::Continue(())
-    };
-    engine.scan(Keyspace::Objects, &[], None, &mut visit).unwrap();
+    let put = |(name, value): (Bytes, Bytes)| crate::storage::engine::Write::put(Keyspace::Objects, name, value);
+    let all: Vec<_> = entries(engine, Keyspace::Objects).into_iter().map(put).collect();
     copy.commit(&all, false).unwrap();
     let record = store(&copy).get(key().as_bytes()).unwrap().unwrap();
     let fields = Record::decode(&record).unwrap().object.siblings.into_iter();
@@ -335,9 +325,7 @@ fn preloading_an_index_is_cancelled_if_its_collection_changes() {
     store.load_index(key).unwrap();
     assert!(store.shared.indexes.is_open(key) && matches!(store.index_state(key), IndexState::Warm(_)));
     let by_index = |store: &Store| {
-        let mut batch = Batch::new();
-        push_indexed(store, &mut batch, FIRST);
-        assert!(submit(store, batch));
+        assert!(commit_push(store, FIRST));
     };
     for change in [put_list, by_index] {
         put_list(&store);
@@ -370,8 +358,7 @@ fn replacing_an_indexed_collection_removes_its_blocks() {
 #[test]
 fn the_cache_keeps_active_indexes_and_stays_within_its_budget() {
     const BUDGET: u64 = 4 << 20;
-    let settings = StoreSettings { inline: true, index_bytes: BUDGET, ..StoreSettings::default() };
-    let store = Store::new(Arc::new(MemoryEngine::new()), settings, None, CommitId::default()).unwrap();
+    let store = store_of(&Arc::new(MemoryEngine::new()), BUDGET);
     let mut record = Record { actor_epoch: Some(ACTOR.actor_epoch), object: Object::default() };
     (0..FIRST).for_each(|number| edit(&mut record.object, &push(number)));
     let keys: Vec<StorageKey> = (0..200).map(|number| StorageKey::new(0, &[number]).unwrap()).collect();

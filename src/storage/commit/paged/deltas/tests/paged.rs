@@ -8,11 +8,6 @@ use crate::storage::engine;
 /// Enough elements for a list of about a megabyte.
 const ELEMENTS: usize = 20_000;
 
-fn store_of(engine: &Arc<MemoryEngine>, index_bytes: u64) -> Store {
-    let settings = StoreSettings { inline: true, index_bytes, ..StoreSettings::default() };
-    Store::new(engine.clone(), settings, None, CommitId::default()).unwrap()
-}
-
 fn list(elements: usize) -> Record {
     let mut record = Record { actor_epoch: Some(ACTOR.actor_epoch), object: Object::default() };
     let pushes = (0..elements).map(|number| Change::PushTail(number.to_string().into()));

@@ -1,0 +1,40 @@
+//! Helpers that the tests of several storage modules share.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::engine::{Engine, Keyspace};
+
+/// Lists the keys and values of a keyspace.
+pub(super) fn entries(engine: &dyn Engine, space: Keyspace) -> Vec<(Bytes, Bytes)> {
+    let mut seen = Vec::new();
+    let mut note = |key: &[u8], value: &[u8]| {
+        seen.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        ControlFlow::Continue(())
+    };
+    engine.scan(space, &[], None, &mut note).unwrap();
+    seen
+}
+
+/// Copies a directory with everything in it.
+pub(super) fn copy(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        match entry.file_type().unwrap().is_dir() {
+            true => copy(&entry.path(), &to.join(entry.file_name())),
+            false => drop(std::fs::copy(entry.path(), to.join(entry.file_name())).unwrap()),
+        }
+    }
+}
+
+pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let begun = Instant::now();
+    while !holds() {
+        assert!(begun.elapsed() < Duration::from_secs(30), "not within 30 s: {what}");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
