@@ -55,7 +55,6 @@ pub fn one(value: Value) -> Result<MultiValue> {
     Ok(MultiValue::from_vec(vec![value]))
 }
 
-/// Creates a Lua string.
 pub fn string(lua: &Lua, bytes: &[u8]) -> Result<Value> {
     lua.create_string(bytes).map(Value::String)
 }

@@ -267,7 +267,6 @@ impl Client {
         true
     }
 
-    /// The client's current protocol.
     pub fn protocol(&self) -> Protocol {
         if self.protocol.load(Ordering::Relaxed) == 3 { Protocol::Resp3 } else { Protocol::Resp2 }
     }

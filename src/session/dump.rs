@@ -14,7 +14,6 @@ pub struct RecordPiece {
     pub digest: Digest,
     /// The type of the key, if it is a collection.
     pub kind: Option<Kind>,
-    /// The bytes.
     pub bytes: Bytes,
     /// Whether the record ends here.
     pub is_last: bool,

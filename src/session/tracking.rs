@@ -153,7 +153,6 @@ impl Tracking {
         }
     }
 
-    /// The tracking options.
     pub fn options(&self) -> &Options {
         &self.options
     }

@@ -25,7 +25,6 @@ pub struct Timings {
 }
 
 impl Timings {
-    /// Starts timing a batch.
     pub fn start() -> Timings {
         Timings { started: Instant::now(), readings_us: SmallVec::new(), waits: SmallVec::new() }
     }

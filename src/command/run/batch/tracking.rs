@@ -42,7 +42,6 @@ pub fn track(session: &mut Session, entry: Option<&'static Entry>, arguments: &[
     }
 }
 
-/// Ends a batch.
 #[inline]
 pub fn end_batch(session: &Session) {
     if let Some(tracking) = session.tracking.as_ref().filter(|_| !session.is_script) {

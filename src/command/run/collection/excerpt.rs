@@ -35,7 +35,6 @@ impl Excerpt {
         }
     }
 
-    /// The members in the excerpt.
     pub fn members(&self) -> &[Member] {
         if let Held::Collection(collection) = &self.held { &collection.members } else { &[] }
     }

@@ -328,7 +328,6 @@ impl<'a> Stream<'a> {
         self.entries(self.entry_ranks()).next().map_or(Id::MIN, |(id, _)| id)
     }
 
-    /// The last entry.
     pub fn last_entry(&self) -> Option<(Id, Fields)> {
         self.entry_ranks().next_back().and_then(|rank| self.entries(rank..rank + 1).next())
     }
@@ -393,7 +392,6 @@ impl<'a> Stream<'a> {
             .try_for_each(|tag| self.remove_ranks(self.within(&sized(tag, group))))
     }
 
-    /// The number of a group's consumers.
     pub fn consumer_count(&self, group: &[u8]) -> usize {
         self.within(&prefix(CONSUMER, &[group])).len()
     }

@@ -140,7 +140,6 @@ fn number(number: i128) -> Reply {
 /// The type of a field: how many bits, and whether the highest one is a sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Kind {
-    /// Whether the field is signed.
     signed: bool,
     /// The width in bits: 1 to 64 if signed, or 1 to 63 if unsigned.
     bits: u8,

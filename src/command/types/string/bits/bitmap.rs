@@ -102,7 +102,6 @@ fn mask(at: u64) -> u8 {
     0x80 >> (at % 8)
 }
 
-/// One bit.
 pub fn bit(row: &[u8], at: u64) -> bool {
     usize::try_from(at / 8).ok().and_then(|byte| row.get(byte)).is_some_and(|byte| byte & mask(at) != 0)
 }
