@@ -10,12 +10,12 @@ mod stability;
 mod merkle_trees;
 mod ring_change;
 
-use super::Replica;
 use super::clock::{NodeClock, wall_ms};
 use super::serve::Terms;
 use super::write::apply::OtherCopies;
 use super::write::increment::Reading;
 use super::write::{NotStored, Stored};
+use super::{Replica, to_bytes};
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::Object;
@@ -52,6 +52,12 @@ pub(crate) fn replica() -> Arc<Replica> {
     replica_over(Arc::new(MemoryEngine::new()), Hlc(0))
 }
 
+/// Also returns the engine, so that a test can damage it or start another replica on it.
+pub(super) fn engine_and_replica() -> (Arc<MemoryEngine>, Arc<Replica>) {
+    let engine = Arc::new(MemoryEngine::new());
+    (engine.clone(), replica_over(engine, Hlc(0)))
+}
+
 /// Creates a replica whose clock starts at zero.
 pub(super) fn replica_behind() -> Arc<Replica> {
     replica_from(Arc::new(MemoryEngine::new()), Hlc(0), Hlc(0))
@@ -65,19 +71,31 @@ pub(crate) fn value(text: &'static str, basis: Basis) -> Put {
     Put { value: Some(Bytes::from_static(text.as_bytes())), expiry: None, basis, id: None }
 }
 
-pub(crate) fn put(replica: &Arc<Replica>, put: &Put) -> Result<Context, NotStored> {
+/// Runs `write` on a new batch, whose commit must succeed.
+pub(super) fn committed<T>(replica: &Arc<Replica>, write: impl FnOnce(&mut Batch) -> T) -> T {
     let mut batch = Batch::new();
-    let stored = replica.put(&mut batch, &key(), put, Conflict::Siblings, None, wall_ms());
+    let answer = write(&mut batch);
     replica.submit(batch, false, |result| assert!(result.is_ok()));
+    answer
+}
+
+fn put_at(replica: &Arc<Replica>, key: &StorageKey, put: &Put) -> Result<Context, NotStored> {
+    let stored = committed(replica, |batch| replica.put(batch, key, put, Conflict::Siblings, None, wall_ms()));
     stored.map(|stored| stored.context)
+}
+
+pub(crate) fn put(replica: &Arc<Replica>, put: &Put) -> Result<Context, NotStored> {
+    put_at(replica, &key(), put)
 }
 
 /// Stores a value with a hint for `home`.
 pub(super) fn put_for(replica: &Arc<Replica>, key: &StorageKey, home: NodeTag) {
-    let mut batch = Batch::new();
     let blind = value("a value of some length", Basis::Local);
-    replica.put(&mut batch, key, &blind, Conflict::Siblings, Some(home), wall_ms()).unwrap();
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    committed(replica, |batch| replica.put(batch, key, &blind, Conflict::Siblings, Some(home), wall_ms())).unwrap();
+}
+
+fn take_in(replica: &Arc<Replica>, key: &StorageKey, object: Object, conflict: Conflict) {
+    committed(replica, |batch| replica.merge(batch, key, object, Hlc(0), conflict, None)).unwrap();
 }
 
 fn values(object: &Object) -> Vec<Bytes> {
@@ -99,8 +117,7 @@ fn set_overwrites_the_local_value_and_a_blind_put_adds_a_sibling() {
 
 #[test]
 fn a_key_keeps_its_actor_until_an_unclean_shutdown() {
-    let engine = Arc::new(MemoryEngine::new());
-    let first = replica_over(engine.clone(), Hlc(0));
+    let (engine, first) = engine_and_replica();
     put(&first, &value("a", Basis::Local)).unwrap();
     let context = put(&first, &value("b", Basis::Local)).unwrap();
     assert_eq!(context.entries().len(), 1);
@@ -113,8 +130,7 @@ fn a_key_keeps_its_actor_until_an_unclean_shutdown() {
 
 /// Returns a replica that holds "a", and an unsubmitted batch that its engine will refuse.
 fn about_to_lose() -> (Arc<MemoryEngine>, Arc<Replica>, Batch) {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine.clone(), Hlc(0));
+    let (engine, replica) = engine_and_replica();
     put(&replica, &value("a", Basis::Local)).unwrap();
     engine.refuse_writes(true);
     let mut batch = Batch::new();
@@ -189,8 +205,7 @@ fn retries_with_the_same_request_id_create_only_one_sibling() {
 
 #[test]
 fn a_damaged_record_is_an_error_until_a_copy_replaces_it() {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine.clone(), Hlc(0));
+    let (engine, replica) = engine_and_replica();
     put(&replica, &value("a", Basis::Local)).unwrap();
     let whole = replica.read(&key()).unwrap();
     let damaged = Write::put(Keyspace::Objects, key().as_bytes(), b"not a record");
@@ -199,16 +214,13 @@ fn a_damaged_record_is_an_error_until_a_copy_replaces_it() {
     assert_eq!((replica.glance_as_home(&key()), noted()), (None, 0), "glance_as_home does not report damage");
     assert_eq!((replica.read(&key()), noted()), (Err(Refusal::Damaged), 1));
     assert_eq!(put(&replica, &value("b", Basis::Local)), Err(NotStored::Failed(Failure::Damaged)));
-    let mut batch = Batch::new();
-    replica.merge(&mut batch, &key(), whole.clone(), Hlc(0), Conflict::Siblings, None).unwrap();
-    replica.submit(batch, false, |_| {});
+    take_in(&replica, &key(), whole.clone(), Conflict::Siblings);
     assert_eq!(replica.read(&key()).unwrap(), whole);
 }
 
 #[test]
 fn key_counts_follow_writes_deletes_and_expiries() {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine.clone(), Hlc(0));
+    let (engine, replica) = engine_and_replica();
     let count = |replica: &Replica| replica.count(Slots::ALL, 0).unwrap();
     put(&replica, &value("a", Basis::Local)).unwrap();
     put(&replica, &value("b", Basis::Nothing)).unwrap();
@@ -244,11 +256,9 @@ fn a_frame_is_served_in_order_and_reads_see_the_writes_before_them() {
     let (source, target) = (replica(), replica());
     put(&source, &value("a", Basis::Local)).unwrap();
     let object = source.read(&key()).unwrap();
-    let mut bytes = Vec::new();
-    object.encode(&mut bytes);
     let write = Request::Write {
         key: key(),
-        object: Bytes::from(bytes),
+        object: to_bytes(&object),
         sync: true,
         home: Some(NodeTag(9)),
         gc_watermark: Hlc(0),

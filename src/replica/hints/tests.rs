@@ -10,7 +10,7 @@ use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::operation::Basis;
 use crate::replica::Replica;
 use crate::replica::clock::{NodeClock, wall_ms};
-use crate::replica::tests::{key, put, replica_over, value};
+use crate::replica::tests::{engine_and_replica, key, put, replica, replica_over, value};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::{Store, StoreSettings};
 use crate::storage::data_dir::commit_id::CommitId;
@@ -24,11 +24,6 @@ use std::time::Duration;
 
 const A: NodeTag = NodeTag(9);
 const B: NodeTag = NodeTag(u64::MAX);
-
-fn replica() -> (Arc<MemoryEngine>, Arc<Replica>) {
-    let engine = Arc::new(MemoryEngine::new());
-    (engine.clone(), replica_over(engine, Hlc(0)))
-}
 
 fn keep(replica: &Arc<Replica>, key: &StorageKey, text: &'static str, home: NodeTag) {
     let mut batch = Batch::new();
@@ -57,7 +52,7 @@ fn holds(replica: &Replica) -> bool {
 
 #[test]
 fn delivery_deletes_the_hint_the_record_and_the_actor() {
-    let (_, replica) = replica();
+    let replica = replica();
     keep(&replica, &key(), "one", A);
     keep(&replica, &key(), "two", A);
     assert_eq!((hints(&replica), replica.keyspace(0)), (1, (1, 0)), "hints of one key merge");
@@ -76,7 +71,7 @@ fn delivery_deletes_the_hint_the_record_and_the_actor() {
 
 #[test]
 fn a_home_node_deletes_the_hint_but_keeps_the_object() {
-    let (_, replica) = replica();
+    let replica = replica();
     keep(&replica, &key(), "one", A);
     assert!(ack_hint(&replica, &kept(&replica, A)[0], true));
     assert_eq!((hints(&replica), holds(&replica)), (0, true));
@@ -84,7 +79,7 @@ fn a_home_node_deletes_the_hint_but_keeps_the_object() {
 
 #[test]
 fn a_copy_that_changed_during_delivery_keeps_its_hint() {
-    let (_, replica) = replica();
+    let replica = replica();
     keep(&replica, &key(), "one", A);
     let page = kept(&replica, A);
     put(&replica, &value("two", Basis::Local)).unwrap();
@@ -96,7 +91,7 @@ fn a_copy_that_changed_during_delivery_keeps_its_hint() {
 
 #[test]
 fn the_record_is_deleted_only_with_its_last_hint() {
-    let (_, replica) = replica();
+    let replica = replica();
     keep(&replica, &key(), "one", A);
     keep(&replica, &key(), "two", B);
     keep(&replica, &key(), "three", ALL_HOMES);
@@ -108,7 +103,7 @@ fn the_record_is_deleted_only_with_its_last_hint() {
 
 #[test]
 fn an_uncommitted_hint_keeps_the_record() {
-    let (_, replica) = replica();
+    let replica = replica();
     keep(&replica, &key(), "one", A);
     let object = replica.read(&key()).unwrap();
     // A second coordinator sends the same object for another home node. Its batch is not submitted yet.
@@ -122,7 +117,7 @@ fn an_uncommitted_hint_keeps_the_record() {
 
 #[test]
 fn deleting_the_last_two_hints_concurrently_still_deletes_the_record() {
-    let (_, replica) = replica();
+    let replica = replica();
     keep(&replica, &key(), "one", A);
     keep(&replica, &key(), "two", B);
     let (a, b) = (kept(&replica, A).remove(0), kept(&replica, B).remove(0));
@@ -139,7 +134,7 @@ fn deleting_the_last_two_hints_concurrently_still_deletes_the_record() {
 
 #[test]
 fn no_hint_is_deleted_after_shutdown_begins() {
-    let (_, replica) = replica();
+    let replica = replica();
     keep(&replica, &key(), "one", A);
     let page = kept(&replica, A);
     replica.stop_acking_hints();
@@ -149,7 +144,7 @@ fn no_hint_is_deleted_after_shutdown_begins() {
 
 #[test]
 fn a_hint_without_an_object_is_deleted() {
-    let (engine, replica) = replica();
+    let (engine, replica) = engine_and_replica();
     keep(&replica, &key(), "one", A);
     let gone = Write::remove(Keyspace::Objects, key().as_bytes());
     engine.commit(&[gone], false).unwrap();
@@ -161,7 +156,7 @@ fn a_hint_without_an_object_is_deleted() {
 
 #[test]
 fn a_damaged_record_is_neither_delivered_nor_deleted() {
-    let (engine, replica) = replica();
+    let (engine, replica) = engine_and_replica();
     keep(&replica, &key(), "one", A);
     let torn = Write::put(Keyspace::Objects, key().as_bytes(), b"not a record");
     engine.commit(&[torn], false).unwrap();
@@ -172,7 +167,7 @@ fn a_damaged_record_is_neither_delivered_nor_deleted() {
 
 #[test]
 fn hints_survive_a_restart_and_are_read_in_bounded_pages() {
-    let (engine, first) = replica();
+    let (engine, first) = engine_and_replica();
     for at in 0..10 {
         keep(&first, &StorageKey::new(0, format!("key {at}").as_bytes()).unwrap(), "value", A);
     }
@@ -202,7 +197,7 @@ fn hints_survive_a_restart_and_are_read_in_bounded_pages() {
 
 #[test]
 fn a_write_with_a_hint_and_a_delivery_wait_for_each_other() {
-    let (_, replica) = replica();
+    let replica = replica();
     keep(&replica, &key(), "one", A);
     let page = kept(&replica, A);
     let held = replica.hints.hold(&key(), Some(B));

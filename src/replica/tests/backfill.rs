@@ -1,8 +1,8 @@
 //! Tests the backfill under concurrent writes: the final summaries match the records, and no count is too low in the
 //! meantime.
 
-use super::flush::{minted, take_in};
-use super::{ME, replica_over, value};
+use super::flush::minted;
+use super::{ME, engine_and_replica, put_at, replica, replica_over, take_in, value};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::{DATABASES, Slots, StorageKey};
 use crate::domain::policy::Conflict;
@@ -42,9 +42,7 @@ fn change(replica: &Arc<Replica>, key: &StorageKey, kind: u32) {
         1 => Put { expiry: Some(wall_ms() + 1_000_000), ..value("soon gone", Basis::Local) },
         _ => value("here", Basis::Local),
     };
-    let mut batch = Batch::new();
-    assert!(replica.put(&mut batch, key, &put, Conflict::Siblings, None, wall_ms()).is_ok());
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    put_at(replica, key, &put).unwrap();
 }
 
 /// Returns all summaries except the GC candidate marks, which may remain on leaves without garbage.
@@ -88,7 +86,7 @@ fn records_that_change_while_they_are_counted_are_counted_once() {
 
 #[test]
 fn expiries_of_overwritten_keys_wait_in_the_due_index_through_checkpoints_and_recounts() {
-    let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    let replica = replica();
     replica.expired.watch(Some(0));
     let overwrite_expired = |numbers: std::ops::Range<u32>| {
         for number in numbers {
@@ -121,8 +119,7 @@ fn expiries_of_overwritten_keys_wait_in_the_due_index_through_checkpoints_and_re
 
 #[test]
 fn counting_scans_the_slots_that_the_backfill_has_not_reached() {
-    let engine = Arc::new(MemoryEngine::new());
-    let first = replica_over(engine.clone(), Hlc(0));
+    let (engine, first) = engine_and_replica();
     (0..10_000).for_each(|number| change(&first, &key(2 * number), 2));
     let replica = replica_over(engine, Hlc(0));
     assert_eq!(replica.keyspace(0), (0, 0));
@@ -146,7 +143,7 @@ fn counting_scans_the_slots_that_the_backfill_has_not_reached() {
 
 #[test]
 fn the_backfill_counts_uncommitted_writes() {
-    let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    let replica = replica();
     let mut batch = Batch::new();
     let put = value("on its way", Basis::Local);
     assert!(replica.put(&mut batch, &key(0), &put, Conflict::Siblings, None, wall_ms()).is_ok());

@@ -1,6 +1,6 @@
 //! Tests that key counts are always correct, and that neither counting nor a restart reads the records.
 
-use super::{replica_over, value};
+use super::{engine_and_replica, put_at, replica, replica_over, value};
 use crate::domain::causality::Hlc;
 use crate::domain::key::{Slots, StorageKey};
 use crate::domain::policy::Conflict;
@@ -23,9 +23,7 @@ fn key(number: u8) -> StorageKey {
 fn put(replica: &Arc<Replica>, key: &StorageKey, expiry: Option<u64>, delete: bool) {
     let put = Put { expiry, ..value("v", Basis::Local) };
     let put = if delete { Put { value: None, expiry: None, ..put } } else { put };
-    let mut batch = Batch::new();
-    assert!(replica.put(&mut batch, key, &put, Conflict::Siblings, None, wall_ms()).is_ok());
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    put_at(replica, key, &put).unwrap();
 }
 
 fn count(replica: &Replica, now_ms: u64) -> u64 {
@@ -34,7 +32,7 @@ fn count(replica: &Replica, now_ms: u64) -> u64 {
 
 #[test]
 fn slot_after_returns_the_slot_that_reaches_the_key_count() {
-    let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    let replica = replica();
     assert_eq!(replica.slot_after(0, 0, 16), 16383, "an empty database yields the last slot");
     (0..6).for_each(|number| put(&replica, &key(number), None, false));
     let mut slots = [0, 1, 2].map(|tag| key(tag).token().slot());
@@ -66,7 +64,7 @@ fn counting_reads_no_record_and_follows_a_clock_that_moves_back() {
 
 #[test]
 fn renewals_do_not_grow_the_index_and_other_writes_do_not_enter_it() {
-    let (replica, soon) = (super::replica(), wall_ms() + 1_000_000);
+    let (replica, soon) = (replica(), wall_ms() + 1_000_000);
     put(&replica, &key(0), None, false);
     assert_eq!(replica.unsaved_bytes().1, 0);
     put(&replica, &key(1), Some(soon), false);
@@ -77,7 +75,7 @@ fn renewals_do_not_grow_the_index_and_other_writes_do_not_enter_it() {
 
 #[test]
 fn a_count_merges_many_pages_of_the_tables_and_of_memory() {
-    let (replica, soon) = (super::replica(), wall_ms() + 1_000_000);
+    let (replica, soon) = (replica(), wall_ms() + 1_000_000);
     let key = |number: u64| StorageKey::new(0, &number.to_be_bytes()).unwrap();
     (0..1200).for_each(|number| put(&replica, &key(number), Some(soon + number / 400), false));
     replica.checkpoint(1).unwrap();
@@ -141,8 +139,7 @@ fn a_checkpoint_waits_for_earlier_writes_and_leaves_out_later_ones() {
 #[test]
 fn an_audit_tolerates_writes_and_notices_a_missing_record() {
     for is_missing in [false, true] {
-        let engine = Arc::new(MemoryEngine::new());
-        let replica = replica_over(engine.clone(), Hlc(0));
+        let (engine, replica) = engine_and_replica();
         (0..4).for_each(|number| put(&replica, &key(number), None, false));
         let mut audit = replica.begin_audit(Slots::ALL);
         (2..6).for_each(|number| put(&replica, &key(number), Some(wall_ms()), number == 2));
@@ -184,7 +181,7 @@ proptest! {
     fn the_count_equals_the_number_of_live_keys(
         steps in proptest::collection::vec((0u8..8, 0u8..4, 1u64..40, 0u64..20, any::<bool>()), 1..60),
     ) {
-        let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+        let replica = replica();
         let mut now_ms = wall_ms() + 1_000_000;
         let mut naive: BTreeMap<u8, u64> = BTreeMap::new();
         for (number, kind, ttl_ms, elapsed_ms, counted) in steps {

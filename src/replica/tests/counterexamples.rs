@@ -1,12 +1,11 @@
 //! Counterexamples that show how an almost correct rule would lose or resurrect data. Each test covers one rule from
 //! "The object" or "Causal stability" in docs/design.md, with a history that fails without that rule.
 
-use super::stability::{merge, reap, sibling, with_gc_watermark, written};
+use super::stability::{gc_bounds, merge, reap, sibling, with_gc_watermark, written};
 use super::{key, put, replica, replica_behind, replica_over, value, values};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::domain::object::gc::GcBounds;
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::{Basis, Put};
@@ -123,9 +122,7 @@ fn a_context_is_pruned_only_when_the_whole_object_is_below_the_watermark() {
     // A's delete y:9 covers x:5 and has reached A and B. The watermark is 7, and C still holds x:5.
     let mut a = written([sibling(2, 5, Some("x")), sibling(3, 9, None)]);
     let c = written([sibling(2, 5, Some("x"))]);
-    let below =
-        GcBounds { gc_watermark: Hlc(7), drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) };
-    assert!(!a.collect_garbage(&below));
+    assert!(!a.collect_garbage(&gc_bounds(Hlc(7))));
     assert_eq!(c.merge(a, Conflict::Siblings).live(wall_ms()).count(), 0, "x stays deleted");
 }
 

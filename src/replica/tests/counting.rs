@@ -17,11 +17,10 @@ fn try_add(
     reading: Reading,
     home: Option<NodeTag>,
 ) -> Result<Counted, NotStored> {
-    let mut batch = Batch::new();
     let operation = Operation::new(key(), OperationKind::Increment(amounts.into()));
+    let others = OtherCopies::Read(reading);
     let stored =
-        replica.apply(&mut batch, &operation, OtherCopies::Read(reading), (Conflict::Siblings, home), wall_ms());
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
+        committed(replica, |batch| replica.apply(batch, &operation, others, (Conflict::Siblings, home), wall_ms()));
     stored.map(|stored| *stored.counted.unwrap())
 }
 
@@ -54,8 +53,7 @@ fn increments_of_one_incarnation_share_one_entry() {
 /// An unclean shutdown invalidates the actor for increments too.
 #[test]
 fn increments_lost_in_a_crash_still_count_on_other_replicas() {
-    let engine = Arc::new(MemoryEngine::new());
-    let first = replica_over(engine.clone(), Hlc(0));
+    let (engine, first) = engine_and_replica();
     add(&first, 1);
     let forgotten = engine_state(&engine);
     add(&first, 1);
@@ -94,7 +92,7 @@ fn increments_that_were_handed_off_still_count() {
 
 #[test]
 fn an_increment_builds_on_the_value_read_from_other_replicas() {
-    let (here, there) = (replica(), replica_over(Arc::new(MemoryEngine::new()), Hlc(0)));
+    let (here, there) = (replica(), replica());
     put(&there, &value("40", Basis::Local)).unwrap();
     let counted = try_add(&here, &[2], shown_by_homes(&read(&there)), None).unwrap();
     assert_eq!(counted.numbers.as_slice(), [Some(42)]);
@@ -146,7 +144,7 @@ fn a_fallback_node_does_not_increment_a_sibling_that_may_have_been_collected() {
     assert!(counted.entry.sibling.hlc > Hlc(100) && counted.numbers[0] == Some(4));
     let counted = try_add(&fallback, &[1], shown_by_homes(&old), Some(NodeTag(42))).unwrap();
     assert!(counted.numbers[0] == Some(5));
-    let fresh = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    let fresh = replica();
     fresh.raise_gc_watermark(Hlc(100));
     let counted = try_add(&fresh, &[1], shown_by_homes(&old), Some(NodeTag(42))).unwrap();
     assert_eq!(counted.entry.sibling.hlc, Hlc(5), "a home node has just returned this sibling");
@@ -172,7 +170,7 @@ fn a_node_that_lost_copies_does_not_increment_a_fallback_nodes_sibling() {
     let from_a_fallback = Reading { gc_watermark: Hlc(0), ..shown_by_homes(&settled_counter(5)) };
     let counted = try_add(&fallback, &[1], from_a_fallback, Some(NodeTag(42))).unwrap();
     assert!(counted.entry.sibling.hlc > Hlc(5), "the increment creates a new sibling");
-    let fresh = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    let fresh = replica();
     fresh.gc_watermark_unknown();
     let counted = try_add(&fresh, &[1], shown_by_homes(&settled_counter(5)), Some(NodeTag(42))).unwrap();
     assert_eq!(counted.entry.sibling.hlc, Hlc(5), "the read came from home nodes only");
@@ -198,7 +196,7 @@ fn an_increment_ignores_a_flushed_value() {
     replica.apply_flush(&lines);
     assert_eq!(try_add(&replica, &[1], shown_by_homes(&before), None).unwrap().numbers[0], Some(1));
     assert_eq!(shown(&read(&replica)), "1");
-    let fresh = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    let fresh = super::replica();
     fresh.apply_flush(&lines);
     assert_eq!(
         try_add(&fresh, &[1], shown_by_homes(&before), None).unwrap().numbers[0],

@@ -1,7 +1,7 @@
 //! Tests that flushed data is never read or counted and is eventually purged, however and whenever it reached this
 //! node.
 
-use super::{ME, key, put, replica, replica_over, value, values};
+use super::{ME, committed, engine_and_replica, key, put, put_at, replica, replica_over, take_in, value, values};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::flush::{FlushVector, FlushVectors};
@@ -13,7 +13,6 @@ use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
-use crate::storage::memory::MemoryEngine;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::{Arc, Barrier};
@@ -23,12 +22,6 @@ pub(super) fn minted(node: u64, hlc: u64) -> Object {
     let mut object = Object::default();
     object.overwrite(Sibling::new(dot, NodeTag(node), Some(Bytes::from(format!("{node}:{hlc}"))), None));
     object
-}
-
-pub(super) fn take_in(replica: &Arc<Replica>, key: &StorageKey, object: Object, conflict: Conflict) {
-    let mut batch = Batch::new();
-    replica.merge(&mut batch, key, object, Hlc(0), conflict, None).unwrap();
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
 }
 
 fn lines(database: u8, entries: &[(u64, u64)]) -> FlushVectors {
@@ -48,14 +41,7 @@ fn count(replica: &Replica, database: u8) -> u64 {
 
 fn purge(replica: &Arc<Replica>) {
     let mut purge = replica.begin_purge();
-    loop {
-        let mut batch = Batch::new();
-        let more = replica.purge_page(&mut purge, &mut batch).unwrap();
-        replica.submit(batch, false, |result| assert!(result.is_ok()));
-        if more.is_none() {
-            break;
-        }
-    }
+    while committed(replica, |batch| replica.purge_page(&mut purge, batch)).unwrap().is_some() {}
     replica.end_purge(&purge);
 }
 
@@ -170,20 +156,15 @@ fn a_flush_during_a_purge_causes_another_purge() {
 
 #[test]
 fn a_record_restored_by_a_lost_commit_is_purged_again() {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine, Hlc(0));
+    let replica = replica();
     replica.flushes.purge_again(u16::MAX);
     assert!(!replica.is_purging(), "nothing was flushed");
     take_in(&replica, &key(), minted(9, 7), Conflict::Siblings);
     let before = replica.store().get(key().as_bytes()).unwrap();
     replica.apply_flush(&lines(0, &[(9, 7)]));
     purge(&replica);
-    let mut batch = Batch::new();
-    replica
-        .store()
-        .update(&mut batch, key().as_bytes(), |_| ((), before.map(|record| KeyValue::copied(key().as_bytes(), record))))
-        .unwrap();
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    let restore = |_| ((), before.map(|record| KeyValue::copied(key().as_bytes(), record)));
+    committed(&replica, |batch| replica.store().update(batch, key().as_bytes(), restore)).unwrap();
     replica.count_all().unwrap();
     assert_eq!((replica.keyspace(0), replica.is_purging()), ((1, 0), false));
     assert!(replica.read(&key()).unwrap().siblings.is_empty(), "the flushed value stays invisible");
@@ -195,8 +176,7 @@ fn a_record_restored_by_a_lost_commit_is_purged_again() {
 
 #[test]
 fn flush_state_is_restored_after_a_clean_shutdown_and_recomputed_after_a_crash() {
-    let engine = Arc::new(MemoryEngine::new());
-    let first = replica_over(engine.clone(), Hlc(0));
+    let (engine, first) = engine_and_replica();
     take_in(&first, &key(), minted(9, 7), Conflict::Siblings);
     take_in(&first, &StorageKey::new(3, b"other").unwrap(), minted(8, 5), Conflict::Siblings);
     let flushed = lines(0, &[(9, 6)]);
@@ -300,9 +280,7 @@ proptest! {
                     if matches!(step, Step::Delete(_)) {
                         write.value = None;
                     }
-                    let mut batch = Batch::new();
-                    replica.put(&mut batch, &name(at), &write, Conflict::Siblings, None, wall_ms()).unwrap();
-                    replica.submit(batch, false, |_| {});
+                    put_at(&replica, &name(at), &write).unwrap();
                     // The dot is unpredictable, so only check that one sibling has replaced all earlier ones.
                     let new = replica.read(&name(at)).unwrap();
                     prop_assert!(new.siblings.len() == 1 && new.context.descends(&naive[usize::from(at)].context));

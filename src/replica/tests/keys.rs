@@ -1,24 +1,19 @@
 //! Tests key listing: the state reported for each key, where a page ends, and when a node refuses to list.
 
-use super::{replica_over, value};
-use crate::domain::causality::Hlc;
+use super::{engine_and_replica, put_at, replica, value};
 use crate::domain::key::{Slots, StorageKey};
-use crate::domain::policy::Conflict;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest, State};
 use crate::dynamo::message::operation::{Basis, Put};
 use crate::dynamo::scan::Position;
+use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
-use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
-use crate::storage::memory::MemoryEngine;
 use std::sync::Arc;
 
 fn put_in(replica: &Arc<Replica>, database: u8, name: &str, put: &Put) -> StorageKey {
     let key = StorageKey::new(database, name.as_bytes()).unwrap();
-    let mut batch = Batch::new();
-    assert!(replica.put(&mut batch, &key, put, Conflict::Siblings, None, wall_ms()).is_ok());
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    put_at(replica, &key, put).unwrap();
     key
 }
 
@@ -30,8 +25,7 @@ fn page(replica: &Replica, database: u8, from: &Position, slots: &[Slots], keys_
 
 #[test]
 fn every_record_of_the_database_is_listed_with_its_state() {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine.clone(), Hlc(0));
+    let (engine, replica) = engine_and_replica();
     let soon = wall_ms() + 60_000;
     let lasting = put_in(&replica, 1, "lasting", &value("v", Basis::Local));
     let expiring = put_in(&replica, 1, "passing", &Put { expiry: Some(soon), ..value("v", Basis::Local) });
@@ -56,7 +50,7 @@ fn every_record_of_the_database_is_listed_with_its_state() {
 
 #[test]
 fn each_page_resumes_after_the_last_and_stays_within_the_slots() {
-    let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    let replica = replica();
     let mut all: Vec<StorageKey> =
         (0..60).map(|number| put_in(&replica, 0, &format!("key:{number}"), &value("v", Basis::Local))).collect();
     all.sort();
@@ -77,7 +71,7 @@ fn each_page_resumes_after_the_last_and_stays_within_the_slots() {
 
 #[test]
 fn a_rebuilding_node_refuses_to_list_keys() {
-    let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
+    let replica = replica();
     replica.start_rebuild();
     let from = Position::token(0).as_bytes().clone();
     let request = KeysRequest { database: 0, from, keys_max: 10, slots: vec![Slots::ALL], is_sparse: false };
@@ -88,8 +82,8 @@ fn a_rebuilding_node_refuses_to_list_keys() {
 
 #[test]
 fn a_random_slot_is_weighted_by_its_key_count() {
-    let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
-    let all = crate::dynamo::scan::slot_ranges::SlotRanges::all();
+    let replica = replica();
+    let all = SlotRanges::all();
     assert_eq!(replica.slot_of_key(0, &all, 3), None);
     let one = put_in(&replica, 0, "{a}1", &value("v", Basis::Local)).token().slot();
     put_in(&replica, 0, "{a}2", &value("v", Basis::Local));
@@ -97,20 +91,12 @@ fn a_random_slot_is_weighted_by_its_key_count() {
     let of_one = (0..3).filter(|dice| replica.slot_of_key(0, &all, *dice) == Some(one)).count();
     let of_other = (0..3).filter(|dice| replica.slot_of_key(0, &all, 3 + dice) == Some(other)).count();
     assert_eq!((of_one, of_other), (2, 1));
-    assert_eq!(
-        replica.slot_of_key(
-            0,
-            &crate::dynamo::scan::slot_ranges::SlotRanges::of([Slots { first: other, last: other }]),
-            7
-        ),
-        Some(other)
-    );
+    assert_eq!(replica.slot_of_key(0, &SlotRanges::of([Slots { first: other, last: other }]), 7), Some(other));
 }
 
 #[test]
 fn a_sparse_page_skips_empty_slots_only_while_the_counts_are_reliable() {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine.clone(), Hlc(0));
+    let (engine, replica) = engine_and_replica();
     let live = put_in(&replica, 0, "live", &value("v", Basis::Local));
     put_in(&replica, 0, "deleted", &Put { value: None, ..value("", Basis::Local) });
     replica.store().commit_barrier().unwrap();

@@ -1,10 +1,8 @@
 //! Tests that the Merkle trees match the records after any history, after a restart, and after damage.
 
-use super::super::write::NotStored;
-use super::{key, put, replica, replica_over, value};
+use super::{engine_and_replica, key, put, put_at, replica, replica_over, take_in, value};
 use crate::domain::causality::Hlc;
 use crate::domain::key::{Slots, StorageKey};
-use crate::domain::object::Object;
 use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::exchange::LISTED_KEYS_MAX;
 use crate::dynamo::merkle::sum::Sum;
@@ -14,8 +12,6 @@ use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
-use crate::storage::memory::MemoryEngine;
-use std::sync::Arc;
 
 const WHOLE: Run = Run { bits: 0, index: 0 };
 
@@ -23,30 +19,17 @@ fn sum(replica: &Replica, database: u8) -> Sum {
     replica.trees.sums(database, &[WHOLE])[0]
 }
 
-fn merge(replica: &Arc<Replica>, key: &StorageKey, object: Object) {
-    let mut batch = Batch::new();
-    replica.merge(&mut batch, key, object, Hlc(0), Conflict::Siblings, None).unwrap();
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
-}
-
-fn put_at(replica: &Arc<Replica>, key: &StorageKey, put: &Put) -> Result<(), NotStored> {
-    let mut batch = Batch::new();
-    let stored = replica.put(&mut batch, key, put, Conflict::Siblings, None, wall_ms());
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
-    stored.map(drop)
-}
-
 #[test]
 fn equal_data_gives_equal_sums_regardless_of_history() {
-    let engine = Arc::new(MemoryEngine::new());
-    let (source, target) = (replica_over(engine.clone(), Hlc(0)), replica());
+    let (engine, source) = engine_and_replica();
+    let target = replica();
     for number in 0..100 {
         let key = StorageKey::new(number % 3, format!("key-{}", number / 3).as_bytes()).unwrap();
         let basis = if number % 5 == 0 { Basis::Nothing } else { Basis::Local };
         put_at(&source, &key, &value("first", basis)).unwrap();
         put_at(&source, &key, &Put { value: None, ..value("", Basis::Local) }).unwrap();
         put_at(&source, &key, &value("last", Basis::Nothing)).unwrap();
-        merge(&target, &key, source.read(&key).unwrap());
+        take_in(&target, &key, source.read(&key).unwrap(), Conflict::Siblings);
     }
     assert_eq!((source.trees.held(), target.trees.held()), (0b111, 0b111));
     let again = replica_over(engine.clone(), Hlc(0));
@@ -65,8 +48,7 @@ fn equal_data_gives_equal_sums_regardless_of_history() {
 
 #[test]
 fn a_damaged_record_is_absent_once_its_leaf_is_recomputed() {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine.clone(), Hlc(0));
+    let (engine, replica) = engine_and_replica();
     put(&replica, &value("a", Basis::Local)).unwrap();
     let (whole, sound) = (replica.read(&key()).unwrap(), sum(&replica, 0));
     let damaged = Write::put(Keyspace::Objects, key().as_bytes(), b"not a record");
@@ -75,7 +57,7 @@ fn a_damaged_record_is_absent_once_its_leaf_is_recomputed() {
     replica.recount(replica.trees.take_dirty()).unwrap();
     assert_eq!(sum(&replica, 0), Sum::default());
     assert_eq!(replica.trees.take_dirty(), [], "no leaf is dirty");
-    merge(&replica, &key(), whole);
+    take_in(&replica, &key(), whole, Conflict::Siblings);
     assert!(replica.is_incomplete(&key()), "one other node's copy may be older than the damaged one");
     while replica.backfill_page().unwrap().is_some() {}
     assert_eq!(sum(&replica, 0), sound);
@@ -89,8 +71,7 @@ fn a_damaged_record_is_absent_once_its_leaf_is_recomputed() {
 
 #[test]
 fn writes_lost_in_a_failed_commit_are_removed_from_the_sums() {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine.clone(), Hlc(0));
+    let (engine, replica) = engine_and_replica();
     put(&replica, &value("a", Basis::Local)).unwrap();
     let stored = sum(&replica, 0);
     engine.refuse_writes(true);

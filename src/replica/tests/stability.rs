@@ -1,7 +1,7 @@
 //! Tests garbage collection, and the handling of incoming copies that are older than the GC watermark (docs/design.md,
 //! "Causal stability").
 
-use super::{key, put, replica, replica_over, value, values};
+use super::{committed, engine_and_replica, key, put, replica, replica_over, value, values};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::collection;
 use crate::domain::key::{Slots, StorageKey};
@@ -12,12 +12,12 @@ use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::{Refusal, Request, Response};
 use crate::dynamo::message::operation::{Basis, Edit, Put, Work};
-use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::gc::candidates::Reaped;
 use crate::replica::serve::{OldCopy, Terms};
 use crate::replica::summary::due_index::Consumer;
 use crate::replica::write::increment::Reading;
+use crate::replica::{Replica, to_bytes};
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
@@ -44,10 +44,7 @@ pub(super) fn merge(
     gc_watermark: Hlc,
     home: Option<NodeTag>,
 ) -> Result<(), Refusal> {
-    let mut batch = Batch::new();
-    let merged = replica.merge(&mut batch, &key(), object.clone(), gc_watermark, Conflict::Siblings, home);
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
-    merged
+    committed(replica, |batch| replica.merge(batch, &key(), object.clone(), gc_watermark, Conflict::Siblings, home))
 }
 
 pub(super) fn with_gc_watermark() -> Arc<Replica> {
@@ -64,10 +61,13 @@ fn delete(replica: &Arc<Replica>) {
     put(replica, &Put { value: None, ..value("", Basis::Local) }).unwrap();
 }
 
+pub(super) fn gc_bounds(gc_watermark: Hlc) -> GcBounds<'static> {
+    GcBounds { gc_watermark, drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) }
+}
+
 /// Reaps the keys that are due, treating all timestamps up to `gc_watermark` as stable.
 pub(super) fn reap(replica: &Arc<Replica>, gc_watermark: Hlc, may: bool) -> Reaped {
-    let below = GcBounds { gc_watermark, drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0), settled: Hlc(0) };
-    let (batch, reaped) = replica.reap(&below, &|_| may).unwrap();
+    let (batch, reaped) = replica.reap(&gc_bounds(gc_watermark), &|_| may).unwrap();
     replica.submit(batch, false, |result| assert!(result.is_ok()));
     reaped
 }
@@ -92,13 +92,7 @@ fn after_a_pass_only_keys_with_garbage_stay_due() {
             .for_each(|key| drop(replica.put(&mut batch, key, &put, Conflict::Siblings, None, wall_ms()).unwrap()));
     }
     replica.submit(batch, false, |result| assert!(result.is_ok()));
-    let below = GcBounds {
-        gc_watermark: replica.clock.last(),
-        drift_ms_max: 500,
-        is_member: &|_| true,
-        ids_from: Hlc(0),
-        settled: Hlc(0),
-    };
+    let below = gc_bounds(replica.clock.last());
     let spared = &keys[..100];
     while replica.reap(&below, &|key| !spared.contains(key)).unwrap().1.has_more {}
     assert!(keys.iter().filter(|key| replica.store().get(key.as_bytes()).unwrap().is_some()).eq(spared));
@@ -191,8 +185,7 @@ fn an_old_copy_of_a_known_value_is_merged_normally() {
 
 #[test]
 fn an_old_copy_does_not_replace_a_damaged_record() {
-    let engine = Arc::new(MemoryEngine::new());
-    let replica = replica_over(engine.clone(), Hlc(0));
+    let (engine, replica) = engine_and_replica();
     replica.raise_gc_watermark(WATERMARK);
     let damaged = Write::put(Keyspace::Objects, key().as_bytes(), b"not a record");
     engine.commit(&[damaged], false).unwrap();
@@ -308,9 +301,8 @@ fn serving_a_frame_returns_the_old_copies_that_need_checking() {
     let (new, old) = (written([sibling(3, 101, Some("new"))]), written([sibling(2, 50, Some("old"))]));
     let other = StorageKey::new(0, b"other").unwrap();
     let write = |key: &StorageKey, object: &Object, sync: bool| {
-        let mut bytes = Vec::new();
-        object.encode(&mut bytes);
-        Request::Write { key: key.clone(), object: bytes.into(), sync, home: None, gc_watermark: Hlc(0) }
+        let object = to_bytes(object);
+        Request::Write { key: key.clone(), object, sync, home: None, gc_watermark: Hlc(0) }
     };
     let heard = Arc::new(Mutex::new(None));
     let recorded = heard.clone();
@@ -359,9 +351,7 @@ fn a_dropped_stable_sibling_does_not_return_after_a_crash() {
 fn create_hash(replica: &Arc<Replica>, home: Option<NodeTag>) -> Object {
     let work = Work::Write { writes: vec![test_support::put("new", "v")], expiry: None, if_absent: false };
     let change = (&Edit { work, seen: None, is_atomic: false }, Reading::default());
-    let mut batch = Batch::new();
-    replica.edit(&mut batch, &key(), change, Conflict::Siblings, home, wall_ms()).unwrap();
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    committed(replica, |batch| replica.edit(batch, &key(), change, Conflict::Siblings, home, wall_ms())).unwrap();
     replica.read(&key()).unwrap()
 }
 

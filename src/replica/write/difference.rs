@@ -141,9 +141,9 @@ struct Made {
 mod tests {
     use super::*;
     use crate::domain::policy::Conflict;
-    use crate::replica::tests::key;
+    use crate::replica::tests::{committed, key};
     use crate::replica::write::merge::tests::{FIELDS, edited, hash, holding};
-    use crate::replica::write::overwrite::tests::{committed, held};
+    use crate::replica::write::overwrite::tests::held;
     use crate::storage::commit::paged::deltas::IndexState;
 
     #[test]

@@ -7,8 +7,7 @@ use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::handoff::hint_limits::HintLimits;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
-use crate::replica::tests::{key, put_for, replica_over};
-use crate::storage::memory::MemoryEngine;
+use crate::replica::tests::{engine_and_replica, key, put_for, replica, replica_over};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -18,11 +17,6 @@ const KEYS: u32 = 40;
 
 fn keys() -> impl Iterator<Item = StorageKey> {
     (0..KEYS).map(|at| StorageKey::new(0, format!("key{at}").as_bytes()).unwrap())
-}
-
-fn replica() -> (Arc<MemoryEngine>, Arc<Replica>) {
-    let engine = Arc::new(MemoryEngine::new());
-    (engine.clone(), replica_over(engine, Hlc(0)))
 }
 
 fn bounds(replica: &Replica, ttl_ms: u64, bytes_max: u64) {
@@ -46,7 +40,7 @@ fn copies(replica: &Replica) -> usize {
 
 #[test]
 fn excess_hints_are_dropped_and_a_rescan_restores_them() {
-    let (_, replica) = replica();
+    let replica = replica();
     keys().for_each(|key| put_for(&replica, &key, A));
     let bytes = replica.hinted_bytes(A);
     bounds(&replica, u64::MAX, bytes / 2);
@@ -79,7 +73,7 @@ fn excess_hints_are_dropped_and_a_rescan_restores_them() {
 
 #[test]
 fn expired_hints_are_dropped_and_new_ones_are_kept() {
-    let (_, replica) = replica();
+    let replica = replica();
     bounds(&replica, 60_000, u64::MAX);
     keys().for_each(|key| put_for(&replica, &key, A));
     let now_ms = wall_ms();
@@ -93,7 +87,7 @@ fn expired_hints_are_dropped_and_new_ones_are_kept() {
 
 #[test]
 fn a_delivered_copy_is_kept_while_a_node_with_orphans_may_need_it() {
-    let (_, replica) = replica();
+    let replica = replica();
     keys().for_each(|key| {
         put_for(&replica, &key, A);
         put_for(&replica, &key, B);
@@ -111,7 +105,7 @@ fn a_delivered_copy_is_kept_while_a_node_with_orphans_may_need_it() {
 
 #[test]
 fn an_orphan_mark_survives_a_restart_and_the_rescan_skips_hinted_copies() {
-    let (engine, first) = replica();
+    let (engine, first) = engine_and_replica();
     keys().for_each(|key| put_for(&first, &key, A));
     bounds(&first, 0, u64::MAX);
     first.trim(A, wall_ms() + 1000).unwrap();

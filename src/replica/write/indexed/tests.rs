@@ -10,7 +10,7 @@ use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Response;
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::replica::clock::wall_ms;
-use crate::replica::tests::{key, replica};
+use crate::replica::tests::{committed, key, replica};
 use crate::replica::write::increment::Reading;
 use crate::replica::write::offer::{Budget, Offer, Offered};
 use bytes::Bytes;
@@ -60,13 +60,8 @@ fn request_of(arguments: &[Bytes]) -> Request {
 
 /// Runs a command as a home node does after its quorum read. Returns the reply, and whether the index was used.
 fn run(replica: &Arc<Replica>, line: &str) -> (String, bool) {
-    let (stored, is_indexed) = store(replica, line);
-    (String::from_utf8(stored.result.replies()[0].clone().unwrap().to_vec()).unwrap(), is_indexed)
-}
-
-fn store(replica: &Arc<Replica>, line: &str) -> (Edited, bool) {
     let (edited, _, is_indexed) = change(replica, line);
-    (edited, is_indexed)
+    (String::from_utf8(edited.result.replies()[0].clone().unwrap().to_vec()).unwrap(), is_indexed)
 }
 
 /// Runs a command, and also returns the changes for the other home nodes.
@@ -143,20 +138,13 @@ fn another_home_node_applies_deltas_in_order_and_reaches_the_same_state() {
     let [writer, reader] = [replica(), replica()];
     writer.set_evaluator(EVALUATOR);
     (0..600).for_each(|number| drop(run(&writer, &format!("push {number}"))));
-    let take = |changes: &Bytes| {
-        let mut batch = Batch::new();
-        let taken = reader.merge_changes(&mut batch, &key(), changes, Hlc(1), None);
-        reader.submit(batch, false, |result| assert!(result.is_ok()));
-        taken
-    };
+    let take = |changes: &Bytes| committed(&reader, |batch| reader.merge_changes(batch, &key(), changes, Hlc(1), None));
     let known = |replica: &Replica| replica.summary_indexed(&key(), wall_ms()).unwrap();
     let (_, changes, is_indexed) = change(&writer, "push first");
     assert!(is_indexed && changes.as_ref().unwrap().len() < 500, "the delta is much smaller than the whole list");
     assert_eq!(take(&changes.unwrap()), Err(Refusal::Lacks), "the reader has no copy yet");
-    let mut batch = Batch::new();
     let whole = writer.read(&key()).unwrap();
-    reader.merge(&mut batch, &key(), whole, Hlc(1), Conflict::Siblings, None).unwrap();
-    reader.submit(batch, false, |result| assert!(result.is_ok()));
+    committed(&reader, |batch| reader.merge(batch, &key(), whole, Hlc(1), Conflict::Siblings, None)).unwrap();
     // One command uses the index, one reads the whole list, and one removes an element.
     let changes = ["push second", "rush third", "pop"].map(|line| change(&writer, line).1.unwrap());
     assert_eq!(reader.compare(&key(), &known(&writer), false), Response::Same, "the reader is not ahead");

@@ -7,25 +7,22 @@ use crate::domain::object::edit::Editor;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::{Edit, Work};
 use crate::replica::clock::wall_ms;
-use crate::replica::tests::{key, replica};
+use crate::replica::tests::{committed, key, replica};
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;
 
-const OTHER: Actor = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
-
-fn edit(object: &mut Object, change: impl Iterator<Item = Change>) {
-    let now_ms = wall_ms();
+/// Applies changes to a collection as another node does, with timestamps from the wall clock.
+pub(in crate::replica::write) fn edit_as(node: u64, object: &mut Object, kind: Kind, changes: Vec<Change>) {
+    let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor = Editor {
-        actor: OTHER,
-        writer: OTHER.node,
-        now_ms,
-        timestamp: &mut timestamp,
-        doubtful: &|_| false,
-        tracks: false,
-    };
-    object.edit(&Write::Change(Kind::Hash, change.collect()), None, &mut editor).unwrap();
+    let mut editor =
+        Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
+    object.edit(&Write::Change(kind, changes), None, &mut editor).unwrap();
+}
+
+fn edit(object: &mut Object, changes: impl Iterator<Item = Change>) {
+    edit_as(9, object, Kind::Hash, changes.collect());
 }
 
 fn field(number: usize) -> Change {
@@ -42,13 +39,6 @@ fn history(expires: bool, added: usize, removes: bool) -> (Object, Object) {
     let mut now = seen.clone();
     edit(&mut now, (298..298 + added).map(field).chain(removes.then(|| Change::Remove("7".into()))));
     (seen, now)
-}
-
-pub(in crate::replica::write) fn committed<T>(replica: &Arc<Replica>, write: impl FnOnce(&mut Batch) -> T) -> T {
-    let mut batch = Batch::new();
-    let answer = write(&mut batch);
-    replica.submit(batch, false, |result| assert!(result.is_ok()));
-    answer
 }
 
 /// Creates a home node that stores this object and has loaded its index.

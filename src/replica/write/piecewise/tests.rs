@@ -1,11 +1,10 @@
 //! Compares merges in pieces with merges of whole objects.
 
 use super::*;
-use crate::domain::collection::{AccessPattern, Change, Kind, Member, Request, Write, score, score_bytes};
-use crate::domain::object::edit::Editor;
-use crate::replica::tests::{key, replica};
+use crate::domain::collection::{AccessPattern, Change, Kind, Member, Request, score, score_bytes};
+use crate::replica::tests::{committed, key, replica};
 use crate::replica::write::merge::tests::holding;
-use crate::replica::write::overwrite::tests::{committed, held};
+use crate::replica::write::overwrite::tests::{edit_as, held};
 use crate::storage::engine::Keyspace;
 use proptest::prelude::*;
 use std::ops::ControlFlow;
@@ -24,11 +23,7 @@ fn put(number: usize, score: usize) -> Change {
 }
 
 fn edited(mut object: Object, node: u64, changes: Vec<Change>) -> Object {
-    let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
-    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor =
-        Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
-    object.edit(&Write::Change(Kind::SortedSet, changes), None, &mut editor).unwrap();
+    edit_as(node, &mut object, Kind::SortedSet, changes);
     object
 }
 
