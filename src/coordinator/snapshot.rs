@@ -41,6 +41,9 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// A snapshot whose lease has not been renewed for this long may be dropped so that a new one fits.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3);
 
+/// How long each attempt waits for open commits on a network without delay, in milliseconds.
+const DRAINS_MS: [u64; 5] = [50, 50, 100, 200, 400];
+
 /// The time allowed for a node's response to a pause, in addition to its wait and the round trip.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(30);
 
@@ -171,9 +174,6 @@ impl Snapshots {
 pub fn flush_digest(replica: &Replica, snapshot: Option<&Snapshot>, database: u8) -> u64 {
     snapshot.map_or_else(|| replica.flush_digest(database), |snapshot| snapshot.layout.flushes[usize::from(database)])
 }
-
-/// How long each attempt waits for open commits on a network without delay, in milliseconds.
-const DRAINS_MS: [u64; 5] = [50, 50, 100, 200, 400];
 
 /// Creates, opens and releases the snapshots of the cluster.
 impl Snapshots {
