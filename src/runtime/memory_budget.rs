@@ -69,7 +69,6 @@ struct State {
     waiters: HashMap<HolderId, oneshot::Sender<()>>,
 }
 
-/// Statistics of the memory budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryStats {
     /// The size of the budget.
@@ -124,7 +123,6 @@ impl Memory {
         self.is_wanted.load(Ordering::Relaxed)
     }
 
-    /// Returns the current statistics.
     pub fn stats(&self) -> MemoryStats {
         let state = self.state.lock();
         MemoryStats {
@@ -250,7 +248,6 @@ impl Holder {
         self.is_used() && self.memory.state.lock().admission.blocks_others(self.lane, self.id)
     }
 
-    /// The lane to which this holder belongs.
     pub fn lane(&self) -> Lane {
         self.lane
     }

@@ -58,7 +58,6 @@ impl Keyspace {
 /// One change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// The keyspace of the key.
     pub space: Keyspace,
     /// The key and its new value, or the key that is removed.
     pub keyed: KeyValue,

@@ -48,28 +48,19 @@ pub enum StorageError {
     Overtaken,
     /// The free disk space is below the configured minimum.
     #[error("the disk is full: less than {free_bytes_min} bytes are free; nothing was changed; free some space")]
-    DiskFull {
-        /// The minimum free space.
-        free_bytes_min: u64,
-    },
+    DiskFull { free_bytes_min: u64 },
     /// Commits have waited too long for memtables to be flushed.
     #[error(
         "the disk cannot keep up: writes have waited for {waited_ms} ms; nothing was changed; retry later, or reduce \
          the write rate"
     )]
-    Stalled {
-        /// The length of the wait.
-        waited_ms: u64,
-    },
+    Stalled { waited_ms: u64 },
     /// The disk has [stalled](crate::dynamo::disk_watch).
     #[error("the disk does not respond; nothing was changed; check this node's disk")]
     Unresponsive,
     /// The key is empty or exceeds the engine's maximum key length.
     #[error("a storage key must have between 1 and 65535 bytes, not {bytes}; nothing was changed")]
-    KeyLength {
-        /// The key's length.
-        bytes: usize,
-    },
+    KeyLength { bytes: usize },
     /// The store was stopped.
     #[error("the store has been stopped; nothing was written")]
     Stopped,

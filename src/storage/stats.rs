@@ -26,7 +26,6 @@ pub struct StoreStats {
     pub commit_keys_most: u64,
     /// Groups that failed.
     pub failures: u64,
-    /// Fsyncs.
     pub syncs: u64,
     /// Fsyncs that failed.
     pub sync_failures: u64,

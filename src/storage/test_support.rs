@@ -31,6 +31,7 @@ pub(super) fn copy(from: &Path, to: &Path) {
     }
 }
 
+/// Polls a condition, and fails the test if it does not come true.
 pub(super) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !holds() {

@@ -38,7 +38,6 @@ pub enum Lane {
 /// each hold the memory that the other's replication needs.
 const REPLICA_SHARE: u64 = 4;
 
-/// Identifies a holder.
 pub type HolderId = u64;
 
 /// A waiting request for memory.

@@ -51,7 +51,6 @@ const BITS: u32 = 2;
 /// The number of latency buckets, which is enough for latencies of a minute.
 pub const BUCKETS: usize = 108;
 
-/// The settings of the rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// The target for the 99th percentile of request latency, in microseconds.
@@ -180,7 +179,6 @@ impl RateLimit {
         self.bytes_per_s
     }
 
-    /// The maximum rate.
     pub fn bytes_per_s_max(&self) -> u64 {
         self.settings.bytes_per_s_max
     }

@@ -11,9 +11,7 @@ use tokio_rustls::TlsStream;
 
 /// A connection that may be encrypted.
 pub enum Stream {
-    /// An unencrypted connection.
     Plain(TcpStream),
-    /// A TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
@@ -25,7 +23,6 @@ impl Stream {
         }
     }
 
-    /// Whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self, Stream::Tls(_))
     }

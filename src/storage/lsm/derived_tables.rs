@@ -168,9 +168,8 @@ impl DerivedTables {
         self.tree.store(None);
         *compactor = None;
         let removed = if_present(std::fs::remove_dir_all(self.engine_folder.join(FOLDER)));
-        removed
-            .and_then(|removed| removed.map_or(Ok(()), |()| sync_dir(&self.engine_folder)))
-            .map_err(StorageError::write)
+        let synced = |removed: Option<()>| removed.map_or(Ok(()), |()| sync_dir(&self.engine_folder));
+        removed.and_then(synced).map_err(StorageError::write)
     }
 
     pub(super) fn compact_all(&self) {

@@ -357,7 +357,6 @@ impl EngineState {
         oldest.first().copied().unwrap_or_default()
     }
 
-    /// The newest segment of the log.
     pub(super) fn newest_segment(&self) -> u64 {
         self.memory.read().segments.last().copied().unwrap_or_default()
     }

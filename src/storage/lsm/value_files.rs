@@ -31,7 +31,6 @@ use crate::storage::key_value::KeyValue;
 /// Values are checksummed and written in chunks that fit into the CPU cache.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// A reference to a value file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ValueRef {
     pub(super) number: u64,

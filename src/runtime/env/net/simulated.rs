@@ -85,17 +85,14 @@ impl TcpStream {
         }
     }
 
-    /// Returns the address of this end.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         either!(self, stream => stream.local_addr())
     }
 
-    /// Returns the address of the other end.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         either!(self, stream => stream.peer_addr())
     }
 
-    /// Sets `TCP_NODELAY`.
     pub fn set_nodelay(&self, nodelay: bool) -> io::Result<()> {
         either!(self, stream => stream.set_nodelay(nodelay))
     }

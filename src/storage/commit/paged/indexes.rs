@@ -104,7 +104,6 @@ impl Slot {
     }
 }
 
-/// The cache of indexes.
 pub(in crate::storage::commit) struct Indexes {
     /// [`Slots::filter`], which is checked without the lock, because most keys have no slot.
     filter: Arc<[AtomicU64]>,

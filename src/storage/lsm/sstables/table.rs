@@ -242,11 +242,8 @@ impl TableFolder {
             Ok(()) => {}
         }
         self.continue_after(id);
-        self.open_at_start(Facts {
-            id,
-            checksum: adopted.checksum().into_u128(),
-            sequence_base: adopted.global_seqno(),
-        })
+        let checksum = adopted.checksum().into_u128();
+        self.open_at_start(Facts { id, checksum, sequence_base: adopted.global_seqno() })
     }
 
     /// Starts a table. `bytes` is its expected size.
