@@ -10,11 +10,9 @@
 pub mod categories;
 pub mod check;
 pub mod configured;
-mod counterparts;
 pub mod file;
 pub mod log;
 pub mod refusals;
-mod requirepass;
 pub mod rules;
 pub mod unsupported;
 pub mod users;

@@ -8,8 +8,6 @@ pub mod replication;
 pub mod save;
 pub mod shared_settings;
 pub mod shutdown;
-pub mod module;
-pub mod lolwut;
 pub mod debug;
 pub mod flush;
 pub mod swapdb;

@@ -27,7 +27,6 @@ pub mod regions;
 pub mod restore;
 pub mod ring;
 pub mod siblings;
-pub mod snapshot;
 mod write;
 
 use crate::command::CommandContext;

@@ -2,7 +2,6 @@
 
 pub mod keys;
 pub mod scan;
-pub mod expiry;
 pub mod rename;
 pub mod dump;
 pub mod object;

@@ -3,11 +3,9 @@
 //! Contract: every runnable command appears here exactly once, under its full name (`client|id`). There are no other
 //! entries.
 
-use super::admin::{
-    command_info, config, debug, flush, lolwut, module, replication, save, server, shutdown, swapdb, upgrade,
-};
+use super::admin::{command_info, config, debug, flush, replication, save, server, shutdown, swapdb, upgrade};
 use super::arguments::target::or_reply;
-use super::generic::{dump, expiry, keys, object, rename, scan};
+use super::generic::{dump, keys, object, rename, scan};
 use super::observe::{background, info, latency, memory, monitor, slowlog, status};
 use super::run::collection::{self, blocking_pops};
 use super::run::stream;
@@ -65,10 +63,10 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("exists", fallible!(keys::exists)),
     ("touch", fallible!(keys::exists)),
     ("type", fallible!(keys::type_of)),
-    ("ttl", expiry::ttl),
-    ("pttl", expiry::pttl),
-    ("expiretime", expiry::expiretime),
-    ("pexpiretime", expiry::pexpiretime),
+    ("ttl", keys::ttl),
+    ("pttl", keys::pttl),
+    ("expiretime", keys::expiretime),
+    ("pexpiretime", keys::pexpiretime),
     ("wait", fallible!(connection::wait::wait)),
     ("waitaof", fallible!(connection::wait::waitaof)),
     // blocking
@@ -118,14 +116,14 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("client|list", fallible!(connection::client::list)),
     ("client|no-evict", fallible!(connection::client::no_evict)),
     ("client|no-touch", fallible!(connection::client::no_touch)),
-    ("client|pause", fallible!(connection::client::pause::pause)),
+    ("client|pause", fallible!(connection::client::pause)),
     ("client|reply", connection::client::reply),
     ("client|setinfo", connection::client::setinfo),
     ("client|setname", connection::client::setname),
     ("client|tracking", fallible!(connection::client::tracking::tracking)),
     ("client|trackinginfo", connection::client::tracking::trackinginfo),
-    ("client|unblock", fallible!(connection::client::pause::unblock)),
-    ("client|unpause", connection::client::pause::unpause),
+    ("client|unblock", fallible!(connection::client::unblock)),
+    ("client|unpause", connection::client::unpause),
     // pubsub
     ("subscribe", connection::pubsub::subscribe),
     ("unsubscribe", connection::pubsub::unsubscribe),
@@ -135,12 +133,12 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("sunsubscribe", connection::pubsub::sunsubscribe),
     ("publish", connection::pubsub::publish),
     ("spublish", connection::pubsub::spublish),
-    ("pubsub|channels", connection::pubsub::introspection::channels),
-    ("pubsub|help", connection::pubsub::introspection::help),
-    ("pubsub|numpat", connection::pubsub::introspection::numpat),
-    ("pubsub|numsub", connection::pubsub::introspection::numsub),
-    ("pubsub|shardchannels", connection::pubsub::introspection::shardchannels),
-    ("pubsub|shardnumsub", connection::pubsub::introspection::shardnumsub),
+    ("pubsub|channels", connection::pubsub::channels),
+    ("pubsub|help", connection::pubsub::help),
+    ("pubsub|numpat", connection::pubsub::numpat),
+    ("pubsub|numsub", connection::pubsub::numsub),
+    ("pubsub|shardchannels", connection::pubsub::shardchannels),
+    ("pubsub|shardnumsub", connection::pubsub::shardnumsub),
     // server
     ("info", info::info),
     ("time", server::time),
@@ -181,7 +179,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("bgrewriteaof", save::bgrewriteaof),
     ("lastsave", save::lastsave),
     ("role", server::role),
-    ("lolwut", fallible!(lolwut::lolwut)),
+    ("lolwut", fallible!(server::lolwut)),
     ("shutdown", fallible!(shutdown::shutdown)),
     ("debug", debug::debug),
     ("memory|doctor", memory::doctor),
@@ -190,8 +188,8 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("memory|purge", memory::purge),
     ("memory|stats", memory::stats),
     ("memory|usage", fallible!(memory::usage)),
-    ("module|help", module::help),
-    ("module|list", module::list),
+    ("module|help", server::module_help),
+    ("module|list", server::module_list),
     ("eval", script::eval),
     ("eval_ro", script::eval),
     ("evalsha", script::eval),
@@ -274,7 +272,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.dump", fallible!(dynamis::backup::dump)),
     ("dyn.restore", fallible!(dynamis::restore::restore)),
     ("dyn.restoring", dynamis::restore::restoring),
-    ("dyn.snapshot", dynamis::snapshot::snapshot),
+    ("dyn.snapshot", dynamis::backup::snapshot),
     ("dyn.changes", dynamis::changes::changes),
     ("dyn.stable", fallible!(dynamis::backup::stable)),
     ("dyn.backedup", fallible!(dynamis::backup::backed_up)),

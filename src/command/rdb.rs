@@ -4,7 +4,6 @@
 //! RDB file is a sequence of records: [`file_writer`] writes those of backups and exports, and [`file_reader`] reads
 //! those of any Redis version.
 
-mod chunks;
 mod containers;
 pub mod expiring_hash;
 pub mod file_reader;

@@ -18,7 +18,6 @@ mod inline;
 mod heap;
 pub mod tally;
 pub mod calls;
-mod job;
 mod run;
 
 use super::arguments::{is, syntax_error};

@@ -26,8 +26,6 @@ mod bloom;
 mod cluster;
 mod connection;
 mod cost;
-mod counters;
-mod dump;
 mod dynamis;
 mod field_expiry;
 mod geo;
@@ -37,17 +35,13 @@ mod json;
 mod keys;
 mod list;
 mod pubsub;
-mod scan;
 mod scripting;
 mod server;
 mod set;
 mod sorted_set;
-mod sorted_set_range;
 mod stream;
 mod strings;
-mod substrings;
 mod transactions;
-mod transfer;
 mod monitoring;
 mod maintenance;
 
@@ -95,13 +89,8 @@ pub enum Found {
 
 const GROUPS: &[&[Command]] = &[
     strings::COMMANDS,
-    counters::COMMANDS,
-    substrings::COMMANDS,
     bitmap::COMMANDS,
     keys::COMMANDS,
-    scan::COMMANDS,
-    transfer::COMMANDS,
-    dump::COMMANDS,
     connection::COMMANDS,
     pubsub::COMMANDS,
     server::COMMANDS,
@@ -116,7 +105,6 @@ const GROUPS: &[&[Command]] = &[
     field_expiry::COMMANDS,
     set::COMMANDS,
     sorted_set::COMMANDS,
-    sorted_set_range::COMMANDS,
     list::COMMANDS,
     blocking::COMMANDS,
     stream::COMMANDS,

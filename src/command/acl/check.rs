@@ -2,10 +2,14 @@
 //!
 //! Contract: a single selector must allow the whole request. If none does, the error matches Redis's: it names the
 //! command if no selector allows the command, and otherwise the last argument that a selector rejected.
+//!
+//! A `DYN.*` command must not be a way around the rules for its *counterpart*, the Redis command that does the same. Both
+//! have the same categories, but that is not enough. Rules that were written for Redis deny `-scan` by name, and early
+//! releases stored a denied category as a list of its commands.
 
-use super::counterparts;
 use crate::command::admin::command_info::access;
-use crate::command::table::{Entry, flag, sort};
+use crate::command::arguments::is;
+use crate::command::table::{Entry, Group, flag, sort, table};
 use crate::resp::reply::Reply;
 use crate::session::user::{KeyAccess, Rules, Selector};
 use bytes::Bytes;
@@ -38,7 +42,7 @@ fn check_selector(selector: &Selector, entry: &Entry, arguments: &[Bytes]) -> Re
     if !is_open && !selector.allows(entry.number, arguments.get(first).map(|word| &word[..])) {
         return Err(Denied::Command);
     }
-    if counterparts::are_denied(selector, entry, arguments) {
+    if denies_counterpart(selector, entry, arguments) {
         return Err(Denied::Command);
     }
     if selector.keys.is_some() {
@@ -91,11 +95,42 @@ pub fn refused_patterns(rules: &Rules, entry: &Entry, arguments: &[Bytes]) -> Op
     Some(Reply::error(format!("ERR {used} option of SORT denied due to insufficient ACL permissions.")))
 }
 
+/// Each command, its counterpart, and the additional counterpart of its `FIELD` option.
+const COUNTERPARTS: &[(&str, &str, Option<&str>)] = &[
+    ("dyn.get", "get", Some("hget")),
+    ("dyn.set", "set", Some("hset")),
+    ("dyn.del", "del", Some("hdel")),
+    ("dyn.siblings", "scan", None),
+    ("dyn.scan", "scan", None),
+    ("dyn.changes", "scan", None),
+    ("dyn.dump", "dump", None),
+    ("dyn.explain", "dump", None),
+    ("dyn.restore", "restore", None),
+    ("dyn.stable", "waitaof", None),
+    ("dyn.slowlog", "slowlog|get", None),
+];
+
+/// Whether a selector denies a counterpart of the request, and has no rule that allows its command by name.
+fn denies_counterpart(selector: &Selector, entry: &Entry, arguments: &[Bytes]) -> bool {
+    if entry.command.group != Group::Dynamis {
+        return false;
+    }
+    let Some(&(name, counterpart, of_field)) = COUNTERPARTS.iter().find(|(name, ..)| *name == entry.name) else {
+        return false;
+    };
+    let is_denied = |name: &str| table().whole_name(name.as_bytes()).is_none_or(|it| !selector.commands.has(it.number));
+    let has_field = arguments.windows(2).skip(2).any(|pair| is(&pair[0], "FIELD"));
+    let allows_by_name = |rule: &String| rule.strip_prefix('+').and_then(|rule| rule.split('|').next()) == Some(name);
+    (is_denied(counterpart) || (has_field && of_field.is_some_and(is_denied)))
+        && !selector.command_rules.iter().any(allows_by_name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::rules::{ParseOptions, Unknown, change};
     use super::*;
     use crate::command::table::{Found, find};
+    use std::collections::BTreeSet;
 
     fn evaluated(rules: &str, command: &str) -> Result<(), Denied> {
         let (rules, entry, arguments) = read(rules, command);
@@ -171,5 +206,29 @@ mod tests {
         assert!(refused("+sort ~l ~v*", "sort l by v*") && refused("+sort ~l %W~*", "sort l get v*"));
         assert!(!refused("+sort ~l %R~*", "sort l by v*") && !refused("+sort ~l", "sort l by nosort"));
         assert!(!refused("+sort ~l", "sort l alpha") && !refused("+get ~l", "get l"));
+    }
+
+    fn categories(name: &str) -> BTreeSet<&'static str> {
+        table().whole_name(name.as_bytes()).unwrap().command.category_names().into_iter().collect()
+    }
+
+    #[test]
+    fn every_dyn_command_has_the_categories_of_a_redis_command() {
+        for entry in table().entries.iter().filter(|entry| entry.command.group == Group::Dynamis) {
+            let name = &entry.name[..];
+            if let Some((_, counterpart, _)) = COUNTERPARTS.iter().find(|(own, ..)| *own == name) {
+                assert_eq!(categories(name), categories(counterpart), "{name}");
+                continue;
+            }
+            // The other commands reveal no keys. Those that the console shows are also in `@read`.
+            let similar = match name {
+                "dyn.quorum" => "select",
+                "dyn.status" | "dyn.traffic" => "info",
+                "dyn.ring" | "dyn.members" | "dyn.plan" | "dyn.background" | "dyn.background|help" => "cluster|nodes",
+                _ if entry.command.is(flag::ADMIN) => "config|set",
+                _ => panic!("add {name} to COUNTERPARTS"),
+            };
+            assert!(categories(name).is_superset(&categories(similar)), "{name}");
+        }
     }
 }

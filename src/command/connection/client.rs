@@ -1,26 +1,34 @@
-//! `CLIENT`: lists, names and kills connections.
+//! `CLIENT`: lists, names, pauses and kills connections.
 //!
-//! Contract: `KILL` accepts any combination of Redis's filters, and acts only on this node's clients.
+//! # Contract
+//! - `KILL` accepts any combination of Redis's filters, and acts only on this node's clients.
+//! - A pause blocks each of this node's clients at its next command. Running commands continue, and other nodes keep
+//!   serving their clients. `UNBLOCK` releases a client that is in a blocking command, but a paused client must wait until
+//!   the pause ends.
 
 pub mod line;
-pub mod cluster_list;
-pub mod pause;
 pub mod tracking;
 
 use super::{BAD_NAME, is_printable};
-use crate::command::arguments::{is, parse_integer, syntax_error};
+use crate::command::arguments::{integer, is, parse_integer, syntax_error, timeout_ms, wrong_subcommand};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, help_lines, text};
 use crate::config::ClientListScope;
+use crate::dynamo::message::status::{ListedClient, StatusRequest};
+use crate::membership::view::Node;
 use crate::resp::reply::Reply;
 use crate::session::Replies;
-use crate::session::client::{Client, Facts};
+use crate::session::client::{Client, Facts, Unblock};
+use crate::session::clients::Clients;
+use crate::session::pause::Held;
 use crate::session::user::User;
 use bytes::Bytes;
 use line::describe;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// `CLIENT ID`
 pub fn id(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
@@ -110,12 +118,12 @@ pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     let mut wanted = context.server.clients.all();
     let is_cluster = context.server.config.load().client_list_scope == ClientListScope::Cluster;
     match &arguments[2..] {
-        [] if is_cluster => return Ok(cluster_list::list(context, |_| true)),
+        [] if is_cluster => return Ok(list_cluster(context, |_| true)),
         [] => {}
         [option, kind] if is(option, "TYPE") => {
             let kind = Type::read(kind)?;
             if is_cluster {
-                return Ok(cluster_list::list(context, move |client| kind == Type::of(client.is_subscribed)));
+                return Ok(list_cluster(context, move |client| kind == Type::of(client.is_subscribed)));
             }
             wanted.retain(|client| kind == Type::of(client.is_subscribed()));
         }
@@ -124,7 +132,7 @@ pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
             let ids = ids.ok_or_else(|| Reply::error("ERR Invalid client ID"))?;
             if is_cluster {
                 let ids: HashSet<i64> = ids.into_iter().collect();
-                return Ok(cluster_list::list(context, move |client| ids.contains(&(client.id as i64))));
+                return Ok(list_cluster(context, move |client| ids.contains(&(client.id as i64))));
             }
             let all = std::mem::take(&mut wanted);
             let named = |id: i64| all.iter().find(|client| client.id as i64 == id).cloned();
@@ -295,14 +303,86 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     )
 }
 
+/// The maximum size of one node's lines, which is enough for about 50,000 clients.
+const NODE_BYTES_MAX: usize = 16 << 20;
+
+const TOO_LARGE: &str =
+    "ERR the client list of one node exceeds 16 MiB; set client-list-scope to node, and ask each node";
+
+/// `CLIENT LIST` with `client-list-scope cluster`. It omits the nodes that do not respond within the request timeout.
+fn list_cluster(context: &CommandContext, is_wanted: impl Fn(&ListedClient) -> bool + Send + 'static) -> Step {
+    let coordinator = context.server.coordinator.clone();
+    Step::Wait(Box::pin(async move {
+        let view = coordinator.view();
+        let mut nodes: Vec<&Node> = view.nodes.iter().collect();
+        nodes.retain(|node| node.link.as_ref().map_or(node.id == view.own().id, |link| link.is_up()));
+        let mut lines = String::new();
+        for response in coordinator.inquiries.ask_status(&nodes, StatusRequest::Clients).await.into_iter().flatten() {
+            let Ok(clients) = postcard::from_bytes::<Option<Vec<ListedClient>>>(&response) else { continue };
+            let Some(clients) = clients else { return Reply::error(TOO_LARGE) };
+            lines.extend(clients.into_iter().filter(&is_wanted).map(|client| client.line));
+        }
+        Reply::Verbatim(lines)
+    }))
+}
+
+/// Builds this node's response to [`StatusRequest::Clients`].
+pub fn serve_list(clients: &Clients) -> Vec<u8> {
+    let mut bytes = 0;
+    let listed = clients.all().into_iter().map(|client| {
+        let line = describe(&client);
+        bytes += line.len();
+        (bytes <= NODE_BYTES_MAX).then(|| ListedClient { id: client.id, is_subscribed: client.is_subscribed(), line })
+    });
+    postcard::to_allocvec(&listed.collect::<Option<Vec<_>>>()).unwrap_or_default()
+}
+
+/// `CLIENT PAUSE milliseconds [WRITE|ALL]`
+pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (time, held) = read_pause(&arguments[2..])?;
+    context.server.pause.begin(held, Instant::now(), time);
+    Ok(done(Reply::Ok))
+}
+
+fn read_pause(arguments: &[Bytes]) -> Result<(Duration, Held), Reply> {
+    let held = match arguments {
+        [_] => Held::All,
+        [_, mode] if is(mode, "ALL") => Held::All,
+        [_, mode] if is(mode, "WRITE") => Held::Writes,
+        [_, _] => return Err(Reply::error("ERR CLIENT PAUSE mode must be WRITE or ALL")),
+        _ => return Err(wrong_subcommand("CLIENT", b"PAUSE")),
+    };
+    Ok((timeout_ms(&arguments[0])?, held))
+}
+
+/// `CLIENT UNPAUSE`
+pub fn unpause(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    context.server.pause.end();
+    done(Reply::Ok)
+}
+
+/// `CLIENT UNBLOCK client-id [TIMEOUT|ERROR]`
+pub fn unblock(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (id, how) = read_unblock(&arguments[2..])?;
+    let client = context.server.clients.all().into_iter().find(|client| client.id as i64 == id);
+    Ok(done(Reply::Integer(i64::from(client.is_some_and(|client| client.unblock(how))))))
+}
+
+fn read_unblock(arguments: &[Bytes]) -> Result<(i64, Unblock), Reply> {
+    let how = match arguments {
+        [_] => Unblock::TimedOut,
+        [_, reason] if is(reason, "TIMEOUT") => Unblock::TimedOut,
+        [_, reason] if is(reason, "ERROR") => Unblock::WithError,
+        [_, _] => return Err(Reply::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
+        _ => return Err(wrong_subcommand("CLIENT", b"UNBLOCK")),
+    };
+    Ok((integer(&arguments[0])?, how))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::clients::Clients;
-
-    fn arguments(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
-    }
+    use crate::command::arguments::target::test_support::arguments;
 
     #[test]
     fn all_filters_must_match_and_the_caller_is_skipped_by_default() {
@@ -340,5 +420,29 @@ mod tests {
     fn client_ids_must_be_integers() {
         assert!(positive(b"1.5", "x").is_err());
         assert_eq!(positive(b"3", "x"), Ok(3));
+    }
+
+    #[test]
+    fn pause_arguments_are_parsed_as_in_redis() {
+        assert_eq!(read_pause(&arguments("5")), Ok((Duration::from_millis(5), Held::All)));
+        assert_eq!(read_pause(&arguments("5 write")), Ok((Duration::from_millis(5), Held::Writes)));
+        assert_eq!(read_pause(&arguments("9223372036854775807 ALL")).map(|read| read.1), Ok(Held::All));
+        let refused = |text: &str| match read_pause(&arguments(text)) {
+            Err(Reply::Error(line)) => line,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(refused("x"), "ERR timeout is not an integer or out of range");
+        assert_eq!(refused("-1"), "ERR timeout is negative");
+        assert_eq!(refused("x foo"), "ERR CLIENT PAUSE mode must be WRITE or ALL");
+        assert!(refused("1 write x").starts_with("ERR unknown subcommand or wrong number of arguments for 'PAUSE'."));
+    }
+
+    #[test]
+    fn unblock_arguments_are_parsed_as_in_redis() {
+        assert_eq!(read_unblock(&arguments("7")), Ok((7, Unblock::TimedOut)));
+        assert_eq!(read_unblock(&arguments("7 Error")), Ok((7, Unblock::WithError)));
+        assert_eq!(read_unblock(&arguments("x")), Err(Reply::error("ERR value is not an integer or out of range")));
+        let reason = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
+        assert_eq!(read_unblock(&arguments("x foo")), Err(Reply::error(reason)));
     }
 }

@@ -1,9 +1,10 @@
-//! The commands on which [backups](crate::cli) are built: `DYN.SCAN`, `DYN.DUMP`, `DYN.STABLE` and `DYN.BACKEDUP`.
+//! The commands on which [backups](crate::cli) are built: `DYN.SCAN`, `DYN.DUMP`, `DYN.SNAPSHOT`, `DYN.STABLE` and
+//! `DYN.BACKEDUP`.
 //!
 //! # Contract
 //! `DYN.SCAN` and `DYN.DUMP` read a majority of the home nodes, whatever the policy says. Fallback nodes never count,
-//! because they would report a key as absent whose home nodes are down. After [`DYN.SNAPSHOT`](super::snapshot), they
-//! read that snapshot.
+//! because they would report a key as absent whose home nodes are down. After `DYN.SNAPSHOT`, they read that
+//! [snapshot of the cluster](crate::coordinator::snapshot).
 
 use crate::command::arguments::target::{Target, got_one, reply_or_error};
 use crate::command::arguments::{integer, is, syntax_error};
@@ -17,9 +18,11 @@ use crate::coordinator::snapshot::{Snapshot, flush_digest};
 use crate::domain::key::{SLOTS, Slots, StorageKey};
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, OperationKind, Outcome};
+use crate::dynamo::message::snapshot::{Obstacle, SnapshotId};
 use crate::dynamo::scan::Position;
 use crate::dynamo::scan::merge::Found;
 use crate::dynamo::scan::slot_ranges::SlotRanges;
+use crate::dynamo::snapshot::Coverage;
 use crate::resp::reply::Reply;
 use crate::session::dump::{Dump, RecordPiece};
 use base64::Engine;
@@ -226,4 +229,41 @@ fn set_register(context: &CommandContext, name: &'static str, value: String, nou
         let changed = coordinator.registers.change(|registers| registers.set(name, Some(value), now_ms, by));
         failure::of_all_nodes(changed.await, noun, "recorded")
     }))
+}
+
+/// `DYN.SNAPSHOT CREATE [PARTIAL] | USE id [PARTIAL] | RELEASE id`
+pub fn snapshot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
+    let id = arguments.get(2).and_then(|id| SnapshotId::from_str_radix(str::from_utf8(id).ok()?, 16).ok());
+    let (arguments, coverage) = match &arguments[1..] {
+        [rest @ .., last] if is(last, "PARTIAL") => (rest, Coverage::Partial),
+        all => (all, Coverage::Full),
+    };
+    match (arguments, id) {
+        ([action], _) if is(action, "CREATE") => Step::Wait(Box::pin(async move {
+            match coordinator.snapshots.create(coverage).await {
+                Ok(snapshot) => {
+                    caller.set_snapshot(Some(snapshot.clone()));
+                    Reply::text(format!("{:016x}", snapshot.id))
+                }
+                Err(obstacle) => {
+                    let prefix = if obstacle.is_lasting() { "NOSNAPSHOT" } else { "TRYAGAIN" };
+                    Reply::error(format!("{prefix} no snapshot was taken, because {obstacle}"))
+                }
+            }
+        })),
+        ([action, _], Some(id)) if is(action, "USE") => Step::Wait(Box::pin(async move {
+            let Some(snapshot) = coordinator.snapshots.open(id, coverage).await else {
+                return Reply::error(format!("NOSNAPSHOT the snapshot is gone, because {}", Obstacle::Gone));
+            };
+            caller.set_snapshot(Some(snapshot));
+            Reply::Ok
+        })),
+        ([action, _], Some(id)) if is(action, "RELEASE") => Step::Wait(Box::pin(async move {
+            caller.set_snapshot(caller.snapshot().filter(|snapshot| snapshot.id != id));
+            coordinator.snapshots.release(id).await;
+            Reply::Ok
+        })),
+        _ => done(syntax_error()),
+    }
 }

@@ -11,7 +11,6 @@
 //! - While `latency-tracking` is on, the histograms count every command that ran.
 
 pub mod events;
-pub mod graph;
 pub mod histogram;
 
 use crate::command::step::Step;
@@ -21,6 +20,7 @@ use crate::config::{AppendFsync, Config};
 use crate::resp::reply::Reply;
 use crate::runtime::ticks;
 use bytes::Bytes;
+use events::Sample;
 use histogram::Histogram;
 use std::fmt::Write;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ pub fn graph(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (event, events) = (text(&arguments[2]), context.server.events.lock());
     let samples: Vec<_> = events.history(&event).copied().collect();
     done(match events.most_ms(&event) {
-        Some(most_ms) => Reply::Verbatim(graph::draw(&event, &samples, most_ms, context.now_ms / 1000)),
+        Some(most_ms) => Reply::Verbatim(draw(&event, &samples, most_ms, context.now_ms / 1000)),
         None => Reply::error(format!("ERR No samples available for event '{event}'")),
     })
 }
@@ -220,4 +220,93 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             "    If no commands are specified then all histograms are replied.",
         ],
     )
+}
+
+/// The number of samples per line.
+const COLUMNS: usize = 80;
+
+/// Rows of the drawing.
+const ROWS: usize = 4;
+
+/// The characters for the top of a bar, from lowest to highest.
+const HEIGHTS: [char; 3] = ['_', 'o', '#'];
+
+/// Draws an event's samples as ASCII art, oldest first, in Redis's format. A title and a rule are followed by up to 80
+/// samples side by side, drawn in four rows with `_`, `o` and `#` above `|`. The age of each sample is written vertically
+/// below it.
+fn draw(event: &str, samples: &[Sample], most_ms: u64, now_s: u64) -> String {
+    let took = || samples.iter().map(|sample| sample.took_ms);
+    let (high, low) = (took().max().unwrap_or(0), took().min().unwrap_or(0));
+    let mut out = String::new();
+    // Writing to a String cannot fail.
+    let _ = writeln!(out, "{event} - high {high} ms, low {low} ms (all time high {most_ms} ms)");
+    let _ = writeln!(out, "{}", "-".repeat(COLUMNS));
+    for (number, part) in samples.chunks(COLUMNS).enumerate() {
+        if number > 0 {
+            out.push('\n');
+        }
+        for row in 0..ROWS {
+            out.extend(part.iter().map(|sample| cell(step(sample.took_ms - low, high - low), ROWS - row - 1)));
+            out.push('\n');
+        }
+        // A blank row, then the labels.
+        let labels: Vec<Vec<char>> =
+            part.iter().map(|sample| ago(now_s.saturating_sub(sample.at_s)).chars().collect()).collect();
+        let longest = labels.iter().map(Vec::len).max().unwrap_or(0);
+        let _ = writeln!(out, "{}", " ".repeat(part.len()));
+        for at in 0..longest {
+            out.extend(labels.iter().map(|label| label.get(at).copied().unwrap_or(' ')));
+            out.push('\n');
+        }
+    }
+    out
+}
+
+/// Scales a value to a bar height, measured in thirds of a row.
+fn step(value: u64, highest: u64) -> usize {
+    let steps = (ROWS * HEIGHTS.len()) as u64;
+    (value * steps / highest.max(1)).min(steps - 1) as usize
+}
+
+/// The character in `row` (0 is the bottom) of a bar of height `step`.
+fn cell(step: usize, row: usize) -> char {
+    match step.checked_sub(row * HEIGHTS.len()) {
+        None => ' ',
+        Some(height) => HEIGHTS.get(height).copied().unwrap_or('|'),
+    }
+}
+
+fn ago(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3600 => format!("{}m", seconds / 60),
+        3600..86_400 => format!("{}h", seconds / 3600),
+        _ => format!("{}d", seconds / 86_400),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn graph_matches_redis() {
+        let sample = |at_s, took_ms| Sample { at_s, took_ms };
+        let drawn = draw("command", &[sample(0, 100), sample(990, 300), sample(1000, 500)], 700, 1000);
+        let expected = [
+            "command - high 500 ms, low 100 ms (all time high 700 ms)",
+            &"-".repeat(80),
+            "  #",
+            " _|",
+            " ||",
+            "_||",
+            "   ",
+            "110",
+            "60s",
+            "ms ",
+            "",
+        ];
+        assert_eq!(drawn, expected.join("\n"));
+        assert_eq!(draw("x", &[sample(0, 5)], 5, 0).lines().nth(5), Some("_"), "equal samples are at the bottom");
+    }
 }

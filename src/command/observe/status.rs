@@ -10,7 +10,7 @@ use super::traffic::{self, HISTORY_S, INTERVAL_S};
 use super::{background, margins, metrics, slowlog};
 use crate::command::admin::upgrade;
 use crate::command::arguments::{integer, is, syntax_error};
-use crate::command::connection::client::cluster_list;
+use crate::command::connection::client;
 use crate::command::dynamis::regions;
 use crate::command::dynamis::ring::known_id;
 use crate::command::step::Step;
@@ -131,7 +131,7 @@ pub fn serve(server: &Arc<Server>, request: StatusRequest) -> Vec<u8> {
         StatusRequest::Summary { is_resp3 } => encoded(summary(server), is_resp3),
         StatusRequest::SlowLog { is_resp3, count } => encoded(slowlog::explained(server, count as usize), is_resp3),
         StatusRequest::Upgrade => postcard::to_allocvec(&upgrade::stage(server)).unwrap_or_default(),
-        StatusRequest::Clients => cluster_list::serve(&server.clients),
+        StatusRequest::Clients => client::serve_list(&server.clients),
         StatusRequest::Traffic { after_s } => {
             postcard::to_allocvec(&server.traffic.lock().after(after_s)).unwrap_or_default()
         }

@@ -7,17 +7,19 @@
 //! - A newer version is read as long as all its types are known. A checksum of zero means that there is none.
 //! - Nothing after the checksum is read, so an append-only file can continue there.
 
-use super::chunks::Chunks;
+use super::expiring_hash;
 use super::file_writer::{END, SELECT};
 use super::input::{Input, invalid};
 use super::libraries::LIBRARY;
 use super::module::{self, format::Problem};
 use super::payload::{self, REDIS_VERSION_MAX, VALKEY_VERSION};
-use super::reader::{Limits, open_string};
+use super::reader::{Limits, open_string, take_bytes, take_length};
 use super::record::{AUXILIARY, EXPIRY_MS, Older, Record, SIBLINGS, open_siblings};
-use super::spool::Spool;
+use super::spool::{Collector, Spool};
+use super::stream::Decoder;
+use super::writer::put_length;
 use crate::domain::allowance::{Account, Allowance, Claim, Refused};
-use crate::domain::collection::Held;
+use crate::domain::collection::{Held, Kind};
 use bytes::Bytes;
 use std::io::{self, BufRead, ErrorKind};
 use std::sync::Arc;
@@ -351,6 +353,57 @@ impl<R: BufRead> FileReader<R> {
         }
         let (held, rest) = chunks.finish();
         Ok(fits.then_some((held, rest, None)))
+    }
+}
+
+/// Decodes a large collection a few items at a time. Each chunk is decoded as a value of its own. The methods return
+/// `None` if the bytes are malformed.
+struct Chunks {
+    /// The RDB type.
+    number: u8,
+    /// The bytes before the number of items, once the first chunk has been read.
+    start: Option<Bytes>,
+    kind: Kind,
+    stream: Decoder,
+    members: Collector,
+}
+
+impl Chunks {
+    fn new(number: u8) -> Chunks {
+        let (stream, members) = Default::default();
+        Chunks { number, start: None, kind: Kind::Stream, stream, members }
+    }
+
+    /// Decodes `count` items. The first chunk also contains the start of the value.
+    fn add(&mut self, count: u64, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<()> {
+        if self.start.is_none() {
+            self.start = take_bytes(bytes, if self.number == expiring_hash::TYPE { 8 } else { 0 });
+            take_length(bytes)?;
+        }
+        let mut value = self.start.as_ref()?.to_vec();
+        put_length(&mut value, count);
+        value.extend_from_slice(bytes);
+        let mut value = Bytes::from(value);
+        if payload::holds_stream(&[self.number]) {
+            return self.stream.nodes(&mut value, limits).map(|entries| self.members.extend(entries));
+        }
+        let Held::Collection(chunk) = payload::open_value(self.number, &mut value, limits)? else { return None };
+        self.kind = chunk.kind;
+        self.members.extend_with_deadlines(chunk.members, &chunk.deadlines);
+        Some(())
+    }
+
+    /// Decodes the part of a stream that follows its nodes.
+    fn end_stream(&mut self, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<()> {
+        std::mem::take(&mut self.stream).finish(self.number, bytes, limits, &mut |more| self.members.extend(more))
+    }
+
+    fn spooled_bytes(&self) -> usize {
+        self.members.spooled_bytes()
+    }
+
+    fn finish(self) -> (Held, Spool) {
+        self.members.finish(self.kind).map(|(first, rest)| (Held::Collection(first), rest)).unwrap_or_default()
     }
 }
 

@@ -17,7 +17,6 @@ use super::calls::{Calls, Place};
 use super::heap::{Growth, Heap};
 use super::inline::{self, Budget};
 use super::invocation::{FIRST_KEY, Invocation};
-use super::job::{self, Unfinished};
 use crate::command::recording::may_be_recorded;
 use crate::command::{SCRIPT_BYTES_MAX, Server, failure};
 use crate::coordinator::transaction::mode::TransactionKind;
@@ -26,11 +25,15 @@ use crate::coordinator::transaction::{Transaction, TransactionOptions};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::queue::Sharing;
+use crate::lua::interpreter::{Ended, Interpreter};
+use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::runtime::env::poll_once;
-use crate::runtime::offload;
+use crate::runtime::{env, offload};
 use crate::session::Session;
+use std::cell::RefCell;
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -372,7 +375,7 @@ impl Supervisor<'_> {
         inline::run(open.footprint.limit(), |interpreter| {
             let place = Place::Inline(Budget::default());
             let calls = Calls::new(self.server, self.session, open, place, attempt.follows_others);
-            job::run(interpreter, calls, self.invocations).ok()
+            run_job(interpreter, calls, self.invocations).ok()
         })?
     }
 
@@ -381,7 +384,7 @@ impl Supervisor<'_> {
         let place = Place::Thread(Handle::current(), Heap::new(attempt.growth));
         let calls = Calls::new(server, self.session, open, place, attempt.follows_others);
         let mut running =
-            pin!(server.scripts.threads.run(move |interpreter| job::run(interpreter, calls, &invocations)));
+            pin!(server.scripts.threads.run(move |interpreter| run_job(interpreter, calls, &invocations)));
         let (mut long_run, mut elapsed) = (None::<Arc<LongRun>>, Duration::ZERO);
         let (mut discovered, mut discovered_at) = (0, Duration::ZERO);
         let mut confirmed = attempt.locked_undeclared;
@@ -391,11 +394,7 @@ impl Supervisor<'_> {
                 if let Some(failed) = open.failure() {
                     return Err(Interrupted::Failed(failed.clone()));
                 }
-                return ran.map_err(Interrupted::Stopped)?.map_err(|unfinished| match unfinished {
-                    Unfinished::Stopped => Interrupted::Failed(Failure::Aborted),
-                    Unfinished::OutOfMemory(line) => Interrupted::OutOfMemory(line),
-                    Unfinished::Aborted(line) => Interrupted::Aborted(line),
-                });
+                return ran.map_err(Interrupted::Stopped)?;
             }
             if elapsed.is_zero() && !attempt.must_be_short {
                 // The script holds the transaction's state during each call, which may wait for a lock.
@@ -440,4 +439,46 @@ impl Supervisor<'_> {
         let function = function.clone().map(|function| (function, request.clone()));
         self.server.scripts.make_killable(&self.session.caller, function)
     }
+}
+
+/// A job starts no further script after this time, so that it does not count as long-running.
+const JOB_TIME_MAX: Duration = Duration::from_millis(10);
+
+/// A job starts no further script once its replies reach this size.
+const JOB_REPLY_BYTES_MAX: usize = 1 << 20;
+
+/// Runs a *job*: the first script of a transaction, and as many of the others as the limits allow. After an error, its
+/// writes have to be discarded.
+fn run_job(interpreter: &mut Interpreter, calls: Calls, invocations: &[Invocation]) -> Result<Vec<Reply>, Interrupted> {
+    let (scope, is_resp3) = (calls.session.scope(), calls.session.protocol == Protocol::Resp3);
+    let host = Rc::new(RefCell::new(calls));
+    let (started, mut took, mut bytes) = (env::Instant::now(), Duration::ZERO, 0);
+    let mut replies = Vec::with_capacity(invocations.len());
+    for Invocation { script, function, request, keys, is_read_only } in invocations {
+        host.borrow_mut().begin_script(scope, *is_read_only, !replies.is_empty());
+        let (keys, arguments) = request[FIRST_KEY..].split_at(*keys);
+        let ended = match function {
+            Some(function) => interpreter.call((script, &function.name), [keys, arguments], is_resp3, host.clone()),
+            None => interpreter.run(script, keys, arguments, is_resp3, host.clone()),
+        };
+        if host.borrow().had_large_heap() {
+            interpreter.retire();
+        }
+        if !matches!(ended, Ended::Replied(_)) && host.borrow().is_inline_without_wait() {
+            inline::mark_expensive(script.sha);
+        }
+        let reply = match ended {
+            Ended::Replied(reply) => reply,
+            Ended::Aborted(line) if interpreter.has_run_out_of_memory() => return Err(Interrupted::OutOfMemory(line)),
+            Ended::Aborted(line) => return Err(Interrupted::Aborted(line)),
+            Ended::Stopped => return Err(Interrupted::Failed(Failure::Aborted)),
+        };
+        (bytes, took) = (bytes + reply.bytes(), started.elapsed());
+        replies.push(reply);
+        if !interpreter.is_usable() || bytes >= JOB_REPLY_BYTES_MAX || took >= JOB_TIME_MAX {
+            break;
+        }
+    }
+    host.borrow_mut().count_commands(took);
+    Ok(replies)
 }

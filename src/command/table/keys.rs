@@ -1,10 +1,12 @@
-//! Command table rows for the commands that work on keys of any type, including the expiry commands.
+//! Command table rows for the commands that work on keys of any type: deleting, expiring, scanning, renaming and dumping.
 
-use super::argument::{Argument, integer, key, one_of, token, unix_time};
-use super::build::command;
+use super::argument::{Argument, integer, key, one_of, pattern, string, token, unix_time};
+use super::build::{command, container};
+use super::event::Emits;
 use super::execution::MultiKey;
-use super::flag::{FAST, NOSCRIPT, READONLY, WRITE};
-use super::{Command, Group};
+use super::flag::{DENYOOM, FAST, LOADING, NOSCRIPT, READONLY, STALE, WRITE};
+use super::{Command, Group, lookups};
+use crate::command::arguments::has_option;
 use crate::command::types::any;
 use crate::command::types::update::Updater;
 
@@ -13,6 +15,15 @@ const KEYS: Argument = key("key").multiple();
 const SUM: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
 const CONDITION: Argument =
     one_of("condition", &[token("nx", "NX"), token("xx", "XX"), token("gt", "GT"), token("lt", "LT")]).optional();
+const SCAN_OPTIONS: &[Argument] = &[
+    integer("cursor"),
+    pattern("pattern").after("MATCH").optional(),
+    integer("count").after("COUNT").optional(),
+    string("type").after("TYPE").optional(),
+];
+const NEW_KEY: Argument = key("newkey").of_second_keys();
+const TRANSFER_COST: &str = "O(N) in the length of the values, which are read and written whole";
+const VARIES: &[&str] = &["nondeterministic_output"];
 
 /// A command that counts the keys on which it has acted.
 const fn on_each_key(name: &'static str, flags: u16) -> Command {
@@ -32,6 +43,30 @@ const fn reads_expiry(name: &'static str) -> Command {
 const fn changes_expiry(name: &'static str, arity: i8, update: Updater) -> Command {
     command(name, arity, WRITE | FAST, Group::Generic).updates(update).one_key(&["RW", "update"])
 }
+
+const OBJECT: &[Command] = &[
+    command("encoding", 3, READONLY, Group::Generic)
+        .keys_from(2, 2, 1, &["RO"])
+        .tips(VARIES)
+        .help("2.2.3", "Returns the encoding that Redis would use for the value of a key.")
+        .takes_arguments(&[KEY]),
+    command("freq", 3, READONLY, Group::Generic)
+        .keys_from(2, 2, 1, &["RO"])
+        .tips(VARIES)
+        .help("4.0.0", "Returns the logarithmic access frequency of a key under an LFU policy.")
+        .takes_arguments(&[KEY]),
+    command("idletime", 3, READONLY, Group::Generic)
+        .keys_from(2, 2, 1, &["RO"])
+        .tips(VARIES)
+        .help("2.2.3", "Returns the number of seconds since a key was last written, or used under an LRU policy.")
+        .takes_arguments(&[KEY]),
+    command("refcount", 3, READONLY, Group::Generic)
+        .keys_from(2, 2, 1, &["RO"])
+        .tips(VARIES)
+        .help("2.2.3", "Returns the reference count that Redis would report for the value of a key.")
+        .takes_arguments(&[KEY]),
+    command("help", 2, LOADING | STALE, Group::Generic).help("6.2.0", "Lists the subcommands."),
+];
 
 pub(super) const COMMANDS: &[Command] = &[
     on_each_key("del", WRITE)
@@ -87,4 +122,90 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(N) in the number of nodes, each of which fsyncs its log")
         .help("7.2.0", "Waits until the given number of replicas have fsynced all writes of this connection.")
         .takes_arguments(&[integer("numlocal"), integer("numreplicas"), integer("timeout")]),
+    command("scan", -2, READONLY, Group::Generic)
+        .tips(&["nondeterministic_output", "request_policy:special"])
+        .costs("O(1) for each call, O(N) in the number of keys for all calls until the cursor is 0 again")
+        .help("2.8.0", "Iterates over the keys of the database.")
+        .takes_arguments(SCAN_OPTIONS),
+    command("keys", 2, READONLY, Group::Generic)
+        .categories(&["keyspace", "dangerous"])
+        .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
+        .costs("O(N) in the number of keys")
+        .help("1.0.0", "Lists all keys of the database whose names match.")
+        .takes_arguments(&[pattern("pattern")]),
+    command("randomkey", 1, READONLY, Group::Generic)
+        .tips(&["request_policy:all_shards", "nondeterministic_output"])
+        .costs("O(1), O(N) in the number of tombstones not yet garbage-collected")
+        .help("1.0.0", "Returns a random key of the database."),
+    command("dbsize", 1, READONLY | FAST, Group::Server)
+        .categories(&["keyspace"])
+        .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
+        .costs("O(1), O(N) in the number of keys of slots where some have just expired, and of partitions whose copies differ")
+        .help("1.0.0", "Counts the keys of the database."),
+    command("rename", 3, WRITE, Group::Generic)
+        .has_steps_if(|_| true)
+        .emits_as(Emits::Transfer { from: Some("rename_from"), to: "rename_to" })
+        .one_key(&["RW", "access", "delete"])
+        .keys_from(2, 2, 1, &["OW", "update"])
+        .costs(TRANSFER_COST)
+        .help("1.0.0", "Renames a key.")
+        .takes_arguments(&[KEY, NEW_KEY]),
+    command("renamenx", 3, WRITE | FAST, Group::Generic)
+        .has_steps_if(|_| true)
+        .emits_as(Emits::Transfer { from: Some("rename_from"), to: "rename_to" })
+        .one_key(&["RW", "access", "delete"])
+        .keys_from(2, 2, 1, &["OW", "insert"])
+        .costs(TRANSFER_COST)
+        .help("1.0.0", "Renames a key like RENAME, but only if the new key does not exist.")
+        .takes_arguments(&[KEY, NEW_KEY]),
+    command("copy", -3, WRITE | DENYOOM, Group::Generic)
+        .looks_up(lookups::first)
+        .emits_as(Emits::Transfer { from: None, to: "copy_to" })
+        .one_key(&["RO", "access"])
+        .keys_from(2, 2, 1, &["OW", "update"])
+        .costs(TRANSFER_COST)
+        .help("6.2.0", "Copies the value of a key to another key.")
+        .takes_arguments(&[
+            key("source"),
+            key("destination").of_second_keys(),
+            integer("destination-db").after("DB").optional(),
+            token("replace", "REPLACE").optional(),
+        ]),
+    command("move", 3, WRITE | FAST, Group::Generic)
+        .has_steps_if(|_| true)
+        .emits_as(Emits::Transfer { from: Some("move_from"), to: "move_to" })
+        .one_key(&["RW", "access", "update"])
+        .costs(TRANSFER_COST)
+        .help("1.0.0", "Moves a key to another database.")
+        .takes_arguments(&[KEY, integer("db")]),
+    command("swapdb", 3, WRITE | FAST, Group::Server)
+        .categories(&["keyspace", "dangerous"])
+        .costs("O(N) in the number of nodes, regardless of the size of the databases")
+        .help("4.0.0", "Swaps two databases, on all nodes.")
+        .takes_arguments(&[integer("index1"), integer("index2")]),
+    command("dump", 2, READONLY, Group::Generic)
+        .one_key(&["RO", "access"])
+        .tips(VARIES)
+        .costs("O(N) in the length of the value")
+        .help("2.6.0", "Returns the value of a key in Redis's serialization format.")
+        .takes_arguments(&[KEY]),
+    command("restore", -4, WRITE | DENYOOM, Group::Generic)
+        .has_steps_if(|arguments| !has_option(arguments, 4, "REPLACE"))
+        .emits(b'g', "restore")
+        .one_key(&["OW", "update"])
+        .categories(&["keyspace", "dangerous"])
+        .costs("O(N) in the length of the value")
+        .help("2.6.0", "Creates a key from a DUMP payload produced by Dynamis or Redis.")
+        .takes_arguments(&[
+            KEY,
+            integer("ttl"),
+            string("serialized-value"),
+            token("replace", "REPLACE").optional(),
+            token("absttl", "ABSTTL").optional(),
+            integer("seconds").after("IDLETIME").optional(),
+            integer("frequency").after("FREQ").optional(),
+        ]),
+    container("object", Group::Generic, OBJECT)
+        .categories(&[])
+        .help("2.2.3", "A container for object introspection commands."),
 ];

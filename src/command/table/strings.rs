@@ -1,14 +1,15 @@
-//! Command table rows for the string commands.
+//! Command table rows for the string commands, including those for counters and substrings.
 
-use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
+use super::argument::{Argument, block, double, integer, key, one_of, string, token, unix_time};
 use super::build::command;
+use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
 use crate::command::arguments::has_option;
 use crate::command::types::string::comparison::Comparison;
-use crate::command::types::string::updates;
 use crate::command::types::string::updates::SetOptions;
+use crate::command::types::string::{increx, updates};
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -29,9 +30,16 @@ pub(super) const EXPIRATION: [Argument; 5] = [
     unix_time("unix-time-milliseconds").after("PXAT"),
     token("keepttl", "KEEPTTL"),
 ];
-pub(super) const EXPIRATION_OR_PERSIST: Argument =
+const EXPIRATION_OR_PERSIST: Argument =
     one_of("expiration", &[EXPIRATION[0], EXPIRATION[1], EXPIRATION[2], EXPIRATION[3], token("persist", "PERSIST")])
         .optional();
+
+/// A command that adds to a number. Its event is `incrby` unless the row names another.
+const fn counter(name: &'static str, arguments: i8) -> Command {
+    command(name, arguments, WRITE | DENYOOM | FAST, Group::String)
+        .one_key(&["RW", "access", "update"])
+        .emits(b'$', "incrby")
+}
 
 pub(super) const COMMANDS: &[Command] = &[
     command("get", 2, READONLY | FAST, Group::String)
@@ -157,6 +165,73 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO"])
         .help("2.2.0", "Returns the length in bytes of a key's value.")
         .takes_arguments(&[KEY]),
+    counter("incr", 2).help("1.0.0", "Increments the integer value of a key by one.").takes_arguments(&[KEY]),
+    counter("decr", 2).help("1.0.0", "Decrements the integer value of a key by one.").takes_arguments(&[KEY]),
+    counter("incrby", 3)
+        .help("1.0.0", "Increments the integer value of a key by a number.")
+        .takes_arguments(&[KEY, integer("increment")]),
+    counter("decrby", 3)
+        .help("1.0.0", "Decrements the integer value of a key by a number.")
+        .takes_arguments(&[KEY, integer("decrement")]),
+    counter("incrbyfloat", 3)
+        .updates(updates::incrbyfloat)
+        .emits(b'$', "incrbyfloat")
+        .help("2.6.0", "Increments the floating-point value of a key.")
+        .takes_arguments(&[KEY, double("increment")]),
+    counter("increx", -2)
+        .conditional()
+        .updates(increx::increx)
+        .emits_as(Emits::Chosen(|arguments| {
+            Some(Event::change(b'$', if has_option(arguments, 2, "BYFLOAT") { "incrbyfloat" } else { "incrby" }))
+        }))
+        .help("8.8.0", "Increments a number within bounds, and sets or removes its expiry.")
+        .takes_arguments(&[
+            KEY,
+            one_of("increment", &[double("float").after("BYFLOAT"), integer("integer").after("BYINT")]).optional(),
+            token("saturate", "SATURATE").optional(),
+            string("lowerbound").after("LBOUND").optional(),
+            string("upperbound").after("UBOUND").optional(),
+            EXPIRATION_OR_PERSIST,
+            token("enx", "ENX").optional(),
+        ]),
+    command("append", 3, WRITE | DENYOOM | FAST, Group::String)
+        .updates(updates::append)
+        .emits(b'$', "append")
+        .one_key(&["RW", "insert"])
+        .costs("O(N) in the length of the value, which is read and written whole")
+        .help("2.0.0", "Appends to a key's value and returns its new length.")
+        .takes_arguments(&[KEY, string("value")]),
+    command("getrange", 4, READONLY, Group::String)
+        .one_key(&["RO", "access"])
+        .costs("O(N) in the length of the value")
+        .help("2.4.0", "Returns the substring between two indexes, inclusive.")
+        .takes_arguments(&[KEY, integer("start"), integer("end")]),
+    command("substr", 4, READONLY, Group::String)
+        .one_key(&["RO", "access"])
+        .costs("O(N) in the length of the value")
+        .help("1.0.0", "The old name of GETRANGE.")
+        .deprecated("2.0.0", "`GETRANGE`")
+        .takes_arguments(&[KEY, integer("start"), integer("end")]),
+    command("setrange", 4, WRITE | DENYOOM, Group::String)
+        .updates(updates::setrange)
+        .emits(b'$', "setrange")
+        .one_key(&["RW", "update"])
+        .costs("O(N) in the length of the value, which is read and written whole")
+        .help("2.2.0", "Overwrites part of a value and returns its new length. A gap is padded with zero bytes.")
+        .takes_arguments(&[KEY, integer("offset"), string("value")]),
+    command("lcs", -3, READONLY, Group::String)
+        .multi_key(MultiKey::OneRound)
+        .keys(2, 1, &["RO", "access"])
+        .costs("O(N*M) in the lengths of the values")
+        .help("7.0.0", "Finds the longest common subsequence of two strings.")
+        .takes_arguments(&[
+            key("key1"),
+            key("key2"),
+            token("len", "LEN").optional(),
+            token("idx", "IDX").optional(),
+            integer("len").after("MINMATCHLEN").optional(),
+            token("withmatchlen", "WITHMATCHLEN").optional(),
+        ]),
 ];
 
 /// `SET` reads its key for the client only with the `GET` option.
