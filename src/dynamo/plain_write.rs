@@ -13,9 +13,16 @@
 //! - A draft is offered only after it has been logged, and stored only after an acceptance or a claim.
 //! - A write runs again only if no node has stored it, and none ever will.
 
-pub mod time;
 pub mod attempts;
 pub mod outstanding;
 pub mod draft;
 pub mod voting;
 pub mod lost_vote;
+
+use std::ops::{Add, Sub};
+use std::time::Duration;
+
+/// A reading of a monotonic clock, which the parts take with their events. Tests and models use a [`Duration`].
+pub trait Time: Copy + Ord + Add<Duration, Output = Self> + Sub<Self, Output = Duration> {}
+
+impl<T: Copy + Ord + Add<Duration, Output = T> + Sub<T, Output = Duration>> Time for T {}

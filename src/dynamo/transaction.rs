@@ -27,7 +27,6 @@
 //! the acceptors to abort, and applies the writes if it finds them there instead.
 
 pub mod abstention;
-pub mod bars;
 pub mod detours;
 pub mod homes;
 pub mod locked_key;

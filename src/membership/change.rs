@@ -4,7 +4,7 @@
 //! - A configuration is saved locally before it is acted on or sent to any node, and so are this node's votes.
 //! - When [`crate::dynamo::gossip::change`] says that a step is due, one of the voters proposes it. The first reachable
 //!   voter does so immediately, and the others follow after a delay if the step has not happened by then. A voter
-//!   that meets another proposer [backs off](crate::dynamo::gossip::vote::backoff).
+//!   that meets another proposer [backs off](crate::dynamo::gossip::vote::Backoff).
 //! - [`Membership::versions`] wakes its receivers only after the view with that version is visible.
 
 use super::call::{self, LongRequest};

@@ -3,8 +3,7 @@
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::change::Waiting;
 use crate::dynamo::gossip::reminders::Reminders;
-use crate::dynamo::gossip::vote::Acceptor;
-use crate::dynamo::gossip::vote::backoff::Backoff;
+use crate::dynamo::gossip::vote::{Acceptor, Backoff};
 use crate::dynamo::message::change::{Ballot, ChangeReport, Progress};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;

@@ -17,11 +17,17 @@ use crate::dynamo::message::change::{Ballot, Proposal, VoteRequest, VoteResponse
 use crate::dynamo::paxos::{self, Choice};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-
-pub mod backoff;
+use std::time::Duration;
 
 #[cfg(test)]
 mod tests;
+
+/// The number of saves in a row before a voter learns of a decision: a promise and an acceptance at the proposer and
+/// then at the others, and the proposer's new configuration.
+const SAVES_PER_VOTE: u32 = 5;
+
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// A voter's durable state for the next configuration version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,5 +139,38 @@ impl Proposer {
     /// Counts a voter, and returns whether its vote makes a majority.
     fn agrees(&mut self, from: NodeId) -> bool {
         self.voters.contains(&from) && self.agreed.insert(from) && 2 * self.agreed.len() > self.voters.len()
+    }
+}
+
+/// The contention that one voter has seen. Randomized exponential backoff keeps proposers from outbidding each other:
+/// the duration of a vote depends on the disks, so no fixed delay between them is long enough.
+#[derive(Debug, Default)]
+pub struct Backoff {
+    /// How long it took to save this node's latest vote.
+    pub save_time: Duration,
+    /// How often this node has been outbid since the last decision.
+    defeats: u32,
+}
+
+impl Backoff {
+    /// Records that another proposer had a higher ballot.
+    pub fn outbid(&mut self) {
+        self.defeats = self.defeats.saturating_add(1);
+    }
+
+    /// Records that a version has been decided.
+    pub fn decided(&mut self) {
+        self.defeats = 0;
+    }
+
+    /// The time that a whole vote spends on disks like this node's.
+    pub fn vote_time(&self) -> Duration {
+        PAUSE_MAX.min(SAVES_PER_VOTE * self.save_time)
+    }
+
+    /// How long this node leaves the vote to another proposer.
+    pub fn pause(&self, random: u64) -> Duration {
+        let pause = PAUSE_MAX.min((PAUSE_MIN + self.vote_time()) * 2u32.saturating_pow(self.defeats));
+        pause + pause * (random % 100) as u32 / 100
     }
 }

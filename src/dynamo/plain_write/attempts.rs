@@ -1,6 +1,6 @@
 //! Decides what becomes of the operations that a round has not run, and when their batch gives up.
 
-use super::time::Time;
+use super::Time;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::first_home::TICK;
 use crate::dynamo::message::operation::Failure;

@@ -1,6 +1,6 @@
 //! The requests that an origin has forwarded to one target, and the rules by which each of them ends exactly once.
 
-use super::time::Time;
+use super::Time;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::ledger::{Absent, conclude};
 use crate::dynamo::message::data_plane::RequestKind;

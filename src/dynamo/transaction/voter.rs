@@ -17,13 +17,11 @@
 pub mod admission;
 pub mod granting;
 pub mod accepting;
-mod ending;
 pub mod notes;
 #[cfg(test)]
 mod tests;
 
-use super::abstention::Abstention;
-use super::bars::Bars;
+use super::abstention::{Abstention, Bars};
 use super::votes::Votes;
 use crate::dynamo::message::transaction::{Decision, GroupHeader, GroupId, Write};
 use crate::dynamo::paxos::Acceptor;

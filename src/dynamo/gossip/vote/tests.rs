@@ -167,3 +167,14 @@ fn acceptor_votes_only_on_the_successor_of_its_configuration() {
     assert_eq!(acceptor, Acceptor::default());
     assert_eq!(acceptor.answer(&question(1, before.digest()), &before), VoteResponse::Promised(None));
 }
+
+#[test]
+fn the_pause_outlasts_a_vote_and_doubles_with_each_defeat_until_a_decision() {
+    let mut backoff = Backoff { save_time: Duration::from_millis(400), defeats: 0 };
+    for expected_ms in [2_100, 4_200, 8_400].into_iter().chain([15_000; 40]) {
+        assert_eq!([0, 50].map(|random| backoff.pause(random).as_millis()), [expected_ms, expected_ms * 3 / 2]);
+        backoff.outbid();
+    }
+    backoff.decided();
+    assert_eq!(backoff.pause(0).as_millis(), 2_100);
+}

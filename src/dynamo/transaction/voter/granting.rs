@@ -18,7 +18,7 @@ pub struct LockRequest<'a> {
 pub enum NotQueued {
     /// The group needs no locks any more.
     Ended,
-    /// The group is [barred](crate::dynamo::transaction::bars).
+    /// The group is [barred](crate::dynamo::transaction::abstention::Bars).
     Barred,
 }
 
