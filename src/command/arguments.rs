@@ -175,11 +175,8 @@ impl Lifetime {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
     use proptest::prelude::*;
-
-    fn arguments(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
-    }
 
     proptest! {
         #[test]

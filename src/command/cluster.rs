@@ -45,15 +45,10 @@ pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     )))
 }
 
-/// `CLUSTER MYID`
+/// `CLUSTER MYID`, and `CLUSTER MYSHARDID`: each node is its own shard.
 pub fn myid(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let view = context.server.coordinator.view();
     done(Reply::text(view.own().id.to_string()))
-}
-
-/// `CLUSTER MYSHARDID`: each node is its own shard.
-pub fn myshardid(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    myid(context, arguments)
 }
 
 /// `CLUSTER KEYSLOT key`

@@ -234,7 +234,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("cluster|keyslot", cluster::keyslot),
     ("cluster|links", cluster::links),
     ("cluster|myid", cluster::myid),
-    ("cluster|myshardid", cluster::myshardid),
+    ("cluster|myshardid", cluster::myid),
     ("cluster|nodes", cluster::nodes),
     ("cluster|replicas", fallible!(cluster::replicas)),
     ("cluster|saveconfig", cluster::saveconfig),

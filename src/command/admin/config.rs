@@ -65,12 +65,7 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             Step::Wait(Box::pin(async move {
                 // A separate task finishes even if the client disconnects, so the announced address always matches the
                 // settings.
-                let task = spawn(async move {
-                    match announce(&server, &pairs).await {
-                        Ok(()) => Reply::Ok,
-                        Err(refusal) => refusal,
-                    }
-                });
+                let task = spawn(async move { announce(&server, &pairs).await.err().unwrap_or(Reply::Ok) });
                 task.await
                     .unwrap_or_else(|_| Reply::error("NOQUORUM the node is stopping; the change may have been saved"))
             }))
@@ -282,11 +277,10 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
 
     fn change(text: &str) -> Result<Config, Reply> {
-        let arguments: Vec<Bytes> =
-            text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
-        changed(&Config::default(), &arguments)
+        changed(&Config::default(), &arguments(text))
     }
 
     fn refusal(text: &str) -> String {

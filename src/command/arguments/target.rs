@@ -36,17 +36,6 @@ pub struct Target {
 }
 
 impl Target {
-    /// The target of an operation.
-    pub fn of(operation: Operation) -> Target {
-        Target {
-            key: operation.key,
-            r: operation.r,
-            w: operation.w,
-            allowance: Allowance::default(),
-            allows_fallbacks: false,
-        }
-    }
-
     /// The target for a key argument. A key that is too long to store reads as missing, and writing it fails.
     pub fn named(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
         let Operation { key, r, w, .. } = context.operation(key, OperationKind::Get)?;

@@ -49,7 +49,7 @@ impl ReturnedSlots {
     /// Returns the state after the slot assignment changes from `before` to `current`.
     pub fn after(&self, before: &LocalSlotMap, current: &LocalSlotMap, now: Instant) -> ReturnedSlots {
         let mut after = self.clone();
-        after.forget_old(now);
+        after.recent.retain(|(_, at)| *at + RECENT > now);
         let lost: Vec<u16> = (0..SLOTS).filter(|slot| before.leads(*slot) && !current.leads(*slot)).collect();
         if !lost.is_empty() {
             after.last.resize(usize::from(SLOTS), 0);
@@ -61,10 +61,6 @@ impl ReturnedSlots {
             after.last[usize::from(slot)] = 0;
         }
         after
-    }
-
-    fn forget_old(&mut self, now: Instant) {
-        self.recent.retain(|(_, at)| *at + RECENT > now);
     }
 
     /// The latest sequence number, which a new connection remembers.

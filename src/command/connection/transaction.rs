@@ -186,13 +186,8 @@ impl WatchedState {
     /// Returns [`GO`] if none of the keys has changed.
     async fn compare(self, watched: Vec<Watched>) -> Reply {
         let Some(watched) = Watched::follow(watched, &self.places) else { return Reply::NullArray };
-        let get = |watched: &Watched| Operation {
-            key: watched.key.clone(),
-            kind: OperationKind::Get,
-            r: watched.r,
-            w: None,
-            local: Default::default(),
-        };
+        let get =
+            |watched: &Watched| Operation { r: watched.r, ..Operation::new(watched.key.clone(), OperationKind::Get) };
         let outcomes = self
             .coordinator
             .run(watched.iter().map(|watched| self.by_version(get(watched))).collect(), &self.caller)

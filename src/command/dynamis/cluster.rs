@@ -12,7 +12,7 @@ use crate::command::arguments::target::Target;
 use crate::command::arguments::{count, is, syntax_error};
 use crate::command::dynamis::options::context_of;
 use crate::command::dynamis::policy;
-use crate::command::dynamis::ring::shown_change;
+use crate::command::dynamis::ring::{number, shown_change, text};
 use crate::command::failure;
 use crate::command::step::Step;
 use crate::coordinator::explain::{Explanation, ReplicaView};
@@ -91,14 +91,6 @@ pub fn accept_loss(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             Err(not_done) => failure::of_all_nodes(Err(not_done), "acceptance", "accepted"),
         }
     }))
-}
-
-fn number(name: &str, value: impl Into<u64>) -> (Reply, Reply) {
-    (Reply::text(name), Reply::Integer(i64::try_from(value.into()).unwrap_or(i64::MAX)))
-}
-
-fn text(name: &str, value: impl Into<String>) -> (Reply, Reply) {
-    (Reply::text(name), Reply::text(value))
 }
 
 fn yes_or_no(name: &str, value: bool) -> (Reply, Reply) {

@@ -166,15 +166,16 @@ fn without_arguments(context: &CommandContext, arguments: &[Bytes], request: Rin
     if arguments.len() > 1 { Step::Reply(syntax_error()) } else { requested_change(context, request) }
 }
 
-fn number(name: &str, value: impl Into<u64>) -> (Reply, Reply) {
+pub(super) fn number(name: &str, value: impl Into<u64>) -> (Reply, Reply) {
     (Reply::text(name), Reply::Integer(i64::try_from(value.into()).unwrap_or(i64::MAX)))
 }
 
-fn text(name: &str, value: impl Into<String>) -> (Reply, Reply) {
+pub(super) fn text(name: &str, value: impl Into<String>) -> (Reply, Reply) {
     (Reply::text(name), Reply::text(value))
 }
 
-fn client_address(node: &Node) -> String {
+/// The address at which clients reach `node`.
+pub fn client_address(node: &Node) -> String {
     address(&node.host, node.port)
 }
 

@@ -131,11 +131,8 @@ impl OfType {
             let some: Vec<Reply> = rest.by_ref().take(LOOKS_AT_ONCE).collect();
             let look = |key: &Reply| match key {
                 Reply::Bulk(key) => Some(Operation {
-                    key: StorageKey::any(self.database, key),
-                    kind: OperationKind::Probe,
                     r: self.r,
-                    w: None,
-                    local: Default::default(),
+                    ..Operation::new(StorageKey::any(self.database, key), OperationKind::Probe)
                 }),
                 _ => None,
             };

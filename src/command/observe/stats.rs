@@ -30,7 +30,7 @@ pub struct CommandStats {
 }
 
 /// The server's counters.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Stats {
     /// The statistics of each command, indexed by its number in the command table.
     pub commands: Vec<CommandStats>,
@@ -81,26 +81,7 @@ impl Drop for WaitGuard<'_> {
 impl Stats {
     /// Creates zeroed counters for a command table with `commands` entries.
     pub fn new(commands: usize) -> Stats {
-        Stats {
-            commands: (0..commands).map(|_| CommandStats::default()).collect(),
-            phases: Phases::default(),
-            connections: StripedCounter::default(),
-            connections_refused: StripedCounter::default(),
-            commands_run: StripedCounter::default(),
-            bytes_in: StripedCounter::default(),
-            bytes_out: StripedCounter::default(),
-            reads: StripedCounter::default(),
-            writes: StripedCounter::default(),
-            errors: StripedCounter::default(),
-            slow_subscribers: StripedCounter::default(),
-            denials: Default::default(),
-            hits: StripedCounter::default(),
-            misses: StripedCounter::default(),
-            races: StripedCounter::default(),
-            waiting: AtomicU64::new(0),
-            unread: AtomicU64::new(0),
-            error_prefixes: Mutex::default(),
-        }
+        Stats { commands: (0..commands).map(|_| CommandStats::default()).collect(), ..Stats::default() }
     }
 
     /// Counts an error line by its prefix.

@@ -12,10 +12,9 @@ use crate::command::admin::upgrade;
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::connection::client;
 use crate::command::dynamis::regions;
-use crate::command::dynamis::ring::known_id;
+use crate::command::dynamis::ring::{client_address, known_id};
 use crate::command::step::Step;
 use crate::command::{CommandContext, DYNAMIS_VERSION, Server, done};
-use crate::dynamo::gossip::state::address;
 use crate::dynamo::message::status::{Interval, StatusRequest};
 use crate::membership::view::{Node, View};
 use crate::resp::encode::Protocol;
@@ -49,10 +48,6 @@ fn map<const FIELDS: usize>(fields: [(&'static str, Reply); FIELDS]) -> Vec<(Rep
 
 fn number(value: u64) -> Reply {
     Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
-}
-
-fn client_address(node: &Node) -> String {
-    address(&node.host, node.port)
 }
 
 /// `DYN.STATUS`

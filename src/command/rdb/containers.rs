@@ -21,7 +21,7 @@
 //! Integers are little-endian unless stated otherwise. Each container is stored in one string of the payload. A
 //! malformed container decodes to `None`.
 
-use super::reader::{Limits, open_string, take, take_bytes, take_length};
+use super::reader::{Limits, digits, open_string, take, take_bytes, take_length};
 use crate::domain::collection::{Collection, Kind, Member, score_bytes};
 use bytes::{Buf, Bytes};
 use foldhash::{HashSet, HashSetExt};
@@ -100,10 +100,6 @@ fn checked(kind: Kind, members: Vec<Member>) -> Option<Collection> {
     is_valid.then_some(Collection::new(kind, members))
 }
 
-fn digits(number: i64) -> Bytes {
-    Bytes::copy_from_slice(itoa::Buffer::new().format(number).as_bytes())
-}
-
 /// Reads a little-endian integer of `width` bytes, and returns it as decimal text.
 fn number(bytes: &mut Bytes, width: usize) -> Option<Bytes> {
     (bytes.len() >= width).then(|| digits(bytes.get_int_le(width)))
@@ -174,7 +170,7 @@ pub fn listpack(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>>
         limits.count_items(1)?;
         items.push(match head {
             END => return bytes.is_empty().then_some(items),
-            0..=0x7f => digits(head.into()),
+            0..=0x7f => digits(head),
             0x80..=0xbf => take_bytes(&mut bytes, (head & 0x3f).into())?,
             0xc0..=0xdf => {
                 let [low] = take(&mut bytes)?;

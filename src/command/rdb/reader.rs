@@ -57,7 +57,7 @@ pub(super) fn open_string(bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<
     (value.len() as u64 <= limit).then_some(value)
 }
 
-fn digits(number: impl Into<i64>) -> Bytes {
+pub(super) fn digits(number: impl Into<i64>) -> Bytes {
     Bytes::copy_from_slice(itoa::Buffer::new().format(number.into()).as_bytes())
 }
 

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 /// The save status that `INFO` and `LASTSAVE` report.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Saves {
     pub running: AtomicBool,
     /// When the last successful save ended, in Unix seconds.
@@ -20,14 +20,7 @@ pub struct Saves {
 impl Saves {
     /// The initial status of a process that started at `started_s`, in Unix seconds.
     pub fn new(started_s: u64) -> Saves {
-        Saves {
-            running: AtomicBool::new(false),
-            last_s: AtomicU64::new(started_s),
-            took_s: AtomicI64::new(-1),
-            failed: AtomicBool::new(false),
-            puts: AtomicU64::new(0),
-            count: AtomicU64::new(0),
-        }
+        Saves { last_s: AtomicU64::new(started_s), took_s: AtomicI64::new(-1), ..Saves::default() }
     }
 
     /// Marks a save as running. Returns false if one is already running.
