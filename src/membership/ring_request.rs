@@ -43,7 +43,6 @@ pub enum RingRequest {
     InitialLeases(u8),
     /// Names the regions.
     Regions {
-        /// The names.
         regions: Regions,
         /// Whether to proceed even if that breaks the promise of a database's kind.
         force: bool,

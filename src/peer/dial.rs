@@ -31,9 +31,7 @@ pub const NOWHERE: &str = ".invalid";
 
 /// A connection after its handshake.
 pub struct Connection {
-    /// The read half.
     pub reader: Reader,
-    /// The write half.
     pub writer: Writer,
     /// Bytes that were read past the end of the handshake.
     pub buffer: BytesMut,
@@ -61,12 +59,7 @@ pub enum DialError {
         "node {found} answers at the address of node {expected}; nothing was sent; if {expected} has lost its directory, start it with an \
          empty one and --replace {expected}"
     )]
-    OtherNode {
-        /// The node that was dialed.
-        expected: NodeId,
-        /// The node that responded.
-        found: NodeId,
-    },
+    OtherNode { expected: NodeId, found: NodeId },
 }
 
 /// Why [`ask_address`] got no response.

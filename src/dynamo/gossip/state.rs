@@ -167,12 +167,7 @@ pub enum NotMerged {
         "received the state of cluster {theirs:016x}, but this is cluster {ours:016x}; two clusters do not merge; \
          nothing changed"
     )]
-    OtherCluster {
-        /// This cluster's id.
-        ours: u64,
-        /// The other cluster's id.
-        theirs: u64,
-    },
+    OtherCluster { ours: u64, theirs: u64 },
     /// The cluster has split in two, and each part has voted for its own configuration.
     #[error("the cluster has split into two since configuration {version}; they do not merge; nothing changed")]
     Forked {

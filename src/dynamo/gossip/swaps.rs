@@ -50,7 +50,6 @@ type Timestamp = (Hlc, NodeTag);
 /// the whole time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// The stored database.
     pub stored: u8,
     /// The number of swaps that have involved the index.
     pub named: u32,

@@ -99,10 +99,15 @@ pub enum Event {
 }
 
 /// The outstanding request.
+#[derive(Default)]
 enum Asked {
-    Sums { bits: u8, indexes: Vec<u32> },
+    Sums {
+        bits: u8,
+        indexes: Vec<u32>,
+    },
     SumsAgain(Vec<u32>),
     Keys,
+    #[default]
     Nothing,
 }
 
@@ -115,6 +120,7 @@ struct LeafGroup {
 }
 
 /// The state of one anti-entropy exchange.
+#[derive(Default)]
 pub struct Exchange {
     database: u8,
     /// A stack of runs to compare, in chunks of at most [`SUMS_MAX`].
@@ -136,17 +142,7 @@ impl Exchange {
     /// runs with a prefix length of `bits`.
     pub fn new(database: u8, bits: u8, indexes: &[u32]) -> Exchange {
         let descents = indexes.chunks(SUMS_MAX).rev().map(|chunk| (bits, chunk.to_vec())).collect();
-        Exchange {
-            database,
-            descents,
-            suspects: Vec::new(),
-            again: None,
-            confirmed: VecDeque::new(),
-            group: None,
-            repairs: VecDeque::new(),
-            recounts: Vec::new(),
-            asked: Asked::Nothing,
-        }
+        Exchange { database, descents, ..Exchange::default() }
     }
 
     /// The first effect.
@@ -156,7 +152,7 @@ impl Exchange {
 
     /// Handles the result of the last effect, and returns the next effect.
     pub fn handle(&mut self, event: Event) -> Effect {
-        match (std::mem::replace(&mut self.asked, Asked::Nothing), event) {
+        match (std::mem::take(&mut self.asked), event) {
             (Asked::Sums { bits, indexes }, Event::Compared { mine, theirs }) => {
                 let Some(differing) = differing(&indexes, &mine, &theirs) else { return Effect::Done };
                 self.descend(bits, differing.into_iter().map(|(index, _)| index).collect());

@@ -96,7 +96,6 @@ pub enum Request {
     /// Merges an object that is sent without its values. The replica must already have them.
     WriteMetadata {
         key: StorageKey,
-        /// The metadata.
         head: Box<Metadata>,
         /// See [`Request::Write`].
         sync: bool,
@@ -248,7 +247,6 @@ impl Requests {
         }
     }
 
-    /// How many requests there are.
     pub fn count(&self) -> usize {
         self.count
     }

@@ -11,7 +11,8 @@
 
 use super::data::read_key;
 use super::data_plane::{DATA, RequestKind};
-use crate::domain::key::{DATABASES, StorageKey};
+use super::keys::read_database;
+use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::merkle::exchange::{Entry, LEAVES_MAX, Listing, SUMS_MAX};
 use crate::dynamo::merkle::sum::{SUM_BYTES, Sum};
@@ -31,7 +32,6 @@ pub struct ExchangeRequest {
     pub database: u8,
     /// The requester's role.
     pub asker: Caller,
-    /// The query.
     pub asked: Asked,
 }
 
@@ -87,10 +87,7 @@ impl ExchangeRequest {
     /// Decodes a body without its first two bytes.
     pub fn read(body: &Bytes) -> Result<ExchangeRequest, Damaged> {
         let mut reader = Reader::over(body);
-        let database = reader.u8()?;
-        if database >= DATABASES {
-            return Err(Damaged::Malformed("database"));
-        }
+        let database = read_database(&mut reader)?;
         let asker = match reader.u8()? {
             0 => Caller::Looks,
             1 => Caller::Repairs,

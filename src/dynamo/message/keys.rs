@@ -35,7 +35,6 @@ const SLOTS_BYTES: usize = 4;
 /// Asks for a page of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysRequest {
-    /// The database.
     pub database: u8,
     /// The start of the page, in the order of storage keys.
     pub from: Bytes,
@@ -125,18 +124,14 @@ impl KeysPage {
                 put_u8(&mut out, DAMAGED);
                 continue;
             };
-            put_u8(
-                &mut out,
-                if until_ms == 0 {
-                    VOID
-                } else if until_ms == u64::MAX {
-                    LASTING
-                } else {
-                    PASSING
-                },
-            );
+            let kind = match until_ms {
+                0 => VOID,
+                u64::MAX => LASTING,
+                _ => PASSING,
+            };
+            put_u8(&mut out, kind);
             out.extend_from_slice(&digest.0.to_le_bytes());
-            if until_ms != 0 && until_ms != u64::MAX {
+            if kind == PASSING {
                 put_u64(&mut out, until_ms);
             }
         }
@@ -229,7 +224,7 @@ pub fn read_counts(body: &Bytes, runs: usize) -> Result<Option<Vec<u64>>, Damage
     Ok(Some(counts))
 }
 
-fn read_database(reader: &mut Reader<'_>) -> Result<u8, Damaged> {
+pub(super) fn read_database(reader: &mut Reader<'_>) -> Result<u8, Damaged> {
     let database = reader.u8()?;
     if database < DATABASES { Ok(database) } else { Err(Damaged::Malformed("database")) }
 }

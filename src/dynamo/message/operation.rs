@@ -23,7 +23,6 @@ pub const MAJORITY_OF_HOMES: u8 = u8::MAX;
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub key: StorageKey,
-    /// What to do.
     pub kind: OperationKind,
     /// R for this operation, or `None` to use the database's R.
     pub r: Option<u8>,
@@ -125,7 +124,6 @@ pub enum OperationKind {
 /// A change that depends on the key's current contents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Edit {
-    /// What to do.
     pub work: Work,
     /// A version of the key. If the key has changed since, the outcome is [`Outcome::Raced`].
     pub seen: Option<WatchVersion>,
@@ -436,7 +434,6 @@ pub enum Basis {
 }
 
 impl Basis {
-    /// [`Basis::Given`].
     pub fn given(context: Context) -> Basis {
         Basis::Given(Box::new(context))
     }
@@ -552,7 +549,6 @@ impl EditResult {
         if let EditResult::Replies(replies) = self { replies } else { &[] }
     }
 
-    /// The replies, for modification.
     pub fn replies_mut(&mut self) -> &mut [EncodedReply] {
         if let EditResult::Replies(replies) = self { replies } else { &mut [] }
     }
@@ -566,26 +562,11 @@ impl EditResult {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     /// Too few replicas can be reached; nothing was applied anywhere.
-    NoReplicas {
-        /// The number of reachable replicas.
-        reachable: u8,
-        /// The number of replicas required.
-        needed: u8,
-    },
-    /// A write was applied at `acknowledged` replicas, fewer than needed. It may still take effect.
-    WriteUnsure {
-        /// Replicas known to have applied it.
-        acknowledged: u8,
-        /// The number of replicas required.
-        needed: u8,
-    },
+    NoReplicas { reachable: u8, needed: u8 },
+    /// A write is known to be applied at `acknowledged` replicas, fewer than needed. It may still take effect.
+    WriteUnsure { acknowledged: u8, needed: u8 },
     /// A read was answered by `answered` replicas, fewer than needed. Reading changes nothing.
-    ReadShort {
-        /// Replicas that answered.
-        answered: u8,
-        /// The number of replicas required.
-        needed: u8,
-    },
+    ReadShort { answered: u8, needed: u8 },
     /// The forwarded request got no answer: a write may or may not have taken effect.
     ForwardLost,
     /// The key or member holds too many siblings, or too large ones, for another; nothing was applied.

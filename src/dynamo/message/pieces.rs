@@ -28,7 +28,6 @@ pub enum PiecesRequest {
     },
     /// Asks for one piece of a loan.
     Read {
-        /// The loan.
         loan: u64,
         /// The prefix of the wanted names.
         prefix: Bytes,

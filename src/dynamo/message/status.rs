@@ -53,7 +53,6 @@ impl StatusRequest {
 pub struct Interval {
     /// When the interval ended, in Unix seconds.
     pub end_s: u64,
-    /// The number of commands.
     pub commands: u64,
     /// Their latency histogram: the number of each bucket that is not empty, and its count.
     pub latencies: Vec<(u16, u64)>,

@@ -164,10 +164,7 @@ pub enum Ending {
         missed: Vec<NodeTag>,
     },
     /// A recovery has ended the group. Any home node may have missed its writes.
-    Recovered {
-        /// Whether the group was committed.
-        is_committed: bool,
-    },
+    Recovered { is_committed: bool },
 }
 
 impl Ending {

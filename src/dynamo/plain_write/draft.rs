@@ -101,7 +101,6 @@ impl Draft {
         Draft { stage: Stage::Logging, effect, votes, is_stored: false }
     }
 
-    /// The current stage.
     pub fn stage(&self) -> Stage {
         self.stage
     }

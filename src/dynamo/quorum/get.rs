@@ -100,7 +100,6 @@ impl<V: Value> Get<V> {
             fallback_copies: Vec::new(),
             used_fallbacks: false,
             needs_home: false,
-
             me,
         };
         let mut asks = Asks::new();

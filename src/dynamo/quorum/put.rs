@@ -31,7 +31,6 @@ pub struct Wanted {
 /// A copy to be sent to a node (perhaps the coordinator's own store).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Send {
-    /// The receiver.
     pub to: u16,
     /// If `to` is a fallback node, the home node for which it keeps this copy.
     pub home: Option<u16>,
@@ -106,7 +105,7 @@ impl Put {
         };
         // The coordinator comes first, because a local fsync needs no round trip.
         let mine = put.position(me);
-        let own_home = mine.and_then(|at| if put.candidates[at].is_home() { None } else { put.first_orphan(&sends) });
+        let own_home = mine.and_then(|at| if put.candidates[at].is_home() { None } else { put.first_orphan() });
         mine.iter().for_each(|at| put.send(*at, own_home, fsync(), &mut sends));
         for at in 0..put.candidates.len() {
             let candidate = put.candidates[at];
@@ -323,13 +322,9 @@ impl Put {
         sends.push(Send { to: self.candidates[at].node, home, sync });
     }
 
-    /// The first unreachable home node that has no fallback node in `sends`.
-    fn first_orphan(&self, sends: &Sends) -> Option<u16> {
-        let meant = |node: u16| sends.iter().any(|send| send.home == Some(node));
-        self.candidates
-            .iter()
-            .find(|c| !c.reachable && self.needs_fallback(c) && !meant(c.node))
-            .map(|candidate| candidate.node)
+    /// The first unreachable home node that needs a fallback node.
+    fn first_orphan(&self) -> Option<u16> {
+        self.candidates.iter().find(|c| !c.reachable && self.needs_fallback(c)).map(|candidate| candidate.node)
     }
 
     /// Whether a fallback node replaces this node if it fails.
@@ -739,7 +734,7 @@ mod tests {
                 prop_assert_eq!(put.verdict(), naive(&all, wanted, &open, &applied));
                 prop_assert_eq!(put.all_answered(), open.is_empty());
             }
-            prop_assert!(strict_sends_no_hints(sloppy, &homes_meant));
+            prop_assert!(sloppy || homes_meant.is_empty(), "a strict quorum sends no hints");
         }
 
         #[test]
@@ -765,9 +760,5 @@ mod tests {
                 prop_assert_eq!(put.verdict(), naive(&all, wanted, &open, &applied));
             }
         }
-    }
-
-    fn strict_sends_no_hints(sloppy: bool, homes_meant: &[u16]) -> bool {
-        sloppy || homes_meant.is_empty()
     }
 }

@@ -40,7 +40,6 @@ impl KeyCount {
 pub struct Sum {
     /// The number of keys in the ranges that are settled.
     pub known: u64,
-    /// The ranges to scan.
     pub to_scan: Vec<usize>,
     /// The ranges to ask about, with their last counts.
     open: Vec<(usize, KeyCount)>,

@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 /// A request to one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The node.
     pub node: u16,
     /// Whether it is asked as a fallback.
     pub from_fallback: bool,

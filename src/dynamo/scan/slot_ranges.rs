@@ -19,7 +19,6 @@ pub struct PartitionRange {
 }
 
 impl SlotRanges {
-    /// All slots.
     pub fn all() -> SlotRanges {
         SlotRanges(vec![Slots::ALL])
     }
