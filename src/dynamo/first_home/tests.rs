@@ -37,6 +37,11 @@ fn tag(node: usize) -> NodeTag {
     NodeTag(node as u64)
 }
 
+fn reachable(node: usize) -> Home {
+    let tag = tag(node);
+    Home { tag, is_reachable: true, is_connecting: false, is_distant: false, is_lagging: false, is_leaving: false }
+}
+
 impl World {
     fn new(seed: u64) -> World {
         World {
@@ -71,15 +76,7 @@ impl World {
             }
             ring => (ring, false),
         };
-        let home = |at| Home {
-            tag: tag((first + at) % 3),
-            is_reachable: true,
-            is_connecting: false,
-            is_distant: false,
-            is_lagging: false,
-            is_leaving: false,
-        };
-        let homes = [0, 1, 2].map(home);
+        let homes = [0, 1, 2].map(|at| reachable((first + at) % 3));
         self.nodes[node].observe(self.rings[node], self.available[node]);
         let choice = self.nodes[node].choose(&homes, is_moving.then_some(&homes[..]), self.now, cannot_wait);
         if choice == Choice::At(tag(node)) {
@@ -240,7 +237,7 @@ fn renewals_stop_within_seconds_of_the_last_use() {
         while world.now.as_secs() < seconds {
             (0..50).for_each(|_| world.step());
             renews = [0, 1, 2].map(|node| {
-                let peers = [1, 2].map(|offset| reachable_homes()[(node + offset) % 3]);
+                let peers = [1, 2].map(|offset| reachable((node + offset) % 3));
                 world.nodes[node].renew(&peers, Duration::ZERO, world.now).is_some()
             });
         }
@@ -256,7 +253,7 @@ fn both_nodes_may_be_first_while_the_role_moves() {
     let leases = &mut world.nodes[2];
     leases.peer(tag(0), world.now).feedback.role.is_changing = true;
     assert_eq!(
-        [0, 1, 2].map(|node| leases.may_be_first(tag(node), &reachable_homes(), world.now)),
+        [0, 1, 2].map(|node| leases.may_be_first(tag(node), &[0, 1, 2].map(reachable), world.now)),
         [true, true, false]
     );
 }
@@ -276,14 +273,7 @@ fn a_node_with_another_ring_is_skipped_once_the_caller_cannot_wait() {
 fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
     let mut leases = Leases::new(tag(0), 1, TIMEOUT);
     leases.observe(0, true);
-    let homes = [0, 1].map(|node| Home {
-        tag: tag(node),
-        is_reachable: true,
-        is_connecting: false,
-        is_distant: false,
-        is_lagging: false,
-        is_leaving: false,
-    });
+    let homes = [0, 1].map(reachable);
     let refusal = ProbeReply { status: Status { is_available: true, ..Status::default() }, ..ProbeReply::default() };
     for (ms, cannot_wait, expected) in
         [(0, false, Choice::Wait), (500, true, Choice::At(tag(0))), (501, false, Choice::At(tag(0)))]
@@ -297,30 +287,12 @@ fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
 fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
     let mut leases = Leases::new(tag(1), 1, TIMEOUT);
     leases.observe(0, true);
-    let homes = [0, 1].map(|node| Home {
-        tag: tag(node),
-        is_reachable: node == 1,
-        is_connecting: node == 0,
-        is_distant: false,
-        is_lagging: false,
-        is_leaving: false,
-    });
+    let homes = [Home { is_reachable: false, is_connecting: true, ..reachable(0) }, reachable(1)];
     let killed = homes.map(|home| Home { is_connecting: false, ..home });
     assert_eq!(leases.choose(&killed, None, Duration::ZERO, false), Choice::At(tag(1)));
     assert_eq!(leases.choose(&homes, None, Duration::ZERO, false), Choice::Wait);
     assert_eq!(leases.choose(&homes, None, TIMEOUT, false), Choice::At(tag(1)));
     assert_eq!(leases.choose(&homes[..1], None, TIMEOUT, false), Choice::Anywhere);
-}
-
-fn reachable_homes() -> [Home; 3] {
-    [0, 1, 2].map(|node| Home {
-        tag: tag(node),
-        is_reachable: true,
-        is_connecting: false,
-        is_distant: false,
-        is_lagging: false,
-        is_leaving: false,
-    })
 }
 
 #[test]
@@ -354,7 +326,7 @@ fn any_node_may_be_first_until_an_earlier_one_responds() {
     for (available, first) in [([true; 3], 0), ([false, true, true], 1), ([false; 3], 0)] {
         let mut world = World { available, ..World::new(0) };
         let candidates = |world: &mut World| {
-            [0, 1, 2].map(|node| world.nodes[2].may_be_first(tag(node), &reachable_homes(), world.now))
+            [0, 1, 2].map(|node| world.nodes[2].may_be_first(tag(node), &[0, 1, 2].map(reachable), world.now))
         };
         assert_eq!(candidates(&mut world), [true; 3]);
         world.settle(2);

@@ -162,6 +162,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    fn waiting(member: usize, keys: &[u64], sharing: Sharing) -> Waiting<usize> {
+        Waiting { homes: None, keys: keys.iter().copied().map(Token).collect(), sharing, member }
+    }
+
     fn keys(group: &[Waiting<usize>]) -> Vec<Token> {
         group.iter().flat_map(|waiting| waiting.keys.clone()).collect()
     }
@@ -169,15 +173,10 @@ mod tests {
     #[test]
     fn transactions_that_have_waited_for_a_key_share_the_next_group() {
         let mut queue = Queue::default();
-        let waiting = |member| Waiting {
-            homes: None,
-            keys: vec![Token(1), Token(9 + member as u64)],
-            sharing: Sharing::SameKeys,
-            member,
-        };
-        queue.waiting.push_back(waiting(0));
+        let contender = |member: usize| waiting(member, &[1, 9 + member as u64], Sharing::SameKeys);
+        queue.waiting.push_back(contender(0));
         let first = queue.start().remove(0);
-        queue.waiting.extend((1..=MEMBERS_MAX + 1).map(waiting));
+        queue.waiting.extend((1..=MEMBERS_MAX + 1).map(contender));
         assert!(queue.start().is_empty());
         queue.finish(&keys(&first), Vec::new());
         assert_eq!(queue.start().iter().map(Vec::len).collect::<Vec<_>>(), [MEMBERS_MAX]);
@@ -197,12 +196,7 @@ mod tests {
             (&[9], there),
         ];
         for (member, (keys, homes)) in all.into_iter().enumerate() {
-            queue.waiting.push_back(Waiting {
-                keys: keys.iter().copied().map(Token).collect(),
-                sharing: Sharing::Freely,
-                homes,
-                member,
-            });
+            queue.waiting.push_back(Waiting { homes, ..waiting(member, keys, Sharing::Freely) });
         }
         let members = |group: Vec<Waiting<usize>>| Vec::from_iter(group.iter().map(|waiting| waiting.member));
         assert_eq!(
@@ -215,12 +209,7 @@ mod tests {
     fn filling_a_group_overtakes_no_transaction_on_the_same_key() {
         let mut queue = Queue::default();
         for (member, keys) in [vec![1], vec![1, 3], vec![1], vec![2]].into_iter().enumerate() {
-            queue.waiting.push_back(Waiting {
-                homes: None,
-                keys: keys.into_iter().map(Token).collect(),
-                sharing: Sharing::Freely,
-                member,
-            });
+            queue.waiting.push_back(waiting(member, &keys, Sharing::Freely));
         }
         let joined = queue.fill(MEMBERS_MAX, |member| *member != 1);
         assert_eq!(joined.iter().map(|waiting| waiting.member).collect::<Vec<_>>(), [0, 3]);
@@ -230,7 +219,7 @@ mod tests {
     fn transactions_with_a_lost_home_node_form_their_own_group() {
         let mut queue = Queue::default();
         for (member, sharing) in [Sharing::Degraded, Sharing::Freely].repeat(2).into_iter().enumerate() {
-            queue.waiting.push_back(Waiting { homes: None, keys: vec![Token(member as u64)], sharing, member });
+            queue.waiting.push_back(waiting(member, &[member as u64], sharing));
         }
         let groups: Vec<_> = queue.start().iter().map(|group| keys(group)).collect();
         assert_eq!(groups, [[Token(0), Token(2)], [Token(1), Token(3)]]);
@@ -256,7 +245,7 @@ mod tests {
             };
             for (member, (keys, sharing, ends_one)) in arrivals.iter().enumerate() {
                 let sharing = [Sharing::Never, Sharing::SameKeys, Sharing::Freely][*sharing];
-                queue.waiting.push_back(Waiting { homes: None, keys: keys.iter().copied().map(Token).collect(), sharing, member });
+                queue.waiting.push_back(waiting(member, keys, sharing));
                 if member % 3 == 0 {
                     step(&mut queue, *ends_one);
                 }

@@ -4,7 +4,8 @@
 use super::*;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Partitions;
-use crate::domain::ring_config::{Quorums, RingPosition};
+use crate::domain::ring_config::Quorums;
+use crate::dynamo::gossip::state::tests::state_of;
 use crate::dynamo::message::change::Progress;
 use proptest::prelude::*;
 
@@ -13,22 +14,7 @@ fn id(n: u8) -> NodeId {
 }
 
 fn first(nodes: &[u8]) -> Configuration {
-    let position = |n: &u8| RingPosition {
-        joined: (*n).into(),
-        id: id(*n),
-        left: None,
-        node: id(*n),
-        zone: String::new(),
-        weight: 1,
-    };
-    let quorums = [Quorums::new(3, 2, 2); 16];
-    Configuration::first(MemberList {
-        positions: nodes.iter().map(position).collect(),
-        splits: Vec::new(),
-        quorums,
-        is_even: false,
-        regions: Default::default(),
-    })
+    state_of(nodes).configuration()
 }
 
 fn ring_of(configuration: &Configuration) -> Ring {

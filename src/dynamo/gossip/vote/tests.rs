@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::domain::ring_config::desired_state::DesiredState;
-use crate::domain::ring_config::{MemberList, Quorums, RingPosition};
+use crate::dynamo::gossip::state::tests::state_of;
 use proptest::prelude::*;
 
 fn id(n: u8) -> NodeId {
@@ -11,16 +11,7 @@ fn id(n: u8) -> NodeId {
 }
 
 fn known(nodes: u8) -> Configuration {
-    let position =
-        |n: u8| RingPosition { joined: n.into(), id: id(n), left: None, node: id(n), zone: String::new(), weight: 1 };
-    let quorums = [Quorums::new(3, 2, 2); 16];
-    Configuration::first(MemberList {
-        positions: (1..=nodes).map(position).collect(),
-        splits: Vec::new(),
-        quorums,
-        is_even: false,
-        regions: Default::default(),
-    })
+    state_of(&Vec::from_iter(1..=nodes)).configuration()
 }
 
 /// A proposal that is unique to node `by`.
