@@ -1,8 +1,9 @@
 //! Fault injection for simulations: duplicated messages, broken connections, killed nodes. A server never calls it.
 
+mod disconnect;
+
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::peer::frame::Kind;
-use crate::peer::link::Link;
 use crate::peer::outbox::{Outbox, OutgoingFrame};
 use crate::runtime::env::simulation::sent_again_after;
 use crate::runtime::env::spawn;
@@ -29,26 +30,4 @@ pub(super) fn send_again(outbox: Option<Arc<Outbox>>, body: &Body) {
         // The duplicate is dropped if the connection has closed by then.
         let _ = outbox.push(OutgoingFrame::new(Kind::Call, NOBODY, body));
     });
-}
-
-impl Link {
-    /// Breaks the connection, as the kernel does if sent data stays unacknowledged for too long.
-    pub fn break_off(&self) {
-        let outbox = self.state.lock().outbox.clone();
-        if let Some(outbox) = outbox {
-            outbox.close();
-        }
-    }
-
-    /// Closes the peer's connections to this node, as TCP keepalive does once their other end is gone.
-    pub fn close_incoming(&self) {
-        self.settings.inbound.close(self.peer);
-    }
-
-    /// Drops the pending calls of a killed node. They hold their batches, which hold the links, so the simulated node
-    /// would otherwise stay in memory and keep its directory locked.
-    pub fn forget(&self) {
-        let pending = std::mem::take(&mut self.state.lock().pending);
-        drop(pending);
-    }
 }
