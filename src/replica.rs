@@ -44,6 +44,7 @@ use crate::domain::collection::Evaluator;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::Object;
+use crate::domain::object::value::Value;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::OperationKind;
@@ -54,26 +55,23 @@ use crate::storage::commit::store::{Committed, Done, Store};
 use crate::storage::engine::Pending;
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
+use bytes::Bytes;
 use clock::NodeClock;
-use damage::suspects::Suspects;
+use damage::suspects::{DamagedValues, Suspects};
 use flush::state::Flushes;
 use gc::candidates::state::GcCandidates;
 use gc::in_flight::InFlightEpochs;
 use gc::settled::Settled;
 use hints::state::Hints;
-use index_loader::locks::IndexLoader;
 use rebuild::state::Rebuild;
 use repair_lock::RepairLock;
-use separated_values::damaged::DamagedValues;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use summary::backfill::state::Backfill;
 use summary::expired::filter::ExpiryFilter;
 use summary::merkle_trees::state::Trees;
-use summary::slot_counter::SlotCounters;
-use summary::tally::Summaries;
-use write::merge::locks::SlowMerges;
+use summary::tally::{SlotCounters, Summaries};
 
 /// Counters of the replica's work since this node started.
 #[derive(Debug, Default)]
@@ -164,8 +162,11 @@ pub struct Replica {
     is_retired: AtomicBool,
     damaged_values: DamagedValues,
     suspects: Suspects,
-    index_loader: IndexLoader,
-    slow_merges: SlowMerges,
+    /// Striped locks, held while an index is loaded, so that concurrent readers load it only once.
+    index_loads: [tokio::sync::Mutex<()>; 8],
+    /// Striped locks, taken before any other, that serialize the slow merges when several home nodes send the same
+    /// collection at once. The first copy becomes the record, and the others are merged into it as differences.
+    slow_merges: [parking_lot::Mutex<()>; 32],
     /// Striped locks, held from evaluating an update of a paged collection until it is applied.
     paged_updates: [parking_lot::Mutex<()>; 32],
     has_peers: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
@@ -207,8 +208,8 @@ impl Replica {
     ) -> Replica {
         Replica {
             store,
-            index_loader: IndexLoader::default(),
-            slow_merges: SlowMerges::default(),
+            index_loads: Default::default(),
+            slow_merges: Default::default(),
             paged_updates: Default::default(),
             has_peers: OnceLock::new(),
             tag,
@@ -364,7 +365,7 @@ impl Replica {
             if let Err(error) = &result {
                 replica.stats.commits_failed.fetch_add(1, Ordering::Relaxed);
                 replica.recount_after_failure();
-                replica.actor_epochs_valid_from.fetch_max(replica.clock.last().0 + 1, Ordering::AcqRel);
+                replica.retire_all_actors();
                 tracing::error!(%error, "could not store a batch; this node did not acknowledge its writes; check this node's disk");
             }
             done(result);
@@ -377,7 +378,7 @@ impl Replica {
     fn actor_epochs_valid_from(&self) -> Hlc {
         let losses = self.store.losses();
         if self.losses_seen.load(Ordering::Acquire) != losses {
-            self.actor_epochs_valid_from.fetch_max(self.clock.last().0 + 1, Ordering::AcqRel);
+            self.retire_all_actors();
             self.losses_seen.fetch_max(losses, Ordering::AcqRel);
         }
         Hlc(self.actor_epochs_valid_from.load(Ordering::Acquire))
@@ -470,6 +471,13 @@ fn refusal(what: &str, error: &StorageError) -> Refusal {
         tracing::error!(%error, "{what}");
     }
     if error.is_in_doubt() { Refusal::Storage } else { Refusal::Unwritable }
+}
+
+/// Encodes an object for another node.
+pub(crate) fn to_bytes<V: Value>(object: &Object<V>) -> Bytes {
+    let mut bytes = Vec::with_capacity(object.encoded_bytes());
+    object.encode(&mut bytes);
+    bytes.into()
 }
 
 /// Whether an injected fault allows writes with timestamps that are already causally stable.

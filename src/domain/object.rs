@@ -33,7 +33,6 @@ pub mod digest;
 pub mod disposal;
 pub mod edit;
 pub mod encode;
-mod expiry_rewrite;
 pub mod field_expiry;
 pub mod flush;
 pub mod indexed;
@@ -128,7 +127,6 @@ pub type Register = (Hlc, Option<u64>);
 /// Identifies a member of a collection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Name {
-    /// The type of the collection.
     pub kind: Kind,
     /// Field, member or position.
     pub name: Bytes,

@@ -16,6 +16,7 @@ use crate::domain::ring_config::{Configuration, MemberList, Phase, Quorums, Ring
 use crate::dynamo::gossip::state::{ClusterState, Member, address};
 use crate::dynamo::gossip::swaps::Places;
 use crate::dynamo::message::control::{Announced, JoinRequest};
+use crate::dynamo::snapshot::Coverage;
 use crate::dynamo::standing::Standing;
 use crate::membership::health::Health;
 use crate::peer::link::Link;
@@ -282,6 +283,29 @@ impl View {
         self.nodes[usize::from(node)].is_distant
     }
 
+    /// Whether the nodes that `has_copy` accepts are enough for the keys of a database in one partition.
+    pub fn covers(
+        &self,
+        coverage: Coverage,
+        (database, partition): (u8, Partition),
+        has_copy: impl Fn(u16) -> bool,
+    ) -> bool {
+        let (policy, quorums) =
+            (self.policies[usize::from(database)], self.configuration.ring.quorums[usize::from(database)]);
+        let voters = policy.within_region().filter(|_| quorums.is_local()).map(|within| usize::from(within.n));
+        let region = |node: u16| self.nodes[usize::from(node)].region.as_str();
+        coverage.is_met(self.ring.homes(partition, policy.n.into()), voters, region, has_copy)
+    }
+
+    /// Whether `nodes` are enough for every key.
+    pub fn covers_all_keys(&self, coverage: Coverage, nodes: &[u16]) -> bool {
+        let mut databases = Vec::from_iter(0..DATABASES);
+        databases.dedup_by_key(|database| self.configuration.ring.quorums[usize::from(*database)]);
+        (0..self.ring.partitions().count()).map(|number| Partition(number as u16)).all(|partition| {
+            databases.iter().all(|database| self.covers(coverage, (*database, partition), |node| nodes.contains(&node)))
+        })
+    }
+
     pub fn own(&self) -> &Node {
         &self.nodes[self.me]
     }
@@ -345,9 +369,7 @@ impl Rings {
         };
         rings.find(|(known, _)| is_same(known)).map(|(_, ring)| ring)
     }
-}
 
-impl Rings {
     /// The rings as they would be after the vote to switch, for [`Mutation::ReadOnceCopied`](crate::domain::fault_injection::Mutation).
     pub(super) fn switched(&self) -> Option<Rings> {
         let mut configuration = Configuration::clone(&self.configuration);
@@ -383,54 +405,16 @@ fn node(member: &Member, is_dead: bool, way: Option<(Arc<Link>, Arc<Health>)>) -
 impl View {
     /// The first node's view of five nodes with N=3. It has no links, so all nodes count as reachable.
     pub(crate) fn five() -> View {
-        let ids: Vec<NodeId> = (1..=5).map(|n| NodeId([n; 20])).collect();
-        let position =
-            |id: &NodeId| RingPosition { joined: 1, id: *id, left: None, node: *id, zone: String::new(), weight: 1 };
-        let quorums = [Quorums::new(3, 2, 2); 16];
-        let list = MemberList {
-            positions: ids.iter().map(position).collect(),
-            splits: Vec::new(),
-            quorums,
-            is_even: false,
-            regions: Default::default(),
+        let alone = |n: u8| {
+            let (cluster_name, host) = (String::new(), String::new());
+            let me = JoinRequest { cluster_name, host, port: 0, cluster_port: 0, ..JoinRequest::of_node(n) };
+            View::alone(&me, Partitions::new(16).unwrap(), &[Policy::default(); 16])
         };
-        let founded = Partitions::new(16).unwrap();
-        let node = |id: NodeId| Node {
-            id,
-            incarnation: 1,
-            tag: id.tag(),
-            host: String::new(),
-            port: 0,
-            cluster_port: 0,
-            announced: Announced::default(),
-            zone: String::new(),
-            weight: 1,
-            region: String::new(),
-            is_distant: false,
-            is_dead: false,
-            link: None,
-            health: Arc::new(Health::default()),
-        };
-        let policies = [Policy { n: 3, ..Policy::default() }; 16];
-        View {
-            leased_databases: 0,
-            me: 0,
-            ring: Arc::new(list.ring(founded, &ids)),
-            nodes: ids.into_iter().map(node).collect(),
-            other: None,
-            phase: Phase::Stable,
-            version: 0,
-            configuration: Arc::new(Configuration::first(list)),
-            founded,
-            epoch: 1,
-            membership_fingerprint: 1,
-            ring_fingerprint: 1,
-            places: Places::default(),
-            policies,
-            configured: policies,
-            cluster_name: String::new(),
-            cluster_id: 1,
-        }
+        let mut list = alone(1).configuration.ring.clone();
+        list.positions = (1..=5).flat_map(|n| alone(n).configuration.ring.positions.clone()).collect();
+        let nodes = (1..=5).flat_map(|n| alone(n).nodes).collect();
+        View { nodes, epoch: 1, membership_fingerprint: 1, ring_fingerprint: 1, cluster_id: 1, ..alone(1) }
+            .with_list(list)
     }
 
     /// This view with the ring and the quorums of another list.

@@ -40,6 +40,23 @@ pub struct Identity {
     pub cluster_port: u16,
 }
 
+#[cfg(test)]
+impl Identity {
+    /// The identity of a node whose id consists of the byte `node`.
+    pub(crate) fn of_node(node: u8) -> Identity {
+        Identity {
+            cluster_name: "town".into(),
+            secret: b"sesame".to_vec(),
+            previous_secret: None,
+            lineage: Default::default(),
+            node_id: NodeId([node; 20]),
+            start_number: 1,
+            host: "127.0.0.1".into(),
+            cluster_port: 0,
+        }
+    }
+}
+
 /// Size limits and timeouts. The defaults are for production; tests and simulations reduce them.
 #[derive(Clone, Debug)]
 pub struct Limits {
@@ -89,7 +106,6 @@ impl Default for Limits {
 /// Shared by all links and the listener of one node.
 pub struct PeerSettings {
     pub identity: Identity,
-    /// The size limits and timeouts.
     pub limits: Limits,
     /// The traffic and error counters.
     pub stats: PeerStats,

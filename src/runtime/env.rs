@@ -38,7 +38,7 @@ pub const CLOCK_BEHIND_VARIABLE: &str = "DYNAMIS_REPLAY_CLOCK_BEHIND_MS";
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     if is_simulated() {
-        let delay = simulation::blocking_time();
+        let delay = simulation::some_time(simulation::BLOCKED_MS_MAX);
         return spawn(async move {
             tokio::time::sleep(delay).await;
             work()
@@ -49,6 +49,15 @@ pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
         crate::runtime::heap::end_job();
         result
     })
+}
+
+/// Waits for a thread, if there is one, when it is dropped. Its owner first tells the thread to stop.
+pub struct Joined<T = ()>(pub Option<std::thread::JoinHandle<T>>);
+
+impl<T> Drop for Joined<T> {
+    fn drop(&mut self) {
+        let _ = self.0.take().map(std::thread::JoinHandle::join);
+    }
 }
 
 /// The wall clock, in Unix milliseconds.

@@ -53,18 +53,16 @@ mod snapshot;
 mod write_delay;
 mod memtable_shard;
 mod read_ahead;
-mod readers;
 mod settings;
 mod wal_record;
 mod wal_replay;
 mod wal_rewrite;
-mod wal_salvage;
-mod preallocated_segments;
 mod meta_memtable;
 mod value_files;
 
 use std::cell::RefCell;
 use std::collections::HashSet;
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -88,13 +86,12 @@ use blob_stubs::scan_entries;
 use blobs::Blobs;
 use derived_tables::DerivedTables;
 use disk_tables::{DiskTables, FLUSHED_KEY, OBJECTS_FOLDER};
-use readers::Readers;
+use read_ahead::Readers;
 pub use settings::DiskSettings;
 use settings::MIB;
 use state::{EngineState, Flusher, is_misplaced};
 use wal::{Unsynced, Wal};
-use wal_replay::Found;
-use wal_salvage::Salvager;
+use wal_replay::{Found, Salvager};
 
 /// If an unreferenced blob has waited this long for a flush, the memtable is flushed early so that the blob can be
 /// deleted.
@@ -173,9 +170,11 @@ impl DiskEngine {
         }
         state.is_replayed.store(true, Ordering::Relaxed);
         let state = Arc::new(state);
+        let reader = state.clone();
+        let read = move |key: &[u8]| drop(reader.get_object(key, true));
         Ok(DiskEngine {
             _flusher: Flusher::start(state.clone()).at(folder)?,
-            _readers: Readers::start(state.clone()).at(folder)?,
+            _readers: Readers::start(state.read_ahead.clone(), read).at(folder)?,
             state,
             log: Mutex::new(log),
             blob_edits: BlobEdits::default(),
@@ -259,12 +258,13 @@ impl DiskEngine {
         let needed_from = self.state.needed_from();
         let flushed = self.state.tables.get(Keyspace::Meta, &FLUSHED_KEY)?;
         let flushed = flushed.and_then(|bytes| bytes[..].try_into().ok()).map_or(0, u64::from_be_bytes);
-        let wanted = flushed.max(wal::outdated(folder).map_err(read_failed)?) + 1..self.log.lock().next_sequence();
+        let wanted =
+            flushed.max(wal::outdated(folder).map_err(StorageError::read)?) + 1..self.log.lock().next_sequence();
         let mut bytes = 0;
         let is_intact = wal_replay::is_intact(folder, wanted, &mut bytes);
         // A flush deletes segments, and a failed write leaves a gap. Neither is damage.
         let is_settled = self.state.needed_from() == needed_from && self.state.check().is_ok();
-        if is_settled && !is_intact.map_err(read_failed)? && !self.is_log_damaged.swap(true, Ordering::Relaxed) {
+        if is_settled && !is_intact.map_err(StorageError::read)? && !self.is_log_damaged.swap(true, Ordering::Relaxed) {
             damage_log::record(folder, "flushing the memtables, which hold the same data");
         }
         Ok(bytes)
@@ -397,7 +397,7 @@ impl Engine for DiskEngine {
     }
 
     fn background(&self) -> Background {
-        Background { record_bytes: self.state.record_bytes(), ..self.state.tables.objects().background() }
+        Background { record_bytes: self.state.memtable.bytes(), ..self.state.tables.objects().background() }
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -447,14 +447,18 @@ impl Engine for DiskEngine {
 
     fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         let scan = |see: &mut Visit<'_>| {
-            self.state.scan_logged(see);
+            let mut unflushed = self.state.unflushed();
+            let _ = unflushed.try_for_each(|entry| match entry.value() {
+                Some(record) => see(entry.key(), record),
+                None => ControlFlow::Continue(()),
+            });
             Ok(())
         };
         scan_entries(scan, |key| self.get(Keyspace::Objects, key), visit)
     }
 
     fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {
-        self.state.blobs.read(apart).map_err(|error| StorageError::Read { why: error.to_string() })
+        self.state.blobs.read(apart).map_err(StorageError::read)
     }
 
     fn expect_edit(&self, key: &[u8]) {
@@ -524,7 +528,7 @@ impl Engine for DiskEngine {
     }
 
     fn check_table(&self, id: u64) -> Result<Option<TableCheck>, StorageError> {
-        self.state.tables.objects().check(id).map_err(read_failed)
+        self.state.tables.objects().check(id).map_err(StorageError::read)
     }
 
     fn mark_table_damaged(&self, id: u64) {
@@ -537,13 +541,13 @@ impl Engine for DiskEngine {
             tables.set_suspect(true);
         }
         for folder in [log_folder, &log_folder.with_file_name(OBJECTS_FOLDER)] {
-            checksummed_file::check_all(folder).map_err(read_failed)?;
+            checksummed_file::check_all(folder).map_err(StorageError::read)?;
         }
         Ok(self.check_log()? + tables.fjall_bytes())
     }
 
     fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
-        let is_intact = self.state.blobs.is_intact(apart).map_err(read_failed)?;
+        let is_intact = self.state.blobs.is_intact(apart).map_err(StorageError::read)?;
         if !is_intact {
             self.state.blobs.forget_cached();
         }
@@ -562,10 +566,6 @@ impl Engine for DiskEngine {
     fn retained_bytes(&self) -> u64 {
         self.state.tables.objects().obsolete_bytes() + self.state.blobs.postponed_bytes()
     }
-}
-
-fn read_failed(error: impl std::fmt::Display) -> StorageError {
-    StorageError::Read { why: error.to_string() }
 }
 
 pub(super) fn log_folder(folder: &Path) -> std::path::PathBuf {

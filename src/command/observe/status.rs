@@ -10,12 +10,11 @@ use super::traffic::{self, HISTORY_S, INTERVAL_S};
 use super::{background, margins, metrics, slowlog};
 use crate::command::admin::upgrade;
 use crate::command::arguments::{integer, is, syntax_error};
-use crate::command::connection::client::cluster_list;
+use crate::command::connection::client;
 use crate::command::dynamis::regions;
-use crate::command::dynamis::ring::known_id;
+use crate::command::dynamis::ring::{client_address, known_id};
 use crate::command::step::Step;
 use crate::command::{CommandContext, DYNAMIS_VERSION, Server, done};
-use crate::dynamo::gossip::state::address;
 use crate::dynamo::message::status::{Interval, StatusRequest};
 use crate::membership::view::{Node, View};
 use crate::resp::encode::Protocol;
@@ -51,30 +50,20 @@ fn number(value: u64) -> Reply {
     Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
 }
 
-fn client_address(node: &Node) -> String {
-    address(&node.host, node.port)
-}
-
 /// `DYN.STATUS`
 pub fn status(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     each_node(context, "status", StatusRequest::Summary { is_resp3: context.session.protocol == Protocol::Resp3 })
 }
 
 /// `DYN.SLOWLOG [count] [CLUSTER]`
-pub fn slow_log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn slow_log(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let is_cluster = arguments.len() > 1 && is(&arguments[arguments.len() - 1], "CLUSTER");
-    match slowlog::count(&arguments[1..arguments.len() - usize::from(is_cluster)]) {
-        Err(refusal) => done(refusal),
-        Ok(count) if is_cluster => {
-            let is_resp3 = context.session.protocol == Protocol::Resp3;
-            each_node(
-                context,
-                "entries",
-                StatusRequest::SlowLog { is_resp3, count: count.min(SLOW_PER_NODE_MAX) as u32 },
-            )
-        }
-        Ok(count) => done(slowlog::explained(context.server, count)),
+    let count = slowlog::count(&arguments[1..arguments.len() - usize::from(is_cluster)])?;
+    if !is_cluster {
+        return Ok(done(slowlog::explained(context.server, count)));
     }
+    let is_resp3 = context.session.protocol == Protocol::Resp3;
+    Ok(each_node(context, "entries", StatusRequest::SlowLog { is_resp3, count: count.min(SLOW_PER_NODE_MAX) as u32 }))
 }
 
 /// Returns a map for each node, in which `field` holds the node's response.
@@ -95,19 +84,17 @@ fn each_node(context: &CommandContext, field: &'static str, request: StatusReque
 }
 
 /// `DYN.TRAFFIC [seconds [node-id]]`
-pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let seconds = match arguments.get(1).map_or(Ok(HISTORY_S as i64), |seconds| integer(seconds)) {
-        _ if arguments.len() > 3 => return done(syntax_error()),
-        Ok(seconds) if (1..=HISTORY_S as i64).contains(&seconds) => seconds.unsigned_abs(),
-        Ok(_) => return done(Reply::Error(format!("ERR seconds must be between 1 and {HISTORY_S}"))),
-        Err(refusal) => return done(refusal),
+pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    if arguments.len() > 3 {
+        return Err(syntax_error());
+    }
+    let seconds = match arguments.get(1).map_or(Ok(HISTORY_S as i64), |seconds| integer(seconds))? {
+        seconds if (1..=HISTORY_S as i64).contains(&seconds) => seconds.unsigned_abs(),
+        _ => return Err(Reply::Error(format!("ERR seconds must be between 1 and {HISTORY_S}"))),
     };
-    let only = match arguments.get(2).map(|id| known_id(context, id)).transpose() {
-        Ok(only) => only,
-        Err(refusal) => return done(refusal),
-    };
+    let only = arguments.get(2).map(|id| known_id(context, id)).transpose()?;
     let (coordinator, now_s) = (context.server.coordinator.clone(), context.now_ms / 1000);
-    Step::Wait(Box::pin(async move {
+    Ok(Step::Wait(Box::pin(async move {
         let view = coordinator.view();
         let nodes: Vec<&Node> = view.nodes.iter().filter(|node| only.is_none_or(|id| id == node.id)).collect();
         let request = StatusRequest::Traffic { after_s: now_s.saturating_sub(seconds) };
@@ -128,7 +115,7 @@ pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             ]))
         });
         Reply::Array(rows.collect())
-    }))
+    })))
 }
 
 /// Builds this node's response to a status request from any node.
@@ -139,7 +126,7 @@ pub fn serve(server: &Arc<Server>, request: StatusRequest) -> Vec<u8> {
         StatusRequest::Summary { is_resp3 } => encoded(summary(server), is_resp3),
         StatusRequest::SlowLog { is_resp3, count } => encoded(slowlog::explained(server, count as usize), is_resp3),
         StatusRequest::Upgrade => postcard::to_allocvec(&upgrade::stage(server)).unwrap_or_default(),
-        StatusRequest::Clients => cluster_list::serve(&server.clients),
+        StatusRequest::Clients => client::serve_list(&server.clients),
         StatusRequest::Traffic { after_s } => {
             postcard::to_allocvec(&server.traffic.lock().after(after_s)).unwrap_or_default()
         }

@@ -6,11 +6,10 @@
 mod replicas;
 
 use super::ctx::Ctx;
-use super::evidence::Evidence;
 use super::outbound::Outbound;
 use super::placement::policy;
 use super::read_op::ReadOp;
-use super::remote_writes::RemoteWrite;
+use super::remote_writes::{Evidence, RemoteWrite};
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
@@ -44,7 +43,6 @@ pub enum Ended {
 /// One operation of a batch.
 pub struct Op {
     key: StorageKey,
-    /// The operation's progress.
     pub state: OpState,
     ended: Option<Ended>,
     decided: bool,
@@ -65,7 +63,6 @@ pub struct Op {
 pub enum OpState {
     /// A write coordinated here.
     Put {
-        /// The write's quorum machine.
         machine: put::Put,
         /// The copy to send. It is dropped once every replica has responded.
         stored: Option<Stored>,

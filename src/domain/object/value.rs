@@ -70,13 +70,9 @@ impl Value for Bytes {
 /// The location of a large value in one of this node's blob files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct BlobRef {
-    /// The number of the file.
     pub file: u64,
-    /// The value's offset in the file.
     pub offset: u64,
-    /// The value's length.
     pub bytes: u32,
-    /// The value's CRC32.
     pub crc: u32,
 }
 
@@ -271,7 +267,6 @@ impl<V: Value> Object<V> {
         Ok(Object { context: self.context, siblings, lifetime: self.lifetime })
     }
 
-    /// Replaces each value with its length.
     pub fn into_metadata(self) -> Metadata {
         let Ok(metadata) = self.with(|value| Ok::<_, Infallible>(Length(value.bytes() as u32)));
         metadata
@@ -284,7 +279,6 @@ impl<V: Value> Object<V> {
 }
 
 impl Object {
-    /// Wraps each value in [`Held::Here`].
     pub fn into_held(self) -> Object<Held> {
         let Ok(held) = self.with(|value| Ok::<_, Infallible>(Held::Here(value)));
         held
@@ -301,13 +295,8 @@ impl Object<Held> {
             match own {
                 // Tracked increments may outlive their overwritten value.
                 None if sibling.value.is_some() && self.context.covers(&sibling.dot) && !sibling.is_tracked() => {}
-                None if sibling.value.is_some() => return None,
-                own => {
-                    let Ok(sibling) = sibling.with(|_| Ok::<_, Infallible>(own.cloned()));
-                    let value = sibling.value.flatten();
-                    let Sibling { dot, writer, name, expiry, field_expiry, increments, counter, .. } = sibling;
-                    siblings.push(Sibling { dot, writer, value, name, expiry, field_expiry, increments, counter });
-                }
+                // This fails if the sibling has a value and this object lacks it.
+                own => siblings.push(sibling.with(|_| own.cloned().ok_or(())).ok()?),
             }
         }
         Some(Object { context: metadata.context, siblings, lifetime: metadata.lifetime })

@@ -1,6 +1,6 @@
 //! Decides what becomes of the operations that a round has not run, and when their batch gives up.
 
-use super::time::Time;
+use super::Time;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::Token;
 use crate::dynamo::first_home::TICK;

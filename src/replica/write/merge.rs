@@ -11,8 +11,6 @@
 //!   from its [encoding](crate::domain::object::indexed::encoded) and turned directly into pages or a difference.
 //! - The result equals that of merging under the lock, which handles all remaining cases; the tests run both.
 
-pub(in crate::replica) mod locks;
-
 use super::keyed;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -30,10 +28,9 @@ use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
 use crate::replica::summary::share::Share;
-use crate::storage::error::StorageError;
-
-use crate::replica::{Refusal, Replica, refusal};
+use crate::replica::{Refusal, Replica, refusal, to_bytes};
 use crate::storage::commit::batch::Batch;
+use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 
@@ -154,18 +151,17 @@ impl Replica {
     }
 
     fn merge_whole(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
-        let bytes = object.encoded_bytes();
-        if bytes <= inline_collection_bytes_max() || !object.has_members() {
+        if object.encoded_bytes() <= inline_collection_bytes_max() || !object.has_members() {
             return self.merge_decoded(batch, key, object.into_held(), terms);
         }
-        let mut encoded = Vec::with_capacity(bytes);
-        object.encode(&mut encoded);
+        let encoded = to_bytes(&object);
         drop(object);
-        self.merge_bytes(batch, key, &encoded.into(), terms)
+        self.merge_bytes(batch, key, &encoded, terms)
     }
 
     fn merge_bytes(&self, batch: &mut Batch, key: &StorageKey, object: &Bytes, terms: Terms) -> Result<(), Refusal> {
-        let turn = is_slow_collection(object).then(|| self.slow_merges.turn(key));
+        let lane = || &self.slow_merges[key.token().0 as usize % self.slow_merges.len()];
+        let turn = is_slow_collection(object).then(|| lane().lock());
         if turn.is_some() && self.merge_without_decoding(batch, key, object, terms)? {
             return Ok(());
         }
@@ -262,7 +258,7 @@ impl Replica {
         Ok(true)
     }
 
-    /// The caller holds the key's [turn](SlowMerges::turn) if the copy is a slow collection.
+    /// The caller holds the key's lock in `slow_merges` if the copy is a slow collection.
     fn merge_decoded(
         &self,
         batch: &mut Batch,

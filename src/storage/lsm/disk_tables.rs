@@ -6,7 +6,7 @@
 //! - A [`Snapshot`] shows one point in time for as long as it exists.
 //! - [`DiskTables::get`] takes no lock. fjall holds a keyspace's lock while it fsyncs its list of tables (10 to 60 ms,
 //!   after each ingestion and compaction), and its own reads would wait for that. This module therefore caches the list
-//!   of tables ([`ReadView`]) and replaces it after each ingestion.
+//!   of tables ([`Views`]) and replaces it after each ingestion.
 //!
 //! # Why objects are not in a fjall keyspace
 //! fjall's compaction cannot be adapted. Each level is ten times larger than the previous one, which rewrites a byte
@@ -35,7 +35,7 @@ use lsm_tree::SeqNo;
 use lsm_tree::table::filter::standard_bloom;
 use parking_lot::Mutex;
 
-use super::sstables::{Adopted, Compactor, Settings, SsTables};
+use super::sstables::{Compactor, Settings, SsTables};
 use super::{fjall_files, table_errors};
 use crate::storage::damage::{HINTS_LOST_KEY, TableCheck};
 use crate::storage::data_dir::checksummed_file::{At, free_bytes_of};
@@ -77,7 +77,8 @@ pub(super) struct DiskTables {
 /// A keyspace, and its tables as readers see them.
 struct Views {
     keyspace: FjallKeyspace,
-    shown: ReadView,
+    /// Reads the tables that contain every ingested entry. They may predate a compaction.
+    shown: ArcSwap<Box<Lookup>>,
 }
 
 /// A point-in-time view of the hints or the metadata.
@@ -104,7 +105,7 @@ impl DiskTables {
         }
         let mut essential = BTreeMap::new();
         for key in ESSENTIAL_KEYS {
-            let value = meta.shown.get(&key).map_err(|error| OpenError::of_engine(folder, error))?;
+            let value = meta.get(&key).map_err(|error| OpenError::of_engine(folder, error))?;
             essential.extend(value.map(|value| (key, value)));
         }
         let objects = Arc::new(open_objects(&database, folder, settings, &meta)?);
@@ -120,11 +121,6 @@ impl DiskTables {
         })
     }
 
-    /// Whether the objects in `folder` are stored outside fjall's database.
-    pub(super) fn has_separate_objects(folder: &Path) -> Result<bool, OpenError> {
-        SsTables::exists(&folder.join(OBJECTS_FOLDER))
-    }
-
     /// Whether the tables of hints or metadata need a check.
     pub(super) fn is_suspect(&self) -> bool {
         self.is_suspect.load(Ordering::Relaxed)
@@ -137,8 +133,7 @@ impl DiskTables {
 
     /// Reads all tables of hints or metadata, and returns the first that does not match its checksum.
     pub(super) fn damaged_table(&self, space: Keyspace) -> Result<Option<PathBuf>, StorageError> {
-        let found = self.views(space).map_or(Ok(None), Views::damaged_table);
-        found.map_err(|error| StorageError::Read { why: error.to_string() })
+        self.views(space).map_or(Ok(None), Views::damaged_table).map_err(StorageError::read)
     }
 
     /// The size of the tables of hints and metadata.
@@ -164,8 +159,8 @@ impl DiskTables {
             kept.insert([&last[..], &[0]].concat().into(), Some(Bytes::new()));
             views.ingest(kept.iter(), |(key, value)| (key, value.as_deref()))?;
         }
-        views.keyspace.tree.drop_range::<Vec<u8>, _>(..=last).map_err(write_error)?;
-        views.shown.renew(&views.keyspace);
+        views.keyspace.tree.drop_range::<Vec<u8>, _>(..=last).map_err(StorageError::write)?;
+        views.renew();
         Ok(())
     }
 
@@ -184,7 +179,7 @@ impl DiskTables {
 
     pub(super) fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let Some(views) = self.views(space) else { return self.objects.get(key) };
-        views.shown.get(key).inspect_err(|error| suspect(&self.is_suspect, error))
+        views.get(key).inspect_err(|error| suspect(&self.is_suspect, error))
     }
 
     /// Takes a snapshot of hints or metadata. Returns `None` for objects, which use [`SsTables::snapshot`].
@@ -217,7 +212,7 @@ impl DiskTables {
         if runs > RUNS_MAX / 2 {
             self.set_suspect(true);
         }
-        if runs > RUNS_MAX { Err(write_error("fjall has stopped compacting")) } else { Ok(()) }
+        if runs > RUNS_MAX { Err(StorageError::write("fjall has stopped compacting")) } else { Ok(()) }
     }
 
     /// The size of all tables on disk.
@@ -230,7 +225,16 @@ impl DiskTables {
 impl Views {
     fn open(database: &Database, space: Keyspace) -> Result<Views, ::fjall::Error> {
         let keyspace = database.keyspace(space.name(), KeyspaceCreateOptions::default)?;
-        Ok(Views { shown: ReadView::new(&keyspace), keyspace })
+        Ok(Views { shown: ArcSwap::from_pointee(lookup(&keyspace)), keyspace })
+    }
+
+    /// Switches readers to the keyspace's current tables.
+    fn renew(&self) {
+        self.shown.store(Arc::new(lookup(&self.keyspace)));
+    }
+
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        (self.shown.load())(key).map_err(read_error)
     }
 
     fn ingest<E>(
@@ -238,21 +242,20 @@ impl Views {
         entries: impl Iterator<Item = E>,
         read: impl Fn(&E) -> (&[u8], Option<&[u8]>),
     ) -> Result<(), StorageError> {
-        let Views { keyspace, shown } = self;
         let mut entries = entries.peekable();
         if entries.peek().is_none() {
             return Ok(());
         }
-        let mut ingestion = keyspace.start_ingestion().map_err(write_error)?;
+        let mut ingestion = self.keyspace.start_ingestion().map_err(StorageError::write)?;
         for entry in entries {
             let written = match read(&entry) {
                 (key, Some(value)) => ingestion.write(key, value),
                 (key, None) => ingestion.write_tombstone(key),
             };
-            written.map_err(write_error)?;
+            written.map_err(StorageError::write)?;
         }
-        ingestion.finish().map_err(write_error)?;
-        shown.renew(keyspace);
+        ingestion.finish().map_err(StorageError::write)?;
+        self.renew();
         Ok(())
     }
 
@@ -283,22 +286,13 @@ fn open_objects(database: &Database, engine: &Path, settings: Settings, meta: &V
             // Keep this version until its files are hard-linked, because a compaction deletes unreferenced tables.
             let version = old.tree.current_version();
             let runs = version.iter_levels().flat_map(|level| level.iter());
-            let runs: Vec<Vec<Adopted>> = runs.map(|run| run.iter().map(adopted).collect()).collect();
+            let runs: Vec<Vec<&lsm_tree::Table>> = runs.map(|run| run.iter().collect()).collect();
             SsTables::create(&folder, settings, &runs)?
         }
     };
     // The adopted files survive through their hard links.
     old.map(|old| database.delete_keyspace(old)).transpose().map_err(failed)?;
     Ok(objects)
-}
-
-fn adopted(table: &lsm_tree::Table) -> Adopted {
-    Adopted {
-        path: table.path.to_path_buf(),
-        id: table.id(),
-        checksum: table.checksum().into_u128(),
-        sequence_base: table.global_seqno(),
-    }
 }
 
 impl Snapshot {
@@ -318,26 +312,6 @@ impl Snapshot {
 
 /// Finds the value of a key.
 type Lookup = dyn Fn(&[u8]) -> Result<Option<Bytes>, ::fjall::Error> + Send + Sync;
-
-/// The tables that readers use. They contain every ingested entry, but may predate a compaction.
-struct ReadView {
-    lookup: ArcSwap<Box<Lookup>>,
-}
-
-impl ReadView {
-    fn new(keyspace: &FjallKeyspace) -> ReadView {
-        ReadView { lookup: ArcSwap::from_pointee(lookup(keyspace)) }
-    }
-
-    /// Switches readers to the keyspace's current tables.
-    fn renew(&self, keyspace: &FjallKeyspace) {
-        self.lookup.store(Arc::new(lookup(keyspace)));
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        (self.lookup.load())(key).map_err(read_error)
-    }
-}
 
 /// Returns a lookup in the keyspace's current tables, which later changes do not affect.
 fn lookup(keyspace: &FjallKeyspace) -> Box<Lookup> {
@@ -363,26 +337,17 @@ fn suspect(is_suspect: &AtomicBool, error: &StorageError) {
 fn read_error(error: ::fjall::Error) -> StorageError {
     match error {
         ::fjall::Error::Storage(error) => table_errors::read_error(error),
-        other => StorageError::Read { why: other.to_string() },
+        other => StorageError::read(other),
     }
-}
-
-fn write_error(error: impl std::fmt::Display) -> StorageError {
-    StorageError::Write { why: error.to_string() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::lsm::sstables::tests::TINY;
 
-    const SETTINGS: Settings = Settings {
-        cache_bytes: 1 << 20,
-        open_files: 20,
-        table_bytes: 10_000,
-        partition_bytes: 50_000,
-        partitions_max: 4,
-        filter_bytes: 1 << 20,
-    };
+    const SETTINGS: Settings =
+        Settings { open_files: 20, table_bytes: 10_000, partition_bytes: 50_000, partitions_max: 4, ..TINY };
 
     type Entry = (Bytes, Option<Bytes>);
 

@@ -107,7 +107,6 @@ impl Body {
         self.flat.len()
     }
 
-    /// Whether the body has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

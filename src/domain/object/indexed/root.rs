@@ -19,13 +19,13 @@
 
 use super::Indexed;
 use super::entry::IndexEntry;
-use super::expiry_bounds::ExpiryBounds;
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::delta::{self, Delta, PatchedDelta, Removed};
 use crate::domain::object::digest::Digest;
 use crate::domain::object::encode::Siblings;
+use crate::domain::object::lifetime::ExpiryBounds;
 use crate::domain::object::record::{ROOT, is_large_collection, is_root, object_bytes};
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
@@ -177,10 +177,7 @@ impl Indexed {
         let ExpiryBounds { earliest, latest } = self.expiry_bounds;
         [self.lowest.0, earliest, latest].into_iter().for_each(|word| put_u64(&mut root, word));
         root.extend_from_slice(&trees);
-        let mut rest = self.past();
-        rest.siblings.extend(self.rivals.iter().cloned());
-        rest.siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        rest.encode_piece(&mut root);
+        self.object_with(self.rivals.iter().cloned().collect()).encode_piece(&mut root);
         Shadow { pages, root: codec::seal(root), freed }
     }
 

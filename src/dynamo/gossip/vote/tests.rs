@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::domain::ring_config::desired_state::DesiredState;
-use crate::domain::ring_config::{MemberList, Quorums, RingPosition};
+use crate::dynamo::gossip::state::tests::state_of;
 use proptest::prelude::*;
 
 fn id(n: u8) -> NodeId {
@@ -11,16 +11,7 @@ fn id(n: u8) -> NodeId {
 }
 
 fn known(nodes: u8) -> Configuration {
-    let position =
-        |n: u8| RingPosition { joined: n.into(), id: id(n), left: None, node: id(n), zone: String::new(), weight: 1 };
-    let quorums = [Quorums::new(3, 2, 2); 16];
-    Configuration::first(MemberList {
-        positions: (1..=nodes).map(position).collect(),
-        splits: Vec::new(),
-        quorums,
-        is_even: false,
-        regions: Default::default(),
-    })
+    state_of(&Vec::from_iter(1..=nodes)).configuration()
 }
 
 /// A proposal that is unique to node `by`.
@@ -166,4 +157,15 @@ fn acceptor_votes_only_on_the_successor_of_its_configuration() {
     assert_eq!(acceptor.answer(&question(1, 7), &before), VoteResponse::Behind, "another history");
     assert_eq!(acceptor, Acceptor::default());
     assert_eq!(acceptor.answer(&question(1, before.digest()), &before), VoteResponse::Promised(None));
+}
+
+#[test]
+fn the_pause_outlasts_a_vote_and_doubles_with_each_defeat_until_a_decision() {
+    let mut backoff = Backoff { save_time: Duration::from_millis(400), defeats: 0 };
+    for expected_ms in [2_100, 4_200, 8_400].into_iter().chain([15_000; 40]) {
+        assert_eq!([0, 50].map(|random| backoff.pause(random).as_millis()), [expected_ms, expected_ms * 3 / 2]);
+        backoff.outbid();
+    }
+    backoff.decided();
+    assert_eq!(backoff.pause(0).as_millis(), 2_100);
 }

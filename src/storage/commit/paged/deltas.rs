@@ -10,7 +10,7 @@
 //! - When a record is replaced or removed, the pages and blocks that only it needs are removed in the same commit
 //!   ([`PendingWrites`](crate::storage::commit::pending_writes)). If a new root makes many of them obsolete, a note
 //!   lists them until they have been removed.
-//! - A change never waits for pages to be written; they are written [incrementally](super::write_back).
+//! - A change never waits for pages to be written; they are written [incrementally](super::delta_writer).
 //! - An index is only a cache. It is dropped if the record is changed by other means, if a commit has failed since the
 //!   index was built, or if one of its pages cannot be read.
 
@@ -98,18 +98,14 @@ impl Shared {
 
     /// Makes a batch wait for the pending writes of `keys`. `keys` are ordered newest first, so this stops at the first
     /// committed key: all the keys after it are committed too.
-    pub(in crate::storage::commit) fn wait_for(
-        &self,
-        batch: &mut Batch,
-        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
-    ) {
+    pub fn wait_for(&self, batch: &mut Batch, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let uncommitted = keys.into_iter().map_while(|key| self.pending_writes.entry_of(key.as_ref()));
         uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
     }
 
     /// Makes a batch wait for the uncommitted pages of a root. Only the root of a [new collection](Store::put_paged)
     /// has any.
-    pub(in crate::storage::commit) fn wait_for_pages(&self, batch: &mut Batch, key: &[u8], layout: &Layout) {
+    pub fn wait_for_pages(&self, batch: &mut Batch, key: &[u8], layout: &Layout) {
         self.wait_for(batch, (0..layout.next_page).rev().map(|number| page_key(key, layout.name, number)));
     }
 

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Reopened;
@@ -13,43 +12,14 @@ use crate::storage::commit::store::tests::{outcome_of, submit};
 use crate::storage::commit::store::{Fsync, Store, StoreSettings};
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
-use crate::storage::engine::{Engine, Keyspace, Visit, Write};
+use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 use crate::storage::reopen::Reopenable;
+use crate::storage::test_support::wait_until;
 
-/// A disk that outlives its engine.
-#[derive(Clone)]
-struct Disk(Arc<MemoryEngine>);
-
-impl Engine for Disk {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.0.get(space, key)
-    }
-
-    fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
-        self.0.commit(writes, sync)
-    }
-
-    fn sync(&self) -> Result<(), StorageError> {
-        self.0.sync()
-    }
-
-    fn secure(&self) -> Result<(), StorageError> {
-        self.0.secure()
-    }
-
-    fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        self.0.scan(space, from, to, visit)
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.0.disk_bytes()
-    }
-}
-
-/// A store on a [`Disk`], with hooks to observe and control reopening.
+/// A store on a disk that outlives its engine, with hooks to observe and control reopening.
 struct Bench {
     disk: Arc<MemoryEngine>,
     store: Store,
@@ -70,9 +40,9 @@ fn bench(fsync: Fsync, loses_on_opening: bool, data_dir: Option<Arc<DataDir>>) -
         if loses_on_opening {
             again.commit(&[Write::remove(Keyspace::Objects, "a")], true).unwrap();
         }
-        Ok(Box::new(Disk(again.clone())) as Box<dyn Engine>)
+        Ok(again.clone() as Arc<dyn Engine>)
     };
-    let engine = Reopenable::new(Box::new(Disk(disk.clone())), Box::new(open));
+    let engine = Reopenable::new(disk.clone(), Box::new(open));
     let settings = StoreSettings { fsync, ..StoreSettings::default() };
     let store = Store::new(Arc::new(engine), settings, data_dir, CommitId::default()).unwrap();
     let notifications = Arc::new(Mutex::new(Vec::new()));
@@ -85,14 +55,6 @@ fn put(store: &Store, key: &'static str) -> Result<(), StorageError> {
     let mut batch = Batch::new();
     store.update(&mut batch, key.as_bytes(), |_| ((), Some(KeyValue::copied(key, "v"))))?;
     outcome_of(&submit(store, batch, false)).map(drop)
-}
-
-fn until(what: &str, ready: impl Fn() -> bool) {
-    let end = Instant::now() + Duration::from_secs(10);
-    while !ready() {
-        assert!(Instant::now() < end, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 #[test]
@@ -108,7 +70,7 @@ fn a_disk_error_makes_the_store_read_only_until_it_reopens() {
     assert_eq!(bench.opened.load(Ordering::Relaxed), 0, "the engine stays open until its data is durable");
     assert_eq!(bench.store.get(b"a").unwrap(), Some("v".into()));
     bench.disk.refuse_writes(false);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     put(&bench.store, "d").unwrap();
     assert_eq!((bench.store.get(b"a").unwrap(), bench.store.get(b"b").unwrap()), (Some("v".into()), None));
     assert!(bench.notifications.lock().iter().all(|reopened| !reopened.lost));
@@ -125,7 +87,7 @@ fn reopening_detects_and_records_a_lost_acknowledged_write() {
     bench.disk.refuse_writes(true);
     put(&bench.store, "failed").unwrap_err();
     bench.disk.refuse_writes(false);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     assert!(data_dir.loss_found().unwrap());
     assert_eq!(bench.store.get(b"a").unwrap(), None, "the write is really lost");
@@ -138,7 +100,7 @@ fn data_from_a_failed_fsync_is_durable_before_writes_resume() {
     bench.disk.refuse_writes(true);
     bench.store.sync().unwrap_err();
     bench.disk.refuse_writes(false);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.disk.crash(0), 0, "every write was reported as durable");
     assert_eq!(bench.disk.get(Keyspace::Objects, b"acknowledged").unwrap(), Some("v".into()));
 }
@@ -165,7 +127,7 @@ fn reopening_detects_an_outdated_commit_id() {
     // Keep the record, but replace the engine's commit id with an older one.
     let older = CommitId { number: 0, checksum: 7 }.write();
     bench.disk.commit(&[older], true).unwrap();
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     put(&bench.store, "c").unwrap();
 }
@@ -178,9 +140,9 @@ fn reads_fail_immediately_until_the_engine_reopens() {
     bench.disk.refuse_writes(true);
     put(&bench.store, "b").unwrap_err();
     bench.disk.refuse_writes(false);
-    until("the engine is closed", || bench.store.get(b"a") == Err(StorageError::Closed));
+    wait_until("the engine is closed", || bench.store.get(b"a") == Err(StorageError::Closed));
     bench.refuses_to_open.store(false, Ordering::Relaxed);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.store.get(b"a").unwrap(), Some("v".into()));
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: false }]);
 }
@@ -189,8 +151,8 @@ fn reads_fail_immediately_until_the_engine_reopens() {
 fn reopening_waits_for_a_running_scan() {
     let disk = Arc::new(MemoryEngine::new());
     let again = disk.clone();
-    let open = move || Ok(Box::new(Disk(again.clone())) as Box<dyn Engine>);
-    let engine = Arc::new(Reopenable::new(Box::new(Disk(disk.clone())), Box::new(open)));
+    let open = move || Ok(again.clone() as Arc<dyn Engine>);
+    let engine = Arc::new(Reopenable::new(disk.clone(), Box::new(open)));
     disk.commit(&[Write::put(Keyspace::Objects, "a", "1")], true).unwrap();
     let (reads, read) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
     let reader = {
@@ -204,7 +166,7 @@ fn reopening_waits_for_a_running_scan() {
             })
         })
     };
-    until("the scan has started", || reads.load(Ordering::Acquire));
+    wait_until("the scan has started", || reads.load(Ordering::Acquire));
     engine.reopen(&mut |_| if read.load(Ordering::Acquire) { Ok(()) } else { Err(StorageError::Stopped) }).unwrap();
     reader.join().unwrap().unwrap();
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
@@ -217,14 +179,14 @@ fn a_full_disk_allows_only_edits_that_free_space() {
     let bench = bench(Fsync::No, false, Some(data_dir));
     put(&bench.store, "a").unwrap();
     bench.store.set_free_bytes_min(u64::MAX);
-    until("the store refuses writes", || !bench.store.is_writable());
+    wait_until("the store refuses writes", || !bench.store.is_writable());
     assert!(matches!(put(&bench.store, "b"), Err(StorageError::DiskFull { .. })));
     let mut batch = Batch::freeing_space();
     bench.store.edit(&mut batch, b"a", |_| ((), crate::storage::commit::batch::Edit::Remove)).unwrap();
     outcome_of(&submit(&bench.store, batch, false)).unwrap();
     assert_eq!(bench.store.get(b"a").unwrap(), None);
     bench.store.set_free_bytes_min(0);
-    until("the store accepts writes again", || bench.store.is_writable());
+    wait_until("the store accepts writes again", || bench.store.is_writable());
     put(&bench.store, "b").unwrap();
     assert!(bench.store.stats().free_bytes < u64::MAX);
 }

@@ -13,9 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::blocks::{Blocks, Entry, entry_at, stored};
 use super::compression::{Dictionaries, Stored};
+use super::policy::RunSize;
 use crate::storage::damage::TableCheck;
 use crate::storage::damage_log;
-use crate::storage::data_dir::checksummed_file::At;
+use crate::storage::data_dir::checksummed_file::{At, if_present};
+use crate::storage::data_dir::directories::numbered_files;
 use crate::storage::error::OpenError;
 use crate::storage::lsm::table_errors;
 use lsm_tree::table::filter::{BloomConstructionPolicy, standard_bloom};
@@ -117,17 +119,6 @@ pub(super) struct Facts {
     pub(super) checksum: u128,
     /// The offset that fjall adds to the table's sequence numbers. It is 0 unless the table was adopted from fjall.
     pub(super) sequence_base: SeqNo,
-}
-
-/// A table of a fjall tree that this tree takes over.
-pub(in crate::storage) struct Adopted {
-    /// The table's file, which stays where it is.
-    pub path: PathBuf,
-    /// The table's id, which is also written in the file.
-    pub id: u64,
-    pub checksum: u128,
-    /// The offset that fjall adds to the table's sequence numbers.
-    pub sequence_base: SeqNo,
 }
 
 /// The directory of the tables, and their shared caches.
@@ -238,20 +229,21 @@ impl TableFolder {
     }
 
     /// Takes over a table of a fjall tree by hard-linking its file.
-    pub(super) fn adopt(&self, adopted: &Adopted) -> Result<SsTable, OpenError> {
-        let path = self.table_path(adopted.id);
-        match std::fs::hard_link(&adopted.path, &path) {
+    pub(super) fn adopt(&self, adopted: &Table) -> Result<SsTable, OpenError> {
+        let (id, original) = (adopted.id(), adopted.path.as_path());
+        let path = self.table_path(id);
+        match std::fs::hard_link(original, &path) {
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
             // Without hard links, the table takes twice the space until the original is deleted.
             Err(_) => {
-                std::fs::copy(&adopted.path, &path).at(&path)?;
+                std::fs::copy(original, &path).at(&path)?;
                 File::open(&path).and_then(|file| file.sync_all()).at(&path)?;
             }
             Ok(()) => {}
         }
-        self.continue_after(adopted.id);
-        let Adopted { id, checksum, sequence_base, .. } = *adopted;
-        self.open_at_start(Facts { id, checksum, sequence_base })
+        self.continue_after(id);
+        let checksum = adopted.checksum().into_u128();
+        self.open_at_start(Facts { id, checksum, sequence_base: adopted.global_seqno() })
     }
 
     /// Starts a table. `bytes` is its expected size.
@@ -272,22 +264,13 @@ impl TableFolder {
     /// Removes a table's file, and closes it.
     pub(super) fn remove(&self, table: &SsTable) -> std::io::Result<()> {
         self.descriptors.remove_for_table(&(TREE_ID, table.facts.id).into());
-        match std::fs::remove_file(&table.path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        if_present(std::fs::remove_file(&table.path)).map(drop)
     }
 
     /// Removes the table files that are not `wanted`, which a failed merge or a crash left behind.
     pub(super) fn remove_others(&self, wanted: impl Fn(u64) -> bool) -> std::io::Result<()> {
-        for entry in std::fs::read_dir(&self.path)? {
-            let name = entry?.file_name();
-            let id = name.to_str().and_then(|name| name.strip_suffix(".sst")?.parse::<u64>().ok());
-            if let Some(id) = id.filter(|id| !wanted(*id)) {
-                std::fs::remove_file(self.table_path(id))?;
-            }
-        }
-        Ok(())
+        let mut unwanted = numbered_files(&self.path, ".sst")?.into_iter().filter(|id| !wanted(*id));
+        unwanted.try_for_each(|id| std::fs::remove_file(self.table_path(id)))
     }
 
     /// Reads a table's entries in `from..to` (unbounded if `to` is `None`) for a merge.
@@ -348,9 +331,10 @@ impl SsTable {
         self.table.metadata.file_size
     }
 
-    /// Returns the number of entries and of tombstones.
-    pub(super) fn counts(&self) -> (u64, u64) {
-        (self.table.metadata.item_count, self.table.metadata.tombstone_count)
+    /// The size of a run that consists of this table.
+    pub(super) fn size(&self) -> RunSize {
+        let metadata = &self.table.metadata;
+        RunSize { bytes: self.bytes(), entries: metadata.item_count, removed: metadata.tombstone_count }
     }
 
     /// Looks up a key. Returns `Some(None)` for a tombstone.
