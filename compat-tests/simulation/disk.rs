@@ -130,7 +130,16 @@ impl Engine for Disk {
     }
 
     fn derived(&self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
-        self.state().derived.serve(request)
+        let (mut state, mut journal) = (self.state(), Vec::new());
+        let is_checkpoint = matches!(request, DerivedRequest::Write(..));
+        state.derived.serve(request)?;
+        if is_checkpoint {
+            state.derived.serve(DerivedRequest::Journal(&mut journal))?;
+            let unsynced = state.log.iter().filter(|(undo, synced)| !synced && undo.iter().any(is_journal)).count();
+            drop(state);
+            assert!(journal.len() >= unsynced, "a checkpoint includes commits that a power cut could lose");
+        }
+        Ok(())
     }
 
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {

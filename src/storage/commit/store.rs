@@ -79,8 +79,9 @@ impl Store {
         last: CommitId,
     ) -> std::io::Result<Store> {
         let inline = settings.inline;
-        // Replayed data may have come from the page cache without ever reaching the disk.
-        let dirty = engine.can_reopen();
+        // Replayed data may have come from the page cache without ever reaching the disk. A simulated disk outlives
+        // its process too.
+        let dirty = engine.can_reopen() || is_simulated();
         let shared = Arc::new(Shared::new(engine, settings, data_dir, last.number, dirty));
         catalog::read(&*shared.engine, &shared.indexes);
         let hint_count = match inline || is_simulated() {
