@@ -4,11 +4,25 @@ import os
 import random
 import signal
 import socket
-import subprocess
 import time
+from collections.abc import Iterable
+from pathlib import Path
 
 from operations.client import Client, Refused
 from operations.lab import wait_until
+from operations.launcher import Process
+
+BUS_ABOVE = 10000
+
+
+def are_free(ports: Iterable[int]) -> bool:
+    """Whether a server could listen on all of these ports now."""
+    try:
+        for port in ports:
+            socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
+    return True
 
 
 def free_ports(count: int) -> list[int]:
@@ -16,28 +30,31 @@ def free_ports(count: int) -> list[int]:
     found = []
     while len(found) < count:
         port = random.randrange(11000, 19000, 3)
-        try:
-            for other in (port, port + 1000, port + 10000):
-                socket.create_server(("127.0.0.1", other)).close()
+        if are_free((port, port + 1000, port + BUS_ABOVE)):
             found.append(port)
-        except OSError:
-            pass
     return found
+
+
+def seed_list(ports: list[int], bus_above: int = BUS_ABOVE) -> str:
+    """The value of --seeds for the nodes that have these client ports."""
+    return ",".join(f"127.0.0.1:{port + bus_above}" for port in ports)
 
 
 class Node:
     """A node with a directory and a log in `folder`. It may be stopped, and started again by another binary."""
 
-    def __init__(self, folder: str, port: int, seeds: list[int], words: tuple[str, ...] = ()):
-        self.port, self.process = port, None
-        self.folder = os.path.join(folder, str(port))
-        self.log = open(self.folder + ".log", "ab")
-        buses = ",".join(f"127.0.0.1:{seed + 10000}" for seed in seeds)
-        self.words = ["--port", str(port), "--dir", self.folder, "--seeds", buses, *words]
+    def __init__(self, folder: str, port: int, seeds: list[int], words: tuple[str, ...] = (), bus_above: int = BUS_ABOVE):
+        self.process: Process | None = None
+        self.port, self.folder = port, os.path.join(folder, str(port))
+        self.log = Path(self.folder + ".log")
+        self.log.touch()
+        self.words = ["--port", str(port), "--dir", self.folder, "--seeds", seed_list(seeds, bus_above), *words]
+        if bus_above != BUS_ABOVE:
+            self.words += ["--cluster-port", str(port + bus_above)]
 
-    def start(self, binary: str, *flags: str) -> None:
+    def start(self, binary: str, *flags: str, prefix: Iterable[str] = ()) -> None:
         """Starts it, and does not wait until it serves."""
-        self.process = subprocess.Popen([binary, *self.words, *flags], stdout=self.log, stderr=self.log)
+        self.process = Process([*prefix, binary, *self.words, *flags], self.log)
 
     def wait_until_ready(self) -> float:
         """How many seconds it takes from now until it serves."""
@@ -47,8 +64,7 @@ class Node:
 
     def end(self, how: signal.Signals = signal.SIGTERM) -> None:
         """Stops it."""
-        self.process.send_signal(how)
-        self.process.wait(60)
+        self.process.end(how, 60)
 
     def kill(self) -> None:
         """Ends it if it runs, and does not wait."""

@@ -52,7 +52,7 @@ def check_old_node_is_refused(nodes: list[Node], newcomer: Node, old: str) -> No
     wait_until("the upgrade is confirmed", lambda: all(node.info().get("upgrade_confirmed") == "1" for node in nodes))
     newcomer.start(old)
     try:
-        wait_until("the old node is refused", lambda: "has confirmed its upgrade" in Path(nodes[0].log.name).read_text())
+        wait_until("the old node is refused", lambda: "has confirmed its upgrade" in nodes[0].log.read_text())
     finally:
         newcomer.kill()
     assert nodes[0].info()["members"] == str(len(nodes))

@@ -57,7 +57,7 @@ def json_documents(stage: Stage) -> None:
     assert versions(restored) == expected, "the restored documents differ"
     expect(import_files(imported, [export(source)]).summary(), written=7)
     compare(stage, source.url(), imported.url()).summary()
-    log = Path(source.nodes[0].log.name)
+    log = source.nodes[0].log
     assert log.read_text().count("module RedisJSON") == 1 and "RedisBloom" not in log.read_text()
     connection("BF.RESERVE", "large", 0.01, 5_000_000)
     export(source)
