@@ -15,6 +15,7 @@ from pathlib import Path
 
 from operations import panics
 from operations.client import Client, Refused
+from operations.launcher import Process
 
 # A hardware address that nobody has: packets to it leave and arrive nowhere, as with a pulled cable.
 NOBODY = "02:00:00:00:00:01"
@@ -153,16 +154,12 @@ class Node:
 
     def start(self, *more: str) -> None:
         """Starts it; does not wait."""
-        with open(self.log, "ab") as log:
-            command = self.lab.command(self.at, [*self.command, *more])
-            environment = os.environ | self.environment
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
+        self.process = Process(self.lab.command(self.at, [*self.command, *more]), self.log, env=os.environ | self.environment)
 
     def kill(self, how: signal.Signals = signal.SIGKILL) -> None:
         """Ends it, if it runs."""
         if self.process:
-            self.process.send_signal(how)
-            self.process.wait(30)
+            self.process.end(how, 30)
             self.process = None
 
     def client(self, patience: float = 10) -> Client:
