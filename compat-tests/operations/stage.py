@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from operations import panics
+from operations.launcher import Process
 from operations.nodes import free_ports
 
 # A port stays reserved for the whole run, because a node that a scenario has killed needs it again.
@@ -41,13 +42,11 @@ class Stage(ExitStack):
             reserved.add(port)
         return port
 
-    def spawn(self, command: list, environment: dict[str, str] | None = None, **options) -> subprocess.Popen:
+    def spawn(self, command: list, environment: dict[str, str] | None = None, **options) -> Process:
         """The process inherits only PATH, so it cannot pick up the caller's passwords, proxies or cloud credentials."""
         environment = {"PATH": os.environ["PATH"]} | (environment or {})
-        options.setdefault("stdin", subprocess.DEVNULL)
-        process = subprocess.Popen(list(map(str, command)), cwd=self.folder, env=environment, **options)
-        self.callback(process.wait)
-        self.callback(process.kill)
+        process = Process(command, cwd=self.folder, env=environment, **options)
+        self.callback(process.end)
         return process
 
     def run(self, command: list, environment: dict[str, str] | None = None, status: int = 0) -> str:

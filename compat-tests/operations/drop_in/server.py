@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import signal
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,13 +15,12 @@ class Server:
     """The constructor starts the process and does not wait for it. Without `port`, a flag gives it a free one."""
 
     def __init__(self, stage: Stage, *arguments, port: int | None = None):
-        self.port, self.log = port or stage.port(), stage.path("server.log")
+        self.port = port or stage.port()
         flags = [] if port else ["--port", self.port]
-        with self.log.open("wb") as log:
-            self.process = stage.spawn([stage.binary, *arguments, *flags], stdout=log, stderr=log)
+        self.process = stage.spawn([stage.binary, *arguments, *flags], log=stage.path("server.log"))
 
     def messages(self) -> str:
-        return self.log.read_text(errors="replace")
+        return self.process.messages()
 
     def wait_for(self, what: str, condition) -> None:
         """Waits for a condition that must arise while the node is running."""
@@ -46,12 +46,10 @@ class Server:
         return self.messages()
 
     def stop(self) -> None:
-        self.process.terminate()
-        assert self.process.wait(60) == 0, f"the node exited with {self.process.returncode}: {self.messages()[-2000:]}"
+        assert self.process.end(signal.SIGTERM, 60) == 0, f"the node exited with {self.process.returncode}: {self.messages()[-2000:]}"
 
     def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
+        self.process.end()
 
 
 def new_folder(stage: Stage, name: str = "dir") -> Path:
