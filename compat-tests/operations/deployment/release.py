@@ -7,6 +7,7 @@ run there: the test starts the unit's command itself, and records the package's 
 import os
 import re
 import shutil
+import signal
 import string
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from pathlib import Path
 
 from operations.deployment import CONFIG, ROOT
 from operations.lab import run, wait_until
+from operations.launcher import Process
 
 
 def ask(port, *words):
@@ -24,15 +26,14 @@ def ask(port, *words):
 
 @contextmanager
 def serving(command, ports):
-    with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w+") as log:
-        process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
+    with tempfile.TemporaryDirectory() as folder:
+        process = Process(command, Path(folder, "log"), cwd=folder)
         ready = {f"members_up:{len(ports)}", "loading:0", "ring_phase:stable"}
         try:
             wait_until("the nodes serve", lambda: all(ready <= set(ask(port, "INFO", "everything").split()) for port in ports))
             yield
         finally:
-            process.terminate()
-            assert process.wait(60) == 0, Path(log.name).read_text()
+            assert process.end(signal.SIGTERM, 60) == 0, process.messages()
 
 
 def quick_start(readme):
