@@ -3,8 +3,6 @@
 import itertools
 import os
 import shutil
-import socket
-import subprocess
 import tempfile
 import threading
 import time
@@ -12,6 +10,8 @@ from pathlib import Path
 
 from operations import panics
 from operations.client import Client, Refused
+from operations.launcher import DIES_WITH_PARENT
+from operations.nodes import Node, are_free
 
 # Client ports; the cluster view, the bus and the port for TLS lie at fixed distances above, all below the ports of outgoing connections.
 FIRST_PORT, PORTS, VIEW_ABOVE, BUS_ABOVE, TLS_ABOVE = 14_000, 900, 1_000, 2_000, 3_000
@@ -28,32 +28,31 @@ class Cluster:
         self.binary, self.settings, self.certificates = binary, settings, certificates
         self.home = Path(tempfile.mkdtemp(prefix="dynamis-suite-"))
         self.ports = [free_port() for _ in range(nodes)]
-        self.processes: list[subprocess.Popen] = []
+        self.nodes: list[Node] = []
 
     def __enter__(self):
-        seeds = ",".join(f"127.0.0.1:{port + BUS_ABOVE}" for port in self.ports) if len(self.ports) > 1 else ""
+        seeds = self.ports if len(self.ports) > 1 else []
         for port in self.ports:
-            own = {"port": port, "cluster-port": port + BUS_ABOVE, "dir": self.home / str(port), "seeds": seeds, **self.settings}
+            own = dict(self.settings)
             if self.certificates:
                 files = {"tls-cert-file": "server.crt", "tls-key-file": "server.key", "tls-ca-cert-file": "ca.crt"}
                 own |= {name: self.certificates / file for name, file in files.items()}
                 own |= {"tls-port": port + TLS_ABOVE, "cluster-view-tls-port": 0}
             flags = [word for name, value in own.items() for word in (f"--{name}", str(value))]
-            with open(self.home / f"{port}.log", "wb") as log:
-                command = ["setpriv", "--pdeathsig", "KILL", "--", str(self.binary), *flags]
-                self.processes.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
+            node = Node(self.home, port, seeds, flags, BUS_ABOVE)
+            node.start(self.binary, prefix=DIES_WITH_PARENT)
+            self.nodes.append(node)
         try:
-            for port in self.ports:
-                self.wait_until_ready(port)
+            for node in self.nodes:
+                self.wait_until_ready(node)
         except Exception:
             self.__exit__()
             raise
         return self
 
     def __exit__(self, *_):
-        for process in self.processes:
-            process.kill()
-            process.wait()
+        for node in self.nodes:
+            node.process.end()
         try:
             panics.check(self.home)
         finally:
@@ -61,30 +60,26 @@ class Cluster:
 
     def ended(self) -> str:
         """The log of a node that ended by itself, or nothing."""
-        for port, process in zip(self.ports, self.processes):
-            if process.poll() is not None:
-                return f"the node on port {port} ended by itself ({process.returncode}):\n{self.log(port)}"
+        for node in self.nodes:
+            if node.process.poll() is not None:
+                return f"the node on port {node.port} ended by itself ({node.process.returncode}):\n{node.process.messages()[-4000:]}"
         return ""
 
-    def log(self, port: int) -> str:
-        """The end of a node's log."""
-        return (self.home / f"{port}.log").read_text(errors="replace")[-4000:]
-
-    def wait_until_ready(self, port: int) -> None:
+    def wait_until_ready(self, node: Node) -> None:
         """Until the node reaches all members and takes writes."""
         deadline = time.monotonic() + READY_SECONDS
         while time.monotonic() < deadline:
             if self.ended():
                 raise RuntimeError(self.ended())
             try:
-                client = Client("127.0.0.1", port, patience=5)
+                client = Client("127.0.0.1", node.port, patience=5)
                 reachable = f"members_up:{len(self.ports)}\r\n" in client("INFO", "dynamo")
                 if reachable and client("SET", "ready", "1") == "OK" and client("DEL", "ready") == 1:
                     return
             except (OSError, Refused):
                 pass
             time.sleep(0.05)
-        raise RuntimeError(f"the node on port {port} is not ready after {READY_SECONDS} s:\n{self.log(port)}")
+        raise RuntimeError(f"the node on port {node.port} is not ready after {READY_SECONDS} s:\n{node.process.messages()[-4000:]}")
 
 
 def free_port() -> int:
@@ -92,17 +87,6 @@ def free_port() -> int:
     with choosing:
         for _ in range(PORTS):
             port = FIRST_PORT + next(next_port) % PORTS
-            if all(is_free(port + above) for above in (0, VIEW_ABOVE, BUS_ABOVE, TLS_ABOVE)):
+            if are_free(port + above for above in (0, VIEW_ABOVE, BUS_ABOVE, TLS_ABOVE)):
                 return port
     raise RuntimeError(f"no free port from {FIRST_PORT} on")
-
-
-def is_free(port: int) -> bool:
-    """Whether one could listen there now."""
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True
