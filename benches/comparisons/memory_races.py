@@ -6,7 +6,6 @@ The systems run one after another. `benches/versus` starts the servers and passe
 """
 
 import random
-import subprocess
 import sys
 import time
 from collections import deque
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Protocol
 
 from operations.client import Connection, Refused
+from operations.launcher import Process
 
 from comparisons import cpu_races, plot
 
@@ -34,8 +34,7 @@ SET = b"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n$%d\r\n%s\r\n"
 
 
 class System(cpu_races.System, Protocol):
-    # Each server, and the path of its log.
-    processes: list[tuple[subprocess.Popen[bytes], str]]
+    processes: list[Process]
 
     def restart(self, at: int) -> None:
         """Kills a server and starts it again."""
@@ -61,7 +60,7 @@ class Race:
 
     def counters(self, file: str, name: str) -> list[int]:
         """Reads one number for each server from /proc."""
-        texts = [Path(f"/proc/{process.pid}/{file}").read_text() for process, _ in self.system.processes]
+        texts = [Path(f"/proc/{process.pid}/{file}").read_text() for process in self.system.processes]
         return [int(line.split()[1]) for text in texts for line in text.splitlines() if line.startswith(f"{name}:")]
 
     def write(self, numbers: range, noise: bytes) -> None:
