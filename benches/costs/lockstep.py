@@ -43,8 +43,8 @@ class Server:
         if callgrind_options is not None:
             command = [*callgrind.COMMAND, *callgrind_options, f"--callgrind-out-file={self.profiles}", *command]
         environment = {**os.environ, **callgrind.ENVIRONMENT, "LD_PRELOAD": str(stage.folder / SHIM)}
-        with theirs, self.log.open("w") as log:
-            self.pid = stage.spawn(command, environment, stdin=theirs, stdout=log, stderr=log).pid
+        with theirs:
+            self.pid = stage.spawn(command, environment, stdin=theirs, log=self.log).pid
 
     def read_report(self) -> bool:
         """Waits until the serving thread is idle, and returns whether it had work."""

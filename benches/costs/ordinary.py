@@ -9,10 +9,10 @@ example: benches/run ordinary --nodes 3 --members 10 100
 """
 
 import argparse
+import os
 import random
 import shutil
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -23,6 +23,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "compat-tests"))
 
 from loads import LIMITER, Command, value
 from operations.client import Connection, Refused, encode
+from operations.nodes import seed_list
 from operations.stage import Stage
 
 KEYS, CONNECTIONS, PIPELINE, ROUNDS = 1024, 8, 16, 5
@@ -80,7 +81,7 @@ class System:
             folder = stage.path("data")
             folder.mkdir()
             flags = ["--port", port, "--bind", "127.0.0.1", "--dir", folder]
-            self.pids.append(stage.spawn([*command, *flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).pid)
+            self.pids.append(stage.spawn([*command, *flags], log=os.devnull).pid)
         for port in ports:
             connect(port).pipeline([RESTRICTED])
         self.users = [[connect(ports[at % len(ports)]) for at in range(CONNECTIONS)] for _ in range(2)]
@@ -126,10 +127,9 @@ def start(stage: Stage, nodes: int) -> list[System]:
     redis = ["./redis-server", "--save", "", "--appendonly", "yes", "--repl-diskless-sync", "no"]
     primary, ports = stage.port(), [stage.port() for _ in range(nodes)]
     replicas = {stage.port(): [*redis, "--replicaof", "127.0.0.1", str(primary)] for _ in range(min(nodes, 3) - 1)}
-    seeds = ",".join(f"127.0.0.1:{port + 10000}" for port in ports)
     return [
         System(stage, {primary: redis, **replicas}, [primary]),
-        System(stage, {port: [stage.binary, "--seeds", seeds] for port in ports}, ports),
+        System(stage, {port: [stage.binary, "--seeds", seed_list(ports)] for port in ports}, ports),
     ]
 
 

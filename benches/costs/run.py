@@ -28,6 +28,7 @@ import callgrind
 from clients import Clients, call
 from loads import DEFAULT_LOADS, LOADS, Command, Load
 from lockstep import COUNTERS, SHIM, Action, Failed, Lockstep
+from operations.nodes import seed_list
 from operations.stage import Stage
 
 COLUMNS = ["instructions", "syscalls", *COUNTERS, "allocations", "atomics"]
@@ -59,8 +60,7 @@ class Benchmark:
             if port != self.ports[0]:
                 command += ["--replicaof", "127.0.0.1", str(self.ports[0])]
         else:
-            seeds = ",".join(f"127.0.0.1:{seed + 10000}" for seed in self.ports)
-            command = ["./dynamis-server", "--seeds", seeds, "--io-threads", "1"]
+            command = ["./dynamis-server", "--seeds", seed_list(self.ports), "--io-threads", "1"]
         return [*command, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), *self.options.flags]
 
     def is_ready(self, port: int) -> bool:

@@ -22,6 +22,7 @@ sys.path.append(str(ROOT / "compat-tests"))
 from clients import Clients, call
 from loads import Command
 from lockstep import Failed, Lockstep
+from operations.nodes import seed_list
 from operations.stage import Stage
 
 SIZES, CLIENTS_PER_NODE, REQUESTS_PER_CLIENT, STORED_KEYS = (3, 6, 12, 24), 32, 6, 4_000
@@ -42,8 +43,7 @@ LOADS: dict[str, Callable[[], list[Command]]] = {
 
 
 def form(stage: Stage, ports: list[int]) -> Lockstep:
-    seeds = ",".join(f"127.0.0.1:{port + 10000}" for port in ports[:3])
-    flags = ["--seeds", seeds, "--maxmemory", "256mb", "--io-threads", "1"]
+    flags = ["--seeds", seed_list(ports[:3]), "--maxmemory", "256mb", "--io-threads", "1"]
     servers = Lockstep(stage, [[stage.binary, "--port", str(port), "--dir", str(stage.path("data")), *flags] for port in ports], None)
     signs = (f"members_up:{len(ports)}\r", "ring_phase:stable", "stability_round:0")
     for _ in range(100):
