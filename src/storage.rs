@@ -34,8 +34,9 @@
 //!   are refused until there is capacity.
 //! - A batch waits for the parallel reads of its records, and for the indexes of its large collections, which are
 //!   loaded eight at a time. If the other thread panics, the batch does that work itself.
-//! - The flush thread waits for compaction while a partition has more than 50 sorted runs, unless that partition cannot
-//!   be compacted. It retries a failed flush after 0.1 to 5 s, and first waits for startup to save a checkpoint.
+//! - The flush thread keeps pace with compaction while a partition has more than 30 sorted runs, and stops at 100, unless
+//!   that partition cannot be compacted. It retries a failed flush after 0.1 to 5 s, and first waits for startup to save
+//!   a checkpoint.
 //! - The compaction thread survives panics, and looks for work at least every 10 s.
 //! - `FLUSHALL SYNC` waits 60 s for the memtables to be flushed, at most three times. The rest is removed in the
 //!   background.

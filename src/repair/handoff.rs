@@ -313,15 +313,17 @@ async fn limit_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
         let is_paused = replica.throttle.is_paused(Task::Handoff);
         let all_hints: Vec<HomeHints> = replica.home_hints(|home| !is_paused && is_reachable(&view, home));
         let now_ms = begun.elapsed().as_millis() as u64;
-        let ended = match machine.next(now_ms, replica.hint_limits(), &all_hints) {
+        let (task, ended) = match machine.next(now_ms, replica.hint_limits(), &all_hints) {
             None => continue,
             Some(HintTask::Trim(home)) => {
-                on_disk(&replica, move |replica| replica.trim(home, wall_ms()).map(drop)).await
+                ("drop old hints", on_disk(&replica, move |replica| replica.trim(home, wall_ms()).map(drop)).await)
             }
-            Some(HintTask::Rescan(home)) => rescan(&membership, &replica, view, home).await,
+            Some(HintTask::Rescan(home)) => {
+                ("search for copies whose hints were dropped", rescan(&membership, &replica, view, home).await)
+            }
         };
         if let Err(error) = ended {
-            tracing::error!(%error, "could not drop old hints; nothing was lost; will retry; check this node's disk");
+            tracing::error!(%error, "could not {task}; nothing was lost; will retry; check this node's disk");
         }
         machine.ended();
     }

@@ -10,7 +10,7 @@
 //!   nodes. A share is complete when it has been compared leaf by leaf with enough old home nodes, and all of it is
 //!   fsynced.
 //! - All transferred data is charged to the background budget ([`crate::runtime::throttle`]) on both nodes. At most
-//!   [`STREAMS`](self) pages of 1 MiB are in memory.
+//!   four pages of 1 MiB are in memory.
 //! - If this node's disk refuses writes, or too few old home nodes respond, the transfer reports the reason, waits, and
 //!   resumes automatically.
 //! - The handover starts when all nodes know that there is a single ring again, because until then this node still
@@ -69,6 +69,9 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// The reason reported while an operator has paused the transfer.
 const PAUSED: &str = "paused on this node; run DYN.BACKGROUND RESUME transfer to continue";
+
+/// The reason reported while the handover cannot tell its strays from the copies that this node holds for others.
+const HAS_ORPHANS: &str = "waiting for the search for copies whose hints were dropped";
 
 /// The longest pause between two tries of the handover.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -253,8 +256,13 @@ async fn copy_gained(ctx: &Ctx, view: &View, mut progress: Progress) {
         all_ready(ctx).await;
         return Box::pin(copy_gained(ctx, view, progress)).await;
     }
-    while !(is_durable(ctx).await && has_adopted(ctx)) {
-        report_blocked(&mut progress, Failed::NoSpace.to_string(), &mut warned);
+    loop {
+        let why = match is_durable(ctx).await {
+            true if has_adopted(ctx) => break,
+            true => "waiting for the GC watermarks of the other nodes; check that all of them are up".to_owned(),
+            false => Failed::NoSpace.to_string(),
+        };
+        report_blocked(&mut progress, why, &mut warned);
         ctx.membership.report(progress.clone());
         sleep(AGAIN).await;
     }
@@ -465,7 +473,7 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
         return Err("waiting for this node to finish recounting or rebuilding its copies".to_owned());
     }
     if !ctx.replica.homes_with_orphans().is_empty() {
-        return Err("waiting for the search for copies whose hints were dropped".to_owned());
+        return Err(HAS_ORPHANS.to_owned());
     }
     let view = ctx.view();
     let strays = strays(ctx, &view);
@@ -510,7 +518,7 @@ async fn delete(ctx: &Ctx, view: &View, database: u8, partition: Partition) -> R
         let replica = ctx.replica.clone();
         let step = move || replica.delete_strays(database, &from, to.as_ref().map(|to| to.as_slice()));
         let page = ctx.replica.throttle.work(Task::Transfer, step).await.map_err(|error| error.to_string())?;
-        let (deleted, rest) = page.map_err(|error| error.to_string())?;
+        let (deleted, rest) = page.map_err(|error| error.to_string())?.ok_or(HAS_ORPHANS)?;
         (next, keys) = (rest, keys + deleted);
     }
     Ok(keys)

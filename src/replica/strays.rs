@@ -54,16 +54,16 @@ impl Replica {
     }
 
     /// Deletes a database's records in the first page of a range, except those with a hint. Returns how many were
-    /// deleted, and the start of the next page, if there is one. Reads the disk.
+    /// deleted, and the start of the next page, if there is one. Returns `None` while some copies have lost their hints,
+    /// because those must stay until the rescan finds them. Reads the disk.
     pub fn delete_strays(
         self: &std::sync::Arc<Self>,
         database: u8,
         from: &[u8],
         to: Option<&[u8]>,
-    ) -> Result<(u64, Option<Bytes>), StorageError> {
+    ) -> Result<Option<(u64, Option<Bytes>)>, StorageError> {
         if !self.homes_with_orphans().is_empty() {
-            // Some copies have lost their hints, and must stay until the rescan finds them.
-            return Err(StorageError::Stopped);
+            return Ok(None);
         }
         self.store.commit_barrier()?;
         let (mut keys, mut deleted) = (Vec::new(), 0);
@@ -77,7 +77,7 @@ impl Replica {
             deleted += u64::from(self.delete_stray(database, key)?);
         }
         self.store.commit_barrier()?;
-        Ok((deleted, next))
+        Ok(Some((deleted, next)))
     }
 
     fn delete_stray(self: &std::sync::Arc<Self>, database: u8, name: Bytes) -> Result<bool, StorageError> {

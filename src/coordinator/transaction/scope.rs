@@ -35,7 +35,7 @@ pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
     Scope::at(view.own().tag).homes(view, key)
 }
 
-/// Whether a database is local in either ring. Every node then has protocol level 6.
+/// Whether a database is local in either ring.
 pub fn has_local_database(view: &View) -> bool {
     lists(view).any(|list| !list.regions.is_empty() && list.quorums.iter().any(|quorums| quorums.is_local()))
 }

@@ -49,8 +49,8 @@ fn rule_15_handed_over_copies_are_deleted_and_hinted_ones_are_kept() {
     put(&former, &value("a", Basis::Local)).unwrap();
     put_for(&former, &own("kept"), NodeTag(9));
     assert_eq!(former.keyspace(0).0, 2);
-    assert_eq!(former.delete_strays(1, &[], None).unwrap(), (0, None), "another database");
-    assert_eq!(former.delete_strays(0, &[], None).unwrap(), (1, None));
+    assert_eq!(former.delete_strays(1, &[], None).unwrap(), Some((0, None)), "another database");
+    assert_eq!(former.delete_strays(0, &[], None).unwrap(), Some((1, None)));
     assert!(former.read(&key()).unwrap().is_empty());
     assert_eq!((former.keyspace(0).0, former.read(&own("kept")).unwrap().is_empty()), (1, false));
     assert!(former.may_keep_strays(4));
