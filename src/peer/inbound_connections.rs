@@ -8,7 +8,7 @@ use crate::domain::causality::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// A younger connection may still turn out to be one for bulk reads.
@@ -33,6 +33,7 @@ pub struct InboundStats {
 pub struct InboundConnections {
     /// Keyed by node, start number and connection number.
     open: Mutex<BTreeMap<(NodeId, u64, u64), Inbound>>,
+    accepted: AtomicU64,
     contact_flags: Mutex<BTreeMap<NodeId, Arc<AtomicBool>>>,
     on_last_closed: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -48,6 +49,11 @@ impl InboundConnections {
         let mut flags = self.contact_flags.lock();
         flags.retain(|_, flag| Arc::strong_count(flag) > 1);
         flags.entry(node).or_insert_with(|| Arc::new(true.into())).clone()
+    }
+
+    /// The number for a new connection. All listeners share the sequence, because a node may connect to any of them.
+    pub(super) fn next_number(&self) -> u64 {
+        self.accepted.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Registers a connection with its sequence number and the outbox for its responses.

@@ -141,7 +141,7 @@ pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: 
     let shared =
         Arc::new(ListenerState { settings, service, connections: Mutex::default(), old_release_warning: Once::new() });
     let mut connections = JoinSet::new();
-    for number in 0u64.. {
+    loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
         let stream = loop {
             tokio::select! {
@@ -159,7 +159,7 @@ pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: 
                 },
             }
         };
-        connections.spawn(shared.clone().accept_one(number, stream, permit));
+        connections.spawn(shared.clone().accept_one(shared.settings.inbound.next_number(), stream, permit));
     }
 }
 

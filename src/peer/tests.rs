@@ -125,6 +125,15 @@ async fn until(what: impl Fn() -> bool) {
 }
 
 #[tokio::test]
+async fn connections_to_two_listeners_of_a_node_both_count() {
+    let ours = settings(identity(1));
+    let (first, _link, _changes) = pair(ours.clone()).await;
+    let second = TestNode::open("127.0.0.1:0", first.settings.clone()).await;
+    let _other = link_to(&second.address, &ours, 2);
+    until(|| first.settings.inbound.count(NodeId([1; 20])) == 2).await;
+}
+
+#[tokio::test]
 async fn calls_get_responses_and_one_way_messages_arrive() {
     let (test_node, link, _changes) = pair(settings(identity(1))).await;
     assert_eq!(link.ask(b"hello".to_vec(), SOON).await, Ok(Bytes::from_static(b"hello")));
