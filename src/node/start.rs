@@ -475,10 +475,9 @@ async fn follow_cluster(
     loop {
         server.coordinator.membership().unformed().await;
         server.seek_cluster();
-        if let Err(error) = find_cluster(&server, &users, Some(&stability), &data_dir).await {
-            tracing::error!(%error, "could not save the clock lease; clients are not served until it is saved; check this node's disk");
+        while let Err(error) = find_cluster(&server, &users, Some(&stability), &data_dir).await {
+            tracing::error!(%error, "could not finish joining the cluster; clients get LOADING; will retry; check this node's disk and settings");
             tokio::time::sleep(ACCEPT_DELAY_MAX).await;
-            continue;
         }
         server.found_cluster();
     }
