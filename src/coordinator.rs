@@ -244,7 +244,7 @@ impl Coordinator {
         replica.set_merging(Box::new(move |database| {
             let Some(cluster) = cluster.upgrade() else { return Merging::Ordered };
             let view = cluster.glance();
-            match view.is_regional(view.policies[usize::from(database)]) {
+            match view.is_regional(view.policy(database)) {
                 true if request::placement::is_local(&view, database) => Merging::Tracked,
                 true => Merging::Concurrent,
                 false => Merging::Ordered,
@@ -399,7 +399,7 @@ impl Coordinator {
     /// here.
     pub fn asks(&self, key: &StorageKey) -> bool {
         let view = self.glance();
-        let n = view.policies[usize::from(key.database())].n;
+        let n = view.policy_of(key).n;
         self.replica.has_index(key)
             || !request::placement::homes(&view, key, n).any(|home| usize::from(home) == view.me)
     }

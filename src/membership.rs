@@ -376,7 +376,7 @@ impl Membership {
     /// Records that a node has connected to this one. If the link to that node is backing off, it reconnects now.
     pub fn greeted(&self, id: NodeId) {
         let view = self.view();
-        if let Some(link) = view.index_of(&id).and_then(|index| view.nodes[index].link.as_ref()) {
+        if let Some(link) = view.node_of(&id).and_then(|node| node.link.as_ref()) {
             link.retry_now();
         }
     }
@@ -395,7 +395,7 @@ impl Membership {
         let view = self.view();
         let mut is_voted = false;
         if quorums != Quorums::of(&view.configured[usize::from(index)]) {
-            let w = view.policies[usize::from(index)].w.into();
+            let w = view.policy(index).w.into();
             is_voted = self.ask_driver(|done| Command::NeedsVote { w, done }).await.ok_or_else(NotDone::stopping)?;
             if is_voted {
                 self.change_quorums(RingRequest::Quorums, index, quorums).await?;

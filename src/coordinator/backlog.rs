@@ -16,8 +16,8 @@ const HANGING_CHECK: Duration = Duration::from_millis(20);
 
 /// Whether a write of a key is sent to a node, because that is a home node in either ring or stands in for one.
 pub fn is_written_to(view: &View, key: &StorageKey, node: u16) -> bool {
-    let (partition, n) = (view.ring.partitions().of(key.token()), view.policies[usize::from(key.database())].n);
-    let reachable = view.ring.preference(partition).iter().filter(|at| view.nodes[usize::from(**at)].is_reachable());
+    let (partition, n) = (view.partition_of(key), view.policy_of(key).n);
+    let reachable = view.ring.preference(partition).iter().filter(|at| view.node(**at).is_reachable());
     reachable.take(usize::from(n)).any(|at| *at == node)
         || other_homes(view, partition, key.database()).is_some_and(|homes| homes.contains(&node))
 }

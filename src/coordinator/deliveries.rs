@@ -216,7 +216,7 @@ impl Deliveries {
 
     fn link(&self, node: NodeTag) -> Option<Arc<Link>> {
         let view = self.peers.glance();
-        view.index_of_tag(node).map(|at| &view.nodes[at]).filter(|node| !node.is_dead)?.link.clone()
+        view.node_of_tag(node).filter(|node| !node.is_dead)?.link.clone()
     }
 
     /// Whether a node is worth waiting for: it has not been removed.
@@ -382,7 +382,7 @@ async fn is_legacy_settled(peers: &Peers, name: &[u8]) -> bool {
     loop {
         sleep(ASK_INTERVAL).await;
         let view = peers.view();
-        let node = view.index_of_tag(origin).map(|at| &view.nodes[at]).filter(|node| !node.standing().is_lost());
+        let node = view.node_of_tag(origin).filter(|node| !node.standing().is_lost());
         let Some(link) = node.and_then(|node| node.link.as_ref()) else { return false };
         let response = link.ask(Request::IsPopSettled(id).body(), peers.request_timeout()).await;
         if let Some(Some(is_settled)) = response.ok().and_then(|body| decode::<Option<bool>>(&body)) {

@@ -97,7 +97,7 @@ impl Coordinator {
             }
             let mut rules = Vec::with_capacity(DATABASES.into());
             for (database, handed_off_at) in (0..DATABASES).zip(&mut handed_off_at) {
-                let may_be_split = absent.len() >= usize::from(view.policies[usize::from(database)].w);
+                let may_be_split = absent.len() >= usize::from(view.policy(database).w);
                 if may_be_split {
                     *handed_off_at = Instant::now() + HANDOFF_TIME;
                 }
@@ -281,7 +281,7 @@ impl Coordinator {
             }
             confirmations += 1;
         }
-        confirmations >= confirmations_min(view, policy_of(view, key))
+        confirmations >= confirmations_min(view, view.policy_of(key))
     }
 }
 
@@ -290,12 +290,8 @@ fn has_changed(outcome: &Outcome) -> bool {
         || matches!(outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)
 }
 
-fn policy_of(view: &View, key: &StorageKey) -> Policy {
-    view.policies[usize::from(key.database())]
-}
-
 fn reachable_homes(view: &View, key: &StorageKey) -> Vec<usize> {
-    homes(view, key, policy_of(view, key).n)
+    homes(view, key, view.policy_of(key).n)
         .map(usize::from)
         .filter(|home| view.nodes[*home].standing().is_heard())
         .collect()
@@ -308,7 +304,7 @@ fn rank(view: &View, key: &StorageKey) -> Option<usize> {
 
 /// When it is this node's turn to replace a copy.
 fn turn_ms(view: &View, copy: &ExpiredCopy) -> u64 {
-    copy.expired_ms + TURN_MS * rank(view, &copy.key).unwrap_or(usize::from(policy_of(view, &copy.key).n)) as u64
+    copy.expired_ms + TURN_MS * rank(view, &copy.key).unwrap_or(usize::from(view.policy_of(&copy.key).n)) as u64
 }
 
 /// A majority would never be reachable while one of two home nodes or regions is down.
@@ -322,7 +318,7 @@ fn confirmations_min(view: &View, policy: Policy) -> usize {
 
 /// The R of the read that confirms an expiry, or `None` if too few home nodes are reachable.
 fn confirming_r(view: &View, key: &StorageKey) -> Option<u8> {
-    let (policy, reachable) = (policy_of(view, key), reachable_homes(view, key).len());
+    let (policy, reachable) = (view.policy_of(key), reachable_homes(view, key).len());
     let r = match view.is_regional(policy) {
         true => policy.r,
         false if reachable > usize::from(policy.n / 2) => MAJORITY_OF_HOMES,
@@ -334,7 +330,7 @@ fn confirming_r(view: &View, key: &StorageKey) -> Option<u8> {
 /// The summary of a collection that this home node deletes by its context. Under `conflict newest`, such a tombstone
 /// would replace a string that was written meanwhile.
 fn large_summary<'a>(view: &View, copy: &'a ExpiredCopy) -> Option<&'a Summary> {
-    let keeps_siblings = policy_of(view, &copy.key).conflict != Conflict::Newest;
+    let keeps_siblings = view.policy_of(&copy.key).conflict != Conflict::Newest;
     copy.summary
         .as_ref()
         .filter(|_| copy.bytes > whole_bytes_max() && keeps_siblings && rank(view, &copy.key).is_some())

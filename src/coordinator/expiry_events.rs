@@ -110,7 +110,7 @@ impl Coordinator {
             }
         }
         for (node, share) in shares {
-            if let Some(link) = &view.nodes[usize::from(node)].link {
+            if let Some(link) = &view.node(node).link {
                 link.tell(postcard::to_extend(&share, vec![DATA, RequestKind::Expired as u8]).unwrap_or_default());
             }
         }
@@ -162,7 +162,7 @@ impl Coordinator {
         let (due, mut kept) = {
             let view = self.glance();
             let is_first = |key: &StorageKey| {
-                let n = view.policies[usize::from(key.database())].n;
+                let n = view.policy_of(key).n;
                 first_reachable_home(&view, key, n, absent).is_some_and(|home| usize::from(home) == view.me)
             };
             events.lock().split(found, |key| !self.membership().is_leaving() && is_first(key))

@@ -44,8 +44,8 @@ impl Coordinator {
     /// Reads the copies of the nodes in a key's preference list concurrently.
     pub async fn explain(self: Arc<Self>, key: StorageKey) -> Explanation {
         let view = self.view();
-        let partition = view.ring.partitions().of(key.token());
-        let policy = view.policies[usize::from(key.database())];
+        let partition = view.partition_of(&key);
+        let policy = view.policy_of(&key);
         let preference = view.ring.preference(partition).iter().copied();
         let mut homes: Vec<u16> = preference.clone().take(usize::from(policy.n)).collect();
         // During a ring change, the home nodes of both rings store the key.
@@ -64,7 +64,7 @@ impl Coordinator {
         let whole = answers.iter().flatten().cloned().fold(Object::default(), |a, b| a.merge(b, policy.conflict));
         let digest = whole.digest(&key);
         let replicas = listed.iter().zip(answers).enumerate().map(|(at, (node, answer))| {
-            let entry = &view.nodes[usize::from(*node)];
+            let entry = view.node(*node);
             ReplicaView {
                 node: entry.id.to_string(),
                 address: format!("{}:{}", entry.host, entry.port),
@@ -75,7 +75,7 @@ impl Coordinator {
             }
         });
         let replicas = replicas.collect();
-        let id = |tag| view.index_of_tag(tag).map_or_else(|| tag.to_string(), |at| view.nodes[at].id.to_string());
+        let id = |tag| view.node_of_tag(tag).map_or_else(|| tag.to_string(), |node| node.id.to_string());
         let locked_by = self.participant.lock_holder(&view, &key).await.map(id);
         Explanation { slot: key.token().slot(), partition: partition.0, replicas, locked_by }
     }
@@ -83,8 +83,7 @@ impl Coordinator {
     /// Returns the number of home nodes that have a write, and the total number of home nodes.
     pub(super) async fn holders(self: &Arc<Self>, key: &StorageKey, write: &Evidence) -> (u8, u8) {
         let view = self.view();
-        let homes = usize::from(view.policies[usize::from(key.database())].n);
-        let homes = view.ring.homes(view.ring.partitions().of(key.token()), homes);
+        let homes = view.read_homes(key);
         let asking: Vec<_> =
             homes.iter().map(|node| spawn(self.clone().copy_at(view.clone(), *node, key.clone()))).collect();
         let mut holders = 0;
@@ -103,6 +102,6 @@ impl Coordinator {
             let read = self.replica.large_work.run(bytes, move || reader.read(&key).ok()).await;
             return read.ok().flatten().ok_or_else(|| "its record is damaged".to_owned());
         }
-        copy_at(&view.nodes[usize::from(node)], &key, self.request_timeout()).await
+        copy_at(view.node(node), &key, self.request_timeout()).await
     }
 }

@@ -200,10 +200,9 @@ impl FirstHomes {
             if !policy.quorums_overlap() {
                 continue;
             }
-            let listed =
-                <[u16; 3]>::try_from(ordered_homes(&view, view.ring.partitions().of(key.token()), key.database()))
-                    .ok()
-                    .filter(|_| uses_table && policy.uses_majorities() && !has_learners(&view, key, policy));
+            let listed = <[u16; 3]>::try_from(ordered_homes(&view, view.partition_of(key), key.database()))
+                .ok()
+                .filter(|_| uses_table && policy.uses_majorities() && !has_learners(&view, key, policy));
             if let Some(node) = listed.and_then(|homes| state.table.get(homes)) {
                 writes_here |= assignment.add(key, node);
                 continue;
@@ -235,7 +234,7 @@ impl FirstHomes {
         let (probes, takeovers) = (state.leases.take_probes(now), state.leases.take_takeovers());
         drop(state);
         self.send(probes);
-        for node in takeovers.into_iter().filter_map(|tag| view.index_of_tag(tag)).map(|at| &view.nodes[at]) {
+        for node in takeovers.into_iter().filter_map(|tag| view.node_of_tag(tag)) {
             self.takeovers.fetch_add(1, Relaxed);
             if node.is_reachable() {
                 tracing::warn!(
@@ -264,11 +263,11 @@ impl FirstHomes {
     /// Whether a node may be running the plain writes of the keys that have these home nodes, in either ring.
     pub(super) fn may_be_first(self: &Arc<Self>, view: &View, homes: &Homes, node: u16) -> bool {
         homes.rings().filter(|ring| ring.contains(&node)).any(|ring| {
-            let region = |at: u16| &view.nodes[usize::from(at)].region;
+            let region = |at: u16| &view.node(at).region;
             let is_per_region = may_be_regional(view, ring.len());
             let rivals = ring.iter().filter(|at| !is_per_region || region(**at) == region(node));
             let homes: SmallVec<[Home; 5]> = rivals.map(|at| home(view, *at, &[])).collect();
-            self.with_leases(|leases, now| leases.may_be_first(view.nodes[usize::from(node)].tag, &homes, now))
+            self.with_leases(|leases, now| leases.may_be_first(view.node(node).tag, &homes, now))
         })
     }
 
@@ -280,7 +279,7 @@ impl FirstHomes {
     /// How well a node can vote. A silent node gets no offer, because its missing vote would leave a draft in doubt whenever
     /// the other node refuses it.
     pub(super) fn voter_contact(self: &Arc<Self>, view: &View, node: u16) -> Contact {
-        let peer = &view.nodes[usize::from(node)];
+        let peer = view.node(node);
         match peer.standing() {
             _ if peer.link.is_none() => Contact::Skipped,
             Standing::Stalled | Standing::Unreachable | Standing::Lost => Contact::Skipped,
@@ -299,7 +298,7 @@ impl FirstHomes {
     pub(super) fn cannot_call_homes<'a>(&self, keys: impl IntoIterator<Item = &'a StorageKey>) -> bool {
         self.cannot_call() && {
             let (view, state) = (self.membership.glance(), self.state.lock());
-            let is_one_way = |node: &u16| state.leases.is_one_way(view.nodes[usize::from(*node)].tag);
+            let is_one_way = |node: &u16| state.leases.is_one_way(view.node(*node).tag);
             keys.into_iter().all(|key| {
                 let n = voter_count(&view, key.database());
                 homes(&view, key, n).filter(is_one_way).count() >= majority(n.into())
@@ -311,7 +310,7 @@ impl FirstHomes {
     pub(super) fn is_replaceable(&self, target: NodeTag, absent: &Absent) -> bool {
         let view = self.membership.glance();
         let matters = |node: &&Node| node.tag != target && !node.is_dead && !absent.contains(&node.tag);
-        view.index_of_tag(target).is_some_and(|at| !view.nodes[at].standing().is_working())
+        view.node_of_tag(target).is_some_and(|node| !node.standing().is_working())
             && view.nodes.iter().filter(matters).all(|node| node.standing().is_working())
     }
 
@@ -389,7 +388,7 @@ impl FirstHomes {
     /// Answers a peer's probe.
     pub(super) fn probed(self: &Arc<Self>, from: NodeId, probe: &Probe) -> ProbeReply {
         let view = self.membership.view();
-        let is_reachable = view.index_of(&from).is_some_and(|at| view.nodes[at].is_reachable());
+        let is_reachable = view.node_of(&from).is_some_and(|node| node.is_reachable());
         self.with_leases(|leases, now| leases.probed(from.tag(), is_reachable, probe, now))
     }
 
@@ -450,8 +449,8 @@ impl FirstHomes {
     /// Updates a peer's standing. The caller holds the lock, which keeps the updates in order.
     fn publish_silence(&self, leases: &Leases, peer: NodeTag) {
         let view = self.membership.glance();
-        if let Some(at) = view.index_of_tag(peer) {
-            view.nodes[at].health.set_misses_probe(leases.is_silent(peer));
+        if let Some(node) = view.node_of_tag(peer) {
+            node.health.set_misses_probe(leases.is_silent(peer));
         }
     }
 
@@ -461,7 +460,7 @@ impl FirstHomes {
 
     async fn ask(&self, to: NodeTag, probe: Probe) -> Option<ProbeReply> {
         let view = self.membership.view();
-        let node = &view.nodes[view.index_of_tag(to)?];
+        let node = view.node_of_tag(to)?;
         let link = node.link.as_ref()?;
         let sent_at = Instant::now();
         let mut call = pin!(link.ask(Body::from(probe.body()).unordered(), PROBE_TIME_MAX));
@@ -518,7 +517,7 @@ fn may_be_regional(view: &View, copies: usize) -> bool {
 }
 
 fn home(view: &View, at: u16, avoid: &[NodeTag]) -> Home {
-    let node = &view.nodes[usize::from(at)];
+    let node = view.node(at);
     let standing = node.standing();
     Home {
         tag: node.tag,
@@ -573,7 +572,7 @@ impl RoutingTable {
 fn rivals<'a>(view: &'a View, operation: &Operation, holds_locks: bool) -> Option<&'a [u16]> {
     let (other, key) = (view.other.as_ref()?, &operation.key);
     let (policy, database) = (policy(view, operation), usize::from(key.database()));
-    let others = other_homes(view, view.ring.partitions().of(key.token()), key.database())?;
+    let others = other_homes(view, view.partition_of(key), key.database())?;
     // A forward without a record would travel back and forth between the two first homes.
     let is_recorded_transaction = || {
         is_unconditional_write(&operation.kind)
@@ -584,7 +583,7 @@ fn rivals<'a>(view: &'a View, operation: &Operation, holds_locks: bool) -> Optio
             && !has_learners(view, key, policy)
             && other.policies[database] == view.policies[database]
             && Homes::new(homes(view, key, policy.n).collect(), others.into())
-                .has_majority(|node| !view.nodes[usize::from(node)].standing().is_lost())
+                .has_majority(|node| !view.node(node).standing().is_lost())
     };
     let changes_regions = view.configuration.other.as_ref()?.regions != view.configuration.ring.regions;
     let has_rivals = changes_regions || (is_switching(view, key) && !is_recorded_transaction());

@@ -254,7 +254,7 @@ impl Forwards {
             });
         }
         // A target that still responds may know what a lost node would have reported.
-        let needs_target = view.index_of_tag(target).is_some_and(|at| view.nodes[at].standing().is_working());
+        let needs_target = view.node_of_tag(target).is_some_and(|node| node.standing().is_working());
         let is_awaited =
             |node: &&Node| node.tag != target && !node.is_dead && (needs_target || !node.standing().is_lost());
         let mut missing: Vec<NodeTag> = view.nodes.iter().filter(is_awaited).map(|node| node.tag).collect();

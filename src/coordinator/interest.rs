@@ -171,7 +171,7 @@ impl Interests {
     fn pass_on(&self, mut wake_up: WakeUp) {
         let view = self.peers.view();
         while let Some(tag) = wake_up.candidates.pop() {
-            let Some(node) = view.index_of_tag(tag).map(|at| &view.nodes[at]) else { continue };
+            let Some(node) = view.node_of_tag(tag) else { continue };
             let Some(link) = &node.link else { continue };
             if node.is_in_service() && node.responds() {
                 return link.tell(wake_up.body());
@@ -302,7 +302,7 @@ impl Interests {
             let view = self.peers.view();
             let (has_missed, unsettled) = {
                 let state = &mut *self.state.lock();
-                let is_member = |id: &NodeId| view.index_of(id).is_some_and(|at| !view.nodes[at].is_dead);
+                let is_member = |id: &NodeId| view.node_of(id).is_some_and(|node| !node.is_dead);
                 let is_lost = state.subscriber.tick(is_member, isolated);
                 state.subscriptions.tick();
                 self.follow_interests(state);
@@ -371,7 +371,7 @@ impl Interests {
         }
         let (reports, view) = (self.state.lock().subscriptions.reports(keys), self.peers.view());
         for (id, report) in reports {
-            view.index_of(&id).and_then(|at| view.nodes[at].link.as_ref()).inspect(|link| link.tell(body(&report)));
+            view.node_of(&id).and_then(|node| node.link.as_ref()).inspect(|link| link.tell(body(&report)));
         }
         let wake_ups = self.state.lock().subscriptions.wake_ups(keys.unwrap_or_default());
         wake_ups.into_iter().for_each(|wake_up| self.pass_on(wake_up));

@@ -79,7 +79,7 @@ impl Ticket {
     /// Asks the origin for permission to write without a record. Returns false if it has stopped waiting.
     pub(super) async fn claim(&self, peers: &Peers) -> bool {
         let view = peers.view();
-        let Some(link) = view.index_of_tag(self.origin).and_then(|at| view.nodes[at].link.as_ref()) else {
+        let Some(link) = view.node_of_tag(self.origin).and_then(|node| node.link.as_ref()) else {
             return false;
         };
         let response = link.ask(Request::Claim(self.id).body(), peers.request_timeout()).await;

@@ -305,7 +305,7 @@ fn serve_transaction(coordinator: Arc<Coordinator>, body: Bytes, mut responder: 
             Request::Offer(ref draft, true) if !draft.records.is_empty() && !draft.bases.is_empty() => {
                 let (forwards, id, records) = (coordinator.forwards.clone(), draft.id, draft.records.clone());
                 let view = coordinator.glance();
-                let homes = homes(&view, &draft.bases[0].0, 3).map(|node| view.nodes[usize::from(node)].tag).collect();
+                let homes = homes(&view, &draft.bases[0].0, 3).map(|node| view.node(node).tag).collect();
                 let respond = move |response: Response| {
                     let is_accepted = response == Response::Voted(Vote::Accepted);
                     respond(response);

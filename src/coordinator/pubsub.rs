@@ -354,7 +354,7 @@ fn contact(node: &Node) -> Contact {
 }
 
 fn link_to<'a>(view: &'a View, node: &NodeId) -> Option<&'a Link> {
-    view.nodes[view.index_of(node)?].link.as_deref()
+    view.node_of(node)?.link.as_deref()
 }
 
 /// Counts the receivers of a script's message before it is sent. It drives [`crate::dynamo::census`].
@@ -450,7 +450,7 @@ impl PubSub {
     /// The marks to wait for before a node may publish for a connection. This forgets the connection's confirmed ones.
     pub fn awaited_before(self: &Arc<Self>, node: NodeId, marks: &mut Marks) -> Marks {
         marks.retain(|id, number| self.unconfirmed.lock().has_pending(*id, *number));
-        let is_near = |view: &View| view.index_of(&node).is_some_and(|at| !view.nodes[at].is_distant);
+        let is_near = |view: &View| view.node_of(&node).is_some_and(|node| !node.is_distant);
         if !marks.is_empty() && is_near(&self.peers.view()) { self.within_region(marks) } else { marks.clone() }
     }
 
@@ -459,7 +459,7 @@ impl PubSub {
         let (view, mut near) = (self.peers.view(), Marks::new());
         let mut relays = Vec::new();
         for (id, number) in marks {
-            match view.index_of(id).and_then(|at| self.relay_for(&view, &view.nodes[at])) {
+            match view.node_of(id).and_then(|node| self.relay_for(&view, node)) {
                 Some(relay) if relays.contains(&relay.id) => {}
                 Some(relay) => relays.push(relay.id),
                 None => drop(near.insert(*id, *number)),

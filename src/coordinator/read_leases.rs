@@ -101,7 +101,7 @@ fn others(view: &View) -> Vec<NodeTag> {
 
 fn homes(view: &View, Leaf { database, index }: Leaf) -> impl Iterator<Item = usize> {
     let token = Token::first_of((index as usize / SLOT_LEAVES) as u16);
-    homes_at(view, (token, database), view.policies[usize::from(database)].n).map(usize::from)
+    homes_at(view, (token, database), view.policy(database).n).map(usize::from)
 }
 
 impl ReadLeases {
@@ -176,7 +176,7 @@ impl ReadLeases {
                  DYN.DATABASE index READS quorum ends this warning"
             );
         }
-        let is_usable = |database: &u8| view.policies[usize::from(*database)].uses_majorities();
+        let is_usable = |database: &u8| view.policy(*database).uses_majorities();
         let is_stable = view.phase == Phase::Stable && view.other.is_none() && obstacle(&view).is_none();
         let usable = databases_in(if is_stable { view.leased_databases } else { 0 }).filter(is_usable);
         state.usable = usable.fold(0, |mask, database| mask | 1 << database);
@@ -291,8 +291,7 @@ impl ReadLeases {
     fn begin(&self, state: &mut State, locked: &Locked, ranges: impl Iterator<Item = (Leaf, bool)>) -> Comparison {
         let mut comparison = Comparison::new(&mut state.holder);
         for (leaf, is_slot) in ranges {
-            let (sums, policy) =
-                (self.sums(&state.view, locked, leaf, is_slot), state.view.policies[usize::from(leaf.database)]);
+            let (sums, policy) = (self.sums(&state.view, locked, leaf, is_slot), state.view.policy(leaf.database));
             comparison.add(&mut state.holder, (leaf, is_slot), sums.as_deref(), (policy.n, policy.r));
         }
         comparison
@@ -390,7 +389,7 @@ impl ReadLeases {
     }
 
     fn call(&self, view: &View, node: NodeTag, body: Vec<u8>, done: impl FnOnce(Option<&[u8]>) + Send + 'static) {
-        match view.index_of_tag(node).and_then(|at| view.nodes[at].link.as_ref()) {
+        match view.node_of_tag(node).and_then(|node| node.link.as_ref()) {
             Some(link) => {
                 link.call(body, 2 * self.duration(), Box::new(move |response| done(response.as_deref().ok())))
             }
@@ -502,7 +501,7 @@ impl ReadLeases {
         let (mut first, mut failed, mut open_others) = (None, Vec::new(), others.len());
         loop {
             let late_at = |node| {
-                let link = view.index_of_tag(node).and_then(|at| view.nodes[at].link.as_ref()?.least_round_trip());
+                let link = view.node_of_tag(node).and_then(|node| node.link.as_ref()?.least_round_trip());
                 sent + late_after(first, link.unwrap_or_default(), self.duration())
             };
             let (now, boot) = (Instant::now(), self.clock.elapsed());

@@ -150,9 +150,9 @@ impl Scan {
             None => {
                 let last = self.coordinator.replica.slot_after(self.database, at.slot(), u64::from(keys_max));
                 // The partitions that this node does not store are about as full as those that it has counted.
-                let n = usize::from(view.policies[usize::from(self.database)].n);
-                let is_stored =
-                    |range: &PartitionRange| view.ring.homes(range.partition, n).contains(&(view.me as u16));
+                let is_stored = |range: &PartitionRange| {
+                    view.read_homes_in(range.partition, self.database).contains(&(view.me as u16))
+                };
                 let counted = self.cover.ahead(&at, partitions).take_while(|range| range.slots.first <= last);
                 let count = counted.filter(|range| last == SLOTS - 1 || is_stored(range)).count();
                 ahead.by_ref().take(count.max(1)).collect()
@@ -251,7 +251,7 @@ impl Scan {
         let ask = |asked: RangeRequest, limit| {
             let (slots, is_sparse) = (slots_of(&asked), may_skip(&asked));
             let request = KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots, is_sparse };
-            let (coordinator, link) = (self.coordinator.clone(), view.nodes[usize::from(asked.node)].link.clone());
+            let (coordinator, link) = (self.coordinator.clone(), view.node(asked.node).link.clone());
             async move {
                 match link {
                     Some(link) => KeysPage::read(&link.ask(request.into_body(), limit).await.ok()?).ok()?,
@@ -290,7 +290,7 @@ fn slots(question: &RangeRequest, partition_ranges: &[PartitionRange]) -> Vec<Sl
 
 /// Pairs a database with its read policy. `r` overrides the database's R.
 fn policy(view: &View, database: u8, r: Option<u8>) -> (u8, Policy) {
-    (database, among_voters(view, with_r(view.policies[usize::from(database)], r)))
+    (database, among_voters(view, with_r(view.policy(database), r)))
 }
 
 /// Queries each range of a database until R nodes have responded, including at least one home node, by driving a
@@ -315,9 +315,7 @@ where
         let (mut get, mut asks) = start(view, (database, policy), partition_range)?;
         if asks_all
             && policy.quorums_overlap()
-            && get
-                .reachable_homes()
-                .all(|node| !view.is_distant(node) && view.nodes[usize::from(node)].standing().keeps_up())
+            && get.reachable_homes().all(|node| !view.is_distant(node) && view.node(node).standing().keeps_up())
         {
             (policy.r..policy.n).for_each(|_| asks.extend(get.hedge()));
         }
@@ -429,7 +427,7 @@ impl Scan {
     pub async fn random_key(&self) -> Result<Option<Bytes>, Failure> {
         let [kind, place, token, which] = [random_u64(), random_u64(), random_u64(), random_u64()];
         let view = self.coordinator.view();
-        let n = u64::from(view.policies[usize::from(self.database)].n);
+        let n = u64::from(view.policy(self.database).n);
         let is_kept_here = kind % 8 > 0 && kind / 8 % (view.nodes.len() as u64) < n;
         let weighed = || self.coordinator.replica.slot_of_key(self.database, &self.cover, place);
         let slot = if is_kept_here { weighed() } else { None };

@@ -288,7 +288,7 @@ impl Snapshots {
                 return Some(spawn(self.serve(id, request)));
             }
             // The links of an old view may have been replaced.
-            let node = &current.nodes[current.index_of(&view.nodes[usize::from(to)].id)?];
+            let node = current.node_of(&view.node(to).id)?;
             let link = node.link.clone().filter(|_| node.is_reachable())?;
             Some(spawn(async move {
                 let body = match request {

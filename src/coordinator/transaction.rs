@@ -326,7 +326,7 @@ impl Coordinator {
     /// The policy of a stored database's transactions under a connection's R and W. Its N is the number of voters.
     pub fn session_policy(&self, database: u8, (r, w): (Option<u8>, Option<u8>)) -> Policy {
         let view = self.glance();
-        let policy = Policy { n: voter_count(&view, database), ..view.policies[usize::from(database)] };
+        let policy = Policy { n: voter_count(&view, database), ..view.policy(database) };
         Policy { r: r.unwrap_or(policy.r).min(policy.n), w: w.unwrap_or(policy.w).min(policy.n), ..policy }
     }
 
@@ -498,14 +498,14 @@ async fn try_join(coordinator: &Coordinator, options: &TransactionOptions) -> (M
         sharing = sharing.min(Sharing::SameKeys);
     }
     let policy = |database: u8| coordinator.session_policy(database, quorums);
-    let is_lost = |node: u16| view.nodes[usize::from(node)].standing().is_lost();
-    let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
+    let is_lost = |node: u16| view.node(node).standing().is_lost();
+    let is_reachable = |node: u16| view.node(node).is_reachable();
     let (mut no_majority, mut databases, mut can_lock) = (None, SmallVec::<[u8; 2]>::new(), true);
     let (mut common_homes, mut common_first) = (None, None);
     for key in keys {
         let homes = scope.homes(&view, key);
         // Tags are random, so their sum identifies a set of nodes.
-        let sum = homes.read.iter().fold(0, |sum: u64, node| sum.wrapping_add(view.nodes[usize::from(*node)].tag.0));
+        let sum = homes.read.iter().fold(0, |sum: u64, node| sum.wrapping_add(view.node(*node).tag.0));
         common_homes.get_or_insert(Some(sum)).take_if(|common| *common != sum);
         let order = homes.read.iter().fold(0, |order: u64, node| order << 16 | u64::from(*node));
         common_first

@@ -34,7 +34,7 @@ impl Membership {
     pub(super) fn check_clock_with(&self, id: NodeId) {
         let view = self.view();
         if !self.clock.time.is_certain()
-            && let Some(link) = view.index_of(&id).and_then(|at| view.nodes[at].link.clone())
+            && let Some(link) = view.node_of(&id).and_then(|node| node.link.clone())
         {
             spawn(read(link, self.clock.clone()));
         }

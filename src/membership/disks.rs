@@ -50,8 +50,8 @@ impl Membership {
     /// Records a peer's report, and returns the response.
     pub(super) fn heard_disk(&self, from: NodeId, state: DiskState) -> Control {
         let view = self.glance();
-        if let Some(at) = view.index_of(&from) {
-            view.nodes[at].health.set_stalled(state == DiskState::Stalled);
+        if let Some(node) = view.node_of(&from) {
+            node.health.set_stalled(state == DiskState::Stalled);
         }
         Control::Disk(self.disk())
     }
@@ -64,7 +64,7 @@ fn peers_suffice(view: &View, is_reachable: impl Fn(usize) -> bool, is_responsiv
     let policy = view.main_policy();
     let count = policy.within_region().filter(|_| view.has_regions()).unwrap_or(policy).n;
     let has_quorum = |homes: &[u16], counts: &dyn Fn(usize) -> bool| {
-        let homes = voters(homes, count, Some(view.me as u16), |node| &view.nodes[usize::from(node)].region);
+        let homes = voters(homes, count, Some(view.me as u16), |node| &view.node(node).region);
         homes.iter().filter(|at| counts(usize::from(**at))).count() >= majority(homes.len()).max(policy.w.into())
     };
     let mut partitions = (0..view.ring.partitions().count())

@@ -39,7 +39,7 @@ impl Membership {
         if outcome.is_ok() {
             // The removal of a node that is still down may have been decided already.
             let view = self.view();
-            let is_back = |id: &NodeId| view.index_of(id).is_some_and(|at| view.nodes[at].is_reachable());
+            let is_back = |id: &NodeId| view.node_of(id).is_some_and(|node| node.is_reachable());
             void = recorded(&registers.get()).into_iter().filter(|id| is_cancel && is_back(id)).collect();
         }
         if !void.is_empty() {

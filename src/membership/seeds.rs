@@ -103,7 +103,7 @@ impl SeedClient {
             for seed in self.seeds.iter().filter(|_| view.nodes.iter().any(is_lost)) {
                 // Gossip already delivers everything that a connected seed knows.
                 if let Ok(hello) = identify(&self.peers, seed).await
-                    && view.index_of(&hello.node_id).is_none_or(|at| is_lost(&view.nodes[at]))
+                    && view.node_of(&hello.node_id).is_none_or(is_lost)
                 {
                     self.exchange_state(seed).await;
                 }

@@ -8,7 +8,7 @@
 //! - A view never changes, except for the [`Health`] of its nodes.
 
 use crate::domain::causality::{NodeId, NodeTag};
-use crate::domain::key::{DATABASES, Partition, Partitions};
+use crate::domain::key::{DATABASES, Partition, Partitions, StorageKey};
 use crate::domain::policy::Policy;
 use crate::domain::ring::Ring;
 use crate::domain::ring_config::regions::DatabaseKind;
@@ -266,6 +266,32 @@ impl View {
         !self.configuration.ring.regions.is_empty()
     }
 
+    /// The effective policy of a stored database in the ring that serves reads.
+    #[inline]
+    pub fn policy(&self, database: u8) -> Policy {
+        self.policies[usize::from(database)]
+    }
+
+    #[inline]
+    pub fn policy_of(&self, key: &StorageKey) -> Policy {
+        self.policy(key.database())
+    }
+
+    #[inline]
+    pub fn partition_of(&self, key: &StorageKey) -> Partition {
+        self.ring.partitions().of(key.token())
+    }
+
+    /// A key's home nodes in the ring that serves reads, in the order of its preference list.
+    pub fn read_homes(&self, key: &StorageKey) -> &[u16] {
+        self.read_homes_in(self.partition_of(key), key.database())
+    }
+
+    /// The home nodes of a partition's keys in one database, in the ring that serves reads.
+    pub fn read_homes_in(&self, partition: Partition, database: u8) -> &[u16] {
+        self.ring.homes(partition, self.policy(database).n.into())
+    }
+
     /// The kind of a stored database in the ring that serves reads.
     pub fn kind(&self, database: u8) -> Option<DatabaseKind> {
         let at = usize::from(database);
@@ -280,7 +306,7 @@ impl View {
 
     /// Whether a node is in another region than this one.
     pub fn is_distant(&self, node: u16) -> bool {
-        self.nodes[usize::from(node)].is_distant
+        self.node(node).is_distant
     }
 
     /// Whether the nodes that `has_copy` accepts are enough for the keys of a database in one partition.
@@ -290,11 +316,10 @@ impl View {
         (database, partition): (u8, Partition),
         has_copy: impl Fn(u16) -> bool,
     ) -> bool {
-        let (policy, quorums) =
-            (self.policies[usize::from(database)], self.configuration.ring.quorums[usize::from(database)]);
+        let (policy, quorums) = (self.policy(database), self.configuration.ring.quorums[usize::from(database)]);
         let voters = policy.within_region().filter(|_| quorums.is_local()).map(|within| usize::from(within.n));
-        let region = |node: u16| self.nodes[usize::from(node)].region.as_str();
-        coverage.is_met(self.ring.homes(partition, policy.n.into()), voters, region, has_copy)
+        let region = |node: u16| self.node(node).region.as_str();
+        coverage.is_met(self.read_homes_in(partition, database), voters, region, has_copy)
     }
 
     /// Whether `nodes` are enough for every key.
@@ -308,6 +333,19 @@ impl View {
 
     pub fn own(&self) -> &Node {
         &self.nodes[self.me]
+    }
+
+    #[inline]
+    pub fn node(&self, index: u16) -> &Node {
+        &self.nodes[usize::from(index)]
+    }
+
+    pub fn node_of(&self, id: &NodeId) -> Option<&Node> {
+        self.index_of(id).map(|at| &self.nodes[at])
+    }
+
+    pub fn node_of_tag(&self, tag: NodeTag) -> Option<&Node> {
+        self.index_of_tag(tag).map(|at| &self.nodes[at])
     }
 
     pub fn index_of(&self, id: &NodeId) -> Option<usize> {

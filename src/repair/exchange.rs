@@ -263,9 +263,8 @@ async fn send_missed_to(
     (view, peer, link): (&View, usize, &Link),
     mut left: usize,
 ) -> Result<(), Broken> {
-    let policy = |key: &StorageKey| view.policies[usize::from(key.database())];
     let is_shared = |key: &StorageKey| {
-        let homes = view.ring.homes(view.ring.partitions().of(key.token()), policy(key).n.into());
+        let homes = view.read_homes(key);
         homes.contains(&(view.me as u16)) && homes.contains(&(peer as u16))
     };
     while left > 0 {
@@ -287,7 +286,7 @@ async fn send_missed_to(
             keys.sort_by_key(StorageKey::database);
             repairs.push(async {
                 for same in keys.chunk_by(|one, other| one.database() == other.database()) {
-                    let (database, conflict) = (same[0].database(), policy(&same[0]).conflict);
+                    let (database, conflict) = (same[0].database(), view.policy_of(&same[0]).conflict);
                     let peer = Peer {
                         link,
                         replica,

@@ -12,12 +12,12 @@ pub(super) fn is_reachable(view: &View, home: NodeTag) -> bool {
     if is_broken(Mutation::HintGoesUnacknowledged) {
         return true;
     }
-    view.index_of_tag(home).is_none_or(|index| view.nodes[index].is_reachable())
+    view.node_of_tag(home).is_none_or(|node| node.is_reachable())
 }
 
 /// Returns the home nodes of a key. During a ring change, both rings count.
 pub(super) fn homes(view: &View, key: &StorageKey) -> Vec<usize> {
-    homes_of(view, view.ring.partitions().of(key.token()), key.database())
+    homes_of(view, view.partition_of(key), key.database())
 }
 
 /// Returns the home nodes of a partition in one database. During a ring change, both rings count.

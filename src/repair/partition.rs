@@ -65,7 +65,7 @@ impl Job {
 
     /// A throttled fetch of a large collection.
     fn fetch<'a>(&'a self, link: &'a Link, key: &'a StorageKey) -> Fetch<'a> {
-        let conflict = self.view.policies[usize::from(key.database())].conflict;
+        let conflict = self.view.policy_of(key).conflict;
         Fetch { task: Some(self.task()), ..Fetch::new(&self.replica, link, key, conflict) }
     }
 }
@@ -180,7 +180,7 @@ fn merge(job: &Job, page: Page, gc_watermark: Hlc) -> Result<Option<Batch>, Fail
     for (key, object) in page.objects {
         let is_trusted = trust(job, page.rebuilding, &key) != Trust::Unchecked;
         let gc_watermark = if is_trusted { gc_watermark } else { Hlc(0) };
-        let conflict = job.view.policies[usize::from(key.database())].conflict;
+        let conflict = job.view.policy_of(&key).conflict;
         match job.replica.merge_encoded(&mut batch, &key, &object, (gc_watermark, false), conflict, None) {
             // Another home node provides the record that is damaged on this one.
             Ok(()) | Err(Refusal::Malformed) => {}

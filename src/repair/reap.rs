@@ -82,9 +82,7 @@ async fn pass(membership: &Membership, replica: &Arc<Replica>, gc_watermark: Hlc
 
 fn reap(replica: &Arc<Replica>, view: &View, gc_watermark: Hlc) -> Result<Reaped, StorageError> {
     let may = |key: &StorageKey| {
-        let n = usize::from(view.policies[usize::from(key.database())].n);
-        let homes = view.ring.homes(view.ring.partitions().of(key.token()), n);
-        homes.iter().any(|home| usize::from(*home) == view.me)
+        view.read_homes(key).contains(&(view.me as u16))
             && (!replica.keeps_copies() || matches!(replica.is_hinted(key, |_| true), Ok(Some(false))))
     };
     let is_member = |actor: &Actor| actor.node == TRANSACTIONS || view.index_of_tag(actor.node).is_some();

@@ -118,7 +118,7 @@ struct Survey {
 impl Survey {
     /// The sources for one database; `None` if this node is not one of its home nodes.
     fn sources_of(&self, view: &View, database: u8) -> Option<Vec<Source>> {
-        let homes = view.ring.homes(self.partition, usize::from(view.policies[usize::from(database)].n));
+        let homes = view.read_homes_in(self.partition, database);
         let sources = self.sources.iter().filter(|(home, _)| homes.contains(home)).map(|(_, source)| *source);
         homes.contains(&(view.me as u16)).then(|| sources.collect())
     }
@@ -126,7 +126,7 @@ impl Survey {
     /// The databases among `databases` that have this verdict.
     fn with_verdict(&self, view: &View, databases: DatabaseMask, wanted: Verdict) -> DatabaseMask {
         let of = |database: u8| match self.sources_of(view, database) {
-            Some(sources) => verdict(view.policies[usize::from(database)], &sources),
+            Some(sources) => verdict(view.policy(database), &sources),
             None => Verdict::Restorable,
         };
         mask_of(databases_in(databases).filter(|database| of(*database) == wanted))
@@ -283,7 +283,7 @@ impl Rebuilder {
 
     /// Returns the link to a node, provided that the node is reachable and uses the same ring as this view.
     fn link<'a>(&self, view: &'a View, home: u16) -> Option<&'a Link> {
-        let node = &view.nodes[usize::from(home)];
+        let node = view.node(home);
         node.link.as_deref().filter(|_| node.is_reachable() && self.membership.is_in_step(view, &node.id))
     }
 
@@ -311,7 +311,7 @@ impl Rebuilder {
         let mut survey = Survey { partition, sources: Vec::new(), gc_watermark: Hlc(0) };
         for home in homes.iter().copied().filter(|home| *home != me && homes.contains(&me)) {
             let source = match self.link(view, home) {
-                _ if view.nodes[usize::from(home)].is_dead => Source::Incomplete,
+                _ if view.node(home).is_dead => Source::Incomplete,
                 Some(link) => match request_page(link, partition, last_key.clone()).await {
                     Ok((page, _)) if page.rebuilding => Source::Incomplete,
                     Ok((page, _)) => {
@@ -348,7 +348,7 @@ impl Rebuilder {
         let checked_up_to = survey.gc_watermark.max(self.replica.gc_watermark());
         let mut is_checked = self.drop_stale(&job, &survey, finishable).await.is_ok();
         for (home, source) in &mut survey.sources {
-            let node = &view.nodes[usize::from(*home)];
+            let node = view.node(*home);
             // Even if the partition cannot be finished yet, copy once from each complete node, so that its data has a
             // second replica.
             let is_useful = finishable != 0 || (*source == Source::Complete && !salvaged.contains(&node.id));
@@ -398,7 +398,7 @@ impl Rebuilder {
         let is_wanted = Arc::new(move |key: &StorageKey| databases & (1 << key.database()) != 0 && is_wanted(key));
         let complete =
             || survey.sources.iter().filter(|(_, source)| *source == Source::Complete).map(|(home, _)| *home);
-        let sources = Vec::from_iter(complete().map(|home| &view.nodes[usize::from(home)]));
+        let sources = Vec::from_iter(complete().map(|home| view.node(home)));
         // A node that has moved on to another ring may have handed the partition over.
         let may_drop = || {
             survey.sources.iter().all(|(_, source)| *source != Source::Down)

@@ -98,11 +98,10 @@ pub async fn push(link: &Link, key: &StorageKey) -> Result<bool, CallError> {
 /// Returns the response to another home node's request, or `None` if the collection must be sent in full.
 pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: ReconcileRequest) -> Option<Vec<u8>> {
     let ReconcileRequest { key, outline } = request;
-    let n = usize::from(view.policies[usize::from(key.database())].n);
-    if !view.ring.homes(view.ring.partitions().of(key.token()), n).contains(&(view.me as u16)) {
+    if !view.read_homes(&key).contains(&(view.me as u16)) {
         return None;
     }
-    let link = view.nodes[view.index_of(&from)?].link.as_ref()?;
+    let link = view.node_of(&from)?.link.as_ref()?;
     let Some(outline) = outline else {
         return pull(replica, link, &key).await.ok()?.map(|_| TAKEN.to_vec());
     };

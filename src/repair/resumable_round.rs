@@ -78,7 +78,7 @@ pub async fn run(parts: Parts, incarnation: u64, has_lost_power: bool) {
             }
         }
         let view = driver.parts.membership.view();
-        for link in recipients.into_iter().filter_map(|tag| view.nodes[view.index_of_tag(tag)?].link.as_ref()) {
+        for link in recipients.into_iter().filter_map(|tag| view.node_of_tag(tag)?.link.as_ref()) {
             link.tell(Control::RoundProgress(driver.round.progress().clone()).encode());
         }
         ticks::pause(TICK).await;
@@ -172,7 +172,7 @@ impl Driver {
 }
 
 async fn flush(view: &View, tag: NodeTag) -> Option<NodeTag> {
-    let link = Some(&view.nodes[view.index_of_tag(tag)?]).filter(|node| node.is_reachable())?.link.as_ref()?;
+    let link = view.node_of_tag(tag).filter(|node| node.is_reachable())?.link.as_ref()?;
     let response = link.ask(Control::Flush(view.own().incarnation).encode(), FLUSH_TIMEOUT).await.ok()?;
     (Control::decode(&response) == Ok(Control::Same)).then_some(tag)
 }

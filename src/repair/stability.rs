@@ -482,7 +482,7 @@ impl Driver {
     /// Asks the given nodes to fsync, unless such a request is already pending.
     fn sync(&mut self, view: &View, generation: u64, nodes: BTreeSet<NodeTag>) {
         for tag in nodes {
-            let Some(node) = view.index_of_tag(tag).map(|at| &view.nodes[at]) else { continue };
+            let Some(node) = view.node_of_tag(tag) else { continue };
             if !node.is_reachable() || !self.syncing.insert((generation, tag)) {
                 continue;
             }

@@ -215,8 +215,8 @@ async fn copy_gained(ctx: &Ctx, view: &View, mut progress: Progress) {
     let (mut work, mut warned) = (JoinSet::new(), None);
     while !transfer.is_complete() {
         let (now_ms, view) = (begun.elapsed().as_millis() as u64, ctx.view());
-        let reachable = |node: NodeTag| view.index_of_tag(node).is_some_and(|at| view.nodes[at].is_reachable());
-        let is_near = |node: NodeTag| view.index_of_tag(node).is_some_and(|at| !view.nodes[at].is_distant);
+        let reachable = |node: NodeTag| view.node_of_tag(node).is_some_and(|node| node.is_reachable());
+        let is_near = |node: NodeTag| view.node_of_tag(node).is_some_and(|node| !node.is_distant);
         for effect in transfer.next(now_ms, reachable, is_near) {
             work.spawn(boxed(carry_out(ctx.clone(), effect, transfer.shares().clone(), bytes.clone())));
         }
@@ -312,7 +312,7 @@ fn planned(view: &View) -> Vec<Share> {
     let Some(next) = &view.other else { return Vec::new() };
     let old = Placement { ring: &view.ring, policies: &view.policies };
     let next = Placement { ring: &next.ring, policies: &next.policies };
-    let living = |node: u16| Some(&view.nodes[usize::from(node)]).filter(|node| !node.is_dead).map(|node| node.tag);
+    let living = |node: u16| Some(view.node(node)).filter(|node| !node.is_dead).map(|node| node.tag);
     let mut planned = shares(view.me as u16, old, next, living);
     if is_broken(Mutation::CopyFromOne) {
         planned.iter_mut().for_each(|share| share.needed = 1);
@@ -394,8 +394,7 @@ async fn stream(
     bytes: &AtomicU64,
 ) -> Result<(), String> {
     let (view, databases) = (ctx.view(), share.databases);
-    let node_of = |tag: &NodeTag| view.index_of_tag(*tag).map(|at| &view.nodes[at]);
-    let node = node_of(&source).ok_or("a node has left the cluster")?;
+    let node = view.node_of_tag(source).ok_or("a node has left the cluster")?;
     let job = Job {
         replica: ctx.replica.clone(),
         view: view.clone(),
@@ -405,7 +404,7 @@ async fn stream(
     };
     if cursor.after.is_none() {
         if !is_broken(Mutation::StaleCopiesStay) {
-            let sources = Vec::from_iter(share.sources.iter().filter_map(node_of));
+            let sources = Vec::from_iter(share.sources.iter().filter_map(|tag| view.node_of_tag(*tag)));
             let checked = drop_collected(&job, &sources, ctx.replica.gc_watermark(), &|| true).await;
             if let values @ 1.. = checked.map_err(|error| error.to_string())?.dropped {
                 tracing::info!(values, "dropped old copies that their home nodes had deleted or overwritten long ago");
@@ -549,7 +548,7 @@ async fn give(ctx: &Ctx, view: &View, strays: &Strays, peer: usize) -> Result<()
     given.await.map_err(|error| with_address(&error))?;
     let link = node.link.as_ref().ok_or("there is no link to the other node")?;
     let Some(key) = some_key(ctx, view, &shared).await? else { return Ok(()) };
-    let conflict = view.policies[usize::from(key.database())].conflict;
+    let conflict = view.policy_of(&key).conflict;
     give_one(link, &ctx.replica, key, conflict).await.map_err(|error| with_address(&error))
 }
 

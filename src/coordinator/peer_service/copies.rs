@@ -50,7 +50,7 @@ pub fn replicate_when_unlocked(
 fn uncompared(coordinator: &Coordinator, requests: &[data::Request], writes: bool) -> impl Iterator<Item = usize> {
     (0..if coordinator.participant.has_doubts() { requests.len() } else { 0 }).filter(move |at| {
         let (view, key) = (coordinator.glance(), requests[*at].key());
-        let policy = placement::among_voters(&view, view.policies[usize::from(key.database())]);
+        let policy = placement::among_voters(&view, view.policy_of(key));
         waits(&&requests[*at]) && coordinator.needs_comparison(&view, key, policy, writes)
     })
 }
@@ -282,7 +282,7 @@ async fn check_stale_copies(peers: &Peers, replica: &Arc<Replica>, answers: &mut
 
 async fn check_stale_copy(replica: &Arc<Replica>, view: &View, copy: OldCopy) -> Result<bool, Refusal> {
     let OldCopy { key, mut object, sync, is_put, .. } = copy;
-    let conflict = view.policies[usize::from(key.database())].conflict;
+    let conflict = view.policy_of(&key).conflict;
     from_all_homes(replica, view, &key).await.map_err(|_| Refusal::Old)?;
     let (mut batch, (_, held)) = (Batch::new(), replica.describe(&key)?);
     let written = object.newest();

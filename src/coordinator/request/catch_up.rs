@@ -112,7 +112,7 @@ impl CatchUps {
 
     /// Brings the lagging node up to date with the node that is ahead.
     pub async fn run(&self, replica: &Arc<Replica>, timeout: Duration, view: &View, waiting: &Waiting) -> CaughtUp {
-        let is_regional = view.is_regional(view.policies[usize::from(waiting.key.database())]);
+        let is_regional = view.is_regional(view.policy_of(&waiting.key));
         // A change from another region may be far behind, so a quick transfer replaces the longest wait.
         let is_urgent = is_regional && replica.paged_bytes(&waiting.key) < QUICK_TRANSFER_BYTES_MAX;
         if let Some(delay) =
@@ -121,7 +121,7 @@ impl CatchUps {
             tokio::time::sleep(*delay).await;
             return CaughtUp::Perhaps;
         }
-        let node = &view.nodes[usize::from(waiting.node)];
+        let node = view.node(waiting.node);
         let leader = match self.join((node.tag, waiting.key.clone(), waiting.lagging)) {
             Ok(leader) => leader,
             Err(ended) => {
@@ -137,7 +137,7 @@ impl CatchUps {
         };
         let Some(Ok(permit)) = permit else { return CaughtUp::Failed };
         let (Some(link), key) = (&node.link, &waiting.key) else { return CaughtUp::Failed };
-        let conflict = view.policies[usize::from(key.database())].conflict;
+        let conflict = view.policy_of(key).conflict;
         let mut transfer = Box::pin(async {
             match waiting.lagging {
                 Lagging::Own => Fetch::new(replica, link, key, conflict).any().await,

@@ -39,7 +39,7 @@ impl Ctx<'_> {
     }
 
     pub fn tag(&self, node: u16) -> NodeTag {
-        self.view.nodes[usize::from(node)].tag
+        self.view.node(node).tag
     }
 
     /// Whether another node has forwarded the batch.
@@ -152,7 +152,7 @@ impl Ctx<'_> {
         }
         let object = match others {
             Some(others) => {
-                let conflict = self.view.policies[usize::from(key.database())].conflict;
+                let conflict = self.view.policy_of(key).conflict;
                 replica.glance_as_home(key)?.merge(others, conflict)
             }
             None if is_metadata => {

@@ -159,7 +159,7 @@ impl Dispatch<'_> {
         let mut candidates = candidates(view, &key, policy.n, &[]);
         wanted.avoid_full_links(&mut candidates, |node| has_full_link(view, node));
         let Ok((mut machine, mut sends)) = put::Put::start(me, candidates, wanted) else {
-            let homes = homes(view, &key, view.policies[usize::from(key.database())].n);
+            let homes = homes(view, &key, view.policy_of(&key).n);
             homes.for_each(|node| coordinator.replica.note_missed(self.ctx.tag(node), &key));
             return Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed: policy.w }));
         };
@@ -198,7 +198,7 @@ impl Dispatch<'_> {
     /// Retries a write with a new timestamp, after a replica has refused it as older than its GC watermark.
     pub fn timestamp_again(&mut self, Behind { at, key, machine, written, timestamps_left }: Behind) -> Op {
         let me = self.ctx.view.me as u16;
-        let policy = self.ctx.view.policies[usize::from(key.database())];
+        let policy = self.ctx.view.policy_of(&key);
         let is_home = machine.is_read(me);
         let (acknowledged, needed) = (machine.acknowledged(), machine.needed());
         // The first attempt may have reached some replicas, and stays there.

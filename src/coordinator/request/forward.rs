@@ -45,7 +45,7 @@ impl Dispatch<'_> {
         let tag = last.of(token, self.now_ms).filter(|_| is_plain)?;
         let n = policy(self.ctx.view, operation).n;
         homes(self.ctx.view, &operation.key, n).find(|home| {
-            let node = &self.ctx.view.nodes[usize::from(*home)];
+            let node = self.ctx.view.node(*home);
             ShortTag::of(node.tag) == tag && node.is_in_service() && !avoid.contains(&node.tag)
         })
     }

@@ -27,7 +27,7 @@ fn may_use_lease(view: &View, operation: &Operation) -> bool {
     view.leased_databases >> database & 1 == 1
         && operation.kind.is_read()
         && may_be_isolated(operation)
-        && operation.r.is_none_or(|r| r <= view.policies[usize::from(database)].r)
+        && operation.r.is_none_or(|r| r <= view.policy(database).r)
 }
 
 /// Discards the outcomes on each key that has an operation without one.
@@ -95,7 +95,7 @@ pub async fn ask_homes(
         }
     }
     let ask = async |(node, positions): (&NodeTag, &Vec<usize>)| {
-        let (link, (sender, response)) = (view.nodes[view.index_of_tag(*node)?].link.as_ref()?, oneshot::channel());
+        let (link, (sender, response)) = (view.node_of_tag(*node)?.link.as_ref()?, oneshot::channel());
         let mut body = forward::request_body(positions.iter().map(|at| &operations[*at]));
         body[1] = RequestKind::LeasedRead as u8;
         link.call(body, coordinator.request_timeout(), Box::new(move |response| drop(sender.send(response))));

@@ -53,7 +53,7 @@ pub fn policy(view: &View, operation: &Operation) -> Policy {
 /// Like [`policy`], but its N includes the learners.
 #[inline]
 pub fn global_policy(view: &View, operation: &Operation) -> Policy {
-    let capped = view.policies[usize::from(operation.key.database())];
+    let capped = view.policy_of(&operation.key);
     let w = operation.w.unwrap_or(capped.w).min(capped.n);
     Policy { w, dw: capped.dw.min(w), ..with_r(capped, operation.r) }
 }
@@ -66,7 +66,7 @@ pub fn among_voters(view: &View, policy: Policy) -> Policy {
 
 /// Whether some home nodes of a key are only learners under a policy that has come from [`policy`].
 pub fn has_learners(view: &View, key: &StorageKey, policy: Policy) -> bool {
-    policy.n < view.policies[usize::from(key.database())].n
+    policy.n < view.policy_of(key).n
 }
 
 /// Whether each region runs its own transactions on a database, in the ring that serves reads.
@@ -85,12 +85,12 @@ pub fn is_local_in(list: &MemberList, policies: &[Policy], database: u8) -> bool
 /// The number of home nodes that vote on a key's transactions, in the ring that serves reads.
 #[inline]
 pub fn voter_count(view: &View, database: u8) -> u8 {
-    if is_local(view, database) { VOTERS } else { view.policies[usize::from(database)].n }
+    if is_local(view, database) { VOTERS } else { view.policy(database).n }
 }
 
 /// The `count` voters of this node's region among some home nodes.
 fn own_voters(view: &View, homes: &[u16], count: u8) -> Nodes {
-    voters(homes, count, Some(view.me as u16), |node| &view.nodes[usize::from(node)].region)
+    voters(homes, count, Some(view.me as u16), |node| &view.node(node).region)
 }
 
 /// A policy with the R that a read asks for.
@@ -107,7 +107,7 @@ pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> p
     let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w, dw: policy.dw };
     let wanted = put::Wanted { needs: needs(policy), other: None, sloppy: policy.sloppy, has_dead_home: false };
     let Some(other) = view.other.as_ref().filter(|_| !is_broken(Mutation::WriteToOneRing)) else { return wanted };
-    let (partition, mut has_dead_home) = (view.ring.partitions().of(key.token()), false);
+    let (partition, mut has_dead_home) = (view.partition_of(key), false);
     let mut needs_in = |ring: &Ring, policy: Policy| {
         let remaining = remaining(view, ring, ring.homes(partition, policy.n.into()).iter().copied(), policy.sloppy);
         has_dead_home |= remaining.is_some();
@@ -116,7 +116,7 @@ pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> p
     };
     let capped = other.policies[usize::from(key.database())];
     let other = Some(needs_in(&other.ring, Policy { w: w.unwrap_or(capped.w), ..capped }));
-    let n = view.policies[usize::from(key.database())].n;
+    let n = view.policy_of(key).n;
     let needs = needs_in(&view.ring, Policy { n, ..policy });
     put::Wanted { needs, other, has_dead_home: has_dead_home && may_stand_in(view, n.into()), ..wanted }
 }
@@ -137,7 +137,7 @@ pub fn read_quorum(view: &View, candidates: &Candidates, policy: Policy) -> u8 {
 /// If some of `homes` are dead, the number of nodes that can still count toward a quorum. It is at least 1, so that a
 /// request fails if none is left.
 fn remaining(view: &View, ring: &Ring, homes: impl Iterator<Item = u16> + Clone, sloppy: bool) -> Option<u8> {
-    let is_living = |node: &u16| !view.nodes[usize::from(*node)].is_dead;
+    let is_living = |node: &u16| !view.node(*node).is_dead;
     if homes.clone().all(|home| is_living(&home)) || is_broken(Mutation::QuorumsCountDead) {
         return None;
     }
@@ -150,15 +150,15 @@ fn remaining(view: &View, ring: &Ring, homes: impl Iterator<Item = u16> + Clone,
 
 /// Whether this node is the key's only home node, in every ring that takes writes.
 pub fn is_alone(view: &View, key: &StorageKey, n: u8) -> bool {
-    let (me, partition) = ([view.me as u16], view.ring.partitions().of(key.token()));
+    let (me, partition) = ([view.me as u16], view.partition_of(key));
     homes(view, key, n).eq(me) && other_homes(view, partition, key.database()).is_none_or(|homes| homes == me)
 }
 
 /// Whether no ring change is giving the key other home nodes, another order of them, or another policy.
 pub fn keeps_its_homes(view: &View, key: &StorageKey) -> bool {
     view.other.as_ref().is_none_or(|other| {
-        let (partition, database) = (view.ring.partitions().of(key.token()), key.database());
-        other.policies[usize::from(database)] == view.policies[usize::from(database)]
+        let (partition, database) = (view.partition_of(key), key.database());
+        other.policies[usize::from(database)] == view.policy(database)
             && is_shared_in(other_list(view), &other.policies, database) == shares_first_homes(view, database)
             && other_homes(view, partition, database) == Some(ordered_homes(view, partition, database))
     })
@@ -221,7 +221,7 @@ pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> 
 /// Like [`homes`], for a key's token and database.
 #[inline]
 pub fn homes_at(view: &View, (token, database): (Token, u8), n: u8) -> impl Iterator<Item = u16> {
-    let (partition, copies) = (view.ring.partitions().of(token), view.policies[usize::from(database)].n);
+    let (partition, copies) = (view.ring.partitions().of(token), view.policy(database).n);
     let all = ordered_homes(view, partition, database);
     let voters = (n < copies).then(|| own_voters(view, all, n));
     (0..all.len().min(n.into())).map(move |at| voters.as_deref().unwrap_or(all)[at])
@@ -230,7 +230,7 @@ pub fn homes_at(view: &View, (token, database): (Token, u8), n: u8) -> impl Iter
 /// Whether a peer confirms that too many of the key's home nodes are down or cut off to leave a majority. Until then, a
 /// node that reaches no majority has to assume that the fault is its own, and must not let fallback nodes stand in.
 pub fn has_lost_majority(view: &View, key: &StorageKey, n: u8) -> bool {
-    homes(view, key, n).filter(|node| !view.nodes[usize::from(*node)].standing().is_lost()).count() < majority(n.into())
+    homes(view, key, n).filter(|node| !view.node(*node).standing().is_lost()).count() < majority(n.into())
 }
 
 /// The lost nodes that vote on none of these keys. Each key is given as its token and its database. If only this
@@ -245,7 +245,7 @@ pub fn unrelated_outages(view: &View, keys: impl IntoIterator<Item = (Token, u8)
         let partition = view.ring.partitions().of(token);
         let voters = homes_at(view, (token, database), voter_count(view, database));
         for home in voters.chain(other_homes(view, partition, database).unwrap_or_default().iter().copied()) {
-            absent.retain(|tag| *tag != view.nodes[usize::from(home)].tag);
+            absent.retain(|tag| *tag != view.node(home).tag);
             stays_local &= is_local(view, database) && !view.is_distant(home);
         }
     }
@@ -265,21 +265,20 @@ pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[NodeTag])
 /// The first home node that is reachable and not about to stop. Without a lease, this is a good guess at the first
 /// home, which is enough for reads. `avoid`: as in [`candidates`].
 pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
-    let serves = |node: u16| is_reachable(view, node, avoid) && !view.nodes[usize::from(node)].is_leaving();
+    let serves = |node: u16| is_reachable(view, node, avoid) && !view.node(node).is_leaving();
     homes(view, key, n).find(|node| usize::from(*node) == view.me || serves(*node))
 }
 
 /// The [`first_reachable_home`], unless that node is slow and another one is not.
 pub fn first_responsive_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Option<u16> {
-    let slow =
-        homes(view, key, n).map(|at| &view.nodes[usize::from(at)]).filter(|node| node.standing() != Standing::Serving);
+    let slow = homes(view, key, n).map(|at| view.node(at)).filter(|node| node.standing() != Standing::Serving);
     let avoided: SmallVec<[NodeTag; 8]> = slow.map(|node| node.tag).chain(avoid.iter().copied()).collect();
     first_reachable_home(view, key, n, &avoided).or_else(|| first_reachable_home(view, key, n, avoid))
 }
 
 /// A node's usual response time in microseconds. A slow node ranks last, even if only some of its responses are slow.
 pub fn typical_us(view: &View, node: u16) -> u32 {
-    let node = &view.nodes[usize::from(node)];
+    let node = view.node(node);
     if node.standing() == Standing::Serving { node.health.typical_us() } else { u32::MAX }
 }
 
@@ -289,24 +288,24 @@ pub fn fastest_other_home(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag
     let serves = |node: &u16| usize::from(*node) != view.me && is_reachable(view, *node, avoid);
     let others = || homes(view, key, n).filter(serves);
     let quickest_us = others().map(|node| typical_us(view, node)).min()?;
-    let is_leaving = |node: u16| view.nodes[usize::from(node)].is_leaving();
+    let is_leaving = |node: u16| view.node(node).is_leaving();
     others().min_by_key(|&node| (is_leaving(node), view.is_distant(node), rank(typical_us(view, node), quickest_us)))
 }
 
 fn is_reachable(view: &View, node: u16, avoid: &[NodeTag]) -> bool {
-    let node = &view.nodes[usize::from(node)];
+    let node = view.node(node);
     !avoid.contains(&node.tag) && node.is_reachable()
 }
 
 /// The nodes that may take part in a request for a key that has `n` home nodes, in preference order. This node is among
 /// them, unless it is in no ring. `avoid` lists the nodes that have just refused the request.
 pub fn candidates(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Candidates {
-    candidates_in(view, (view.ring.partitions().of(key.token()), key.database()), n, avoid)
+    candidates_in(view, (view.partition_of(key), key.database()), n, avoid)
 }
 
 /// The [`candidates`] for all keys of a database in one partition.
 pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8, avoid: &[NodeTag]) -> Candidates {
-    let (me, homes) = (view.me as u16, usize::from(view.policies[usize::from(database)].n));
+    let (me, homes) = (view.me as u16, usize::from(view.policy(database).n));
     let reachable = |node: u16| node == me || is_reachable(view, node, avoid);
     let listed = view.ring.preference(partition).iter().take(homes + FALLBACKS_MAX).copied().enumerate();
     let fallback = |node| Candidate { node, reachable: reachable(node), ..Candidate::default() };
@@ -333,11 +332,11 @@ fn localize(view: &View, (partition, database): (Partition, u8), n: u8, candidat
     let voters_in = |ring: &Ring, policy: Policy, count: u8| {
         let homes = ring.homes(partition, policy.n.into());
         let voters = own_voters(view, homes, count);
-        let left = voters.iter().filter(|node| !view.nodes[usize::from(**node)].standing().is_lost()).count();
+        let left = voters.iter().filter(|node| !view.node(**node).standing().is_lost()).count();
         // As in a partition, other nodes then stand in. Learners have the data, which fallback nodes lack.
         if left < usize::from(policy.r.max(policy.w)) { Nodes::from_slice(homes) } else { voters }
     };
-    let read = voters_in(&view.ring, view.policies[usize::from(database)], n);
+    let read = voters_in(&view.ring, view.policy(database), n);
     let other = view.other.as_ref().map_or_else(Nodes::new, |other| {
         let policy = other.policies[usize::from(database)];
         // A connection's own W may need more voters than the database's.
@@ -354,7 +353,7 @@ fn localize(view: &View, (partition, database): (Partition, u8), n: u8, candidat
 /// Whether a node is distant or does not keep up, and its link has so much unacknowledged data that it should get no
 /// more than necessary.
 pub fn has_full_link(view: &View, node: u16) -> bool {
-    let node = &view.nodes[usize::from(node)];
+    let node = view.node(node);
     (node.is_distant || !node.standing().keeps_up()) && node.link.as_ref().is_some_and(|link| link.is_full())
 }
 
@@ -368,7 +367,7 @@ pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
         return candidates;
     }
     let homes = || candidates.iter().filter(|candidate| candidate.home);
-    let is_dead = |candidate: &Candidate| view.nodes[usize::from(candidate.node)].is_dead;
+    let is_dead = |candidate: &Candidate| view.node(candidate.node).is_dead;
     if view.phase.is_copying() && !(homes().any(is_dead) && may_stand_in(view, homes().count())) {
         candidates.retain(|candidate| candidate.home || !candidate.other_home);
     }
@@ -378,10 +377,10 @@ pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
 /// Whether this node is a home node of the key in the write-only ring, but not in the ring that serves reads. This is
 /// false if a home node there is dead, because this node then still serves reads as its fallback node.
 pub fn is_other_home(view: &View, key: &StorageKey) -> bool {
-    let (me, partition) = (view.me as u16, view.ring.partitions().of(key.token()));
+    let (me, partition) = (view.me as u16, view.partition_of(key));
     let is_other = other_homes(view, partition, key.database()).is_some_and(|homes| homes.contains(&me));
-    let is_me_or_dead = |home: u16| home == me || view.nodes[usize::from(home)].is_dead;
-    is_other && !homes(view, key, view.policies[usize::from(key.database())].n).any(is_me_or_dead)
+    let is_me_or_dead = |home: u16| home == me || view.node(home).is_dead;
+    is_other && !homes(view, key, view.policy_of(key).n).any(is_me_or_dead)
 }
 
 #[cfg(test)]

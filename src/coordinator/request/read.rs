@@ -209,7 +209,7 @@ impl Dispatch<'_> {
 
     /// Whether a frame is about to be sent to this node anyway.
     fn is_written_to(&self, node: u16) -> bool {
-        let link = &self.ctx.view.nodes[usize::from(node)].link;
+        let link = &self.ctx.view.node(node).link;
         self.outbound.has_frame(node) || link.as_ref().is_some_and(|link| link.is_gathering())
     }
 
@@ -218,7 +218,7 @@ impl Dispatch<'_> {
         if self.ctx.coordinator.hedge_percentile() == 0 {
             return None;
         }
-        let tail = |home: u16| self.ctx.view.nodes[usize::from(home)].health.tail();
+        let tail = |home: u16| self.ctx.view.node(home).health.tail();
         let least = homes.filter_map(tail).min();
         Some(least.map_or(HEDGE_DELAY_UNMEASURED, |least| least.max(HEDGE_DELAY_MIN)))
     }

@@ -85,10 +85,7 @@ impl RemoteWrites {
     pub fn add_homes(&self, nodes: &mut BTreeSet<NodeTag>) -> bool {
         let view = self.coordinator.glance();
         self.writes.iter().all(|RemoteWrite { key, confirmed_in, .. }| {
-            let homes = view
-                .ring
-                .homes(view.ring.partitions().of(key.token()), view.policies[usize::from(key.database())].n.into());
-            nodes.extend(homes.iter().map(|home| view.nodes[usize::from(*home)].tag));
+            nodes.extend(view.read_homes(key).iter().map(|home| view.node(*home).tag));
             confirmed_in.get() == Some(&view.ring_fingerprint)
         })
     }

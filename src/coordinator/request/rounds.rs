@@ -182,7 +182,7 @@ impl<'a> Rounds<'a> {
             if self.coordinator.locks.is_locked(read.key.token())
                 && let Some(node) = fastest_other_home(&view, &read.key, policy(&view, read).n, &self.attempts.avoid)
             {
-                assignment.add(&read.key, view.nodes[usize::from(node)].tag);
+                assignment.add(&read.key, view.node(node).tag);
             }
         }
     }

@@ -86,7 +86,7 @@ impl Scan {
         let ask = |request: RangeRequest, limit| {
             let count = Count { database: self.database, slots: slots(&request, partition_ranges) };
             let (coordinator, unknown, runs) = (self.coordinator.clone(), unknown.clone(), count.slots.len());
-            let link = view.nodes[usize::from(request.node)].link.clone();
+            let link = view.node(request.node).link.clone();
             async move {
                 let counted = match link {
                     Some(link) => read_counts(&link.ask(count.into_body(), limit).await.ok()?, runs).ok().flatten(),

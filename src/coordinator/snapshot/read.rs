@@ -19,7 +19,7 @@ use crate::dynamo::scan::Position;
 use crate::dynamo::scan::merge::NodePage;
 use crate::dynamo::scan::slot_ranges::{PartitionRange, joined};
 use crate::dynamo::transaction::homes::majority;
-use crate::membership::view::View;
+use crate::membership::view::{Node, View};
 use crate::repair::pieces::borrow::{Failed, Loan, open_here};
 use crate::repair::pieces::merged::MergedCopies;
 use crate::runtime::background;
@@ -69,14 +69,6 @@ fn by_node<T>(items: impl Iterator<Item = (u16, T)>) -> BTreeMap<u16, Vec<T>> {
 }
 
 impl Snapshot {
-    fn homes_in(&self, database: u8, partition: Partition) -> &[u16] {
-        self.view.ring.homes(partition, self.view.policies[usize::from(database)].n.into())
-    }
-
-    fn homes(&self, key: &StorageKey) -> &[u16] {
-        self.homes_in(key.database(), self.view.ring.partitions().of(key.token()))
-    }
-
     /// Fails unless enough of the home nodes of a database's partition have responded.
     fn check_coverage(
         &self,
@@ -87,14 +79,14 @@ impl Snapshot {
         if self.view.covers(self.coverage, (database, partition), &responded) {
             return Ok(());
         }
-        let homes = self.homes_in(database, partition);
+        let homes = self.view.read_homes_in(partition, database);
         let answered = homes.iter().filter(|home| responded(**home)).count();
         Err(Failure::ReadShort { answered: answered as u8, needed: majority(homes.len()).max(answered + 1) as u8 })
     }
 
     /// Fails unless these copies of a key, each given with its node, are enough.
     fn check_copies<T>(&self, key: &StorageKey, copies: &[(u16, T)]) -> Result<(), Failure> {
-        let partition = self.view.ring.partitions().of(key.token());
+        let partition = self.view.partition_of(key);
         self.check_coverage(key.database(), partition, |home| copies.iter().any(|(node, _)| *node == home))
     }
 
@@ -122,7 +114,7 @@ impl Snapshot {
         ranges: &[PartitionRange],
         keys_max: u32,
     ) -> Result<Vec<NodePage>, Failure> {
-        let homes = |range: &PartitionRange| self.homes_in(database, range.partition);
+        let homes = |range: &PartitionRange| self.view.read_homes_in(range.partition, database);
         let shares = by_node(ranges.iter().flat_map(|range| homes(range).iter().map(|home| (*home, range.slots))));
         let responses = self.ask_holders(&shares, |slots| {
             let request = KeysRequest {
@@ -154,7 +146,7 @@ impl Snapshot {
 
     /// Opens the copies of a key for reading in pieces, through the links of the `current` view.
     pub async fn borrow_copies<'a>(&self, current: &'a View, key: &StorageKey) -> Result<MergedCopies<'a>, Failed> {
-        let (homes, me, mut opened) = (self.homes(key), self.view.me as u16, Vec::new());
+        let (homes, me, mut opened) = (self.view.read_homes(key), self.view.me as u16, Vec::new());
         if let Some(local) = self.snapshots.get(self.id).filter(|_| homes.contains(&me))
             && let Ok((copy, is_complete)) = open_here(&local.replica, key, false).await
         {
@@ -164,15 +156,14 @@ impl Snapshot {
         for (node, response) in self.ask_holders(&others, |_| Request::Lend(key.clone())).await {
             if let Response::Lent(body) = response
                 && let Ok((copy, is_complete)) = read_opened(&body)
-                && let Some(at) = current.index_of(&self.view.nodes[usize::from(node)].id)
-                && let Some(link) = &current.nodes[at].link
+                && let Some(Node { link: Some(link), .. }) = current.node_of(&self.view.node(node).id)
             {
                 opened.extend(is_complete.then_some((node, copy.map(|loan| Loan::Remote(link, loan)))));
             }
         }
         self.check_copies(key, &opened).map_err(|_| Failed::Remote)?;
         let opened = Vec::from_iter(opened.into_iter().map(|(_, copy)| copy));
-        Ok(MergedCopies::new(key, opened, self.view.policies[usize::from(key.database())].conflict))
+        Ok(MergedCopies::new(key, opened, self.view.policy_of(key).conflict))
     }
 
     pub(in crate::coordinator) async fn read(
@@ -209,7 +200,7 @@ impl Snapshot {
     async fn read_agreed(&self, operations: &[Operation]) -> Vec<Option<Object>> {
         let (view, mut agreed) = (&self.view, vec![None; operations.len()]);
         let shares = by_node(operations.iter().enumerate().filter_map(|(at, Operation { key, .. })| {
-            let reachable = self.homes(key).iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
+            let reachable = self.view.read_homes(key).iter().filter(|home| view.node(**home).is_reachable());
             Some((*reachable.min_by_key(|home| usize::from(**home) != view.me)?, (at, self.agreed_digest(key)?)))
         }));
         let request = |share: &[(usize, Digest)]| {
@@ -247,7 +238,8 @@ impl Snapshot {
     async fn inspect_copies(&self, operations: &[Operation], bytes_max: u64) -> Vec<KeyRead> {
         let key = |at: &usize| operations[*at].key.clone();
         let shares = by_node(
-            (0..operations.len()).flat_map(|at| self.homes(&operations[at].key).iter().map(move |home| (*home, at))),
+            (0..operations.len())
+                .flat_map(|at| self.view.read_homes(&operations[at].key).iter().map(move |home| (*home, at))),
         );
         let mut copies = vec![Vec::new(); operations.len()];
         for (node, response) in
@@ -291,7 +283,7 @@ impl Snapshot {
             for (at, copy) in &shares[&node] {
                 let read = &mut reads[*at];
                 if let Some(object) = objects.next().flatten().and_then(|bytes| Object::decode(&bytes).ok()) {
-                    let conflict = self.view.policies[usize::from(read.key.database())].conflict;
+                    let conflict = self.view.policy_of(&read.key).conflict;
                     read.merged = std::mem::take(&mut read.merged).merge(object, conflict);
                     read.merged_digests.push(read.copies[*copy].1.digest);
                 } else {

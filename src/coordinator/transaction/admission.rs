@@ -190,8 +190,7 @@ impl Coordinator {
     /// for lack of a majority.
     fn are_undecidable(&self, from: NodeTag, keys: &[StorageKey]) -> bool {
         let view = self.view();
-        let has_majority =
-            |key| Scope::at(from).homes(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());
+        let has_majority = |key| Scope::at(from).homes(&view, key).has_majority(|node| view.node(node).is_reachable());
         let policy = |key: &StorageKey| self.session_policy(key.database(), (None, None));
         let tokens = keys.iter().map(|key| (key, lock_token(&view, from, key)));
         let mut locked = tokens.filter(|(_, token)| self.locks.is_locked(*token)).peekable();

@@ -89,7 +89,7 @@ impl<'a> Calls<'a> {
                 self.send_here(request.clone());
                 continue;
             }
-            let (node, respond) = (&view.nodes[usize::from(to)], self.expect(to));
+            let (node, respond) = (view.node(to), self.expect(to));
             match node.link.as_ref().filter(|_| node.is_reachable()) {
                 Some(link) => {
                     let body = encoded.take().unwrap_or_else(|| frame_body(request.body()));
@@ -140,10 +140,9 @@ impl<'a> Calls<'a> {
     /// Shortens a round that has enough responses. It no longer waits for nodes that are suspected to be down, or
     /// that are behind a congested link.
     pub fn wait_only_for_stragglers(&mut self, extra: Duration) {
-        let is_backlogged = |node: u16| {
-            self.view.nodes[usize::from(node)].standing() == Standing::Lagging || has_full_link(self.view, node)
-        };
-        self.pending.retain(|node| !self.view.nodes[usize::from(*node)].health.is_suspected() && !is_backlogged(*node));
+        let is_backlogged =
+            |node: u16| self.view.node(node).standing() == Standing::Lagging || has_full_link(self.view, node);
+        self.pending.retain(|node| !self.view.node(*node).health.is_suspected() && !is_backlogged(*node));
         self.deadline = self.deadline.min(Instant::now() + self.participant.peers.straggler_wait() + extra);
     }
 }

@@ -110,10 +110,10 @@ impl<'a> Distribution<'a> {
                 self.calls.wait_only_for_stragglers(processing_time);
             }
         }
-        let missed: Vec<NodeTag> = self.missing.iter().map(|node| self.view.nodes[usize::from(*node)].tag).collect();
+        let missed: Vec<NodeTag> = self.missing.iter().map(|node| self.view.node(*node).tag).collect();
         missed.iter().for_each(|node| self.participant.replica.in_flight.miss(*node));
         let (has_applied, is_dead) =
-            (|node: u16| !self.missing.contains(&node), |node: u16| self.view.nodes[usize::from(node)].is_dead);
+            (|node: u16| !self.missing.contains(&node), |node: u16| self.view.node(node).is_dead);
         (missed, self.proposal.placement.homes.iter().all(|homes| homes.can_end_group(has_applied, is_dead)))
     }
 
@@ -155,7 +155,7 @@ impl<'a> Learners<'a> {
         while let Some((from, response)) = self.calls.next().await {
             self.missing.retain(|node| *node != from || response != Response::Done);
         }
-        let missed: Vec<NodeTag> = self.missing.iter().map(|node| self.view.nodes[usize::from(*node)].tag).collect();
+        let missed: Vec<NodeTag> = self.missing.iter().map(|node| self.view.node(*node).tag).collect();
         missed.iter().for_each(|node| self.participant.replica.in_flight.miss(*node));
         missed
     }

@@ -239,7 +239,7 @@ pub(super) struct Held {
 impl Held {
     /// Whether the group cannot be recovered, because a majority that it needs is unreachable.
     fn is_stuck(&self, view: &View) -> bool {
-        let is_down = |node: &NodeTag| view.index_of_tag(*node).is_some_and(|at| !view.nodes[at].is_reachable());
+        let is_down = |node: &NodeTag| view.node_of_tag(*node).is_some_and(|node| !node.is_reachable());
         !self.missing_nodes.is_empty() && self.missing_nodes.iter().all(is_down)
     }
 

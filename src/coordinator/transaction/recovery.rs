@@ -60,9 +60,9 @@ pub(super) struct Unresolved(Vec<NodeTag>);
 impl Unresolved {
     /// The failure of a step that needed a majority of each of these sets.
     fn of(view: &View, mut sets: impl Iterator<Item = Homes>) -> Unresolved {
-        let node = |at: u16| &view.nodes[usize::from(at)];
-        let short = sets.find(|homes| !homes.can_end_group(|at| node(at).is_reachable(), |at| node(at).is_dead));
-        let nodes = short.iter().flat_map(Homes::all).map(node);
+        let short =
+            sets.find(|homes| !homes.can_end_group(|at| view.node(at).is_reachable(), |at| view.node(at).is_dead));
+        let nodes = short.iter().flat_map(Homes::all).map(|at| view.node(at));
         Unresolved(nodes.filter(|node| !node.is_reachable() && !node.is_dead).map(|node| node.tag).collect())
     }
 
@@ -94,7 +94,7 @@ impl Participant {
 
     /// How long a group may be silent before this node tries to resolve it.
     fn patience(&self, view: &View, entry: &Entry) -> Duration {
-        match view.index_of_tag(entry.header.id.executor).map(|at| &view.nodes[at]) {
+        match view.node_of_tag(entry.header.id.executor) {
             Some(node) if node.is_reachable() => ASK_AFTER + 3 * self.peers.round_trip(),
             // The executor cannot be asked, but is still connected, so the fault may be this node's own.
             Some(node) if node.link.as_ref().is_some_and(|link| link.incoming().is_some()) => self.silence_max(),
@@ -159,7 +159,7 @@ impl Participant {
             if self.is_running_at(&view, group.id.executor, group).await {
                 return Ok(());
             }
-            if view.index_of_tag(group.id.executor).is_some_and(|at| view.nodes[at].is_reachable()) {
+            if view.node_of_tag(group.id.executor).is_some_and(|node| node.is_reachable()) {
                 // The response uses another connection than the release, and may have overtaken it.
                 sleep(TICK).await;
             }

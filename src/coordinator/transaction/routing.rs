@@ -50,7 +50,7 @@ fn may_execute(view: &View, node: u16, database: u8) -> bool {
 }
 
 fn has_majority_in_region(view: &View, homes: &[u16], node: u16) -> bool {
-    let region = |node: u16| &view.nodes[usize::from(node)].region;
+    let region = |node: u16| &view.node(node).region;
     homes.iter().filter(|home| region(**home) == region(node)).count() >= majority(homes.len())
 }
 
@@ -107,7 +107,7 @@ impl Routing {
         let view = self.participant.peers.glance();
         keys.iter().all(|key| {
             let homes = homes(&view, *key, database);
-            let reachable = homes.iter().filter(|home| view.nodes[usize::from(**home)].is_reachable());
+            let reachable = homes.iter().filter(|home| view.node(**home).is_reachable());
             reachable.count() >= majority(homes.len()).max(w.into())
         })
     }
@@ -183,8 +183,7 @@ impl Routing {
                 continue;
             }
             // A node without a copy would pay a round trip for each command on a large collection.
-            let has_copy =
-                homes(&view, key, database).iter().any(|at| view.nodes[usize::from(*at)].tag == holder.executor);
+            let has_copy = homes(&view, key, database).iter().any(|at| view.node(*at).tag == holder.executor);
             let executor = if has_copy { me.min(holder.executor) } else { me };
             self.add_detour(key, executor);
             let body = [vec![DATA, RequestKind::Detour as u8], encode(&(key.0, executor))].concat();

@@ -51,7 +51,7 @@ pub fn needs_spare(node: &Node) -> bool {
 #[inline]
 pub fn lock_token(view: &View, from: NodeTag, key: &StorageKey) -> Token {
     let is_spare = is_local(view, key.database())
-        && view.index_of_tag(from).is_some_and(|at| view.nodes[at].is_distant)
+        && view.node_of_tag(from).is_some_and(|node| node.is_distant)
         && Scope::at(from).writing_region(view, key) != Some(&view.own().region);
     if is_spare { spare_token(key) } else { key.token() }
 }
@@ -77,7 +77,7 @@ fn local_lists(view: &View, database: u8) -> [Option<&MemberList>; 2] {
 
 /// A node's region in one ring. A ring change can move it to another.
 fn region_in<'a>(view: &'a View, list: &'a MemberList, node: u16) -> &'a str {
-    let node = &view.nodes[usize::from(node)];
+    let node = view.node(node);
     if view.other.is_none() {
         return &node.region;
     }
@@ -86,8 +86,8 @@ fn region_in<'a>(view: &'a View, list: &'a MemberList, node: u16) -> &'a str {
 
 /// All home nodes of a key.
 fn all_homes(view: &View, key: &StorageKey) -> Homes {
-    let other = other_homes(view, view.ring.partitions().of(key.token()), key.database());
-    let n = view.policies[usize::from(key.database())].n;
+    let other = other_homes(view, view.partition_of(key), key.database());
+    let n = view.policy_of(key).n;
     Homes::new(homes(view, key, n).collect(), other.unwrap_or_default().into())
 }
 
@@ -131,10 +131,10 @@ impl Scope {
 
     /// In a regional database with many copies, a majority of them can miss a plain write of the executor's region.
     fn global_homes(self, view: &View, key: &StorageKey) -> Homes {
-        let (mut homes, policy) = (all_homes(view, key), view.policies[usize::from(key.database())]);
+        let (mut homes, policy) = (all_homes(view, key), view.policy_of(key));
         if view.is_regional(policy) && policy.n > VOTERS + 1 {
             let near = view.index_of_tag(self.executor).map(|at| at as u16);
-            let own = voters(&homes.read, VOTERS, near, |node| &view.nodes[usize::from(node)].region);
+            let own = voters(&homes.read, VOTERS, near, |node| &view.node(node).region);
             homes.own_region = Some(Box::new(Homes::new(own, Nodes::new())));
         }
         homes

@@ -95,7 +95,7 @@ impl Unlocked {
         if copies.is_empty() || participant.read_leases.prove(&copies) {
             return true;
         }
-        self.peers.retain(|node| view.nodes[usize::from(*node)].standing().keeps_up());
+        self.peers.retain(|node| view.node(*node).standing().keeps_up());
         self.peers.sort_by_key(|node| typical_us(view, *node));
         let mut patience = HEDGE_DELAY + 2 * participant.peers.round_trip();
         let mut calls = Calls::new(participant, view, participant.peers.request_timeout());

@@ -41,7 +41,7 @@ pub(in crate::repair) async fn compare_with(
     peer: usize,
     urgency: Urgency<'_>,
 ) -> Result<u64, Broken> {
-    let shared = |database: u8| shared(view, peer, usize::from(view.policies[usize::from(database)].n));
+    let shared = |database: u8| shared(view, peer, database);
     compare_partitions(membership, replica, view, (peer, urgency), Direction::Both, &shared).await
 }
 
@@ -77,7 +77,7 @@ pub(in crate::repair) async fn compare_partitions(
             postponed = Some(Broken::Moot);
             continue;
         }
-        let conflict = view.policies[usize::from(database)].conflict;
+        let conflict = view.policy(database).conflict;
         let peer = Peer { link, replica, database, conflict, direction, urgency };
         let comparison = Comparison {
             peer,
@@ -159,10 +159,10 @@ pub(in crate::repair) async fn counts(
     Ok((mine, theirs))
 }
 
-/// Returns the partitions of which both this node and `peer` are home nodes when N is `n`.
-fn shared(view: &View, peer: usize, n: usize) -> Vec<u32> {
+/// Returns the partitions of which both this node and `peer` are home nodes in a database.
+fn shared(view: &View, peer: usize, database: u8) -> Vec<u32> {
     let both = |partition: &u32| {
-        let homes = view.ring.homes(Partition(*partition as u16), n);
+        let homes = view.read_homes_in(Partition(*partition as u16), database);
         [view.me, peer].iter().all(|node| homes.contains(&(*node as u16)))
     };
     (0..view.ring.partitions().count()).filter(both).collect()

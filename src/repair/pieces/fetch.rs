@@ -265,9 +265,9 @@ pub async fn from_all_homes(replica: &Arc<Replica>, view: &View, key: &StorageKe
     if !is_home(view, key) {
         return Err(Refusal::Old.into());
     }
-    let policy = view.policies[usize::from(key.database())];
-    for home in view.ring.homes(view.ring.partitions().of(key.token()), usize::from(policy.n)) {
-        let node = &view.nodes[usize::from(*home)];
+    let policy = view.policy_of(key);
+    for home in view.read_homes(key) {
+        let node = view.node(*home);
         match &node.link {
             Some(link) if node.is_reachable() => Fetch::new(replica, link, key, policy.conflict).any().await?,
             Some(_) => return Err(Failed::Remote),

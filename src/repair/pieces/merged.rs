@@ -46,12 +46,11 @@ impl<'a> MergedCopies<'a> {
         view: &'a View,
         key: &StorageKey,
     ) -> Result<MergedCopies<'a>, Failed> {
-        let policy = view.policies[usize::from(key.database())];
-        let mut homes = view.ring.homes(view.ring.partitions().of(key.token()), usize::from(policy.n)).to_vec();
+        let mut homes = view.read_homes(key).to_vec();
         homes.sort_by_key(|home| usize::from(*home) != view.me);
         let mut copies = Vec::new();
         for home in &homes {
-            let node = &view.nodes[usize::from(*home)];
+            let node = view.node(*home);
             let opened = match &node.link {
                 _ if usize::from(*home) == view.me => {
                     open_here(replica, key, false).await.map(|(copy, is_complete)| (copy.map(Loan::Local), is_complete))
@@ -61,7 +60,7 @@ impl<'a> MergedCopies<'a> {
             };
             copies.extend(opened.ok().and_then(|(copy, is_complete)| is_complete.then_some(copy)));
             if copies.len() > homes.len() / 2 {
-                return Ok(MergedCopies::new(key, copies, policy.conflict));
+                return Ok(MergedCopies::new(key, copies, view.policy_of(key).conflict));
             }
         }
         Err(Failed::Remote)

@@ -33,8 +33,8 @@ pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: P
             Some(Vec::new())
         }
         PiecesRequest::Offer(key, offer) => {
-            let link = view.nodes[view.index_of(&from)?].link.as_ref()?;
-            let fetch = Fetch::new(replica, link, &key, view.policies[usize::from(key.database())].conflict);
+            let link = view.node_of(&from)?.link.as_ref()?;
+            let fetch = Fetch::new(replica, link, &key, view.policy_of(&key).conflict);
             let accepted = accept(fetch, view, offer).await;
             accepted
                 .inspect_err(|error| tracing::debug!(%from, %error, "could not fetch an offered collection"))

@@ -146,7 +146,7 @@ impl Coordinator {
 
 /// Whether this is a write to a key with one copy, which needs neither a quorum read nor an fsync.
 fn is_plain(view: &View, operation: &Operation) -> bool {
-    let policy = &view.policies[usize::from(operation.key.database())];
+    let policy = view.policy_of(&operation.key);
     let needs_no_read = match &operation.kind {
         OperationKind::Edit(edit) => edit.uses_index(),
         kind => !matches!(kind, OperationKind::Sequence(_)),
@@ -159,7 +159,7 @@ fn write(ctx: &Ctx<'_>, run: &[Operation], (batch, count): (&mut Batch, &mut u64
     // The clock is read after the earlier reads, so that no write revives a key that they have found expired.
     let now_ms = ctx.now_ms();
     run.iter().all(|operation| {
-        let conflict = ctx.view.policies[usize::from(operation.key.database())].conflict;
+        let conflict = ctx.view.policy_of(&operation.key).conflict;
         let outcome = match ctx.coordinator.replica.apply(batch, operation, OtherCopies::None, (conflict, None), now_ms)
         {
             Ok(ref mut stored) => stored.take_outcome(),

@@ -49,7 +49,7 @@ impl InFlightBatch {
             let keys = operations().map(|Operation { key, .. }| (key.token(), key.database()));
             (forward::shared_request_body(operations()), effects, unrelated_outages(&self.view, keys))
         };
-        let link = &self.view.nodes[usize::from(node)].link;
+        let link = &self.view.node(node).link;
         if let Some(frozen_ms) = self.frozen_ms {
             put_trailer(&mut body, RequestKind::ForwardLockedAt, &frozen_ms);
         } else if self.holds_locks {
@@ -59,7 +59,7 @@ impl InFlightBatch {
         let early = matches!(effects, Effects::Recorded(_)).then(|| self.on_early_outcomes(node, ops.clone()));
         let done = move |result| match result {
             Forwarded::Answered(body) => {
-                in_flight.view.nodes[usize::from(node)].health.answered();
+                in_flight.view.node(node).health.answered();
                 in_flight.take_outcomes(node, &ops, forward::read_answer(&body, count).unwrap_or_default());
             }
             Forwarded::Lost(fates, holders) => {

@@ -88,7 +88,7 @@ impl InFlightBatch {
             } else {
                 RequestKind::Put
             };
-            match &self.view.nodes[usize::from(node)].link {
+            match &self.view.node(node).link {
                 Some(link) => link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
             }
@@ -100,7 +100,7 @@ impl InFlightBatch {
 
     /// Handles a peer's response to a frame, or the failure of the call.
     fn answered(self: &Arc<Self>, node: u16, ops: &[u32], result: Result<Bytes, CallError>, timing: Timing) {
-        let health = &self.view.nodes[usize::from(node)].health;
+        let health = &self.view.node(node).health;
         if !matches!(result, Err(CallError::NotSent | CallError::Lost)) {
             match timing.reads {
                 true => health.took(timing.took, self.coordinator.hedge_percentile()),
@@ -181,7 +181,7 @@ impl InFlightBatch {
             let results = responses.chunks(count / repairs.len()).map(|responses| responses.iter().any(has_result));
             in_flight.repaired(repairs, results.chain(std::iter::repeat(false)));
         };
-        match &self.view.nodes[usize::from(node)].link {
+        match &self.view.node(node).link {
             Some(link) => link.call(body, time, Box::new(done)),
             None => done(Err(CallError::NotSent)),
         }
@@ -192,7 +192,7 @@ impl InFlightBatch {
         let (replica, mut batch) = (&self.coordinator.replica, Batch::new());
         let results = Vec::from_iter(repairs.iter().map(|repair| {
             let ReadRepair { key, object, gc_watermark, .. } = &**repair;
-            let conflict = self.view.policies[usize::from(key.database())].conflict;
+            let conflict = self.view.policy_of(key).conflict;
             let merged = replica.merge_encoded(&mut batch, key, object, (*gc_watermark, false), conflict, None);
             self.coordinator.stats.read_repairs.fetch_add(merged.is_ok().into(), Ordering::Relaxed);
             merged.err().is_none_or(|refusal| has_result(&Response::Refused(refusal)))

@@ -25,7 +25,7 @@ pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operat
     let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.contact(view, node) == Contact::Skipped;
     MajorityFacts {
         is_required: coordinator.needs_majority(operation, policy),
-        is_lost: !homes_of(view, key).has_majority(|node| !view.nodes[usize::from(node)].standing().is_lost())
+        is_lost: !homes_of(view, key).has_majority(|node| !view.node(node).standing().is_lost())
             || (coordinator.locks.is_locked(key.token())
                 && coordinator.participant.may_overtake(
                     view,

@@ -239,7 +239,7 @@ impl Op {
     /// Gives a read to another coordinator if this node is behind the node `ahead`, and cannot store what it lacks.
     /// Returns false if the read stays here.
     fn hand_over(&mut self, ahead: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) -> bool {
-        let (coordinator, peer) = (ctx.coordinator, ctx.view.nodes[usize::from(ahead)].id);
+        let (coordinator, peer) = (ctx.coordinator, ctx.view.node(ahead).id);
         if self.decided || coordinator.replica.is_writable() || !coordinator.membership().has_sound_disk(peer) {
             return false;
         }
@@ -271,9 +271,9 @@ impl Op {
             }
             _ => return,
         };
-        let n = among_voters(ctx.view, ctx.view.policies[usize::from(self.key.database())]).n;
+        let n = among_voters(ctx.view, ctx.view.policy_of(&self.key)).n;
         let first = first_responsive_home(ctx.view, &self.key, n, &avoided)
-            .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
+            .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.node(*first).is_in_service());
         let (kind, node) = match purpose {
             Purpose::Read(kind @ (OperationKind::Query(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),
             Purpose::Read(kind) => (kind, if_behind),
@@ -356,7 +356,7 @@ impl Op {
                 }
                 let mut sends = machine.failed(node, sent);
                 if !self.decided && machine.verdict() == Verdict::Lost {
-                    sends.extend(machine.reach_again(|home| ctx.view.nodes[usize::from(home)].is_reachable()));
+                    sends.extend(machine.reach_again(|home| ctx.view.node(home).is_reachable()));
                 }
                 self.send(&sends, at, ctx, outbound);
             }
@@ -368,5 +368,5 @@ impl Op {
 }
 
 fn is_home(key: &StorageKey, ctx: &Ctx<'_>) -> bool {
-    homes(ctx.view, key, ctx.view.policies[usize::from(key.database())].n).any(|home| usize::from(home) == ctx.view.me)
+    homes(ctx.view, key, ctx.view.policy_of(key).n).any(|home| usize::from(home) == ctx.view.me)
 }

@@ -57,7 +57,7 @@ impl Outcomes {
         }
         let view = coordinator.glance();
         if !early.positions.is_empty()
-            && let Some(link) = view.index_of_tag(ticket.origin).and_then(|at| view.nodes[at].link.as_ref())
+            && let Some(link) = view.node_of_tag(ticket.origin).and_then(|node| node.link.as_ref())
         {
             link.tell(early.body());
         }

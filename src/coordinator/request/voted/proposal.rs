@@ -242,7 +242,7 @@ impl Proposal {
         (id, gc_watermark): (GroupId, Hlc),
         patch: Option<&Bytes>,
     ) -> Option<Bytes> {
-        let votes = |origin| self.draft.votes().nodes().any(|node| view.nodes[usize::from(node)].tag == origin);
+        let votes = |origin| self.draft.votes().nodes().any(|node| view.node(node).tag == origin);
         let mut tickets = self.operations.iter().flat_map(|queued| &queued.ticket);
         let is_worthwhile = !self.records.is_empty()
             && (self.policy.w, self.policy.dw) == (2, 0)
@@ -281,7 +281,7 @@ impl Proposal {
             timestamp: self.timestamp,
             holds_reads: self.cutoff_ms.is_some() || self.note.is_some(),
             is_offered_again: false,
-            voters: voters.map(|node| view.nodes[usize::from(node)].tag).collect(),
+            voters: voters.map(|node| view.node(node).tag).collect(),
         }
     }
 
@@ -319,7 +319,7 @@ impl Proposal {
         if effects.fails {
             self.fail((coordinator, view), actions);
         }
-        let copies = view.policies[usize::from(self.key.database())].n;
+        let copies = view.policy_of(&self.key).n;
         if let Some(state) =
             self.offer.state.take_if(|_| effects.replicates && (self.draft.acknowledged() < copies || is_moving))
         {

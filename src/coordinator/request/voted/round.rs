@@ -135,15 +135,13 @@ impl Round {
                     (policy(&view, operation), view.nodes.iter().filter(|node| node.is_reachable()));
                 voting > 0
                     && (policy.w <= 2
-                        || nodes().all(|node| view.nodes[usize::from(node)].is_reachable())
+                        || nodes().all(|node| view.node(node).is_reachable())
                         || (policy.sloppy
                             && view.nodes.len() > policy.n.into()
                             && reachable.count() >= policy.w.into()))
             };
             let can_record = |Queued { ticket, .. }: &Queued| {
-                ticket
-                    .iter()
-                    .all(|ticket| ticket.may_be_recorded_at(nodes().map(|node| view.nodes[usize::from(node)].tag)))
+                ticket.iter().all(|ticket| ticket.may_be_recorded_at(nodes().map(|node| view.node(node).tag)))
             };
             if !is_home
                 || budget.bytes == 0
@@ -211,7 +209,7 @@ impl Round {
             for (node, body, ops) in frames {
                 let round = waiting.clone();
                 let done = move |result: Result<Bytes, CallError>| round.responded(node, &ops, result);
-                match &waiting.view.nodes[usize::from(node)].link {
+                match &waiting.view.node(node).link {
                     Some(link) => link.call_from(waiting.sent, body, timeout, Box::new(done)),
                     None => done(Err(CallError::NotSent)),
                 }
@@ -224,7 +222,7 @@ impl Round {
 
     /// Handles a peer's votes on the proposals at `positions`, or the failure of the call.
     fn responded(self: &Arc<Self>, node: u16, positions: &[u32], result: Result<Bytes, CallError>) {
-        let (Node { health, tag, .. }, now) = (&self.view.nodes[usize::from(node)], Instant::now());
+        let (Node { health, tag, .. }, now) = (self.view.node(node), Instant::now());
         match &result {
             Ok(_) => health.answered(),
             Err(CallError::Late) => health.late(),

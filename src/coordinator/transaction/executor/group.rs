@@ -233,8 +233,7 @@ impl RunningGroup {
 
     /// Checks that a key may grow. An optimistic key is checked once it is locked.
     pub fn check_room(&self, key: &StorageKey) -> Result<(), Failure> {
-        let may_have_room =
-            |node: u16| !self.full.contains(&node) && self.view.nodes[usize::from(node)].is_in_service();
+        let may_have_room = |node: u16| !self.full.contains(&node) && self.view.node(node).is_in_service();
         match () {
             _ if self.has_room(key) || self.optimistic.contains_key(key) => Ok(()),
             // A node that was too slow to grant its lock may take the place of the full one in the next attempt.
@@ -244,7 +243,7 @@ impl RunningGroup {
     }
 
     fn tag(&self, node: u16) -> NodeTag {
-        self.view.nodes[usize::from(node)].tag
+        self.view.node(node).tag
     }
 
     /// Ends the turn of one transaction. `kept` is the W of its writes; with `None`, they are undone.

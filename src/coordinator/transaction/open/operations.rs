@@ -231,7 +231,7 @@ fn note_writes(group: &RunningGroup, operations: &[Operation], written: &mut Vec
             let others: Nodes = homes(view, &operation.key, policy.n).filter(|node| !nodes.contains(node)).collect();
             nodes.extend(others);
         }
-        let homes = nodes.into_iter().map(|at| view.nodes[usize::from(at)].tag).collect();
+        let homes = nodes.into_iter().map(|at| view.node(at).tag).collect();
         let needs = Written { homes, voters: voters as u8, w: policy.w };
         if !written.contains(&needs) {
             written.push(needs);

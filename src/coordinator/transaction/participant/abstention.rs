@@ -60,7 +60,7 @@ impl Participant {
         calls.send_to_all(nodes, &Request::ListGroups);
         while let Some((from, response)) = calls.next().await {
             if let Response::Groups(now, groups) = response {
-                lists.insert(view.nodes[usize::from(from)].tag, (now, groups));
+                lists.insert(view.node(from).tag, (now, groups));
             }
         }
         lists
@@ -90,7 +90,7 @@ impl Participant {
     /// Returns whether no earlier group is open, and every executor has either responded or been barred.
     async fn survey_groups(self: &Arc<Self>, findings: &mut Findings) -> bool {
         let view = self.peers.view();
-        let (neighbors, node) = (neighbors(&view), |at: &u16| &view.nodes[usize::from(*at)]);
+        let (neighbors, node) = (neighbors(&view), |at: &u16| view.node(*at));
         if view.cluster_id == 0 || !neighbors.iter().map(node).all(|node| node.is_dead || node.is_reachable()) {
             return false;
         }
@@ -121,7 +121,7 @@ impl Participant {
         executors: &[NodeTag],
         findings: &mut Findings,
     ) -> Option<Vec<GroupId>> {
-        let tag = |at: u16| view.nodes[usize::from(at)].tag;
+        let tag = |at: u16| view.node(at).tag;
         let (mut calls, mut open) = (Calls::new(self, view, self.peers.request_timeout()), Vec::new());
         for &at in neighbors.iter().filter(|_| !is_broken(Mutation::SilentExecutorNotBarred)) {
             let new = executors.iter().copied().filter(|executor| !findings.bars.contains(&(tag(at), *executor)));

@@ -140,7 +140,7 @@ impl Slices<'_> {
             return false;
         }
         let (replica, mut bytes) = (&self.participant.replica, write.bytes());
-        let conflict = self.view.policies[usize::from(write.key.database())].conflict;
+        let conflict = self.view.policy_of(&write.key).conflict;
         self.bytes += bytes;
         match reads_whole {
             true => bytes += replica.paged_bytes(&write.key),

@@ -48,7 +48,7 @@ type Peers = SmallVec<[(u16, Peer); 4]>;
 
 /// The home nodes that order the plain commands of this node's region.
 pub(super) fn voters(view: &View, key: &StorageKey) -> Nodes {
-    homes(view, key, among_voters(view, view.policies[usize::from(key.database())]).n).collect()
+    homes(view, key, among_voters(view, view.policy_of(key)).n).collect()
 }
 
 fn name(key: &StorageKey) -> (Token, u8) {
@@ -133,7 +133,7 @@ impl Participant {
                 continue;
             }
             let others: Vec<Peer> = peers.iter().filter(|(node, _)| homes.is_read(*node)).map(|peer| peer.1).collect();
-            let policy = view.policies[usize::from(key.database())];
+            let policy = view.policy_of(key);
             let trust = Comparison { policy, others: &others, fsyncs_always, uptime }.trust();
             self.report(trust);
             if trust == Trust::Withheld {
@@ -198,7 +198,7 @@ impl Participant {
         let (copies, mut settled) = (self.inspect(&keys).await.summaries, Vec::new());
         for ((votes, peers), own) in lost.values().zip(found).zip(copies) {
             let absent = peers.iter().filter(|peer| peer.1 == Peer::Down);
-            let absent: Vec<NodeTag> = absent.map(|(node, _)| view.nodes[usize::from(*node)].tag).collect();
+            let absent: Vec<NodeTag> = absent.map(|(node, _)| view.node(*node).tag).collect();
             // Another region's write proves nothing about a transaction, whose other keys would show only half of it.
             let may_be_remote = votes[0].is_offered_again && is_local(&view, votes[0].key.database());
             let (own, compared) = (own.unwrap_or_default(), if may_be_remote { 0 } else { peers.len() - absent.len() });
@@ -248,7 +248,7 @@ impl Participant {
         let (mut found, mut shares) = (vec![Peers::new(); keys.len()], BTreeMap::<u16, Vec<usize>>::new());
         for (at, nodes) in asked.into_iter().enumerate() {
             for other in nodes.into_iter().filter(|node| usize::from(*node) != view.me) {
-                let node = &view.nodes[usize::from(other)];
+                let node = view.node(other);
                 found[at].push((other, if node.is_dead { Peer::Incomplete } else { Peer::Down }));
                 if !node.is_dead && node.standing() < Standing::Unheard {
                     shares.entry(other).or_default().push(at);
@@ -268,7 +268,7 @@ impl Participant {
                 Response::Queued => return Err(Response::Queued),
                 _ => continue,
             };
-            let node = view.nodes[usize::from(from)].tag;
+            let node = view.node(from).tag;
             for (at, summary) in shares[&from].iter().zip(copies.summaries) {
                 let state = if is_sure && summary.is_some() { Peer::Complete } else { Peer::Incomplete };
                 found[*at].iter_mut().filter(|peer| peer.0 == from).for_each(|peer| peer.1 = state);
@@ -285,8 +285,7 @@ impl Participant {
         loop {
             // A write of the other home nodes can settle a vote too, but only asking them reveals it.
             let (view, is_recheck) = (self.peers.view(), Instant::now() + VOTER_POLL >= recheck_at);
-            let is_heard =
-                |tag: &NodeTag| view.index_of_tag(*tag).is_some_and(|at| view.nodes[at].standing().is_heard());
+            let is_heard = |tag: &NodeTag| view.node_of_tag(*tag).is_some_and(|node| node.standing().is_heard());
             let mut votes = gate.collect_garbage(self.replica.gc_watermark());
             votes.retain(|vote| !vote.is_offered_again && (is_recheck || vote.voters.iter().any(is_heard)));
             drop(view);

@@ -195,7 +195,7 @@ impl Participant {
         offload::begin_if(offload::is_large(keys.len(), 0)).await;
         let mut asked: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
         let mut missing = Vec::with_capacity(keys.len());
-        let is_dead = |node: u16| view.nodes[usize::from(node)].is_dead;
+        let is_dead = |node: u16| view.node(node).is_dead;
         for (at, key) in keys.iter().enumerate() {
             let homes = scope.homes(view, key);
             let is_home = homes.all().chain(homes.learners.iter().copied()).any(|home| usize::from(home) == view.me);
@@ -214,7 +214,7 @@ impl Participant {
                 let Some(summary) = summary else { continue };
                 missing[*at] = missing[*at].saturating_sub(1);
                 if usize::from(node) != view.me {
-                    sources.push(Source { key: keys[*at].clone(), node: view.nodes[usize::from(node)].tag, summary });
+                    sources.push(Source { key: keys[*at].clone(), node: view.node(node).tag, summary });
                 }
             }
         }
@@ -245,7 +245,7 @@ impl Participant {
         for (at, key) in keys.iter().enumerate() {
             placement.add(at, homes_of(view, key));
         }
-        let (tag, time) = (|node: u16| view.nodes[usize::from(node)].tag, self.peers.request_timeout());
+        let (tag, time) = (|node: u16| view.node(node).tag, self.peers.request_timeout());
         let (mut calls, mut sources) = (Calls::new(self, view, time), vec![Vec::new(); keys.len()]);
         for (node, share) in placement.shares.iter().filter(|(node, _)| holders.contains(&tag(**node))) {
             calls.send(*node, Request::Inspect(share.iter().map(|at| keys[*at as usize].clone()).collect()));

@@ -346,7 +346,7 @@ impl Participant {
         let (true, Some(Decision::Commit(writes))) = (group.needs_fsync, decision) else { return false };
         let view = self.peers.glance();
         (!group.acceptors.contains(&view.own().tag) || is_broken(Mutation::AcceptorSkipsFsync))
-            && writes.iter().all(|write| view.policies[usize::from(write.key.database())].dw == 0)
+            && writes.iter().all(|write| view.policy_of(&write.key).dw == 0)
     }
 
     /// Whether this node is the group's executor, and the other acceptors will probably decide without its vote.
@@ -436,7 +436,7 @@ impl Participant {
         let (view, state) = (self.peers.view(), self.state.lock());
         let open = state.groups.values().filter(|entry| entry.has_open_proposal() && !entry.held.is_stuck(&view));
         let mut open = Vec::from_iter(open.map(|entry| entry.header.id));
-        let has_majority = |key| homes_of(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());
+        let has_majority = |key| homes_of(&view, key).has_majority(|node| view.node(node).is_reachable());
         let lost = self.lost_drafts.lock();
         open.extend(lost.iter().filter(|lost| has_majority(&lost.0.bases[0].0)).map(|lost| lost.0.id));
         open.sort_unstable();

@@ -334,10 +334,10 @@ impl Participant {
         let mut is_insisting = false;
         loop {
             let mut calls = Calls::new(self, view, self.peers.request_timeout()).extended(self.peers.lock_wait_max());
-            let node = |at: &u16| &view.nodes[usize::from(*at)];
-            let asked: Nodes = others.iter().copied().filter(|at| node(at).standing().is_heard()).collect();
+            let asked: Nodes = others.iter().copied().filter(|at| view.node(*at).standing().is_heard()).collect();
             calls.send_to_all(&asked, &Request::OfferAgain(offers.clone()));
-            let (mut votes, mut without_data) = (Vec::new(), others.iter().filter(|at| node(at).is_dead).count());
+            let (mut votes, mut without_data) =
+                (Vec::new(), others.iter().filter(|at| view.node(**at).is_dead).count());
             while !votes.iter().any(|vote| matches!(vote, Vote::Accepted | Vote::Superseded))
                 && let Some((_, response)) = calls.next().await
             {

@@ -208,7 +208,7 @@ impl Participant {
             NewState::Object(object) => replica.is_slow_to_merge(key, object),
             NewState::Changes(_) => false,
         };
-        let conflict = |write: &Write| view.policies[usize::from(write.key.database())].conflict;
+        let conflict = |write: &Write| view.policy_of(&write.key).conflict;
         let merge = |batch: &mut Batch| {
             writes.iter().all(|write| replica.merge_committed(batch, write, conflict(write)).is_ok())
         };
@@ -234,11 +234,11 @@ struct Acceptance<'a> {
 /// The part of a copy that a draft of the node `from` must have seen, and the part that can have superseded that draft.
 /// The writes of other regions are concurrent with the draft, and merge with it.
 fn ordered_parts(view: &View, (key, from): (&StorageKey, NodeTag), copy: &Summary) -> (Summary, Summary) {
-    let policy = view.policies[usize::from(key.database())];
+    let policy = view.policy_of(key);
     if !view.is_regional(policy) {
         return (copy.clone(), copy.clone());
     }
-    let region = |node: NodeTag| view.index_of_tag(node).map(|at| &view.nodes[at].region);
+    let region = |node: NodeTag| view.node_of_tag(node).map(|node| &node.region);
     let [global, own] =
         [None, Scope::at(from).writing_region(view, key)].map(|region| replacing_epoch(transaction_epoch(key, region)));
     let (mut ordered, mut deciding) = (Summary { digest: copy.digest, ..Summary::default() }, Summary::default());

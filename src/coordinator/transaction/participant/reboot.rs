@@ -131,7 +131,7 @@ impl Participant {
         group: &GroupHeader,
         writes: &[Write],
     ) -> Arc<[Write]> {
-        let is_acceptor = |node: &u16| group.acceptors.contains(&view.nodes[usize::from(*node)].tag);
+        let is_acceptor = |node: &u16| group.acceptors.contains(&view.node(*node).tag);
         let mut doubtful = Placement::default();
         for (at, write) in writes.iter().enumerate().filter(|_| !is_broken(Mutation::RecoversForgottenWrites)) {
             let homes = Scope::of(group).homes(view, &write.key);

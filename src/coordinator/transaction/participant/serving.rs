@@ -162,7 +162,7 @@ impl Participant {
     fn is_needed_for(&self, keys: &[StorageKey]) -> bool {
         let view = self.peers.glance();
         let is_writable = |at: u16| {
-            let node = &view.nodes[usize::from(at)];
+            let node = view.node(at);
             node.is_in_service() && self.peers.membership.has_sound_disk(node.id)
         };
         !keys.iter().all(|key| homes_of(&view, key).has_majority(is_writable))

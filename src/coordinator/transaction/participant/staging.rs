@@ -36,7 +36,7 @@ impl Participant {
     /// Replaces the writes of drafts that this node has hosted with patches, where those are much smaller.
     pub fn make_patches(&self, id: GroupId, writes: &mut [Write]) {
         for write in writes.iter_mut().filter(|write| write.bytes() >= value_bytes_min()) {
-            let is_replicated = self.peers.glance().policies[usize::from(write.key.database())].n > 1;
+            let is_replicated = self.peers.glance().policy_of(&write.key).n > 1;
             if is_replicated
                 && let Some(patch) = self.replica.patch_write(write)
                 && let Some(entry) = self.state.lock().groups.get_mut(&id)
@@ -91,7 +91,7 @@ impl Participant {
         if let Some(whole) = self.expand_here(patch).await {
             return Expansion::Found(whole);
         }
-        let (homes, is_dead) = (scope.homes(view, &patch.key).read, |node: u16| view.nodes[usize::from(node)].is_dead);
+        let (homes, is_dead) = (scope.homes(view, &patch.key).read, |node: u16| view.node(node).is_dead);
         let asked: Nodes = homes.iter().copied().filter(|node| !is_dead(*node)).collect();
         let mut calls = Calls::new(self, view, self.peers.time_for(patch.bytes())).extended(PROGRESS_MAX);
         calls.send_to_all(&asked, &Request::Expand(patch.clone()));

@@ -59,7 +59,7 @@ impl Round {
         let own = coordinator.participant.inspect(std::slice::from_ref(&key)).await.summaries.pop().flatten();
         // A large draft usually needs no second offer, but only more time.
         let mut body = None;
-        let link = |node: u16| view.nodes[usize::from(node)].link.as_ref();
+        let link = |node: u16| view.node(node).link.as_ref();
         loop {
             self.invite_late_nodes(at)?;
             let effects = {
@@ -150,7 +150,7 @@ impl Round {
         let (key, state) =
             (proposal.key.clone(), proposal.offer.complete_state(&self.coordinator.replica, &proposal.key)?);
         let locks_both_voters = voter_count(&self.view, key.database()) <= TRACEABLE_VOTERS_MAX;
-        let is_regional = self.view.is_regional(self.view.policies[usize::from(key.database())]);
+        let is_regional = self.view.is_regional(self.view.policy_of(&key));
         // The writes of other regions change the copy at any time, and do not conflict with the draft.
         let seen = (base.is_none() && is_regional).then(|| seen_by(&key, &state)).flatten();
         let offer = Box::new(Reoffer {
@@ -171,7 +171,7 @@ impl Round {
 
     fn voted_again(self: &Arc<Self>, at: u32, node: u16, result: Result<Bytes, CallError>) {
         let vote = result.as_ref().ok().and_then(|body| decode(body)).unwrap_or(missing_vote(&result));
-        let cause = Cause::Peer(self.view.nodes[usize::from(node)].tag, None);
+        let cause = Cause::Peer(self.view.node(node).tag, None);
         self.event(&[at], &[cause], &mut |_| Event::Voted(node, vote));
     }
 

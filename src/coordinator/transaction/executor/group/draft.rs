@@ -107,7 +107,7 @@ impl RunningGroup {
         const UNFIT: NotLocked = NotLocked::TooFew(Failure::Aborted, false);
         let (participant, now, me) = (&self.participant, Instant::now(), self.view.me as u16);
         let fits = |key: &StorageKey| {
-            let policy = self.view.policies[usize::from(key.database())];
+            let policy = self.view.policy_of(key);
             (policy.r, policy.w, policy.dw) == (2, 2, 0)
                 && self.homes(key) == *homes
                 && !participant.locks.drafts.is_suspended(key.token(), now)

@@ -41,7 +41,7 @@ impl RunningGroup {
         const ABORTED: NotLocked = NotLocked::TooFew(Failure::Aborted, false);
         let (mut sources, mut lagging_hosts) = (BTreeMap::<u16, Vec<Source>>::new(), BTreeSet::new());
         for (key, locked) in keys {
-            locked.ignore_leaving_nodes(|node| self.view.nodes[usize::from(node)].is_leaving());
+            locked.ignore_leaving_nodes(|node| self.view.node(node).is_leaving());
             let mut candidates = [self.view.me as u16].into_iter().chain(locked.homes.read.iter().copied());
             locked.host = candidates.find(|node| locked.copy_at(*node).is_some()).ok_or(ABORTED)?;
             let copies = || locked.grants.iter().filter_map(|(node, copy)| Some((*node, copy.as_deref()?)));
@@ -211,7 +211,7 @@ impl RunningGroup {
     pub async fn borrow_copies(&mut self, bytes_max: usize) {
         let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
         for (key, locked) in &self.keys {
-            let can_lend = self.view.nodes[usize::from(locked.host)].link.is_some();
+            let can_lend = self.view.node(locked.host).link.is_some();
             if !can_lend || locked.hosted_bytes > 0 || self.workspace.is_borrowed(key) {
                 continue;
             }

@@ -58,7 +58,7 @@ impl RunningGroup {
         if first_homes.silences.load(Relaxed) != silences
             && !matches!(locking, Locking::Within(_))
             && !round.awaits_stragglers
-            && round.nodes().any(|node| self.view.nodes[usize::from(node)].standing() >= Standing::Silent)
+            && round.nodes().any(|node| self.view.node(node).standing() >= Standing::Silent)
         {
             return Err(NotLocked::Contended);
         }
@@ -90,7 +90,7 @@ impl RunningGroup {
         for key in keys {
             let fetches = |homes: &Homes| may_fetch && !homes.is_read(me) && !self.workspace.is_borrowed(key);
             let Some(homes) = round.add(key, || self.scope.homes(view, key), fetches) else { continue };
-            let policy = view.policies[usize::from(key.database())];
+            let policy = view.policy_of(key);
             if self.header.acceptors.is_empty() {
                 self.header.acceptors = homes.read.iter().map(|node| self.tag(*node)).collect();
             }
@@ -136,7 +136,7 @@ impl RunningGroup {
     async fn collect_grants(&mut self, round: &mut LockRound, patience: Duration) -> Result<(), NotLocked> {
         let (Participant { peers, first_homes, .. }, view) = (&*self.participant, &*self.view);
         let (started, time_for_keys) = (Instant::now(), TIME_PER_KEY * round.wanted.len() as u32);
-        let serves = |node: u16| view.nodes[usize::from(node)].is_in_service();
+        let serves = |node: u16| view.node(node).is_in_service();
         // Other regions are asked too, but a local majority does not wait for them.
         let is_local = view.has_regions()
             && !round.awaits_stragglers
@@ -162,9 +162,8 @@ impl RunningGroup {
                 break;
             }
             let Some((from, response)) = calls.next_before(started + now + POLL_INTERVAL).await else {
-                let lacks_voter = |homes: &Homes| {
-                    homes.has_spare() && homes.all().any(|node| needs_spare(&view.nodes[usize::from(node)]))
-                };
+                let lacks_voter =
+                    |homes: &Homes| homes.has_spare() && homes.all().any(|node| needs_spare(view.node(node)));
                 if first_homes.cannot_call_homes(round.wanted.keys()) || round.homes().iter().any(lacks_voter) {
                     return Err(NotLocked::TooFew(Failure::Aborted, false));
                 }
@@ -174,7 +173,7 @@ impl RunningGroup {
             if let Response::Copies(copies) | Response::CopiesAndObjects(copies, _) = &response {
                 self.full.extend((!copies.is_writable).then_some(from));
                 // Another node should take the place of one that is full or about to stop, even if it is distant.
-                if self.full.contains(&from) || view.nodes[usize::from(from)].is_leaving() {
+                if self.full.contains(&from) || view.node(from).is_leaving() {
                     round.awaits_stragglers = true;
                     is_local.fetch_and(view.is_distant(from), Relaxed);
                 }
