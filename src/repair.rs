@@ -56,12 +56,9 @@ pub mod transfer;
 use crate::replica::Replica;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::runtime::env::spawn_blocking;
-use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// The extra time allowed for a request that fetches or stores `bytes` of copies. It assumes 4 MB/s, the rate for
 /// collection members, which are the slowest to merge.
@@ -85,11 +82,4 @@ async fn on_disk<T: Send + 'static>(
 ) -> Result<T, StorageError> {
     let replica = replica.clone();
     spawn_blocking(move || work(&replica)).await.unwrap_or(Err(StorageError::Stopped))
-}
-
-/// [Submits](Replica::submit) a batch, and waits for its commit.
-async fn submit_and_wait(replica: &Arc<Replica>, batch: Batch, sync: bool) -> Result<Committed, StorageError> {
-    let (sender, receiver) = oneshot::channel();
-    replica.submit(batch, sync, move |result| drop(sender.send(result)));
-    receiver.await.unwrap_or(Err(StorageError::Stopped))
 }

@@ -72,6 +72,7 @@ use summary::backfill::state::Backfill;
 use summary::expired::filter::ExpiryFilter;
 use summary::merkle_trees::state::Trees;
 use summary::tally::{SlotCounters, Summaries};
+use tokio::sync::oneshot;
 
 /// Counters of the replica's work since this node started.
 #[derive(Debug, Default)]
@@ -371,6 +372,13 @@ impl Replica {
             done(result);
         });
         self.store.submit(batch, sync, on_commit);
+    }
+
+    /// [Submits](Replica::submit) a batch, and waits for its commit.
+    pub async fn commit(self: &Arc<Self>, batch: Batch, sync: bool) -> Result<Committed, StorageError> {
+        let (sender, receiver) = oneshot::channel();
+        self.submit(batch, sync, move |result| drop(sender.send(result)));
+        receiver.await.unwrap_or(Err(StorageError::Stopped))
     }
 
     /// Actors with an epoch before the returned one are invalid. Call this after reading the record and before taking a

@@ -23,7 +23,6 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 const FENCES: &[u8] = b"fences";
@@ -152,15 +151,9 @@ impl SharedLedger {
         let mut saved = self.saved.lock().await;
         if !saved.iter().any(|(stream, number)| *stream == last.stream && *number >= last.number) {
             let fences = self.lock().fences();
-            let (mut batch, (report, logged)) = (Batch::new(), oneshot::channel());
-            self.replica.store().put_meta(
-                &mut batch,
-                Keyspace::Meta,
-                Bytes::from_static(FENCES),
-                Some(encode(&fences).into()),
-            );
-            self.replica.submit(batch, true, move |result| drop(report.send(result)));
-            logged.await.ok()?.ok()?;
+            let (mut batch, encoded) = (Batch::new(), encode(&fences).into());
+            self.replica.store().put_meta(&mut batch, Keyspace::Meta, Bytes::from_static(FENCES), Some(encoded));
+            self.replica.commit(batch, true).await.ok()?;
             *saved = fences;
         }
         let (ledger, complete_since) = &*self.state.lock();

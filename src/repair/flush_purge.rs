@@ -9,7 +9,7 @@
 //! - It reclaims space, so a full disk does not stop it. If the store refuses its writes anyway, it retries later, and
 //!   the flushed data stays invisible meanwhile.
 
-use super::{on_disk, submit_and_wait};
+use super::on_disk;
 use crate::replica::Replica;
 use crate::replica::flush::Purge;
 use crate::runtime::env::Instant;
@@ -82,7 +82,7 @@ async fn page(replica: &Arc<Replica>, mut purge: Purge) -> Result<(Purge, Option
     });
     let (purge, batch, bytes) = purging.await?;
     if !batch.is_empty() {
-        submit_and_wait(replica, batch, false).await?;
+        replica.commit(batch, false).await?;
     }
     Ok((purge, bytes))
 }

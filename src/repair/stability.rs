@@ -12,7 +12,6 @@
 //! - The cost is one report per [cycle](Membership::cycle) to each node, and about one fsync per second on each, which `appendfsync
 //!   everysec` performs anyway.
 
-use super::submit_and_wait;
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
@@ -219,7 +218,7 @@ impl StabilityDriver {
     pub async fn flush(&self, from: NodeId, incarnation: u64) -> bool {
         self.has_one_connection(from)
             && !self.peers.inbound.has_older(from, incarnation)
-            && submit_and_wait(&self.replica, Batch::new(), false).await.is_ok()
+            && self.replica.commit(Batch::new(), false).await.is_ok()
     }
 
     fn has_one_connection(&self, from: NodeId) -> bool {
@@ -229,7 +228,7 @@ impl StabilityDriver {
 
     /// Fsyncs everything that this node has applied. Returns false if that fails, or if the node has lost writes.
     pub async fn fsync_now(&self) -> bool {
-        submit_and_wait(&self.replica, Batch::new(), true).await.is_ok_and(|committed| committed.durable)
+        self.replica.commit(Batch::new(), true).await.is_ok_and(|committed| committed.durable)
             && !self.replica.is_rebuilding()
     }
 
@@ -284,13 +283,12 @@ impl StabilityDriver {
 /// Waits until all writes applied so far are fsynced. Returns false if that fails, or if lost data has not been rebuilt
 /// yet.
 async fn fsynced(replica: &Arc<Replica>) -> bool {
-    let Ok(committed) = submit_and_wait(replica, Batch::new(), false).await else { return false };
+    let Ok(committed) = replica.commit(Batch::new(), false).await else { return false };
     let wait = if replica.store().fsync() == Fsync::No { SHARED_SYNC_WAIT } else { PERIODIC_SYNC_WAIT };
     if committed.durable || timeout(wait, replica.store().durable(committed.number)).await.is_ok() {
         return !replica.is_rebuilding();
     }
-    submit_and_wait(replica, Batch::new(), true).await.is_ok_and(|committed| committed.durable)
-        && !replica.is_rebuilding()
+    replica.commit(Batch::new(), true).await.is_ok_and(|committed| committed.durable) && !replica.is_rebuilding()
 }
 
 /// Drives causal stability, and never returns. `lost` means that copies were lost before this incarnation started.

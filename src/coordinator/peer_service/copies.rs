@@ -22,7 +22,6 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::deltas::IndexState;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 /// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum overlaps the majority
@@ -292,10 +291,5 @@ async fn check_stale_copy(replica: &Arc<Replica>, view: &View, copy: OldCopy) ->
     }
     replica.stats.resurrections_refused.fetch_add(forgotten as u64, Ordering::Relaxed);
     replica.merge(&mut batch, &key, object, replica.gc_watermark().max(Hlc(1)), conflict, None)?;
-    let (sender, hear) = oneshot::channel();
-    replica.submit(batch, sync, move |result| drop(sender.send(result)));
-    match hear.await {
-        Ok(Ok(committed)) => Ok(committed.durable),
-        _ => Err(Refusal::Storage),
-    }
+    replica.commit(batch, sync).await.map(|committed| committed.durable).map_err(|_| Refusal::Storage)
 }

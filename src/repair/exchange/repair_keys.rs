@@ -12,7 +12,7 @@ use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::message::pieces::Offer;
 use crate::repair::pieces::fetch::Fetch;
 use crate::repair::pieces::send::send;
-use crate::repair::{ASKED_MAX, reconcile, submit_and_wait};
+use crate::repair::{ASKED_MAX, reconcile};
 use crate::replica::{Replica, to_bytes};
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
@@ -116,7 +116,7 @@ async fn repair_differing(peer: &Peer<'_>, differing: Vec<Differing>) -> Result<
     let (replica, conflict) = (peer.replica.clone(), peer.conflict);
     let bytes = differing.iter().map(|one| replica.decoded_bytes(&one.key)).max().unwrap_or(0);
     let merged = peer.replica.large_work.run(bytes, move || merge(&replica, differing, conflict)).await??;
-    submit_and_wait(peer.replica, merged.batch, false).await?;
+    peer.replica.commit(merged.batch, false).await?;
     if peer.direction == Direction::Take {
         return Ok(merged.changed);
     }

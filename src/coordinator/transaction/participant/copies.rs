@@ -23,7 +23,6 @@ use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tokio::sync::oneshot;
 
 /// How many times a catch-up waits for changes in transit or for the transfers of others.
 const WAITS_MAX: u8 = 8;
@@ -225,9 +224,7 @@ impl Participant {
 
     /// Responds [`Response::Done`] once the batch is logged.
     pub(in crate::coordinator::transaction) async fn commit(&self, batch: Batch, sync: bool) -> Response {
-        let (report, logged) = oneshot::channel();
-        self.replica.submit(batch, sync, move |result| drop(report.send(result)));
-        if matches!(logged.await, Ok(Ok(_))) { Response::Done } else { Response::Refused }
+        if self.replica.commit(batch, sync).await.is_ok() { Response::Done } else { Response::Refused }
     }
 
     /// Completes the replication of writes whose coordinator has failed after another node had stored them.
