@@ -103,11 +103,11 @@ impl Form {
         forms.into_iter().find(|(name, _)| is(argument, name)).map(|(_, form)| form)
     }
 
-    fn in_seconds(self) -> bool {
+    pub fn in_seconds(self) -> bool {
         matches!(self, Form::Ex | Form::ExAt)
     }
 
-    fn is_relative(self) -> bool {
+    pub fn is_relative(self) -> bool {
         matches!(self, Form::Ex | Form::Px)
     }
 

@@ -9,10 +9,11 @@ use super::row::RequestTest;
 use super::{Command, Group, Keys, flag};
 use crate::command::types::blocking::FindBlock;
 use crate::command::types::in_place::InPlace;
-use crate::command::types::needs::{self, FindAccessPattern};
+use crate::command::types::needs::FindAccessPattern;
 use crate::command::types::stream::layout::EvaluateStream;
 use crate::command::types::update::Updater;
 use crate::command::types::{Evaluate, EvaluateIndex, FurtherKeys};
+use crate::domain::collection::AccessPattern;
 use crate::peer::handshake::Level;
 use crate::resp::listed::Shape;
 
@@ -40,7 +41,7 @@ pub const fn command(name: &'static str, arity: i8, flags: u16, group: Group) ->
         evaluate_index: None,
         evaluate_stream: None,
         update: None,
-        needs: needs::all,
+        needs: |_| AccessPattern::All,
         counts_omitted: false,
         further_keys: None,
         multi_key: MultiKey::Whole,
@@ -83,7 +84,7 @@ impl Command {
     /// Defines a stream command with this evaluator, which also reports its keyspace events.
     pub const fn evaluates_stream(mut self, evaluate: EvaluateStream) -> Command {
         self.evaluate_stream = Some(evaluate);
-        self.needs(needs::ordered)
+        self.needs(|_| AccessPattern::Ordered)
     }
 
     /// Sets which members of a large collection the evaluator needs.

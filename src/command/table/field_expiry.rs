@@ -5,6 +5,7 @@ use super::build::command;
 use super::event::Emits;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
+use crate::command::arguments::Form;
 use crate::command::types::{Evaluate, field_expiry, field_options};
 use crate::runtime::env::wall_ms;
 
@@ -39,27 +40,27 @@ const fn reads_deadlines(name: &'static str, evaluate: Evaluate) -> Command {
 }
 
 pub(super) const COMMANDS: &[Command] = &[
-    sets_deadlines("hexpire", field_expiry::hexpire)
+    sets_deadlines("hexpire", |call, keys| field_expiry::expire(call, keys, Form::Ex))
         .help("7.4.0", "Makes fields of a hash expire after a number of seconds.")
         .takes_arguments(&[KEY, integer("seconds"), CONDITION, FIELDS]),
-    sets_deadlines("hpexpire", field_expiry::hpexpire)
+    sets_deadlines("hpexpire", |call, keys| field_expiry::expire(call, keys, Form::Px))
         .help("7.4.0", "Makes fields of a hash expire after a number of milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), CONDITION, FIELDS]),
-    sets_deadlines("hexpireat", field_expiry::hexpireat)
+    sets_deadlines("hexpireat", |call, keys| field_expiry::expire(call, keys, Form::ExAt))
         .help("7.4.0", "Makes fields of a hash expire at a Unix time in seconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-seconds"), CONDITION, FIELDS]),
-    sets_deadlines("hpexpireat", field_expiry::hpexpireat)
+    sets_deadlines("hpexpireat", |call, keys| field_expiry::expire(call, keys, Form::PxAt))
         .help("7.4.0", "Makes fields of a hash expire at a Unix time in milliseconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-milliseconds"), CONDITION, FIELDS]),
-    reads_deadlines("httl", field_expiry::httl)
+    reads_deadlines("httl", |call, keys| field_expiry::deadlines(call, keys, Form::Ex))
         .tips(&["nondeterministic_output"])
         .help("7.4.0", "Returns the number of seconds until each field expires."),
-    reads_deadlines("hpttl", field_expiry::hpttl)
+    reads_deadlines("hpttl", |call, keys| field_expiry::deadlines(call, keys, Form::Px))
         .tips(&["nondeterministic_output"])
         .help("7.4.0", "Returns the number of milliseconds until each field expires."),
-    reads_deadlines("hexpiretime", field_expiry::hexpiretime)
+    reads_deadlines("hexpiretime", |call, keys| field_expiry::deadlines(call, keys, Form::ExAt))
         .help("7.4.0", "Returns the Unix time in seconds at which each field expires."),
-    reads_deadlines("hpexpiretime", field_expiry::hpexpiretime)
+    reads_deadlines("hpexpiretime", |call, keys| field_expiry::deadlines(call, keys, Form::PxAt))
         .help("7.4.0", "Returns the Unix time in milliseconds at which each field expires."),
     on_fields("hpersist", -5, WRITE, field_expiry::hpersist)
         .emits_as(Emits::FieldExpiry)

@@ -5,7 +5,9 @@ use super::build::command;
 use super::flag::{DENYOOM, READONLY, WRITE};
 use super::place::Options;
 use super::{Command, Group, cost};
+use crate::command::types::geo::search::{Form, search};
 use crate::command::types::{Evaluate, geo, needs};
+use crate::domain::collection::AccessPattern;
 
 const KEY: Argument = key("key");
 const RADIUS_OPTIONS: Options = Options(&[("COUNT", 1), ("STORE", 1), ("STOREDIST", 1)]);
@@ -35,7 +37,7 @@ const HASH: Argument = token("withhash", "WITHHASH").optional();
 const fn reads_members(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
     command(name, arity, READONLY, Group::Geo)
         .evaluates(evaluate)
-        .needs(needs::named)
+        .needs(|_| AccessPattern::Named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
 }
@@ -53,7 +55,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("geoadd", -5, WRITE | DENYOOM, Group::Geo)
         .blind_if(super::sorted_set::adds_blindly)
         .evaluates(geo::geoadd)
-        .needs(needs::named)
+        .needs(|_| AccessPattern::Named)
         .emits(b'z', "zadd")
         .one_key(&["RW", "update"])
         .costs(cost::EACH)
@@ -73,11 +75,11 @@ pub(super) const COMMANDS: &[Command] = &[
     reads_members("geodist", -4, geo::geodist)
         .help("3.2.0", "Returns the distance between two members.")
         .takes_arguments(&[KEY, string("member1"), string("member2"), UNIT.optional()]),
-    searches("geosearch", -7, READONLY, geo::search::geosearch)
+    searches("geosearch", -7, READONLY, |call, keys| search(call, keys, Form::Search))
         .help("6.2.0", "Returns the members within a circle or a box.")
         .takes_arguments(&[KEY, FROM, BY, ORDER, COUNT, COORDINATES, DISTANCE, HASH]),
     command("geosearchstore", -8, WRITE | DENYOOM, Group::Geo)
-        .evaluates(geo::search::geosearchstore)
+        .evaluates(|call, keys| search(call, keys, Form::SearchStore))
         .stores_in_first_key()
         .emits(b'z', "geosearchstore")
         .one_key(&["OW", "update"])
@@ -93,7 +95,7 @@ pub(super) const COMMANDS: &[Command] = &[
             COUNT,
             token("storedist", "STOREDIST").optional(),
         ]),
-    searches("georadius", -6, WRITE | DENYOOM, geo::search::georadius)
+    searches("georadius", -6, WRITE | DENYOOM, |call, keys| search(call, keys, Form::Radius))
         .stores_in_last_key()
         .emits(b'z', "georadiusstore")
         .key_behind("STORE", RADIUS_OPTIONS, 6, &["OW", "update"])
@@ -114,7 +116,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key("key").of_second_keys().after("STORE").optional(),
             key("key").of_third_keys().after("STOREDIST").optional(),
         ]),
-    searches("georadius_ro", -6, READONLY, geo::search::georadius_ro)
+    searches("georadius_ro", -6, READONLY, |call, keys| search(call, keys, Form::RadiusReadOnly))
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` argument")
         .help("3.2.10", "Returns the members within a distance of a point.")
         .takes_arguments(&[
@@ -129,7 +131,7 @@ pub(super) const COMMANDS: &[Command] = &[
             COUNT,
             ORDER,
         ]),
-    searches("georadiusbymember", -5, WRITE | DENYOOM, geo::search::georadius)
+    searches("georadiusbymember", -5, WRITE | DENYOOM, |call, keys| search(call, keys, Form::Radius))
         .stores_in_last_key()
         .emits(b'z', "georadiusstore")
         .key_behind("STORE", RADIUS_OPTIONS, 5, &["OW", "update"])
@@ -149,7 +151,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key("key").of_second_keys().after("STORE").optional(),
             key("key").of_third_keys().after("STOREDIST").optional(),
         ]),
-    searches("georadiusbymember_ro", -5, READONLY, geo::search::georadius_ro)
+    searches("georadiusbymember_ro", -5, READONLY, |call, keys| search(call, keys, Form::RadiusReadOnly))
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments")
         .help("3.2.10", "Returns the members within a distance of another member.")
         .takes_arguments(&[KEY, string("member"), double("radius"), UNIT, COORDINATES, DISTANCE, HASH, COUNT, ORDER]),

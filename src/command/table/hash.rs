@@ -1,10 +1,12 @@
 //! Command table rows for the hash commands.
 
-use super::argument::{Argument, block, double, integer, key, pattern, string, token};
+use super::argument::{Argument, block, double, integer, key, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
+use super::keys::{COUNT, CURSOR, MATCH};
 use super::{Command, Group, cost};
 use crate::command::types::{Evaluate, hash, in_place, needs, random};
+use crate::domain::collection::AccessPattern;
 use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");
@@ -19,14 +21,17 @@ const fn writes_fields(name: &'static str, arity: i8, evaluate: Evaluate) -> Com
 
 /// A command that reads the fields that it names.
 const fn reads_fields(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
-    command(name, arity, READONLY | FAST, Group::Hash).evaluates(evaluate).needs(needs::named).costs(cost::EACH)
+    command(name, arity, READONLY | FAST, Group::Hash)
+        .evaluates(evaluate)
+        .needs(|_| AccessPattern::Named)
+        .costs(cost::EACH)
 }
 
 /// A command that returns something of every field.
 const fn reads_all(name: &'static str, evaluate: Evaluate) -> Command {
     command(name, 2, READONLY, Group::Hash)
         .evaluates(evaluate)
-        .needs(needs::each)
+        .needs(|_| AccessPattern::Each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL)
@@ -71,7 +76,7 @@ pub(super) const COMMANDS: &[Command] = &[
     reads_all("hvals", hash::hvals).streams(Shape::Values).help("2.0.0", "Returns all values of a hash."),
     command("hlen", 2, READONLY | FAST, Group::Hash)
         .evaluates(hash::hlen)
-        .needs(needs::number)
+        .needs(|_| AccessPattern::Number)
         .counts_omitted()
         .one_key(&["RO"])
         .help("2.0.0", "Counts the fields of a hash.")
@@ -86,7 +91,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY, string("field")]),
     command("hdel", -3, WRITE | FAST, Group::Hash)
         .evaluates(hash::hdel)
-        .needs(needs::named)
+        .needs(|_| AccessPattern::Named)
         .emits_removal(b'h', "hdel")
         .one_key(&["RW", "delete"])
         .costs(cost::EACH)
@@ -123,11 +128,5 @@ pub(super) const COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
         .help("2.8.0", "Iterates over the fields and values of a hash.")
-        .takes_arguments(&[
-            KEY,
-            integer("cursor"),
-            pattern("pattern").after("MATCH").optional(),
-            integer("count").after("COUNT").optional(),
-            token("novalues", "NOVALUES").optional(),
-        ]),
+        .takes_arguments(&[KEY, CURSOR, MATCH, COUNT, token("novalues", "NOVALUES").optional()]),
 ];

@@ -6,7 +6,7 @@ use super::event::Emits;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, LOADING, NOSCRIPT, READONLY, STALE, WRITE};
 use super::{Command, Group, lookups};
-use crate::command::arguments::has_option;
+use crate::command::arguments::{Form, has_option};
 use crate::command::types::any;
 use crate::command::types::update::Updater;
 
@@ -15,12 +15,9 @@ const KEYS: Argument = key("key").multiple();
 const SUM: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
 const CONDITION: Argument =
     one_of("condition", &[token("nx", "NX"), token("xx", "XX"), token("gt", "GT"), token("lt", "LT")]).optional();
-const SCAN_OPTIONS: &[Argument] = &[
-    integer("cursor"),
-    pattern("pattern").after("MATCH").optional(),
-    integer("count").after("COUNT").optional(),
-    string("type").after("TYPE").optional(),
-];
+pub(super) const CURSOR: Argument = integer("cursor");
+pub(super) const MATCH: Argument = pattern("pattern").after("MATCH").optional();
+pub(super) const COUNT: Argument = integer("count").after("COUNT").optional();
 const NEW_KEY: Argument = key("newkey").of_second_keys();
 const TRANSFER_COST: &str = "O(N) in the length of the values, which are read and written whole";
 const VARIES: &[&str] = &["nondeterministic_output"];
@@ -95,16 +92,16 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Returns a key's remaining time to live in milliseconds."),
     reads_expiry("expiretime").help("7.0.0", "Returns a key's expiry as a Unix time in seconds."),
     reads_expiry("pexpiretime").help("7.0.0", "Returns a key's expiry as a Unix time in milliseconds."),
-    changes_expiry("expire", -3, any::expire)
+    changes_expiry("expire", -3, |request, state, now_ms| any::expire(request, state, now_ms, Form::Ex))
         .help("1.0.0", "Sets a key's time to live in seconds.")
         .takes_arguments(&[KEY, integer("seconds"), CONDITION]),
-    changes_expiry("pexpire", -3, any::pexpire)
+    changes_expiry("pexpire", -3, |request, state, now_ms| any::expire(request, state, now_ms, Form::Px))
         .help("2.6.0", "Sets a key's time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), CONDITION]),
-    changes_expiry("expireat", -3, any::expireat)
+    changes_expiry("expireat", -3, |request, state, now_ms| any::expire(request, state, now_ms, Form::ExAt))
         .help("1.2.0", "Sets a key's expiry to a Unix time in seconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-seconds"), CONDITION]),
-    changes_expiry("pexpireat", -3, any::pexpireat)
+    changes_expiry("pexpireat", -3, |request, state, now_ms| any::expire(request, state, now_ms, Form::PxAt))
         .help("2.6.0", "Sets a key's expiry to a Unix time in milliseconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-milliseconds"), CONDITION]),
     changes_expiry("persist", 2, any::persist).help("2.2.0", "Removes a key's expiry.").takes_arguments(&[KEY]),
@@ -126,7 +123,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output", "request_policy:special"])
         .costs("O(1) for each call, O(N) in the number of keys for all calls until the cursor is 0 again")
         .help("2.8.0", "Iterates over the keys of the database.")
-        .takes_arguments(SCAN_OPTIONS),
+        .takes_arguments(&[CURSOR, MATCH, COUNT, string("type").after("TYPE").optional()]),
     command("keys", 2, READONLY, Group::Generic)
         .categories(&["keyspace", "dangerous"])
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"])

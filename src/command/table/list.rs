@@ -9,6 +9,7 @@ use super::{Command, Group, cost};
 use crate::command::arguments::is;
 use crate::command::types::many::Pop;
 use crate::command::types::{Evaluate, in_place, list, needs};
+use crate::domain::collection::AccessPattern;
 use crate::resp::listed::Shape;
 use bytes::Bytes;
 
@@ -70,7 +71,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("llen", 2, READONLY | FAST, Group::List)
         .evaluates(list::llen)
-        .needs(needs::number)
+        .needs(|_| AccessPattern::Number)
         .counts_omitted()
         .one_key(&["RO"])
         .help("1.0.0", "Counts the elements of a list.")
@@ -111,7 +112,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("lpos", -3, READONLY, Group::List)
         .evaluates(list::search::lpos)
-        .needs(needs::elements)
+        .needs(|_| AccessPattern::Elements)
         .answers_in_place(in_place::lpos)
         .one_key(&["RO", "access"])
         .costs(cost::ALL)
@@ -125,7 +126,7 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("linsert", 5, WRITE | DENYOOM, Group::List)
         .evaluates(list::search::linsert)
-        .needs(needs::pivot)
+        .needs(|_| AccessPattern::Pivot)
         .counts_omitted()
         .emits(b'l', "linsert")
         .one_key(&["RW", "insert"])

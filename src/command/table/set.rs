@@ -1,11 +1,14 @@
 //! Command table rows for the set commands.
 
-use super::argument::{Argument, integer, key, pattern, string};
+use super::argument::{Argument, integer, key, string};
 use super::build::command;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
+use super::keys::{COUNT, CURSOR, MATCH};
 use super::{Command, Group, cost};
+use crate::command::types::set::algebra::{self, difference, intersection, union};
 use crate::command::types::{Evaluate, needs, random, set};
+use crate::domain::collection::AccessPattern;
 use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");
@@ -17,7 +20,7 @@ const fn stores(name: &'static str, evaluate: Evaluate) -> Command {
 
 /// A command that needs only the members that it names.
 const fn on_members(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> Command {
-    command(name, arity, flags, Group::Set).evaluates(evaluate).needs(needs::named).costs(cost::EACH)
+    command(name, arity, flags, Group::Set).evaluates(evaluate).needs(|_| AccessPattern::Named).costs(cost::EACH)
 }
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -34,7 +37,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smembers", 2, READONLY, Group::Set)
         .evaluates(set::smembers)
-        .needs(needs::each)
+        .needs(|_| AccessPattern::Each)
         .streams(Shape::Set)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
@@ -43,7 +46,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY]),
     command("scard", 2, READONLY | FAST, Group::Set)
         .evaluates(set::scard)
-        .needs(needs::number)
+        .needs(|_| AccessPattern::Number)
         .counts_omitted()
         .one_key(&["RO"])
         .help("1.0.0", "Counts the members of a set.")
@@ -86,7 +89,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns random members of a set.")
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("sinter", -2, READONLY, Group::Set)
-        .evaluates(set::algebra::sinter)
+        .evaluates(|_, keys| algebra::reply_with(intersection, keys))
         .multi_key(MultiKey::Intersection)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
@@ -94,7 +97,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns the intersection of sets.")
         .takes_arguments(&[key("key").multiple()]),
     command("sunion", -2, READONLY, Group::Set)
-        .evaluates(set::algebra::sunion)
+        .evaluates(|_, keys| algebra::reply_with(union, keys))
         .multi_key(MultiKey::Union)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
@@ -102,28 +105,28 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns the union of sets.")
         .takes_arguments(&[key("key").multiple()]),
     command("sdiff", -2, READONLY, Group::Set)
-        .evaluates(set::algebra::sdiff)
+        .evaluates(|_, keys| algebra::reply_with(difference, keys))
         .multi_key(MultiKey::Difference)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::DIFFERENCE)
         .help("1.0.0", "Returns the difference between the first set and the others.")
         .takes_arguments(&[key("key").multiple()]),
-    stores("sinterstore", set::algebra::sinterstore)
+    stores("sinterstore", |_, keys| algebra::store_result(intersection, keys))
         .multi_key(MultiKey::Intersection)
         .one_key(&["RW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("1.0.0", "Stores the intersection of sets in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
-    stores("sunionstore", set::algebra::sunionstore)
+    stores("sunionstore", |_, keys| algebra::store_result(union, keys))
         .multi_key(MultiKey::Union)
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
         .help("1.0.0", "Stores the union of sets in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
-    stores("sdiffstore", set::algebra::sdiffstore)
+    stores("sdiffstore", |_, keys| algebra::store_result(difference, keys))
         .multi_key(MultiKey::Difference)
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
@@ -131,7 +134,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Stores the difference between the first set and the others in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sintercard", -3, READONLY, Group::Set)
-        .evaluates(set::algebra::sintercard)
+        .evaluates(algebra::sintercard)
         .multi_key(MultiKey::Intersection)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
@@ -144,10 +147,5 @@ pub(super) const COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
         .help("2.8.0", "Iterates over the members of a set.")
-        .takes_arguments(&[
-            KEY,
-            integer("cursor"),
-            pattern("pattern").after("MATCH").optional(),
-            integer("count").after("COUNT").optional(),
-        ]),
+        .takes_arguments(&[KEY, CURSOR, MATCH, COUNT]),
 ];

@@ -48,7 +48,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key("destination").of_third_keys().after("STORE").optional(),
         ]),
     command("sort_ro", -2, READONLY, Group::Generic)
-        .evaluates(sort::sort_ro)
+        .evaluates(sort::sort)
         .reads_further_keys(sort::further_keys)
         .one_key(&["RO", "access"])
         .hidden_keys(&["RO", "access"], PATTERNS)

@@ -1,14 +1,18 @@
 //! Command table rows for the sorted set commands.
 
-use super::argument::{Argument, block, double, integer, key, one_of, pattern, string, token};
+use super::argument::{Argument, block, double, integer, key, one_of, string, token};
 use super::build::command;
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
+use super::keys::{COUNT, CURSOR, MATCH};
 use super::{Command, Group, cost};
 use crate::command::arguments::{has_option, is};
 use crate::command::types::many::Pop;
+use crate::command::types::sorted_set::algebra::{Join, Output, combine};
+use crate::command::types::sorted_set::range::{self, By, Order};
 use crate::command::types::{Evaluate, needs, random, sorted_set};
+use crate::domain::collection::AccessPattern;
 use crate::resp::listed::Shape;
 use bytes::Bytes;
 
@@ -89,7 +93,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY, integer("increment"), string("member")]),
     command("zrem", -3, WRITE | FAST, Group::SortedSet)
         .evaluates(sorted_set::zrem)
-        .needs(needs::named)
+        .needs(|_| AccessPattern::Named)
         .emits_removal(b'z', "zrem")
         .one_key(&["RW", "delete"])
         .costs(cost::EACH)
@@ -97,29 +101,29 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("zcard", 2, READONLY | FAST, Group::SortedSet)
         .evaluates(sorted_set::zcard)
-        .needs(needs::number)
+        .needs(|_| AccessPattern::Number)
         .counts_omitted()
         .one_key(&["RO"])
         .help("1.2.0", "Counts the members of a sorted set.")
         .takes_arguments(&[KEY]),
     reads("zscore", 3, READONLY | FAST, sorted_set::zscore)
-        .needs(needs::named)
+        .needs(|_| AccessPattern::Named)
         .costs(cost::EACH)
         .help("1.2.0", "Returns the score of a member.")
         .takes_arguments(&[KEY, string("member")]),
     reads("zmscore", -3, READONLY | FAST, sorted_set::zmscore)
-        .needs(needs::named)
+        .needs(|_| AccessPattern::Named)
         .costs(cost::EACH)
         .help("6.2.0", "Returns the scores of several members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     reads("zrank", -3, READONLY | FAST, sorted_set::zrank)
-        .needs(needs::rank)
+        .needs(|_| AccessPattern::Place { is_reverse: false })
         .counts_omitted()
         .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by ascending score.")
         .takes_arguments(&[KEY, string("member"), token("withscore", "WITHSCORE").optional()]),
     reads("zrevrank", -3, READONLY | FAST, sorted_set::zrevrank)
-        .needs(needs::reverse_rank)
+        .needs(|_| AccessPattern::Place { is_reverse: true })
         .counts_omitted()
         .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by descending score.")
@@ -174,29 +178,23 @@ pub(super) const COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
         .help("2.8.0", "Iterates over the members and scores of a sorted set.")
-        .takes_arguments(&[
-            KEY,
-            integer("cursor"),
-            pattern("pattern").after("MATCH").optional(),
-            integer("count").after("COUNT").optional(),
-            token("noscores", "NOSCORES").optional(),
-        ]),
-    combines("zunion", sorted_set::algebra::zunion)
+        .takes_arguments(&[KEY, CURSOR, MATCH, COUNT, token("noscores", "NOSCORES").optional()]),
+    combines("zunion", |call, keys| combine(call, keys, Join::Union, Output::Returned))
         .multi_key(MultiKey::Union)
         .costs(cost::ALL_KEYS)
         .help("6.2.0", "Returns the union of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
-    combines("zinter", sorted_set::algebra::zinter)
+    combines("zinter", |call, keys| combine(call, keys, Join::Intersection, Output::Returned))
         .multi_key(MultiKey::Intersection)
         .costs(cost::INTERSECTION)
         .help("6.2.0", "Returns the intersection of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
-    combines("zdiff", sorted_set::algebra::zdiff)
+    combines("zdiff", |call, keys| combine(call, keys, Join::Difference, Output::Returned))
         .multi_key(MultiKey::Difference)
         .costs(cost::DIFFERENCE)
         .help("6.2.0", "Returns the difference between the first sorted set and the others.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WITH_SCORES]),
-    stores("zunionstore", sorted_set::algebra::zunionstore)
+    stores("zunionstore", |call, keys| combine(call, keys, Join::Union, Output::Stored))
         .multi_key(MultiKey::Union)
         .costs(cost::ALL_KEYS)
         .help("2.0.0", "Stores the union of sorted sets in a key.")
@@ -207,7 +205,7 @@ pub(super) const COMMANDS: &[Command] = &[
             WEIGHTS,
             AGGREGATE,
         ]),
-    stores("zinterstore", sorted_set::algebra::zinterstore)
+    stores("zinterstore", |call, keys| combine(call, keys, Join::Intersection, Output::Stored))
         .multi_key(MultiKey::Intersection)
         .costs(cost::INTERSECTION)
         .help("2.0.0", "Stores the intersection of sorted sets in a key.")
@@ -218,22 +216,22 @@ pub(super) const COMMANDS: &[Command] = &[
             WEIGHTS,
             AGGREGATE,
         ]),
-    stores("zdiffstore", sorted_set::algebra::zdiffstore)
+    stores("zdiffstore", |call, keys| combine(call, keys, Join::Difference, Output::Stored))
         .multi_key(MultiKey::Difference)
         .costs(cost::DIFFERENCE)
         .help("6.2.0", "Stores the difference between the first sorted set and the others in a key.")
         .takes_arguments(&[key("destination"), integer("numkeys"), key("key").of_second_keys().multiple()]),
-    combines("zintercard", sorted_set::algebra::zintercard)
+    combines("zintercard", |call, keys| combine(call, keys, Join::Intersection, Output::Counted))
         .multi_key(MultiKey::Intersection)
         .costs(cost::INTERSECTION)
         .help("7.0.0", "Counts the members in the intersection of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),
-    reads_range("zrange", sorted_set::range::zrange)
-        .needs(needs::span)
+    reads_range("zrange", |call, keys| range::read(call, keys, Order::Chosen))
+        .needs(|arguments| range::needs(arguments, Order::Chosen))
         .help("1.2.0", "Returns the members in a rank, score or lexicographical range.")
         .takes_arguments(&[KEY, string("start"), string("stop"), SORT_BY, REVERSE, LIMIT, WITH_SCORES]),
     command("zrangestore", -5, WRITE | DENYOOM, Group::SortedSet)
-        .evaluates(sorted_set::range::zrangestore)
+        .evaluates(range::zrangestore)
         .multi_key(MultiKey::Range)
         .stores_in_first_key()
         .emits(b'z', "zrangestore")
@@ -250,57 +248,57 @@ pub(super) const COMMANDS: &[Command] = &[
             REVERSE,
             LIMIT,
         ]),
-    reads_range("zrevrange", sorted_set::range::zrevrange)
-        .needs(needs::reversed_ranks)
+    reads_range("zrevrange", |call, keys| range::read(call, keys, Order::Descending(By::Rank)))
+        .needs(|arguments| range::needs(arguments, Order::Descending(By::Rank)))
         .deprecated("6.2.0", "`ZRANGE` with the `REV` argument")
         .help("1.2.0", "Returns the members in a rank range, by descending score.")
         .takes_arguments(&[KEY, integer("start"), integer("stop"), WITH_SCORES]),
-    reads_range("zrangebyscore", sorted_set::range::zrangebyscore)
-        .needs(needs::scores)
+    reads_range("zrangebyscore", |call, keys| range::read(call, keys, Order::Ascending(By::Score)))
+        .needs(|arguments| range::needs(arguments, Order::Ascending(By::Score)))
         .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument")
         .help("1.0.5", "Returns the members in a score range.")
         .takes_arguments(&[KEY, double("min"), double("max"), WITH_SCORES, LIMIT]),
-    reads_range("zrevrangebyscore", sorted_set::range::zrevrangebyscore)
-        .needs(needs::reversed_scores)
+    reads_range("zrevrangebyscore", |call, keys| range::read(call, keys, Order::Descending(By::Score)))
+        .needs(|arguments| range::needs(arguments, Order::Descending(By::Score)))
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments")
         .help("2.2.0", "Returns the members in a score range, by descending score.")
         .takes_arguments(&[KEY, double("max"), double("min"), WITH_SCORES, LIMIT]),
-    reads_range("zrangebylex", sorted_set::range::zrangebylex)
-        .needs(needs::names)
+    reads_range("zrangebylex", |call, keys| range::read(call, keys, Order::Ascending(By::Name)))
+        .needs(|arguments| range::needs(arguments, Order::Ascending(By::Name)))
         .deprecated("6.2.0", "`ZRANGE` with the `BYLEX` argument")
         .help("2.8.9", "Returns the members in a lexicographical range. All scores must be equal.")
         .takes_arguments(&[KEY, string("min"), string("max"), LIMIT]),
-    reads_range("zrevrangebylex", sorted_set::range::zrevrangebylex)
-        .needs(needs::reversed_names)
+    reads_range("zrevrangebylex", |call, keys| range::read(call, keys, Order::Descending(By::Name)))
+        .needs(|arguments| range::needs(arguments, Order::Descending(By::Name)))
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments")
         .help("2.8.9", "Returns the members in a lexicographical range, in reverse order. All scores must be equal.")
         .takes_arguments(&[KEY, string("max"), string("min"), LIMIT]),
     command("zcount", 4, READONLY | FAST, Group::SortedSet)
-        .evaluates(sorted_set::range::zcount)
-        .needs(needs::count_of_scores)
+        .evaluates(range::zcount)
+        .needs(|arguments| needs::count_in_range(arguments, By::Score))
         .counts_omitted()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("2.0.0", "Counts the members in a score range.")
         .takes_arguments(&[KEY, double("min"), double("max")]),
     command("zlexcount", 4, READONLY | FAST, Group::SortedSet)
-        .evaluates(sorted_set::range::zlexcount)
-        .needs(needs::count_of_names)
+        .evaluates(range::zlexcount)
+        .needs(|arguments| needs::count_in_range(arguments, By::Name))
         .counts_omitted()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("2.8.9", "Counts the members in a lexicographical range. All scores must be equal.")
         .takes_arguments(&[KEY, string("min"), string("max")]),
-    removes_range("zremrangebyrank", sorted_set::range::zremrangebyrank)
-        .needs(needs::ranks)
+    removes_range("zremrangebyrank", |call, keys| range::remove(call, keys, By::Rank))
+        .needs(|arguments| range::needs(arguments, Order::Ascending(By::Rank)))
         .help("2.0.0", "Removes the members in a rank range and returns the number removed.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
-    removes_range("zremrangebyscore", sorted_set::range::zremrangebyscore)
-        .needs(needs::scores)
+    removes_range("zremrangebyscore", |call, keys| range::remove(call, keys, By::Score))
+        .needs(|arguments| range::needs(arguments, Order::Ascending(By::Score)))
         .help("1.2.0", "Removes the members in a score range and returns the number removed.")
         .takes_arguments(&[KEY, double("min"), double("max")]),
-    removes_range("zremrangebylex", sorted_set::range::zremrangebylex)
-        .needs(needs::names)
+    removes_range("zremrangebylex", |call, keys| range::remove(call, keys, By::Name))
+        .needs(|arguments| range::needs(arguments, Order::Ascending(By::Name)))
         .help(
             "2.8.9",
             "Removes the members in a lexicographical range and returns the number removed. All scores must be equal.",

@@ -18,30 +18,12 @@ pub fn persist(_request: &Request, state: &KeyState, _now_ms: u64) -> Updated {
     only_if(state.expiry.is_some(), Update::Expire(None))
 }
 
-/// `EXPIRE key seconds [NX|XX|GT|LT]`
-pub fn expire(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
-    set_expiry(&request.arguments, (Form::Ex, "expire"), state, now_ms)
-}
-
-/// `PEXPIRE key milliseconds [NX|XX|GT|LT]`
-pub fn pexpire(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
-    set_expiry(&request.arguments, (Form::Px, "pexpire"), state, now_ms)
-}
-
-/// `EXPIREAT key unix-seconds [NX|XX|GT|LT]`
-pub fn expireat(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
-    set_expiry(&request.arguments, (Form::ExAt, "expireat"), state, now_ms)
-}
-
-/// `PEXPIREAT key unix-milliseconds [NX|XX|GT|LT]`
-pub fn pexpireat(request: &Request, state: &KeyState, now_ms: u64) -> Updated {
-    set_expiry(&request.arguments, (Form::PxAt, "pexpireat"), state, now_ms)
-}
-
-fn set_expiry(arguments: &[Bytes], (form, command): (Form, &str), state: &KeyState, now_ms: u64) -> Updated {
-    let options = &arguments[3..];
+/// `EXPIRE key seconds [NX|XX|GT|LT]`, and `PEXPIRE`, `EXPIREAT` and `PEXPIREAT`, whose times have other forms.
+pub fn expire(request: &Request, state: &KeyState, now_ms: u64, form: Form) -> Updated {
+    let (arguments, options) = (&request.arguments, &request.arguments[3..]);
     check_conditions(options)?;
-    let at = form.absolute_ms(integer(&arguments[2])?, now_ms).ok_or_else(|| invalid_expire_time(command))?;
+    let overflow = || invalid_expire_time(&String::from_utf8_lossy(&arguments[0]).to_lowercase());
+    let at = form.absolute_ms(integer(&arguments[2])?, now_ms).ok_or_else(overflow)?;
     let update = u64::try_from(at).ok().filter(|at| *at > now_ms).map_or(Update::Delete, |at| Update::Expire(Some(at)));
     let current = state.expiry.map(|current| i64::try_from(current).unwrap_or(i64::MAX));
     let mut conditions = options.iter().filter_map(|option| Condition::of(option));

@@ -61,27 +61,8 @@ fn check_type(keys: &[Held]) -> Result<(), Reply> {
     members(keys, 0, Kind::Hash).map(drop)
 }
 
-/// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS numfields field …`
-pub fn hexpire(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    expire(call, keys, Form::Ex)
-}
-
-/// `HPEXPIRE`: like `HEXPIRE`, in milliseconds.
-pub fn hpexpire(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    expire(call, keys, Form::Px)
-}
-
-/// `HEXPIREAT`: like `HEXPIRE`, with a Unix time in seconds.
-pub fn hexpireat(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    expire(call, keys, Form::ExAt)
-}
-
-/// `HPEXPIREAT`: like `HEXPIRE`, with a Unix time in milliseconds.
-pub fn hpexpireat(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    expire(call, keys, Form::PxAt)
-}
-
-fn expire(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
+/// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS numfields field …`, and its variants, whose times have other forms.
+pub fn expire(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     check_type(keys)?;
     let ExpireOptions { fields, deadline: new, condition } = ExpireOptions::parse(call.arguments, form, call.now_ms)?;
     visit_fields(call, keys, fields, Reply::Integer(NO_FIELD), |_, deadline| {
@@ -93,29 +74,12 @@ fn expire(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     })
 }
 
-/// `HTTL key FIELDS numfields field …`: the remaining seconds of each field.
-pub fn httl(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    times(call, keys, call.now_ms, 1000)
-}
-
-/// `HPTTL`: like `HTTL`, in milliseconds.
-pub fn hpttl(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    times(call, keys, call.now_ms, 1)
-}
-
-/// `HEXPIRETIME key FIELDS numfields field …`: the deadline of each field, in Unix seconds.
-pub fn hexpiretime(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    times(call, keys, 0, 1000)
-}
-
-/// `HPEXPIRETIME`: like `HEXPIRETIME`, in milliseconds.
-pub fn hpexpiretime(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    times(call, keys, 0, 1)
-}
-
-/// The time from `since_ms` to each deadline. Unlike `TTL`, these commands round up.
-fn times(call: &Call<'_>, keys: &[Held], since_ms: u64, unit_ms: u64) -> Result<Effect, Reply> {
+/// `HTTL`, `HPTTL`, `HEXPIRETIME` and `HPEXPIRETIME key FIELDS numfields field …`: the deadline of each field, in the given
+/// form. Unlike `TTL`, these commands round up.
+pub fn deadlines(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     check_type(keys)?;
+    let since_ms = if form.is_relative() { call.now_ms } else { 0 };
+    let unit_ms = if form.in_seconds() { 1000 } else { 1 };
     visit_fields(call, keys, Fields::parse(call.arguments)?, Reply::Integer(NO_FIELD), |_, deadline| {
         (Reply::Integer(deadline.map_or(NO_DEADLINE, |at| (at - since_ms).div_ceil(unit_ms) as i64)), NewDeadline::Keep)
     })

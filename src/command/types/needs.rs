@@ -1,12 +1,12 @@
 //! Access patterns: determines from a command's arguments which members of a collection it must read. These can be all
 //! members, the members that it names, or a range of ranks.
 //!
-//! The rows of the command table refer to these functions, and reads of large collections use the result
-//! ([`crate::domain::object::indexed`]).
+//! A row of the command table states its pattern or refers to one of these functions. Reads of large collections use the
+//! result ([`crate::domain::object::indexed`]).
 
 use super::geo;
 use super::many::Pop;
-use super::sorted_set::range::{self, By};
+use super::sorted_set::range::{self, By, Order};
 use crate::command::arguments::is;
 use crate::command::arguments::scan::{self, read_cursor};
 use crate::domain::collection::{AccessPattern, FindRanges};
@@ -25,26 +25,6 @@ const PAGE_MEMBERS: usize = 10;
 /// Derives a request's access pattern from its arguments.
 pub type FindAccessPattern = fn(&[Bytes]) -> AccessPattern;
 
-/// The whole collection.
-pub fn all(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::All
-}
-
-/// Ordered access, through which a stream command looks up members as it needs them.
-pub fn ordered(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Ordered
-}
-
-/// All members, streamed one at a time.
-pub fn each(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Each
-}
-
-/// The members that the arguments name.
-pub fn named(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Named
-}
-
 /// The members named in field-value pairs.
 pub fn named_with_values(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Paired { is_second: false }
@@ -53,11 +33,6 @@ pub fn named_with_values(_arguments: &[Bytes]) -> AccessPattern {
 /// The members named in score-member pairs.
 pub fn named_with_scores(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Paired { is_second: true }
-}
-
-/// Only the number of members.
-pub fn number(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Number
 }
 
 /// Only the existence and type of the collection.
@@ -161,53 +136,9 @@ pub fn page(arguments: &[Bytes]) -> AccessPattern {
     }
 }
 
-/// The range of a sorted set that the options of `ZRANGE` describe.
-pub fn span(arguments: &[Bytes]) -> AccessPattern {
-    range::needs(arguments, None, None)
-}
-
-/// A range of ranks in a sorted set, in ascending order.
-pub fn ranks(arguments: &[Bytes]) -> AccessPattern {
-    range::needs(arguments, Some(By::Rank), Some(false))
-}
-
-/// A range of ranks in a sorted set, in descending order.
-pub fn reversed_ranks(arguments: &[Bytes]) -> AccessPattern {
-    range::needs(arguments, Some(By::Rank), Some(true))
-}
-
-/// A range of scores in a sorted set, in ascending order.
-pub fn scores(arguments: &[Bytes]) -> AccessPattern {
-    range::needs(arguments, Some(By::Score), Some(false))
-}
-
-/// A range of scores in a sorted set, in descending order.
-pub fn reversed_scores(arguments: &[Bytes]) -> AccessPattern {
-    range::needs(arguments, Some(By::Score), Some(true))
-}
-
-/// A range of names in a sorted set, in ascending order.
-pub fn names(arguments: &[Bytes]) -> AccessPattern {
-    range::needs(arguments, Some(By::Name), Some(false))
-}
-
-/// A range of names in a sorted set, in descending order.
-pub fn reversed_names(arguments: &[Bytes]) -> AccessPattern {
-    range::needs(arguments, Some(By::Name), Some(true))
-}
-
-/// The number of members in a range of scores.
-pub fn count_of_scores(arguments: &[Bytes]) -> AccessPattern {
-    count_of(scores(arguments))
-}
-
-/// The number of members in a range of names.
-pub fn count_of_names(arguments: &[Bytes]) -> AccessPattern {
-    count_of(names(arguments))
-}
-
-fn count_of(range: AccessPattern) -> AccessPattern {
-    match range {
+/// The number of members in a range of scores or names.
+pub fn count_in_range(arguments: &[Bytes], by: By) -> AccessPattern {
+    match range::needs(arguments, Order::Ascending(by)) {
         AccessPattern::Span { ends, .. } => AccessPattern::Between(ends),
         refused => refused,
     }
@@ -216,26 +147,6 @@ fn count_of(range: AccessPattern) -> AccessPattern {
 /// The members in the geohash cells that a geo search covers.
 pub fn near(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Ranges(FindRanges(geo::search::ranges))
-}
-
-/// The elements around the pivot of `LINSERT`.
-pub fn pivot(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Pivot
-}
-
-/// The elements that `LPOS` searches.
-pub fn elements(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Elements
-}
-
-/// A member's ascending rank, for `ZRANK`.
-pub fn rank(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Place { is_reverse: false }
-}
-
-/// A member's descending rank, for `ZREVRANK`.
-pub fn reverse_rank(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Place { is_reverse: true }
 }
 
 fn index(arguments: &[Bytes], at: usize) -> Option<i64> {

@@ -212,7 +212,7 @@ pub fn further_keys(call: &Call<'_>, keys: &[Held]) -> Result<Vec<Bytes>, Reply>
     Ok(references.filter_map(|(reference, _)| reference).map(|reference| reference.key).collect())
 }
 
-/// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`
+/// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`, and `SORT_RO`.
 pub fn sort(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let sorting = Sorting::new(call, keys)?;
     let further = keys.get(sorting.options.named()..).unwrap_or_default();
@@ -237,11 +237,6 @@ pub fn sort(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     }
     let element = |value: Option<Bytes>| Member { name: Bytes::new(), value: value.unwrap_or_default() };
     store_at(1, Kind::List, values.into_iter().map(element).collect())
-}
-
-/// `SORT_RO`: like `SORT`, without `STORE`.
-pub fn sort_ro(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    sort(call, keys)
 }
 
 #[cfg(test)]

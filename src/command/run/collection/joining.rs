@@ -13,7 +13,8 @@ use super::many::{Changing, Many};
 use crate::command::arguments::target::or_reply;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;
-use crate::command::types::needs;
+use crate::command::types::sorted_set;
+use crate::command::types::sorted_set::range::Order;
 use crate::coordinator::Coordinator;
 use crate::domain::collection::{AccessPattern, Held};
 use crate::dynamo::message::operation::OperationKind;
@@ -76,7 +77,7 @@ impl Join {
 /// The members that ZRANGESTORE needs from its source.
 fn range(arguments: &[Bytes]) -> Option<AccessPattern> {
     let zrange = [&[Bytes::from_static(b"ZRANGE")], arguments.get(2..)?].concat();
-    Some(needs::span(&zrange)).filter(|needs| *needs != AccessPattern::Number)
+    Some(sorted_set::range::needs(&zrange, Order::Chosen)).filter(|needs| *needs != AccessPattern::Number)
 }
 
 impl Joining {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 /// The command variant, which determines the accepted options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
+pub enum Form {
     /// GEORADIUS and GEORADIUSBYMEMBER: STORE and STOREDIST name a key.
     Radius,
     /// The `_RO` variants, which accept neither STORE nor STOREDIST.
@@ -226,7 +226,12 @@ pub fn ranges(arguments: &[Bytes], members: &[Member]) -> Vec<ScoreRange> {
     cells.into_iter().map(|cell| cell.scores()).map(|(from, to)| (score_order(from), score_order(to))).collect()
 }
 
-fn search(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
+/// Returns the members that it finds, or stores them and returns their number:
+/// - `GEOSEARCH key FROMMEMBER member|FROMLONLAT longitude latitude BYRADIUS radius unit|BYBOX width height unit
+///   [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
+/// - `GEOSEARCHSTORE destination source …`
+/// - `GEORADIUS key longitude latitude radius unit …` and `GEORADIUSBYMEMBER key member radius unit …`
+pub fn search(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     let members = members(keys, usize::from(form == Form::SearchStore), SORTED_SET)?;
     let request = Request::of(call.arguments, form, members)?;
     let (center, shape, metres) = request.check(form, &call.arguments[0])?;
@@ -241,27 +246,4 @@ fn search(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
         false => found.member.kept(),
     };
     store_at(stored, SORTED_SET, found.iter().map(kept).collect())
-}
-
-/// `GEOSEARCH key FROMMEMBER member|FROMLONLAT longitude latitude BYRADIUS radius unit|BYBOX width height unit
-/// [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
-pub fn geosearch(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    search(call, keys, Form::Search)
-}
-
-/// `GEOSEARCHSTORE destination source …`, with the options of GEOSEARCH and STOREDIST: returns the number of members
-/// stored.
-pub fn geosearchstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    search(call, keys, Form::SearchStore)
-}
-
-/// `GEORADIUS key longitude latitude radius unit …` and `GEORADIUSBYMEMBER key member radius unit …`, with the options
-/// of GEOSEARCH, and `STORE key` or `STOREDIST key`.
-pub fn georadius(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    search(call, keys, Form::Radius)
-}
-
-/// `GEORADIUS_RO` and `GEORADIUSBYMEMBER_RO`: like [`georadius`], without STORE and STOREDIST.
-pub fn georadius_ro(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    search(call, keys, Form::RadiusReadOnly)
 }

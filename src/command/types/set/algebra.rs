@@ -12,37 +12,7 @@ use bytes::Bytes;
 const SET: Kind = Kind::Set;
 
 /// Combines several sets into one. It may stop after the given number of members.
-type Join = for<'a> fn(&[&'a [Member]], usize) -> Vec<&'a Bytes>;
-
-/// `SINTER key [key …]`: the members that are in every set.
-pub fn sinter(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with(intersection, keys)
-}
-
-/// `SUNION key [key …]`: the members that are in any of the sets.
-pub fn sunion(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with(union, keys)
-}
-
-/// `SDIFF key [key …]`: the members that are only in the first set.
-pub fn sdiff(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with(difference, keys)
-}
-
-/// `SINTERSTORE destination key [key …]`: returns the number of members stored.
-pub fn sinterstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    store_result(intersection, keys)
-}
-
-/// `SUNIONSTORE destination key [key …]`: returns the number of members stored.
-pub fn sunionstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    store_result(union, keys)
-}
-
-/// `SDIFFSTORE destination key [key …]`: returns the number of members stored.
-pub fn sdiffstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    store_result(difference, keys)
-}
+pub type Join = for<'a> fn(&[&'a [Member]], usize) -> Vec<&'a Bytes>;
 
 /// `SINTERCARD numkeys key [key …] [LIMIT limit]`: returns the size of the intersection, up to the limit.
 pub fn sintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
@@ -61,13 +31,15 @@ pub fn sintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(number(intersection(&sets(keys, 0)?, wanted).len()))
 }
 
-fn reply_with(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
+/// `SINTER`, `SUNION` and `SDIFF key [key …]`
+pub fn reply_with(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
     let mut names = join(&sets(keys, 0)?, usize::MAX);
     sort_integer_set(&mut names, |name| &name[..]);
     Effect::reply(Reply::Set(bulks(names)))
 }
 
-fn store_result(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
+/// `SINTERSTORE`, `SUNIONSTORE` and `SDIFFSTORE destination key [key …]`: returns the number of members stored.
+pub fn store_result(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
     store(SET, join(&sets(keys, 1)?, usize::MAX).into_iter().map(member).collect())
 }
 
@@ -75,7 +47,8 @@ fn sets(keys: &[Held], from: usize) -> Result<Vec<&[Member]>, Reply> {
     (from..keys.len()).map(|place| members(keys, place, SET)).collect()
 }
 
-fn intersection<'a>(sets: &[&'a [Member]], wanted: usize) -> Vec<&'a Bytes> {
+/// The members that are in every set.
+pub fn intersection<'a>(sets: &[&'a [Member]], wanted: usize) -> Vec<&'a Bytes> {
     let mut sets = sets.to_vec();
     sets.sort_by_key(|members| members.len());
     let Some((smallest, others)) = sets.split_first() else { return Vec::new() };
@@ -88,7 +61,8 @@ fn intersection<'a>(sets: &[&'a [Member]], wanted: usize) -> Vec<&'a Bytes> {
     smallest.iter().map(|member| &member.name).filter(in_all).take(wanted).collect()
 }
 
-fn union<'a>(sets: &[&'a [Member]], _wanted: usize) -> Vec<&'a Bytes> {
+/// The members that are in any of the sets.
+pub fn union<'a>(sets: &[&'a [Member]], _wanted: usize) -> Vec<&'a Bytes> {
     if let [only] = sets {
         return only.iter().map(|member| &member.name).collect();
     }
@@ -99,7 +73,8 @@ fn union<'a>(sets: &[&'a [Member]], _wanted: usize) -> Vec<&'a Bytes> {
     names.into_entries().into_iter().map(|(name, ())| name).collect()
 }
 
-fn difference<'a>(sets: &[&'a [Member]], _wanted: usize) -> Vec<&'a Bytes> {
+/// The members that are only in the first set.
+pub fn difference<'a>(sets: &[&'a [Member]], _wanted: usize) -> Vec<&'a Bytes> {
     let Some((first, others)) = sets.split_first() else { return Vec::new() };
     let others: Vec<Lookup> = others.iter().map(|members| Lookup::new(members, first.len())).collect();
     let in_none = |name: &&Bytes| others.iter().all(|other| other.get(name).is_none());

@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 /// The set operation that combines the inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Join {
+pub enum Join {
     Union,
     Intersection,
     Difference,
@@ -20,7 +20,7 @@ enum Join {
 
 /// Whether the result is returned, stored or only counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Output {
+pub enum Output {
     Returned,
     Stored,
     Counted,
@@ -124,11 +124,17 @@ impl Options {
     }
 }
 
-fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, output: Output) -> Result<Effect, Reply> {
+/// Runs `ZUNION`, `ZINTER`, `ZDIFF` or one of their variants:
+/// - `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT] [WITHSCORES]`. A difference takes neither
+///   `WEIGHTS` nor `AGGREGATE`.
+/// - `ZUNIONSTORE destination numkeys key [key …] …` takes no `WITHSCORES`, and returns the result's size.
+/// - `ZINTERCARD numkeys key [key …] [LIMIT limit]` returns the size of the intersection, up to the limit.
+pub fn combine(call: &Call<'_>, keys: &[Held], join: Join, output: Output) -> Result<Effect, Reply> {
     let is_stored = output == Output::Stored;
     let arguments = &call.arguments[if is_stored { 2 } else { 1 }..];
     let count = integer(&arguments[0])?;
     if count < 1 {
+        let command = String::from_utf8_lossy(&call.arguments[0]).to_lowercase();
         return Err(Reply::error(format!("ERR at least 1 input key is needed for '{command}' command")));
     }
     let count = usize::try_from(count).ok().filter(|count| *count < arguments.len()).ok_or_else(syntax_error)?;
@@ -195,41 +201,6 @@ fn difference<'a>(sources: &[Source<'a>]) -> Vec<Scored<'a>> {
     let in_none = |member: &&Member| others.iter().all(|other| other.get(&member.name).is_none());
     let scored = |member: &'a Member| Scored { score: first.score(member), name: &member.name };
     first.members.iter().filter(in_none).map(scored).collect()
-}
-
-/// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT] [WITHSCORES]`
-pub fn zunion(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zunion", Join::Union, Output::Returned)
-}
-
-/// `ZINTER numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT] [WITHSCORES]`
-pub fn zinter(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zinter", Join::Intersection, Output::Returned)
-}
-
-/// `ZDIFF numkeys key [key …] [WITHSCORES]`
-pub fn zdiff(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zdiff", Join::Difference, Output::Returned)
-}
-
-/// `ZUNIONSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT]`: the result's size.
-pub fn zunionstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zunionstore", Join::Union, Output::Stored)
-}
-
-/// `ZINTERSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX|COUNT]`: the result's size.
-pub fn zinterstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zinterstore", Join::Intersection, Output::Stored)
-}
-
-/// `ZDIFFSTORE destination numkeys key [key …]`: the result's size.
-pub fn zdiffstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zdiffstore", Join::Difference, Output::Stored)
-}
-
-/// `ZINTERCARD numkeys key [key …] [LIMIT limit]`: returns the size of the intersection, up to the limit.
-pub fn zintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zintercard", Join::Intersection, Output::Counted)
 }
 
 #[cfg(test)]

@@ -21,6 +21,15 @@ pub enum By {
     Name,
 }
 
+/// The order in which a command selects members.
+#[derive(Clone, Copy, Debug)]
+pub enum Order {
+    /// The options choose it, as those of `ZRANGE` and `ZRANGESTORE` do.
+    Chosen,
+    Ascending(By),
+    Descending(By),
+}
+
 /// One end of a range of names.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum End<'a> {
@@ -117,10 +126,13 @@ struct Options {
 }
 
 impl Options {
-    /// Parses the options. Only `ZRANGE` and `ZRANGESTORE` pass `None` for `by` and `reverse`. A stored result always
-    /// includes scores, so `WITHSCORES` is then rejected.
-    fn read(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>, stored: bool) -> Result<Options, Reply> {
-        let (mut chosen, mut reversed) = (by, reverse);
+    /// Parses the options. A stored result always includes scores, so `WITHSCORES` is then rejected.
+    fn read(arguments: &[Bytes], order: Order, stored: bool) -> Result<Options, Reply> {
+        let (mut chosen, mut reversed) = match order {
+            Order::Chosen => (None, None),
+            Order::Ascending(by) => (Some(by), Some(false)),
+            Order::Descending(by) => (Some(by), Some(true)),
+        };
         let (mut with_scores, mut offset, mut limit) = (false, 0, -1);
         let mut rest = arguments;
         while let [argument, after @ ..] = rest {
@@ -176,12 +188,11 @@ impl Options {
     }
 }
 
-/// The access pattern of a range command. A request with invalid arguments needs no members. `by` and `reverse` are
-/// `None` if the options choose them.
-pub fn needs(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>) -> AccessPattern {
+/// The access pattern of a range command. A request with invalid arguments needs no members.
+pub fn needs(arguments: &[Bytes], order: Order) -> AccessPattern {
     let needs = || {
         let [_, _, first, second, options @ ..] = arguments else { return None };
-        let Options { by, reverse: is_reverse, offset, limit, .. } = Options::read(options, by, reverse, false).ok()?;
+        let Options { by, reverse: is_reverse, offset, limit, .. } = Options::read(options, order, false).ok()?;
         let (min, max) = if is_reverse { (second, first) } else { (first, second) };
         let bounds = match by {
             By::Rank => {
@@ -202,45 +213,17 @@ pub fn needs(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>) -> Acce
     needs().unwrap_or(AccessPattern::Number)
 }
 
-fn reply_with_range(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>) -> Result<Effect, Reply> {
-    let options = Options::read(&call.arguments[4..], by, reverse, false)?;
+/// `ZRANGE key min max [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`, and its older forms such as
+/// `ZREVRANGEBYSCORE`, whose names determine the order.
+pub fn read(call: &Call<'_>, keys: &[Held], order: Order) -> Result<Effect, Reply> {
+    let options = Options::read(&call.arguments[4..], order, false)?;
     let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
     Effect::reply(members_reply(&found, options.with_scores, call.resp3))
 }
 
-/// `ZRANGE key min max [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`
-pub fn zrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with_range(call, keys, None, None)
-}
-
-/// `ZREVRANGE key start stop [WITHSCORES]`
-pub fn zrevrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with_range(call, keys, Some(By::Rank), Some(true))
-}
-
-/// `ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]`
-pub fn zrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with_range(call, keys, Some(By::Score), Some(false))
-}
-
-/// `ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]`
-pub fn zrevrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with_range(call, keys, Some(By::Score), Some(true))
-}
-
-/// `ZRANGEBYLEX key min max [LIMIT offset count]`
-pub fn zrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with_range(call, keys, Some(By::Name), Some(false))
-}
-
-/// `ZREVRANGEBYLEX key max min [LIMIT offset count]`
-pub fn zrevrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    reply_with_range(call, keys, Some(By::Name), Some(true))
-}
-
 /// `ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]`: returns the number stored.
 pub fn zrangestore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let options = Options::read(&call.arguments[5..], None, None, true)?;
+    let options = Options::read(&call.arguments[5..], Order::Chosen, true)?;
     let found = options.select(&call.arguments[3..5], || scored(keys, 1))?;
     store(SORTED_SET, found.iter().map(Scored::kept).collect())
 }
@@ -259,23 +242,9 @@ fn count(bounds: Bounds<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(number(scored(keys, 0)?.iter().filter(|member| bounds.contains(member)).count()))
 }
 
-/// `ZREMRANGEBYRANK key start stop`: returns the number of members removed.
-pub fn zremrangebyrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    remove(call, keys, By::Rank)
-}
-
-/// `ZREMRANGEBYSCORE key min max`: returns the number of members removed.
-pub fn zremrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    remove(call, keys, By::Score)
-}
-
-/// `ZREMRANGEBYLEX key min max`: returns the number of members removed.
-pub fn zremrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    remove(call, keys, By::Name)
-}
-
-fn remove(call: &Call<'_>, keys: &[Held], by: By) -> Result<Effect, Reply> {
-    let options = Options::read(&[], Some(by), Some(false), false)?;
+/// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX key min max`: returns the number of members removed.
+pub fn remove(call: &Call<'_>, keys: &[Held], by: By) -> Result<Effect, Reply> {
+    let options = Options::read(&[], Order::Ascending(by), false)?;
     let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
     change(number(found.len()), SORTED_SET, removals(&found))
 }
