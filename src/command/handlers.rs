@@ -4,7 +4,9 @@
 //! entries.
 
 use super::admin::{command_info, config, debug, flush, replication, save, server, shutdown, swapdb, upgrade};
+use super::arguments::Form;
 use super::arguments::target::or_reply;
+use super::connection::pubsub;
 use super::generic::{dump, keys, object, rename, scan};
 use super::observe::{background, info, latency, memory, monitor, slowlog, status};
 use super::run::collection::{self, blocking_pops};
@@ -14,6 +16,7 @@ use super::step::Step;
 use super::table::{Entry, table};
 use super::types::string::{bits, counters, lcs, strings, substrings};
 use super::{CommandContext, acl, cluster, connection, dynamis, function, script};
+use crate::session::subscriptions::Kind;
 use bytes::Bytes;
 use std::sync::LazyLock;
 
@@ -32,8 +35,8 @@ const HANDLERS: &[(&str, Handler)] = &[
     // strings
     ("get", strings::get),
     ("set", strings::set),
-    ("setex", strings::setex),
-    ("psetex", strings::psetex),
+    ("setex", fallible!(strings::setex)),
+    ("psetex", fallible!(strings::psetex)),
     ("mget", strings::mget),
     ("mset", strings::mset),
     ("msetnx", strings::msetnx),
@@ -47,15 +50,15 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("decrby", counters::decrby),
     // substrings
     ("getrange", substrings::getrange),
-    ("substr", substrings::substr),
+    ("substr", substrings::getrange),
     ("lcs", lcs::lcs),
     // bitmap
     ("getbit", bits::getbit),
     ("bitcount", bits::bitcount),
     ("bitpos", bits::bitpos),
-    ("bitop", bits::bitop),
-    ("bitfield", bits::bitfield::bitfield),
-    ("bitfield_ro", bits::bitfield::bitfield_ro),
+    ("bitop", fallible!(bits::bitop)),
+    ("bitfield", fallible!(bits::bitfield::bitfield)),
+    ("bitfield_ro", fallible!(bits::bitfield::bitfield_ro)),
     // streams
     ("xgroup|help", stream::xgroup_help),
     ("xinfo|help", stream::xinfo_help),
@@ -63,21 +66,21 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("exists", fallible!(keys::exists)),
     ("touch", fallible!(keys::exists)),
     ("type", fallible!(keys::type_of)),
-    ("ttl", keys::ttl),
-    ("pttl", keys::pttl),
-    ("expiretime", keys::expiretime),
-    ("pexpiretime", keys::pexpiretime),
+    ("ttl", |context, arguments| keys::expiry(context, arguments, Form::Ex)),
+    ("pttl", |context, arguments| keys::expiry(context, arguments, Form::Px)),
+    ("expiretime", |context, arguments| keys::expiry(context, arguments, Form::ExAt)),
+    ("pexpiretime", |context, arguments| keys::expiry(context, arguments, Form::PxAt)),
     ("wait", fallible!(connection::wait::wait)),
     ("waitaof", fallible!(connection::wait::waitaof)),
     // blocking
-    ("blpop", blocking_pops::pop),
-    ("brpop", blocking_pops::pop),
-    ("blmpop", blocking_pops::pop),
-    ("bzpopmin", blocking_pops::pop),
-    ("bzpopmax", blocking_pops::pop),
-    ("bzmpop", blocking_pops::pop),
-    ("blmove", blocking_pops::transfer),
-    ("brpoplpush", blocking_pops::transfer),
+    ("blpop", fallible!(blocking_pops::pop)),
+    ("brpop", fallible!(blocking_pops::pop)),
+    ("blmpop", fallible!(blocking_pops::pop)),
+    ("bzpopmin", fallible!(blocking_pops::pop)),
+    ("bzpopmax", fallible!(blocking_pops::pop)),
+    ("bzmpop", fallible!(blocking_pops::pop)),
+    ("blmove", fallible!(blocking_pops::transfer)),
+    ("brpoplpush", fallible!(blocking_pops::transfer)),
     // scan
     ("scan", fallible!(scan::scan)),
     ("keys", scan::keys),
@@ -125,20 +128,20 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("client|unblock", fallible!(connection::client::unblock)),
     ("client|unpause", connection::client::unpause),
     // pubsub
-    ("subscribe", connection::pubsub::subscribe),
-    ("unsubscribe", connection::pubsub::unsubscribe),
-    ("psubscribe", connection::pubsub::psubscribe),
-    ("punsubscribe", connection::pubsub::punsubscribe),
-    ("ssubscribe", connection::pubsub::ssubscribe),
-    ("sunsubscribe", connection::pubsub::sunsubscribe),
-    ("publish", connection::pubsub::publish),
-    ("spublish", connection::pubsub::spublish),
-    ("pubsub|channels", connection::pubsub::channels),
-    ("pubsub|help", connection::pubsub::help),
-    ("pubsub|numpat", connection::pubsub::numpat),
-    ("pubsub|numsub", connection::pubsub::numsub),
-    ("pubsub|shardchannels", connection::pubsub::shardchannels),
-    ("pubsub|shardnumsub", connection::pubsub::shardnumsub),
+    ("subscribe", |context, arguments| pubsub::subscribe(context, arguments, Kind::Channel)),
+    ("unsubscribe", |context, arguments| pubsub::unsubscribe(context, arguments, Kind::Channel)),
+    ("psubscribe", |context, arguments| pubsub::subscribe(context, arguments, Kind::Pattern)),
+    ("punsubscribe", |context, arguments| pubsub::unsubscribe(context, arguments, Kind::Pattern)),
+    ("ssubscribe", |context, arguments| pubsub::subscribe(context, arguments, Kind::Shard)),
+    ("sunsubscribe", |context, arguments| pubsub::unsubscribe(context, arguments, Kind::Shard)),
+    ("publish", |context, arguments| pubsub::publish(context, arguments, Kind::Channel)),
+    ("spublish", |context, arguments| pubsub::publish(context, arguments, Kind::Shard)),
+    ("pubsub|channels", |context, arguments| pubsub::channels(context, arguments, Kind::Channel)),
+    ("pubsub|help", pubsub::help),
+    ("pubsub|numpat", pubsub::numpat),
+    ("pubsub|numsub", |context, arguments| pubsub::numsub(context, arguments, Kind::Channel)),
+    ("pubsub|shardchannels", |context, arguments| pubsub::channels(context, arguments, Kind::Shard)),
+    ("pubsub|shardnumsub", |context, arguments| pubsub::numsub(context, arguments, Kind::Shard)),
     // server
     ("info", info::info),
     ("time", server::time),
@@ -305,9 +308,9 @@ const HANDLERS: &[(&str, Handler)] = &[
 /// The handlers, indexed by command number.
 static BY_NUMBER: LazyLock<Vec<Option<Handler>>> = LazyLock::new(|| {
     let evaluated = |entry: &Entry| match entry.command.evaluate_stream {
-        Some(_) => Some(stream::run as Handler),
+        Some(_) => Some(fallible!(stream::run) as Handler),
         None if entry.command.update.is_some() => Some(update::run as Handler),
-        None => entry.command.evaluate.map(|_| collection::run as Handler),
+        None => entry.command.evaluate.map(|_| fallible!(collection::run) as Handler),
     };
     let mut handlers: Vec<Option<Handler>> = table().entries.iter().map(evaluated).collect();
     for (name, handler) in HANDLERS {

@@ -53,39 +53,6 @@ pub fn not_for_subscribers(name: &str) -> Reply {
     ))
 }
 
-/// `SUBSCRIBE channel …`
-pub fn subscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    add_subscriptions(context, arguments, Kind::Channel)
-}
-
-/// `PSUBSCRIBE pattern …`
-pub fn psubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    add_subscriptions(context, arguments, Kind::Pattern)
-}
-
-/// `SSUBSCRIBE shardchannel …`. As in Redis 7.0, this is the only subscription command that a transaction rejects.
-pub fn ssubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    if !context.may_wait {
-        return done(Reply::error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client"));
-    }
-    add_subscriptions(context, arguments, Kind::Shard)
-}
-
-/// `UNSUBSCRIBE [channel …]`
-pub fn unsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    remove_subscriptions(context, arguments, Kind::Channel)
-}
-
-/// `PUNSUBSCRIBE [pattern …]`
-pub fn punsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    remove_subscriptions(context, arguments, Kind::Pattern)
-}
-
-/// `SUNSUBSCRIBE [shardchannel …]`
-pub fn sunsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    remove_subscriptions(context, arguments, Kind::Shard)
-}
-
 /// The message types that confirm subscribing and unsubscribing.
 fn verbs(kind: Kind) -> (&'static str, &'static str) {
     match kind {
@@ -102,7 +69,12 @@ fn confirmation(verb: &'static str, name: Reply, kind: Kind, counts: [u32; KINDS
     Reply::Push(vec![Reply::Bulk(Bytes::from_static(verb.as_bytes())), name, Reply::Integer(count)])
 }
 
-fn add_subscriptions(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+/// `SUBSCRIBE channel …`, `PSUBSCRIBE pattern …` and `SSUBSCRIBE shardchannel …`
+pub fn subscribe(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+    // As in Redis 7.0, this is the only subscription command that a transaction rejects.
+    if kind == Kind::Shard && !context.may_wait {
+        return done(Reply::error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client"));
+    }
     let reply = subscribe_here(context, arguments, kind);
     let channels =
         if kind == Kind::Pattern { Channels::matching(&arguments[1..]) } else { Channels::named(&arguments[1..]) };
@@ -129,7 +101,8 @@ pub fn subscribe_here(context: &mut CommandContext, arguments: &[Bytes], kind: K
     confirm(context, lines, counts, push_position)
 }
 
-fn remove_subscriptions(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+/// `UNSUBSCRIBE [channel …]`, `PUNSUBSCRIBE [pattern …]` and `SUNSUBSCRIBE [shardchannel …]`
+pub fn unsubscribe(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let verb = verbs(kind).1;
     let (lines, counts, push_position) = context.session.client.resubscribe(|register, client| {
         let names = if arguments.len() > 1 { arguments[1..].to_vec() } else { register.names(client.id, kind) };
@@ -153,19 +126,11 @@ fn confirm(context: &mut CommandContext, lines: Vec<Reply>, counts: [u32; KINDS.
     Reply::Several(lines)
 }
 
-/// `PUBLISH channel message`
-pub fn publish(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    send(context, arguments, false)
-}
-
-/// `SPUBLISH shardchannel message`
-pub fn spublish(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    send(context, arguments, true)
-}
-
-fn send(context: &mut CommandContext, arguments: &[Bytes], shard: bool) -> Step {
+/// `PUBLISH channel message` and `SPUBLISH shardchannel message`
+pub fn publish(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
-    let published = Published { shard, channel: arguments[1].clone(), message: arguments[2].clone() };
+    let published =
+        Published { shard: kind == Kind::Shard, channel: arguments[1].clone(), message: arguments[2].clone() };
     if context.session.is_script
         && let Some(open) = caller.transaction()
     {
@@ -197,26 +162,6 @@ pub fn ping(arguments: &[Bytes]) -> Reply {
     }
 }
 
-/// `PUBSUB CHANNELS [pattern]`
-pub fn channels(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    list(context, arguments, Kind::Channel)
-}
-
-/// `PUBSUB SHARDCHANNELS [pattern]`
-pub fn shardchannels(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    list(context, arguments, Kind::Shard)
-}
-
-/// `PUBSUB NUMSUB [channel …]`
-pub fn numsub(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    count(context, arguments, Kind::Channel)
-}
-
-/// `PUBSUB SHARDNUMSUB [shardchannel …]`
-pub fn shardnumsub(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    count(context, arguments, Kind::Shard)
-}
-
 /// `PUBSUB NUMPAT`: how many different patterns are subscribed to in the whole cluster.
 pub fn numpat(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let survey = Survey { kind: Kind::Pattern as u8, names: Names::Matching(None) };
@@ -230,8 +175,8 @@ fn survey_for(context: &CommandContext, survey: Survey) -> Found {
     context.server.coordinator.pubsub.survey(&survey, everywhere)
 }
 
-/// Lists the channels that have at least one subscriber.
-fn list(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+/// `PUBSUB CHANNELS [pattern]` and `PUBSUB SHARDCHANNELS [pattern]`: the channels that have at least one subscriber.
+pub fn channels(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let pattern = match &arguments[2..] {
         [] => None,
         [pattern] => Some(pattern.clone()),
@@ -241,8 +186,8 @@ fn list(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     Step::Wait(Box::pin(async move { Reply::Array(found.await.into_keys().map(Reply::Bulk).collect()) }))
 }
 
-/// Counts the subscribers of each given channel.
-fn count(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+/// `PUBSUB NUMSUB [channel …]` and `PUBSUB SHARDNUMSUB [shardchannel …]`: counts the subscribers of each.
+pub fn numsub(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let names = arguments[2..].to_vec();
     if names.is_empty() {
         return done(Reply::Array(Vec::new()));

@@ -4,6 +4,7 @@
 //! is that of the sibling that `GET` returns. The commands that change it are [updates](crate::command::types::any).
 
 use crate::command::CommandContext;
+use crate::command::arguments::Form;
 use crate::command::arguments::target::{Target, looked, or_reply, reply_or_error};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
@@ -56,42 +57,25 @@ fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
     }))
 }
 
-/// `TTL key`: the remaining seconds, rounded. Returns -1 if the key does not expire, and -2 if it does not exist.
-pub fn ttl(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    show(context, arguments, |at, now_ms| seconds(at.saturating_sub(now_ms)))
-}
-
-/// `PTTL key`: as [`ttl`], in milliseconds.
-pub fn pttl(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    show(context, arguments, |at, now_ms| at.saturating_sub(now_ms))
-}
-
-/// `EXPIRETIME key`: the expiry in Unix seconds. Returns -1 if the key does not expire, and -2 if it does not exist.
-pub fn expiretime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    show(context, arguments, |at, _| seconds(at))
-}
-
-/// `PEXPIRETIME key`: as [`expiretime`], in milliseconds.
-pub fn pexpiretime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    show(context, arguments, |at, _| at)
+/// `TTL`, `PTTL`, `EXPIRETIME` and `PEXPIRETIME key`: the expiry in the given form. Returns -1 if the key does not expire,
+/// and -2 if it does not exist.
+pub fn expiry(context: &mut CommandContext, arguments: &[Bytes], form: Form) -> Step {
+    or_reply(Target::named(context, &arguments[1]).map(|target| expiry_at(target, form).into_last()))
 }
 
 /// Redis rounds to the nearest second.
-fn seconds(ms: u64) -> u64 {
-    ms.saturating_add(500) / 1000
+fn in_form(form: Form, at_ms: u64, now_ms: u64) -> u64 {
+    let ms = if form.is_relative() { at_ms.saturating_sub(now_ms) } else { at_ms };
+    if form.in_seconds() { ms.saturating_add(500) / 1000 } else { ms }
 }
 
-fn show(context: &mut CommandContext, arguments: &[Bytes], number: fn(u64, u64) -> u64) -> Step {
-    or_reply(Target::named(context, &arguments[1]).map(|target| show_at(target, number).into_last()))
-}
-
-fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
+fn expiry_at(target: Target, form: Form) -> Step {
     let mut step = target.probe(move |object, now_ms| {
         let shown = object.shown(now_ms).map(|_| object.expiry(now_ms));
         Ok(Step::Reply(Reply::Integer(match shown {
             None => -2,
             Some(None) => -1,
-            Some(Some(at)) => i64::try_from(number(at, now_ms)).unwrap_or(i64::MAX),
+            Some(Some(at)) => i64::try_from(in_form(form, at, now_ms)).unwrap_or(i64::MAX),
         })))
     });
     if let Step::Ask(probes, _) = &mut step {
@@ -128,19 +112,19 @@ mod tests {
 
     #[test]
     fn ttl_is_rounded_to_seconds() {
-        let left = |object| replies(after_get(show_at(target(), |at, now_ms| seconds(at - now_ms)), object));
+        let left = |object| replies(after_get(expiry_at(target(), Form::Ex), object));
         assert_eq!(left(Object::default()), Reply::Integer(-2));
         assert_eq!(left(object(&[(1, Some("v"), Some(NOW_MS))])), Reply::Integer(-2));
         assert_eq!(left(one("v")), Reply::Integer(-1));
         assert_eq!(left(expiring(1_499)), Reply::Integer(1));
         assert_eq!(left(expiring(1_500)), Reply::Integer(2));
         let forever = object(&[(1, Some("v"), Some(u64::MAX))]);
-        assert_eq!(replies(after_get(show_at(target(), |at, _| at), forever)), Reply::Integer(i64::MAX));
+        assert_eq!(replies(after_get(expiry_at(target(), Form::PxAt), forever)), Reply::Integer(i64::MAX));
     }
 
     #[test]
     fn the_expiry_comes_from_the_sibling_that_get_returns() {
         let siblings = object(&[(1, Some("v"), Some(NOW_MS + 9_000)), (2, Some("w"), None)]);
-        assert_eq!(replies(after_get(show_at(target(), |at, _| at), siblings)), Reply::Integer(-1));
+        assert_eq!(replies(after_get(expiry_at(target(), Form::PxAt), siblings)), Reply::Integer(-1));
     }
 }

@@ -52,11 +52,6 @@ mod joining;
 mod many;
 pub mod report;
 
-/// The handler of all collection commands.
-pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(begin(context, arguments))
-}
-
 /// Evaluates a single-key request on the selected members of its key.
 pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -> Evaluation {
     let effect = match request.query {
@@ -246,7 +241,8 @@ fn add_bloom_defaults(config: &Config, name: &str, arguments: &mut Vec<Bytes>) {
     }
 }
 
-fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+/// The handler of all collection commands.
+pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (entry, evaluate) = evaluated(arguments).ok_or_else(failure::out_of_step)?;
     let command = entry.command;
     let further_keys = command.further_keys;

@@ -34,11 +34,7 @@ const NO_ENTRIES: Bytes = Bytes::from_static(b"*-1\r\n");
 type Replies = Result<Vec<Bytes>, Reply>;
 
 /// Runs any stream command.
-pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(begin(context, arguments))
-}
-
-fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let Found::Command(entry) = find(arguments) else { return Err(failure::out_of_step()) };
     if matches!(entry.command.name, "xread" | "xreadgroup") {
         return read_streams(context, entry, &Read::parse(arguments)?);

@@ -25,16 +25,7 @@ use redis_protocol::resp2::types::BytesFrame;
 use smallvec::smallvec;
 
 /// `BLPOP`, `BRPOP`, `BLMPOP`, `BZPOPMIN`, `BZPOPMAX` and `BZMPOP`.
-pub fn pop(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(begin_pop(context, arguments))
-}
-
-/// `BLMOVE` and `BRPOPLPUSH`.
-pub fn transfer(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(begin_transfer(context, arguments))
-}
-
-fn begin_pop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+pub fn pop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let request = BlockingPop::read(arguments)?;
     let kind = if request.is_sorted { Kind::SortedSet } else { Kind::List };
     let end = match (kind, &request.pop) {
@@ -116,7 +107,8 @@ fn shape(request: &BlockingPop, place: usize, elements: Vec<Bytes>) -> Result<(R
     Ok((Reply::Array(reply), scored))
 }
 
-fn begin_transfer(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+/// `BLMOVE` and `BRPOPLPUSH`.
+pub fn transfer(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (arguments, _) = read_move(arguments)?;
     let (targets, reads) = read_ends(context, &arguments[1..3], needs::moved(&arguments))?;
     let (has_blocked, allowance) = (has_blocked(context), context.allowance());

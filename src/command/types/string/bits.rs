@@ -41,12 +41,10 @@ pub fn bitpos(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `BITOP AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE destkey key [key …]`: the length of the result, which replaces `destkey`.
 /// An empty result deletes `destkey`.
-pub fn bitop(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Join::named(arguments).and_then(|join| {
-        let targets: Result<Vec<Target>, Reply> =
-            arguments[2..].iter().map(|key| Target::named(context, key)).collect();
-        targets.map(|targets| bitop_at(join, targets))
-    }))
+pub fn bitop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let join = Join::named(arguments)?;
+    let targets: Result<Vec<Target>, Reply> = arguments[2..].iter().map(|key| Target::named(context, key)).collect();
+    Ok(bitop_at(join, targets?))
 }
 
 fn getbit_at(target: Target, arguments: &[Bytes], limit: u64) -> Result<Step, Reply> {

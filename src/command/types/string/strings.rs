@@ -97,21 +97,13 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `SETEX key seconds value`.
-pub fn setex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let now_ms = context.now_ms;
-    or_reply(
-        Target::named(context, &arguments[1])
-            .and_then(|target| set_until(target, arguments, Form::Ex, "setex", now_ms)),
-    )
+pub fn setex(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    set_until(Target::named(context, &arguments[1])?, arguments, Form::Ex, "setex", context.now_ms)
 }
 
 /// `PSETEX key milliseconds value`.
-pub fn psetex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let now_ms = context.now_ms;
-    or_reply(
-        Target::named(context, &arguments[1])
-            .and_then(|target| set_until(target, arguments, Form::Px, "psetex", now_ms)),
-    )
+pub fn psetex(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    set_until(Target::named(context, &arguments[1])?, arguments, Form::Px, "psetex", context.now_ms)
 }
 
 /// `MSET key value [key value …]`: OK once every key is acknowledged. A key named twice gets its last value.

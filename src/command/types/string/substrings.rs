@@ -8,13 +8,9 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `GETRANGE key start end`: the bytes between two indexes, both included; negative ones count from the end.
+/// `SUBSTR` is its old name.
 pub fn getrange(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments))).into_last()
-}
-
-/// `SUBSTR key start end`: the old name of [`getrange`].
-pub fn substr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    getrange(context, arguments)
 }
 
 /// The maximum size of a value that a command may create, in bytes (`proto-max-bulk-len`).

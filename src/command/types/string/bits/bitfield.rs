@@ -2,7 +2,7 @@
 //! [update](crate::command::types::string::bit_updates).
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, or_reply, string};
+use crate::command::arguments::target::{Target, string};
 use crate::command::run::update;
 use crate::command::step::Step;
 use crate::command::types::string::bit_updates::{FieldOperation, last_written, operations};
@@ -11,21 +11,17 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `BITFIELD key [GET kind offset | [OVERFLOW WRAP|SAT|FAIL] SET kind offset value | INCRBY kind offset increment …]`
-pub fn bitfield(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let limit = value_bytes_max(context);
-    or_reply(operations(&arguments[2..], limit).and_then(|operations| match last_written(&operations) {
+pub fn bitfield(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let operations = operations(&arguments[2..], value_bytes_max(context))?;
+    match last_written(&operations) {
         Some(_) => Ok(update::run(context, arguments)),
         None => Ok(read(Target::named(context, &arguments[1])?, operations)),
-    }))
+    }
 }
 
 /// `BITFIELD_RO key [GET kind offset …]`
-pub fn bitfield_ro(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let limit = value_bytes_max(context);
-    or_reply(
-        Target::named(context, &arguments[1])
-            .and_then(|target| bitfield_ro_at(target, operations(&arguments[2..], limit)?)),
-    )
+pub fn bitfield_ro(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    bitfield_ro_at(Target::named(context, &arguments[1])?, operations(&arguments[2..], value_bytes_max(context))?)
 }
 
 fn bitfield_ro_at(target: Target, operations: Vec<FieldOperation>) -> Result<Step, Reply> {
@@ -47,6 +43,7 @@ fn read(target: Target, operations: Vec<FieldOperation>) -> Step {
 mod tests {
     use super::*;
     use crate::command::arguments::syntax_error;
+    use crate::command::arguments::target::or_reply;
     use crate::command::arguments::target::test_support::{after_get, arguments, one, replies, target};
 
     const LIMIT: u64 = 512 << 20;
