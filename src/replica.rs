@@ -44,7 +44,6 @@ use crate::domain::collection::Evaluator;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::Object;
-use crate::domain::object::value::Value;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::OperationKind;
@@ -55,7 +54,6 @@ use crate::storage::commit::store::{Committed, Done, Store};
 use crate::storage::engine::Pending;
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
-use bytes::Bytes;
 use clock::NodeClock;
 use damage::suspects::{DamagedValues, Suspects};
 use flush::state::Flushes;
@@ -479,13 +477,6 @@ fn refusal(what: &str, error: &StorageError) -> Refusal {
         tracing::error!(%error, "{what}");
     }
     if error.is_in_doubt() { Refusal::Storage } else { Refusal::Unwritable }
-}
-
-/// Encodes an object for another node.
-pub(crate) fn to_bytes<V: Value>(object: &Object<V>) -> Bytes {
-    let mut bytes = Vec::with_capacity(object.encoded_bytes());
-    object.encode(&mut bytes);
-    bytes.into()
 }
 
 /// Whether an injected fault allows writes with timestamps that are already causally stable.

@@ -1,6 +1,6 @@
 //! Creates and applies [patches](crate::domain::object::patch), using this node's records as their bases.
 
-use super::{Replica, to_bytes};
+use super::Replica;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::changes::{encode_changes, encode_patched_changes};
@@ -54,6 +54,6 @@ impl Replica {
         if is_whole(record) {
             return Some(record::object_bytes(record));
         }
-        Some(to_bytes(&self.read_blob(Record::decode(record).ok()?.object).ok()??))
+        Some(self.read_blob(Record::decode(record).ok()?.object).ok()??.to_bytes())
     }
 }

@@ -7,7 +7,7 @@
 //! - A lost or damaged value makes its whole copy damaged. Reads of that copy fail, and anti-entropy treats it as
 //!   absent, until a peer's copy replaces it.
 
-use super::{CopyReadError, Refusal, Replica, refusal, to_bytes};
+use super::{CopyReadError, Refusal, Replica, refusal};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -129,7 +129,7 @@ impl Replica {
     /// Encodes the current local object for other nodes. Returns `None` if it cannot be read.
     pub fn object_now(&self, key: &StorageKey) -> Option<Bytes> {
         let _memory = self.large_work.charge(self.decoded_bytes(key));
-        self.read(key).ok().map(|object| to_bytes(&object))
+        self.read(key).ok().map(|object| object.to_bytes())
     }
 
     pub(super) fn refused(&self, key: &StorageKey, trouble: CopyReadError) -> Refusal {

@@ -10,12 +10,12 @@ mod stability;
 mod merkle_trees;
 mod ring_change;
 
+use super::Replica;
 use super::clock::{NodeClock, wall_ms};
 use super::serve::Terms;
 use super::write::apply::OtherCopies;
 use super::write::increment::Reading;
 use super::write::{NotStored, Stored};
-use super::{Replica, to_bytes};
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::Object;
@@ -258,7 +258,7 @@ fn a_frame_is_served_in_order_and_reads_see_the_writes_before_them() {
     let object = source.read(&key()).unwrap();
     let write = Request::Write {
         key: key(),
-        object: to_bytes(&object),
+        object: object.to_bytes(),
         sync: true,
         home: Some(NodeTag(9)),
         gc_watermark: Hlc(0),

@@ -19,8 +19,8 @@ pub mod update;
 pub mod workspace;
 mod committed;
 
+use super::Replica;
 use super::summary::share::Share;
-use super::{Replica, to_bytes};
 use crate::domain::causality::token::{ENTRIES_MAX, ENTRIES_MAX_BEFORE_V8};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -136,7 +136,7 @@ impl Replica {
     /// Adds the metadata to a write of a large object, so that its values need not be sent.
     fn with_head(&self, key: &StorageKey, stored: Stored) -> Stored {
         let copy = stored.object.is_none().then(|| self.peek(key).ok()).flatten();
-        Stored { head: copy.map(|copy| to_bytes(&copy.into_metadata())), ..stored }
+        Stored { head: copy.map(|copy| copy.into_metadata().to_bytes()), ..stored }
     }
 
     /// Gives a locally stored write a new timestamp, above everything that this node now knows to be causally stable.

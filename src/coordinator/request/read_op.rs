@@ -536,13 +536,11 @@ impl ReadOp {
             return;
         }
         let merged = self.machine.merged();
-        let mut bytes = Vec::with_capacity(merged.encoded_bytes());
-        merged.encode(&mut bytes);
         let is_monotonic = self.is_monotonic(key, ctx) && !self.lacks_majority();
         outbound.repairs.push(ReadRepair {
             at: UNPLACED,
             key: key.clone(),
-            object: bytes.into(),
+            object: merged.to_bytes(),
             digest: merged.digest(key),
             gc_watermark: self.gc_watermark_of(),
             machine: self.machine.repair(&stale, is_monotonic).into(),

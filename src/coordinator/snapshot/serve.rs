@@ -182,10 +182,9 @@ fn read_small(replica: &Replica, keys: &[StorageKey]) -> Vec<Option<Bytes>> {
         if bytes < SMALL_RESPONSE_BYTES
             && let Some(object) = replica.read_if_inline(key)
         {
-            let mut out = Vec::with_capacity(object.encoded_bytes());
-            object.encode(&mut out);
-            bytes += out.len();
-            *encoded = Some(Bytes::from(out));
+            let copy = object.to_bytes();
+            bytes += copy.len();
+            *encoded = Some(copy);
         }
     }
     objects

@@ -69,6 +69,13 @@ const INCREMENT_BYTES: usize = 32;
 const DECIMAL: u64 = 1 << 63;
 
 impl<V: Value> Object<V> {
+    /// Encodes the object into a buffer of its own.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut bytes = Vec::with_capacity(self.encoded_bytes());
+        self.encode(&mut bytes);
+        bytes.into()
+    }
+
     pub fn encode(&self, out: &mut Vec<u8>) {
         let has_members = self.lifetime != Register::default() || self.has_members();
         put_header(out, has_members.then_some(self.lifetime), &self.context, self.siblings.len());

@@ -276,9 +276,7 @@ proptest! {
     #[test]
     fn object_and_record_round_trip(steps in steps()) {
         for replica in run(&steps, Conflict::Siblings).into_iter().flatten() {
-            let mut bytes = Vec::new();
-            replica.object.encode(&mut bytes);
-            prop_assert_eq!(Object::decode(&Bytes::from(bytes)).unwrap(), replica.object.clone());
+            prop_assert_eq!(Object::decode(&replica.object.to_bytes()).unwrap(), replica.object.clone());
             let record = super::record::Record { actor_epoch: Some(Hlc(7)), object: replica.object.into_held() };
             prop_assert_eq!(super::record::Record::decode(&record.encode()).unwrap(), record);
         }

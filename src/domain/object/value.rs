@@ -344,9 +344,7 @@ mod tests {
         fn metadata_preserves_everything_except_values(steps in steps()) {
             for object in run(&steps, Conflict::Siblings).into_iter().flatten().map(|state| state.object) {
                 let metadata = object.clone().into_metadata();
-                let mut bytes = Vec::new();
-                metadata.encode(&mut bytes);
-                let bytes = Bytes::from(bytes);
+                let bytes = metadata.to_bytes();
                 prop_assert_eq!(&Metadata::decode(&bytes).unwrap(), &metadata);
                 prop_assert!(object.siblings.iter().all(|sibling| sibling.value.is_none()) || Object::<Bytes>::decode(&bytes).is_err());
                 let key = crate::domain::key::StorageKey::new(0, b"key").unwrap();

@@ -101,10 +101,9 @@ mod tests {
     fn a_patch_yields_the_exact_state_or_nothing() {
         let old: Vec<u8> = (0..10_000u32).flat_map(u32::to_le_bytes).collect();
         let dot = Dot { hlc: Hlc(5), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(5) } };
-        let (mut object, mut state) = (Object::default(), Vec::new());
+        let mut object = Object::default();
         object.overwrite(Sibling::new(dot, NodeTag(1), Some(Bytes::from([&old[..], b"more"].concat())), None));
-        object.encode(&mut state);
-        let (state, other) = (Bytes::from(state), vec![7; old.len()]);
+        let (state, other) = (object.to_bytes(), vec![7; old.len()]);
         let encoded = ValuePatch::between(&old, &state, false).unwrap();
         assert!(encoded.len() < 200, "{} bytes", encoded.len());
         let patch = ValuePatch::read(&encoded).unwrap();

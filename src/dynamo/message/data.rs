@@ -455,16 +455,12 @@ mod tests {
     #[test]
     fn a_frame_of_requests_round_trips() {
         let key = StorageKey::new(2, b"key").unwrap();
-        let mut bytes = Vec::new();
-        object().encode(&mut bytes);
-        let bytes = Bytes::from(bytes);
+        let bytes = object().to_bytes();
         let mut requests = Requests::default();
         requests.read(&key, Digest(12));
         requests.write(&key, &bytes, true, Some(NodeTag(5)), Hlc(0));
         requests.write(&key, &bytes, false, None, Hlc(77));
-        let mut head = Vec::new();
-        self::object().into_metadata().encode(&mut head);
-        requests.write_head(&key, &head.into(), true, None, Hlc(7));
+        requests.write_head(&key, &self::object().into_metadata().to_bytes(), true, None, Hlc(7));
         let known = Summary::of(&self::object(), &key);
         requests.write_changes(&key, &bytes, false, Some(NodeTag(9)), Hlc(8));
         requests.compare(&key, &known, true);

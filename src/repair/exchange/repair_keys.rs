@@ -13,7 +13,7 @@ use crate::dynamo::message::pieces::Offer;
 use crate::repair::pieces::fetch::Fetch;
 use crate::repair::pieces::send::send;
 use crate::repair::{ASKED_MAX, reconcile};
-use crate::replica::{Replica, to_bytes};
+use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::deltas::IndexState;
@@ -45,7 +45,7 @@ impl Outgoing {
         }
         let _memory = replica.large_work.charge(replica.decoded_bytes(key));
         let object = replica.read(key).ok().filter(|object| !object.is_empty())?;
-        Some(Outgoing::Whole(to_bytes(&object)))
+        Some(Outgoing::Whole(object.to_bytes()))
     }
 }
 

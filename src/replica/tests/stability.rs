@@ -12,12 +12,12 @@ use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::{Refusal, Request, Response};
 use crate::dynamo::message::operation::{Basis, Edit, Put, Work};
+use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::gc::candidates::Reaped;
 use crate::replica::serve::{OldCopy, Terms};
 use crate::replica::summary::due_index::Consumer;
 use crate::replica::write::increment::Reading;
-use crate::replica::{Replica, to_bytes};
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
@@ -301,7 +301,7 @@ fn serving_a_frame_returns_the_old_copies_that_need_checking() {
     let (new, old) = (written([sibling(3, 101, Some("new"))]), written([sibling(2, 50, Some("old"))]));
     let other = StorageKey::new(0, b"other").unwrap();
     let write = |key: &StorageKey, object: &Object, sync: bool| {
-        let object = to_bytes(object);
+        let object = object.to_bytes();
         Request::Write { key: key.clone(), object, sync, home: None, gc_watermark: Hlc(0) }
     };
     let heard = Arc::new(Mutex::new(None));

@@ -32,9 +32,9 @@ use crate::domain::policy::Conflict;
 use crate::domain::update::{self, Evaluated};
 use crate::dynamo::message::operation::{Edit, EditResult, Edited, Failure, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::NewState;
+use crate::replica::Replica;
 use crate::replica::patch::encode_for_replicas;
 use crate::replica::read_indexed::answer;
-use crate::replica::{Replica, to_bytes};
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
@@ -482,9 +482,9 @@ impl Draft {
             return Some(state);
         }
         if record.object.apart().next().is_none() {
-            return Some(NewState::Object(to_bytes(&record.object)));
+            return Some(NewState::Object(record.object.to_bytes()));
         }
-        Some(NewState::Object(to_bytes(&with_values(replica, key, record.object, conflict)?)))
+        Some(NewState::Object(with_values(replica, key, record.object, conflict)?.to_bytes()))
     }
 
     /// Like [`Draft::into_state`], for replicas that can catch up with this node, and may therefore get patches.

@@ -30,7 +30,7 @@ use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Register, Sibling, paged_bytes_min};
 use crate::domain::update::{self, Evaluated, Update};
 use crate::dynamo::message::operation::{self, Edit, Failure, NewExpiry, Work};
-use crate::replica::{Replica, to_bytes};
+use crate::replica::Replica;
 use crate::util::simulated::is_simulated;
 
 /// The maximum size of a collection. The merge of two such copies after a network partition still fits into one frame.
@@ -189,7 +189,7 @@ impl Replica {
         // A string has a single new timestamp, like that of a put.
         let first = first.filter(|_| decided.is_none() || object.has_members()).unwrap_or_default();
         let head = (matches!(work, Work::Expire(_)) && object.apart().next().is_some())
-            .then(|| to_bytes(&object.clone().into_metadata()));
+            .then(|| object.clone().into_metadata().to_bytes());
         *actor_epoch = Some(actor.actor_epoch);
         let edited = Some(Box::new(operation::Edited { result, context, entry }));
         Ok(Stored { edited, first, changes, head, ..Stored::default() })

@@ -28,7 +28,7 @@ use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
 use crate::replica::summary::share::Share;
-use crate::replica::{Refusal, Replica, refusal, to_bytes};
+use crate::replica::{Refusal, Replica, refusal};
 use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
@@ -154,7 +154,7 @@ impl Replica {
         if object.encoded_bytes() <= inline_collection_bytes_max() || !object.has_members() {
             return self.merge_decoded(batch, key, object.into_held(), terms);
         }
-        let encoded = to_bytes(&object);
+        let encoded = object.to_bytes();
         drop(object);
         self.merge_bytes(batch, key, &encoded, terms)
     }

@@ -20,7 +20,7 @@ use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::NewState;
-use crate::replica::{Replica, to_bytes};
+use crate::replica::Replica;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
@@ -182,7 +182,7 @@ impl Offer {
             let new = keyed(key, &after);
             self.base = before.digest(key);
             self.state = if after.object.apart().next().is_some() {
-                Some(Offered::Metadata(to_bytes(&after.object.clone().into_metadata())))
+                Some(Offered::Metadata(after.object.clone().into_metadata().to_bytes()))
             } else {
                 whole(&new)
             };

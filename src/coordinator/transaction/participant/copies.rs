@@ -148,9 +148,8 @@ impl Participant {
         if self.replica.is_incomplete(key) || stored.len() >= paged_bytes_min() || is_large_collection(&stored) {
             return None;
         }
-        let (record, mut encoded): (Record, _) = (Record::decode(&stored).ok()?, Vec::new());
-        record.object.with(|value| value.shared().ok_or(())).ok()?.encode(&mut encoded);
-        Some(encoded.into())
+        let record: Record = Record::decode(&stored).ok()?;
+        Some(record.object.with(|value| value.shared().ok_or(())).ok()?.to_bytes())
     }
 
     /// Catches up with these copies, and responds with [`Response::Done`] once this node has logged everything that

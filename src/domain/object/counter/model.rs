@@ -100,9 +100,7 @@ impl Region {
     }
 
     fn receive(&mut self, other: &Region) {
-        let mut sent = Vec::new();
-        other.object.encode(&mut sent);
-        self.object = self.object.merged(Object::decode(&sent.into()).unwrap(), Conflict::Siblings);
+        self.object = self.object.merged(Object::decode(&other.object.to_bytes()).unwrap(), Conflict::Siblings);
         self.received |= other.received;
     }
 

@@ -173,9 +173,7 @@ proptest! {
         let members = |object: Object| object.siblings.into_iter().filter(|sibling| sibling.name.is_some()).collect::<Vec<_>>();
         prop_assert_eq!(members(newest(&newest(&a, &b), &c)), members(all.clone()));
         prop_assert_eq!(members(newest(&a, &newest(&b, &c))), members(all));
-        let mut bytes = Vec::new();
-        a.encode(&mut bytes);
-        prop_assert_eq!(Object::decode(&bytes.into()).unwrap(), a);
+        prop_assert_eq!(Object::decode(&a.to_bytes()).unwrap(), a);
     }
 
     /// A list orders its elements as a vector would.

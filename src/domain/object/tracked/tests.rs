@@ -161,9 +161,7 @@ impl Region {
 
     /// Also merges by a difference, and in pieces.
     fn receive(&mut self, other: &Region) {
-        let mut sent = Vec::new();
-        other.object.encode(&mut sent);
-        let merged = self.object.merged(Object::decode(&sent.into()).unwrap(), Conflict::Siblings);
+        let merged = self.object.merged(Object::decode(&other.object.to_bytes()).unwrap(), Conflict::Siblings);
         if let [Some(mut own), Some(theirs)] =
             [&self.object, &other.object].map(|object| Indexed::of_object(object, None))
         {

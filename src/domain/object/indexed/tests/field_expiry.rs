@@ -73,10 +73,9 @@ proptest! {
 
     #[test]
     fn encodings_digests_and_summaries_cover_the_register(replicas in replicas()) {
-        let ([a, b, _], key, mut encoded) = (&replicas, StorageKey::new(0, b"key").unwrap(), Vec::new());
+        let ([a, b, _], key) = (&replicas, StorageKey::new(0, b"key").unwrap());
         let both = merged(a, b);
-        both.encode(&mut encoded);
-        prop_assert_eq!(&Object::decode(&encoded.into()).unwrap(), &both);
+        prop_assert_eq!(&Object::decode(&both.to_bytes()).unwrap(), &both);
         prop_assert!(both.siblings == a.siblings || !Summary::of(a, &key).includes(&Summary::of(&both, &key)));
     }
 

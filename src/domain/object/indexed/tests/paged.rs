@@ -140,9 +140,8 @@ proptest! {
         let (key, mut plain) = (StorageKey::new(0, b"key").unwrap(), Indexed::of(long(kind, 300)).unwrap());
         let outline = plain.outline(&key).unwrap();
         (0u64..).zip(steps).for_each(|(at, step)| drop(change(&mut plain, step, Hlc(1000 + 10 * at))));
-        let (object, mut bytes) = (plain.record().unwrap().object, Vec::new());
-        object.encode(&mut bytes);
-        let (bytes, fresh) = (Bytes::from(bytes), Indexed::of_object(&object, None).unwrap());
+        let object = plain.record().unwrap().object;
+        let (bytes, fresh) = (object.to_bytes(), Indexed::of_object(&object, None).unwrap());
         let encoded = Encoded::read(&bytes).unwrap();
         prop_assert!(Encoded::read(&bytes.slice(..bytes.len() - 1)).is_none());
         prop_assert_eq!(encoded.difference(&key, &outline), fresh.difference(&key, &outline));
