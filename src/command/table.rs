@@ -133,6 +133,13 @@ pub fn find(arguments: &[Bytes]) -> Found {
     }
 }
 
+impl Found {
+    /// The command, unless it is unknown.
+    pub fn entry(self) -> Option<&'static Entry> {
+        if let Found::Command(entry) = self { Some(entry) } else { None }
+    }
+}
+
 impl Entry {
     /// Whether it reports or resets the statistics on commands and their latency.
     pub fn reads_command_statistics(&self) -> bool {

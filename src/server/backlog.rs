@@ -36,6 +36,6 @@ fn uses_link(server: &Server, session: &Session, request: &Request, view: &View,
     }
     let database = coordinator.databases().stored(session.database);
     let is_sent = |name: &[u8]| StorageKey::new(database, name).is_ok_and(|key| is_written_to(view, &key, node));
-    let mut keys = command.key_places(arguments).filter_map(|place| arguments.get(place)).peekable();
+    let mut keys = command.keys_in(arguments).peekable();
     (command.is(flag::WRITE) || command.runs_script()) && (keys.peek().is_none() || keys.any(|name| is_sent(name)))
 }

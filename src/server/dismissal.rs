@@ -9,7 +9,7 @@
 
 use crate::command::Server;
 use crate::command::run::batch::ClientReply;
-use crate::command::table::{self, Entry, Found, flag};
+use crate::command::table::{self, Entry, flag};
 use crate::domain::policy::Policy;
 use crate::membership::Membership;
 use crate::membership::view::View;
@@ -57,10 +57,7 @@ impl Dismissal {
     /// Whether to close the connection instead of running these requests. While the node is cut off, they would either
     /// time out or publish a message that the other nodes miss.
     pub(super) fn refuses(&self, session: &Session, requests: &[Request]) -> bool {
-        let commands = requests.iter().filter_map(|request| match table::find(&request.arguments) {
-            Found::Command(entry) => Some(entry),
-            _ => None,
-        });
+        let commands = requests.iter().filter_map(|request| table::find(&request.arguments).entry());
         // Stop at `SELECT` or a `DYN.*` command, because these can choose other quorums.
         let mut commands = commands.take_while(|entry| entry.name != "select" && !entry.name.starts_with("dyn."));
         self.lacks_quorum(session.scope())

@@ -8,7 +8,7 @@ use crate::command::arguments::{is, syntax_error};
 use crate::command::step::Step;
 use crate::command::table::argument::Argument;
 use crate::command::table::place::Find;
-use crate::command::table::{Entry, Keys, table};
+use crate::command::table::{Entry, Keys, find, table};
 use crate::command::types::string::comparison::Comparison;
 use crate::command::{CommandContext, done, help_lines};
 use crate::resp::reply::Reply;
@@ -89,10 +89,7 @@ type KeyAccess = (Bytes, &'static [&'static str]);
 
 /// Finds the keys among a command's arguments, with their access flags.
 fn keys(arguments: &[Bytes]) -> Result<Vec<KeyAccess>, Reply> {
-    let found = match crate::command::table::find(arguments) {
-        crate::command::table::Found::Command(entry) => entry.command,
-        _ => return Err(Reply::error("ERR Invalid command specified")),
-    };
+    let found = find(arguments).entry().ok_or_else(|| Reply::error("ERR Invalid command specified"))?.command;
     if found.key_specifications().all(|keys| keys.access.contains(&"not_key")) {
         return Err(Reply::error("ERR The command has no key arguments"));
     }

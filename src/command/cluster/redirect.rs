@@ -13,7 +13,7 @@
 
 use super::cluster_map::ClusterMap;
 use crate::command::arguments::{integer, is};
-use crate::command::table::{self, Command, Found, flag};
+use crate::command::table::{self, Command, flag};
 use crate::domain::key;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -44,10 +44,9 @@ pub fn refusal_of_all<'a>(
     cluster_session: ClusterSession,
     requests: impl IntoIterator<Item = &'a Request>,
 ) -> Option<Reply> {
-    let found = requests.into_iter().filter_map(|request| match table::find(&request.arguments) {
-        Found::Command(entry) => Some(slots(entry.command, &request.arguments)),
-        Found::NoSubcommand(_) | Found::Unknown => None,
-    });
+    let found = requests
+        .into_iter()
+        .filter_map(|Request { arguments }| Some(slots(table::find(arguments).entry()?.command, arguments)));
     refusal_of(cluster_map, cluster_session, found.flatten())
 }
 

@@ -131,10 +131,7 @@ fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Re
 
 /// The evaluator of a request, if it is a stream command.
 fn stream_evaluator(arguments: &[Bytes]) -> Option<EvaluateStream> {
-    match find(Events::command_of(arguments).unwrap_or(arguments)) {
-        Found::Command(entry) => entry.command.evaluate_stream,
-        _ => None,
-    }
+    find(Events::command_of(arguments).unwrap_or(arguments)).entry()?.command.evaluate_stream
 }
 
 /// Runs an evaluator on the members of a stream.
@@ -192,10 +189,8 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
 }
 
 fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
-    match find(arguments) {
-        Found::Command(entry) => entry.command.evaluate.map(|evaluate| (entry, evaluate)),
-        _ => None,
-    }
+    let entry = find(arguments).entry()?;
+    Some((entry, entry.command.evaluate?))
 }
 
 /// Builds the request in which a command is sent to a home node.

@@ -85,12 +85,10 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// Evaluates a request on the node that stores its key.
 pub fn evaluate(request: &Request, state: &KeyState, now_ms: u64) -> Result<(Bytes, Update), String> {
-    let updater = match request.arguments.first().map(|_| find(&request.arguments)) {
-        Some(Found::Command(entry)) if entry.command.takes(request.arguments.len()) => entry.command.update,
-        _ => None,
-    };
-    let updater =
-        updater.ok_or("ERR the node that stores this key does not support this command; nothing was changed")?;
+    let entry = find(&request.arguments).entry().filter(|entry| entry.command.takes(request.arguments.len()));
+    let updater = entry
+        .and_then(|entry| entry.command.update)
+        .ok_or("ERR the node that stores this key does not support this command; nothing was changed")?;
     let (reply, update) = match updater(request, state, now_ms) {
         Err(Reply::Error(line)) => return Err(line),
         updated => updated.unwrap_or_else(|reply| (reply, Update::Keep)),
@@ -114,7 +112,7 @@ pub fn evaluate(request: &Request, state: &KeyState, now_ms: u64) -> Result<(Byt
 
 /// Whether a request that is evaluated on the node that stores its key sets a deadline.
 pub fn sets_deadline(arguments: &[Bytes]) -> bool {
-    !arguments.is_empty() && matches!(find(arguments), Found::Command(entry) if entry.command.sets_deadline(arguments))
+    find(arguments).entry().is_some_and(|entry| entry.command.sets_deadline(arguments))
 }
 
 fn ignores_value(command: &Command, arguments: &[Bytes]) -> bool {

@@ -8,7 +8,7 @@ use crate::command::connection::client::tracking;
 use crate::command::connection::pubsub::{self, local_subscribers};
 use crate::command::run::batch::admit::{NOT_AUTHENTICATED, admit};
 use crate::command::step::Step;
-use crate::command::table::{self, Found};
+use crate::command::table;
 use crate::command::{CommandContext, Server, connection, failure, text};
 use crate::dynamo::message::publish::Published;
 use crate::resp::encode::Protocol;
@@ -68,7 +68,7 @@ impl Dialogue {
                 topology.sentinel(arguments)
             };
         }
-        let found = if let Found::Command(entry) = table::find(arguments) { Some(entry) } else { None };
+        let found = table::find(arguments).entry();
         let handler = match admit(found, arguments, session, false, &mut None) {
             Ok(handler) => handler,
             Err(refusal) => return refusal,

@@ -317,4 +317,9 @@ impl Command {
     pub fn key_places(&self, arguments: &[Bytes]) -> impl Iterator<Item = usize> {
         self.keys.into_iter().flatten().flat_map(move |keys| keys.places(arguments))
     }
+
+    /// The keys among a request's arguments.
+    pub fn keys_in<'a>(&self, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
+        self.key_places(arguments).filter_map(move |place| arguments.get(place))
+    }
 }

@@ -7,10 +7,7 @@ fn arguments(text: &str) -> Vec<Bytes> {
 }
 
 fn found(text: &str) -> Option<&'static str> {
-    match find(&arguments(text)) {
-        Found::Command(entry) => Some(&entry.name),
-        _ => None,
-    }
+    find(&arguments(text)).entry().map(|entry| entry.name.as_str())
 }
 
 #[test]

@@ -379,8 +379,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         Some(Kind::List) => "llen",
         _ => return What::Counts { counts: false, notification: Notification::Itself },
     };
-    let key =
-        entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
+    let key = entry.command.keys_in(&arguments).next().cloned().unwrap_or_default();
     let asks = |arguments: Vec<Bytes>| {
         let needs = collection::needs(&arguments);
         Request { resp3: request.resp3, merges: true, frees_space: true, ..Request::new(arguments, needs) }

@@ -16,7 +16,7 @@ pub fn record<'a>(server: &Server, session: &Session, entry: &Entry, calls: impl
     }
     let now_ms = server.coordinator.now_ms();
     for arguments in calls {
-        for key in entry.command.key_places(arguments).filter_map(|place| arguments.get(place)) {
+        for key in entry.command.keys_in(arguments) {
             accesses.record(key_hash(session.stored(), key), now_ms);
         }
     }

@@ -183,10 +183,7 @@ mod tests {
 
     fn refusal_to(session: &Session, text: &str) -> String {
         let arguments = arguments(text);
-        let found = match table::find(&arguments) {
-            Found::Command(entry) => Some(entry),
-            _ => None,
-        };
+        let found = table::find(&arguments).entry();
         match admit(found, &arguments, session, false, &mut None) {
             Err(Reply::Error(text)) => text,
             Err(other) => panic!("{other:?}"),

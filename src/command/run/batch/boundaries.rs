@@ -213,7 +213,7 @@ impl<P> RequestBatch<'_, P> {
             && session.is_logged_in()
             && coordinator.can_lock_plain_writes(
                 coordinator.session_policy(session.stored(), (session.r, session.w)),
-                command.key_places(arguments).filter_map(|place| arguments.get(place)).map(|key| Token::of(key)),
+                command.keys_in(arguments).map(|key| Token::of(key)),
             )
     }
 }

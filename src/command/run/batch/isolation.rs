@@ -69,8 +69,7 @@ pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, re
 fn is_joint_read(coordinator: &Coordinator, session: &Session, entry: &Entry, Request { arguments }: &Request) -> bool {
     entry.command.combines_collections() && coordinator.is_single_node() && {
         let database = coordinator.databases().stored(session.database);
-        let mut keys = entry.command.key_places(arguments).filter_map(|place| arguments.get(place));
-        !keys.any(|key| coordinator.replica().has_index(&StorageKey::any(database, key)))
+        !entry.command.keys_in(arguments).any(|key| coordinator.replica().has_index(&StorageKey::any(database, key)))
     }
 }
 
@@ -98,8 +97,7 @@ pub fn options(
         if command.name == "select" {
             index = arguments.get(1).and_then(|argument| database(argument).ok()).unwrap_or(index);
         }
-        let named = command.key_places(arguments).filter_map(|place| arguments.get(place));
-        keys.extend(named.map(|key| StorageKey::any(databases.stored(index), key)));
+        keys.extend(command.keys_in(arguments).map(|key| StorageKey::any(databases.stored(index), key)));
         has_script |= command.runs_script();
         needs_majority |= command.needs_majority();
         writes_stream |= command.writes_stream();
@@ -219,10 +217,10 @@ impl Isolation {
     pub fn first_in_place(&self, queue: &[Request]) -> Option<usize> {
         self.open.as_ref()?;
         let commands = || {
-            queue.iter().enumerate().filter_map(|(at, request)| match table::find(&request.arguments) {
-                Found::Command(entry) => Some((at, entry.command)),
-                _ => None,
-            })
+            queue
+                .iter()
+                .enumerate()
+                .filter_map(|(at, request)| Some((at, table::find(&request.arguments).entry()?.command)))
         };
         let (mut has_written, has_script) =
             (false, LazyCell::new(|| commands().any(|(_, command)| command.runs_script())));

@@ -7,7 +7,7 @@ use crate::command::acl::check::Denied;
 use crate::command::cluster::redirect;
 use crate::command::observe::executed::Executed;
 use crate::command::run::timings::{Reading, Timings};
-use crate::command::table::{self, Entry, Found};
+use crate::command::table::{self, Entry};
 use crate::domain::allowance::Claim;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -62,10 +62,7 @@ impl PendingReply {
         protocol: Protocol,
         refuse: impl FnOnce(&'static Entry) -> Option<Reply>,
     ) -> PendingReply {
-        let found = match table::find(&request.arguments) {
-            Found::Command(entry) => Some(entry),
-            Found::NoSubcommand(_) | Found::Unknown => None,
-        };
+        let found = table::find(&request.arguments).entry();
         PendingReply { found, protocol, refusal: found.and_then(refuse).map(Box::new), ..PendingReply::default() }
     }
 

@@ -191,7 +191,7 @@ impl<P> RequestBatch<'_, P> {
             let predicted = self.server.scripts.busy_keys.read().predict(self.session.stored(), arguments);
             segment.keys.extend(predicted.iter().map(StorageKey::token));
         }
-        let keys = command.key_places(arguments).filter_map(|place| arguments.get(place));
+        let keys = command.keys_in(arguments);
         (segment.fits() && !is_refused).then(|| segment.keys.extend(keys.map(|key| Token::of(key))))
     }
 

@@ -5,16 +5,12 @@ use crate::resp::request::Request;
 use crate::session::Session;
 use bytes::Bytes;
 
-fn keys<'a>(entry: &'static Entry, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
-    entry.command.key_places(arguments).filter_map(|place| arguments.get(place))
-}
-
 /// Registers the keys that some requests may read.
 pub async fn begin_batch(session: &mut Session, requests: &[Request]) {
     let Some(tracking) = session.tracking.as_mut().filter(|_| !session.is_script) else { return };
     let reads = requests.iter().filter_map(|Request { arguments }| match table::find(arguments) {
         Found::Command(entry) if entry.command.takes(arguments.len()) => {
-            (entry.command.is(flag::READONLY) || entry.command.runs_script()).then(|| keys(entry, arguments))
+            (entry.command.is(flag::READONLY) || entry.command.runs_script()).then(|| entry.command.keys_in(arguments))
         }
         _ => None,
     });
@@ -38,7 +34,7 @@ pub fn track(session: &mut Session, entry: Option<&'static Entry>, arguments: &[
         && entry.command.is(flag::READONLY)
         && !entry.command.runs_script()
     {
-        tracking.track(keys(entry, arguments), session.caller.transaction().is_some());
+        tracking.track(entry.command.keys_in(arguments), session.caller.transaction().is_some());
     }
 }
 
