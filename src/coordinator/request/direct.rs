@@ -25,6 +25,7 @@ use crate::domain::object::value::Length;
 use crate::domain::policy::Policy;
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::plain_write::attempts::Event;
 use crate::dynamo::quorum::draft::{Vote, Votes};
 use crate::dynamo::quorum::{Candidates, put};
 use crate::replica::write::apply::OtherCopies;
@@ -122,7 +123,7 @@ impl Dispatch<'_> {
             Err(NotStored::Lacks) if may_read => return self.read_whole_first(at, operation, policy),
             Err(NotStored::Failed(Failure::ClockSpent)) => {
                 self.order.unleased = true;
-                return Op::unleased(operation);
+                return Op::again(operation, Event::Unleased);
             }
             // This node's disk has just failed, or its copy is damaged. Another home node can take the write.
             Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if may_leave => {

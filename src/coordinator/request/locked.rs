@@ -13,7 +13,7 @@ pub(super) mod ordered_write;
 use super::dispatch::Dispatch;
 use super::op::Op;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
-use crate::dynamo::plain_write::attempts::Need;
+use crate::dynamo::plain_write::attempts::{Event, Need};
 
 impl Dispatch<'_> {
     /// Leaves an operation to a transaction. The scheduler sends the steps of a sequence again, one by one.
@@ -23,6 +23,6 @@ impl Dispatch<'_> {
         }
         self.ctx.coordinator.stats.transaction_writes.add(1);
         self.order.isolated.insert(operation.key.token());
-        Op::needing(operation, Need::Transaction)
+        Op::again(operation, Event::Needs(Need::Transaction))
     }
 }

@@ -14,7 +14,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::dynamo::plain_write::attempts::Need;
+use crate::dynamo::plain_write::attempts::Event;
 use crate::dynamo::quorum::{Verdict, put};
 use crate::replica::write::Stored;
 use crate::storage::error::StorageError;
@@ -27,17 +27,8 @@ pub enum Ended {
     Outcome(Outcome),
     /// The node that it was sent to did not start it. Plan it again without that node.
     NotStarted(Box<Operation>, NodeTag),
-    /// This node has to renew its clock lease first. Nothing was done.
-    Unleased(Box<Operation>),
-    /// The operation could not run on a draft. Plan it again without one.
-    Declined(Box<Operation>),
-    /// The leases changed while the operation waited for a draft. Nothing was done.
-    Unassigned(Box<Operation>),
-    /// Nothing was done, because the operation needs something that its batch cannot provide.
-    Needs(Box<Operation>, Need),
-    /// Nothing was done, and no node is at fault. Plan it again, or return this failure if that has gone on for too
-    /// long.
-    Postponed(Box<Operation>, Failure),
+    /// Nothing was done, and no node is at fault. The event says what it needs before it is planned again.
+    Again(Box<Operation>, Event),
 }
 
 /// One operation of a batch.
@@ -151,25 +142,20 @@ impl Op {
         Op { ended: Some(ended), decided: true, ..Op::new(key, OpState::Over) }
     }
 
-    /// A write that has to wait for a new clock lease.
-    pub fn unleased(operation: Operation) -> Op {
-        Op::ended(operation.key.clone(), Ended::Unleased(Box::new(operation)))
+    /// An operation that has not started, and is planned again.
+    pub fn again(operation: Operation, event: Event) -> Op {
+        Op::ended(operation.key.clone(), Ended::Again(Box::new(operation), event))
     }
 
     /// An operation that has not started, and is planned again unless it is [resumed](Op::take_postponed).
     pub fn postponed(operation: Operation) -> Op {
-        Op::ended(operation.key.clone(), Ended::Postponed(Box::new(operation), Failure::Busy))
-    }
-
-    /// An operation that has not started, and is planned again once it has what it needs.
-    pub fn needing(operation: Operation, need: Need) -> Op {
-        Op::ended(operation.key.clone(), Ended::Needs(Box::new(operation), need))
+        Op::again(operation, Event::Postponed(Failure::Busy))
     }
 
     /// Takes a postponed operation in order to start it.
     pub fn take_postponed(&mut self) -> Option<Operation> {
-        match self.ended.take_if(|ended| matches!(ended, Ended::Postponed(..)))? {
-            Ended::Postponed(operation, _) => Some(*operation),
+        match self.ended.take_if(|ended| matches!(ended, Ended::Again(_, Event::Postponed(_))))? {
+            Ended::Again(operation, _) => Some(*operation),
             _ => None,
         }
     }
@@ -180,7 +166,7 @@ impl Op {
         else {
             return;
         };
-        (self.ended, self.decided) = (Some(Ended::Postponed(operation, Failure::NoMemory)), true);
+        (self.ended, self.decided) = (Some(Ended::Again(operation, Event::NoMemory)), true);
     }
 
     /// Whether the operation has been stored here and is waiting for its write quorum.

@@ -107,8 +107,9 @@ impl<'a> Rounds<'a> {
                 match admitted {
                     Ok(Some(pass)) if first_homes.turn.is_some() == generation.is_some() => pass,
                     Ok(_) => {
-                        let postponed =
-                            operations.into_iter().map(|one| Ended::Postponed(Box::new(one), Failure::Busy));
+                        let postponed = operations
+                            .into_iter()
+                            .map(|one| Ended::Again(Box::new(one), Event::Postponed(Failure::Busy)));
                         return self.collect(postponed, Waits::default());
                     }
                     Err(failure) => return refused(&operations, failure),
@@ -202,12 +203,7 @@ impl<'a> Rounds<'a> {
                     (Event::ReadRefused(node, self.can_do_without(node, &read)), read)
                 }
                 Ended::NotStarted(write, node) => (Event::WriteRefused(node), write),
-                Ended::Postponed(operation, Failure::NoMemory) => (Event::NoMemory, operation),
-                Ended::Postponed(operation, failure) => (Event::Postponed(failure), operation),
-                Ended::Unassigned(operation) => (Event::Unassigned, operation),
-                Ended::Declined(operation) => (Event::Declined, operation),
-                Ended::Needs(operation, need) => (Event::Needs(need), operation),
-                Ended::Unleased(operation) => (Event::Unleased, operation),
+                Ended::Again(operation, event) => (event, operation),
             };
             if matches!(event, Event::Declined | Event::Unassigned) {
                 self.caller.read_budget.inspect(|read_budget| read_budget.claim_again());

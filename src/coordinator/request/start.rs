@@ -14,7 +14,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::are_writes_direct;
 use crate::domain::object::value::Length;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
-use crate::dynamo::plain_write::attempts::Need;
+use crate::dynamo::plain_write::attempts::{Event, Need};
 use crate::replica::write::apply::OtherCopies;
 
 impl Dispatch<'_> {
@@ -30,7 +30,7 @@ impl Dispatch<'_> {
         // This must not outlast the attempt.
         let is_current = std::mem::take(&mut operation.local.is_current);
         if self.order.unleased {
-            return Op::unleased(operation);
+            return Op::again(operation, Event::Unleased);
         }
         if self.order.blocked.contains(&operation.key.token()) {
             return Op::postponed(operation);
@@ -92,7 +92,7 @@ impl Dispatch<'_> {
         if matches!(planned, Plan::Read(_) | Plan::Commit(Commit::Direct(_, Source::Quorum)))
             && coordinator.needs_comparison(view, key, policy, !operation.kind.is_read())
         {
-            return self.block(Op::needing(operation, Need::Comparison));
+            return self.block(Op::again(operation, Event::Needs(Need::Comparison)));
         }
         if is_clients && !operation.kind.is_read() {
             self.note_coordinator(key.token(), &planned, first_home.is_some());
@@ -106,7 +106,7 @@ impl Dispatch<'_> {
                 op
             }
             Plan::Commit(Commit::Locked) => self.isolate(operation),
-            Plan::Claim => self.block(Op::needing(operation, Need::Claim)),
+            Plan::Claim => self.block(Op::again(operation, Event::Needs(Need::Claim))),
             Plan::Commit(Commit::Direct(_, Source::Quorum)) if matches!(operation.kind, OperationKind::Sequence(_)) => {
                 Op::over(operation.key, Outcome::Raced)
             }
@@ -145,7 +145,7 @@ impl Dispatch<'_> {
     pub fn resume(&mut self, Ready { at, operation, next }: Ready, may_leave: bool) -> Op {
         debug_assert!(at != UNPLACED);
         if self.order.unleased && !operation.kind.is_read() {
-            return Op::unleased(operation);
+            return Op::again(operation, Event::Unleased);
         }
         let (policy, allows_fallbacks) = (policy(self.ctx.view, &operation), operation.local.allows_fallbacks);
         let may_leave = may_leave && operation.kind.overwrites();
@@ -153,7 +153,7 @@ impl Dispatch<'_> {
             Next::ReadWhole if operation.kind.is_read() => {
                 self.read_again(at, operation.key, Purpose::Read(operation.kind), policy, allows_fallbacks)
             }
-            Next::Wait => self.block(Op::needing(operation, Need::Contact)),
+            Next::Wait => self.block(Op::again(operation, Event::Needs(Need::Contact))),
             Next::ReadWhole => self.read_whole_first(at, operation, policy),
             Next::Answer(others, started_ms) => {
                 match self.ctx.read_compared(&operation.key, &operation.kind, others, started_ms) {

@@ -1,6 +1,6 @@
 //! The exchange between an operation and its replicas: sends copies of a write, and handles each response.
 
-use super::{CATCH_UPS_MAX, Ended, Op, OpState};
+use super::{CATCH_UPS_MAX, Op, OpState};
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::outbound::{Behind, Outbound, UNPLACED};
@@ -12,6 +12,7 @@ use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::dynamo::message::data::{Refusal, Response};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::plain_write::attempts::Event;
 use crate::dynamo::quorum::{Verdict, put};
 use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
@@ -311,9 +312,7 @@ impl Op {
                 _ => None,
             };
             match operation {
-                Some(operation) => {
-                    *self = Op::ended(self.key.clone(), Ended::Postponed(operation, Failure::ValueUnknown))
-                }
+                Some(operation) => *self = Op::again(*operation, Event::Postponed(Failure::ValueUnknown)),
                 None => self.failed(waiting.node, false, at, ctx, outbound),
             }
             return;

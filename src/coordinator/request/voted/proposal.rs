@@ -16,6 +16,7 @@ use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::{GroupId, LoggedDraft, NewState, Record, Write, decode, encode};
+use crate::dynamo::plain_write::attempts;
 use crate::dynamo::plain_write::draft::{Draft, Effects, Event, Stage};
 use crate::dynamo::plain_write::lost_vote::LostVote;
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
@@ -51,8 +52,8 @@ impl Queued {
             Some(outcome) => Ended::Outcome(outcome),
             // The scheduler sends the steps separately.
             None if matches!(self.operation.kind, OperationKind::Sequence(_)) => Ended::Outcome(Outcome::Raced),
-            None if self.is_unassigned => Ended::Unassigned(Box::new(self.operation)),
-            None => Ended::Declined(Box::new(self.operation)),
+            None if self.is_unassigned => Ended::Again(Box::new(self.operation), attempts::Event::Unassigned),
+            None => Ended::Again(Box::new(self.operation), attempts::Event::Declined),
         }
     }
 }
