@@ -118,11 +118,11 @@ pub fn deluser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-fn selector_fields(selector: &Selector) -> [(Reply, Reply); 3] {
+fn selector_fields(selector: &Selector) -> [(&'static str, Reply); 3] {
     [
-        (Reply::text("commands"), Reply::text(rules::describe_commands(selector))),
-        (Reply::text("keys"), Reply::text(rules::describe_keys(selector))),
-        (Reply::text("channels"), Reply::text(rules::describe_channels(selector))),
+        ("commands", Reply::text(rules::describe_commands(selector))),
+        ("keys", Reply::text(rules::describe_keys(selector))),
+        ("channels", Reply::text(rules::describe_channels(selector))),
     ]
 }
 
@@ -131,16 +131,13 @@ pub fn getuser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let Some(user) = context.server.users.get(&text(&arguments[2])) else { return done(Reply::Null) };
     let rules: Arc<Rules> = user.rules().clone();
     let mut fields = vec![
-        (Reply::text("flags"), Reply::Set(rules::flags(&rules).into_iter().map(Reply::text).collect())),
-        (
-            Reply::text("passwords"),
-            Reply::Array(rules.passwords.iter().map(|hash| Reply::text(rules::hex(hash))).collect()),
-        ),
+        ("flags", Reply::Set(rules::flags(&rules).into_iter().map(Reply::text).collect())),
+        ("passwords", Reply::Array(rules.passwords.iter().map(|hash| Reply::text(rules::hex(hash))).collect())),
     ];
     fields.extend(selector_fields(&rules.selectors[0]));
-    let others = rules.selectors[1..].iter().map(|selector| Reply::Map(selector_fields(selector).into()));
-    fields.push((Reply::text("selectors"), Reply::Array(others.collect())));
-    done(Reply::Map(fields))
+    let others = rules.selectors[1..].iter().map(|selector| Reply::fields(selector_fields(selector)));
+    fields.push(("selectors", Reply::Array(others.collect())));
+    done(Reply::fields(fields))
 }
 
 /// `ACL LIST`
@@ -210,17 +207,17 @@ pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
     let shown = |entry: &log::Entry| {
         let age_s = now_ms.saturating_sub(entry.at_ms) as f64 / 1000.0;
         let context = entry.refused.context;
-        Reply::Map(vec![
-            (Reply::text("count"), Reply::Integer(entry.count as i64)),
-            (Reply::text("reason"), Reply::text(entry.refused.reason.name())),
-            (Reply::text("context"), Reply::text(context)),
-            (Reply::text("object"), Reply::Bulk(entry.refused.object.clone().into())),
-            (Reply::text("username"), Reply::text(&*entry.refused.user)),
-            (Reply::text("age-seconds"), Reply::Double(age_s)),
-            (Reply::text("client-info"), Reply::text(&*entry.client)),
-            (Reply::text("entry-id"), Reply::Integer(entry.id as i64)),
-            (Reply::text("timestamp-created"), Reply::Integer(entry.created_ms as i64)),
-            (Reply::text("timestamp-last-updated"), Reply::Integer(entry.at_ms as i64)),
+        Reply::fields([
+            ("count", Reply::Integer(entry.count as i64)),
+            ("reason", Reply::text(entry.refused.reason.name())),
+            ("context", Reply::text(context)),
+            ("object", Reply::Bulk(entry.refused.object.clone().into())),
+            ("username", Reply::text(&*entry.refused.user)),
+            ("age-seconds", Reply::Double(age_s)),
+            ("client-info", Reply::text(&*entry.client)),
+            ("entry-id", Reply::Integer(entry.id as i64)),
+            ("timestamp-created", Reply::Integer(entry.created_ms as i64)),
+            ("timestamp-last-updated", Reply::Integer(entry.at_ms as i64)),
         ])
     };
     Ok(done(Reply::Array(log.newest().take(limit).map(shown).collect())))

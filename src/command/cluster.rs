@@ -93,16 +93,14 @@ fn own_host(context: &CommandContext) -> Option<String> {
 /// `CLUSTER LINKS`: lists this node's established outgoing and incoming links.
 pub fn links(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let view = context.server.coordinator.view();
-    let entry = |name: &str, value| (Reply::text(name), value);
-    let number = |number: u64| Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX));
-    let described = |direction, node: &Node, since_ms, queued_bytes: usize| {
-        Reply::Map(vec![
-            entry("direction", Reply::text(direction)),
-            entry("node", Reply::text(node.id.to_string())),
-            entry("create-time", number(since_ms)),
-            entry("events", Reply::text(if queued_bytes > 0 { "rw" } else { "r" })),
-            entry("send-buffer-allocated", number(queued_bytes as u64)),
-            entry("send-buffer-used", number(queued_bytes as u64)),
+    let described = |direction, node: &Node, since_ms: u64, queued_bytes: usize| {
+        Reply::fields([
+            ("direction", Reply::text(direction)),
+            ("node", Reply::text(node.id.to_string())),
+            ("create-time", Reply::number(since_ms)),
+            ("events", Reply::text(if queued_bytes > 0 { "rw" } else { "r" })),
+            ("send-buffer-allocated", Reply::number(queued_bytes)),
+            ("send-buffer-used", Reply::number(queued_bytes)),
         ])
     };
     let mut links = Vec::new();
@@ -138,9 +136,7 @@ fn named<'a>(cluster_map: &'a ClusterMap, id: &[u8]) -> Result<&'a Node, Reply> 
 /// `CLUSTER COUNTKEYSINSLOT slot`: the keys of database 0 of which this node holds a copy, as in Redis.
 pub fn countkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let slot = slot(integer(&arguments[2])?).ok_or_else(|| Reply::error("ERR Invalid slot"))?;
-    Ok(read_local(context, slot, move |replica| {
-        Ok(Reply::Integer(replica.count_slot(slot, 0)?.try_into().unwrap_or(i64::MAX)))
-    }))
+    Ok(read_local(context, slot, move |replica| Ok(Reply::number(replica.count_slot(slot, 0)?))))
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`: returns up to `count` of the keys that this node holds in the slot.

@@ -230,17 +230,16 @@ fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<()
 /// The reply to `HELLO`.
 fn properties(session: &Session, mode: &str, role: Option<&str>) -> Reply {
     let version = if session.protocol == Protocol::Resp3 { 3 } else { 2 };
-    let entry = |name: &str, value: Reply| (Reply::text(name), value);
     let mut fields = vec![
-        entry("server", Reply::text("redis")),
-        entry("version", Reply::text(REDIS_VERSION)),
-        entry("proto", Reply::Integer(version)),
-        entry("id", Reply::Integer(session.client.id as i64)),
-        entry("mode", Reply::text(mode)),
+        ("server", Reply::text("redis")),
+        ("version", Reply::text(REDIS_VERSION)),
+        ("proto", Reply::Integer(version)),
+        ("id", Reply::Integer(session.client.id as i64)),
+        ("mode", Reply::text(mode)),
     ];
-    fields.extend(role.map(|role| entry("role", Reply::text(role))));
-    fields.push(entry("modules", Reply::Array(Vec::new())));
-    Reply::Map(fields)
+    fields.extend(role.map(|role| ("role", Reply::text(role))));
+    fields.push(("modules", Reply::Array(Vec::new())));
+    Reply::fields(fields)
 }
 
 /// Whether a name can appear in `CLIENT LIST`: printable ASCII without spaces.

@@ -157,19 +157,19 @@ pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     Step::Wait(Box::pin(async move {
         let running = |run: &Arc<LongRun>| {
             let (function, command) = run.function.as_ref()?;
-            Some(map([
+            Some(Reply::fields([
                 ("name", Reply::text(function.name.clone())),
                 ("command", Reply::Array(command.iter().cloned().map(Reply::Bulk).collect())),
                 ("duration_ms", Reply::Integer(run.started.elapsed().as_millis() as i64)),
             ]))
         };
         let catalog = server.functions();
-        let counts = map([
+        let counts = Reply::fields([
             ("libraries_count", Reply::Integer(catalog.libraries.len() as i64)),
             ("functions_count", Reply::Integer(catalog.function_count() as i64)),
         ]);
         let running = server.scripts.long_runs().iter().find_map(running).unwrap_or(Reply::Null);
-        map([("running_script", running), ("engines", map([("LUA", counts)]))])
+        Reply::fields([("running_script", running), ("engines", Reply::fields([("LUA", counts)]))])
     }))
 }
 
@@ -201,7 +201,7 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 
 fn describe(library: &Library, with_code: bool) -> Reply {
     let function = |Declaration { name, description, flags }: &Declaration| {
-        map([
+        Reply::fields([
             ("name", Reply::text(name.clone())),
             ("description", description.clone().map_or(Reply::Null, |text| Reply::Bulk(text.into()))),
             ("flags", Reply::Set(flags.iter().cloned().map(Reply::Status).collect())),
@@ -212,11 +212,9 @@ fn describe(library: &Library, with_code: bool) -> Reply {
         ("engine", Reply::text("LUA")),
         ("functions", Reply::Array(library.functions.iter().map(function).collect())),
     ];
-    map(fields.into_iter().chain(with_code.then(|| ("library_code", Reply::Bulk(library.script.body.clone())))))
-}
-
-fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
-    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::text(name), value)).collect())
+    Reply::fields(
+        fields.into_iter().chain(with_code.then(|| ("library_code", Reply::Bulk(library.script.body.clone())))),
+    )
 }
 
 fn appending(context: &CommandContext) -> Policy {

@@ -57,6 +57,16 @@ impl Reply {
         Reply::Bulk(Bytes::from(text.into()))
     }
 
+    /// An integer. One that is too large for the protocol becomes the largest.
+    pub fn number(number: impl TryInto<i64>) -> Reply {
+        Reply::Integer(number.try_into().unwrap_or(i64::MAX))
+    }
+
+    /// A map whose keys are fixed names.
+    pub fn fields(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+        Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect())
+    }
+
     /// Estimates the reply's memory, which also roughly bounds its encoded size. [`Reply::Listed`] counts as empty.
     pub fn bytes(&self) -> usize {
         self.bytes_without(usize::MAX)

@@ -149,10 +149,6 @@ fn simple_set(names: impl Iterator<Item = &'static str>) -> Reply {
     Reply::Set(names.map(Reply::Simple).collect())
 }
 
-fn pair(name: &str, value: Reply) -> (Reply, Reply) {
-    (Reply::text(name), value)
-}
-
 /// The ten-element description of a command in `COMMAND INFO`.
 fn entry(entry: &'static Entry) -> Reply {
     let command = entry.command;
@@ -180,16 +176,15 @@ fn entry(entry: &'static Entry) -> Reply {
 
 /// Describes the positions of the keys, in the format that proxies and cluster clients read.
 fn key_specification(keys: &Keys) -> Reply {
-    let number = |name, value: i32| pair(name, Reply::Integer(value.into()));
-    let of_type = |kind: &str, spec| Reply::Map(vec![pair("type", Reply::text(kind)), pair("spec", Reply::Map(spec))]);
+    let number = |name: &'static str, value: i32| (name, Reply::Integer(value.into()));
+    let of_type =
+        |kind: &str, spec: Vec<_>| Reply::fields([("type", Reply::text(kind)), ("spec", Reply::fields(spec))]);
     let begin = match keys.find {
         Find::Range { .. } | Find::Counted { .. } => of_type("index", vec![number("index", keys.first)]),
         Find::Behind(word, _) => {
-            of_type("keyword", vec![pair("keyword", Reply::text(word)), number("startfrom", keys.first)])
+            of_type("keyword", vec![("keyword", Reply::text(word)), number("startfrom", keys.first)])
         }
-        Find::Streams => {
-            of_type("keyword", vec![pair("keyword", Reply::text("STREAMS")), number("startfrom", keys.first)])
-        }
+        Find::Streams => of_type("keyword", vec![("keyword", Reply::text("STREAMS")), number("startfrom", keys.first)]),
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };
     // In a key specification, `lastkey` is relative to the first key.
@@ -204,66 +199,62 @@ fn key_specification(keys: &Keys) -> Reply {
         }
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };
-    let note = keys.note.map(|note| pair("notes", Reply::text(note)));
-    Reply::Map(
-        note.into_iter()
-            .chain([
-                pair("flags", simple_set(keys.access.iter().copied())),
-                pair("begin_search", begin),
-                pair("find_keys", find),
-            ])
-            .collect(),
-    )
+    let note = keys.note.map(|note| ("notes", Reply::text(note)));
+    Reply::fields(note.into_iter().chain([
+        ("flags", simple_set(keys.access.iter().copied())),
+        ("begin_search", begin),
+        ("find_keys", find),
+    ]))
 }
 
 /// A command's entry of `COMMAND DOCS`.
 fn documentation(entry: &'static Entry) -> Reply {
     let command = entry.command;
     let mut map = vec![
-        pair("summary", Reply::text(command.summary)),
-        pair("since", Reply::text(command.since)),
-        pair("group", Reply::text(command.group.name())),
-        pair("complexity", Reply::text(command.complexity)),
+        ("summary", Reply::text(command.summary)),
+        ("since", Reply::text(command.since)),
+        ("group", Reply::text(command.group.name())),
+        ("complexity", Reply::text(command.complexity)),
     ];
     if let Some((since, instead)) = command.deprecated {
-        map.push(pair("doc_flags", simple_set(["deprecated"].into_iter())));
-        map.push(pair("deprecated_since", Reply::text(since)));
-        map.push(pair("replaced_by", Reply::text(instead)));
+        map.push(("doc_flags", simple_set(["deprecated"].into_iter())));
+        map.push(("deprecated_since", Reply::text(since)));
+        map.push(("replaced_by", Reply::text(instead)));
     }
     if !command.arguments.is_empty() {
-        map.push(pair("arguments", Reply::Array(command.arguments.iter().map(argument).collect())));
+        map.push(("arguments", Reply::Array(command.arguments.iter().map(argument).collect())));
     }
     let subcommands = table().subcommands(entry);
     if !subcommands.is_empty() {
         let documented = subcommands.iter().map(|each| (Reply::text(&*each.name), documentation(each)));
-        map.push(pair("subcommands", Reply::Map(documented.collect())));
+        map.push(("subcommands", Reply::Map(documented.collect())));
     }
-    Reply::Map(map)
+    Reply::fields(map)
 }
 
 fn argument(argument: &Argument) -> Reply {
     let mut map = vec![
-        pair("name", Reply::text(argument.name)),
-        pair("type", Reply::text(argument.kind.name())),
-        pair("display_text", Reply::text(argument.name)),
+        ("name", Reply::text(argument.name)),
+        ("type", Reply::text(argument.kind.name())),
+        ("display_text", Reply::text(argument.name)),
     ];
     // The patterns of SORT refer to keys.
     if argument.kind == crate::command::table::argument::Kind::Key || argument.specification > 0 {
-        map.push(pair("key_spec_index", Reply::Integer(argument.specification.into())));
+        map.push(("key_spec_index", Reply::Integer(argument.specification.into())));
     }
     if let Some(token) = argument.token {
-        map.push(pair("token", Reply::text(token)));
+        map.push(("token", Reply::text(token)));
     }
     let flags =
         [(argument.optional, "optional"), (argument.multiple, "multiple"), (argument.multiple_token, "multiple_token")];
     if flags.iter().any(|(holds, _)| *holds) {
         let held = flags.iter().filter(|(holds, _)| *holds).map(|(_, name)| *name);
-        map.push(pair("flags", simple_set(held)));
+        map.push(("flags", simple_set(held)));
     }
     if !argument.inside.is_empty() {
-        map.push(pair("arguments", Reply::Array(argument.inside.iter().map(self::argument).collect())));
+        map.push(("arguments", Reply::Array(argument.inside.iter().map(self::argument).collect())));
     }
-    Reply::Map(map)
+    Reply::fields(map)
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ const IN_PROGRESS: &str = "ERR Background save already in progress";
 
 /// `LASTSAVE`
 pub fn lastsave(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Integer(i64::try_from(context.server.saves.last_s.load(Ordering::Relaxed)).unwrap_or(i64::MAX)))
+    done(Reply::number(context.server.saves.last_s.load(Ordering::Relaxed)))
 }
 
 /// `SAVE`

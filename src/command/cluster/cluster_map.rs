@@ -307,16 +307,16 @@ impl ClusterMap {
             let node = &self.view.nodes[usize::from(owner)];
             let (host, mut metadata) = (self.host(usize::from(owner), texts), Vec::new());
             if self.endpoints != EndpointType::Ip {
-                metadata.push(field("ip", Reply::text(host)));
+                metadata.push(("ip", Reply::text(host)));
             }
             if self.endpoints != EndpointType::Hostname && !node.announced.hostname.is_empty() {
-                metadata.push(field("hostname", Reply::text(&*node.announced.hostname)));
+                metadata.push(("hostname", Reply::text(&*node.announced.hostname)));
             }
             Reply::Array(vec![
                 endpoint(self.endpoints, node, host).map_or(Reply::Null, Reply::text),
                 Reply::Integer(self.port(node, texts.is_tls).into()),
                 Reply::text(node.id.to_string()),
-                Reply::Map(metadata),
+                Reply::fields(metadata),
             ])
         };
         let ranges = self.slot_owners.masters().map(|(first, last, master)| {
@@ -337,7 +337,7 @@ impl ClusterMap {
         let shard = |at: usize| {
             let bounds = self.slot_owners.primary_ranges(at).into_iter().flat_map(|(first, last)| [first, last]);
             let slots = Reply::Array(bounds.map(|slot| Reply::Integer(slot.into())).collect());
-            Reply::Map(vec![field("slots", slots), field("nodes", Reply::Array(vec![self.shard_node(at, texts)]))])
+            Reply::fields([("slots", slots), ("nodes", Reply::Array(vec![self.shard_node(at, texts)]))])
         };
         Reply::Array((0..self.view.nodes.len()).map(shard).collect())
     }
@@ -345,21 +345,21 @@ impl ClusterMap {
     fn shard_node(&self, at: usize, texts: &Texts) -> Reply {
         let (node, host) = (&self.view.nodes[at], self.host(at, texts));
         let mut fields = vec![
-            field("id", Reply::text(node.id.to_string())),
-            field(if texts.is_tls { "tls-port" } else { "port" }, Reply::Integer(self.port(node, texts.is_tls).into())),
-            field("ip", Reply::text(host)),
-            field("endpoint", Reply::text(endpoint(self.endpoints, node, host).unwrap_or_default())),
+            ("id", Reply::text(node.id.to_string())),
+            (if texts.is_tls { "tls-port" } else { "port" }, Reply::Integer(self.port(node, texts.is_tls).into())),
+            ("ip", Reply::text(host)),
+            ("endpoint", Reply::text(endpoint(self.endpoints, node, host).unwrap_or_default())),
         ];
         if !node.announced.hostname.is_empty() {
-            fields.push(field("hostname", Reply::text(&*node.announced.hostname)));
+            fields.push(("hostname", Reply::text(&*node.announced.hostname)));
         }
         let health = if self.statuses[at] == NodeStatus::Down { "fail" } else { "online" };
         fields.extend([
-            field("role", Reply::text("master")),
-            field("replication-offset", Reply::Integer(0)),
-            field("health", Reply::text(health)),
+            ("role", Reply::text("master")),
+            ("replication-offset", Reply::Integer(0)),
+            ("health", Reply::text(health)),
         ]);
-        Reply::Map(fields)
+        Reply::fields(fields)
     }
 
     /// `CLUSTER NODES`: every node is a master, and each slot appears on only one line.
@@ -404,8 +404,4 @@ pub fn endpoint<'a>(preferred: EndpointType, node: &'a Node, address: &'a str) -
         EndpointType::Hostname | EndpointType::Ip => Some(address),
         EndpointType::Unknown => None,
     }
-}
-
-fn field(name: &str, value: Reply) -> (Reply, Reply) {
-    (Reply::text(name), value)
 }

@@ -23,9 +23,8 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     let (replicas, timeout) = read(&arguments[1], &arguments[2])?;
     let caller = context.session.caller.clone();
     let others = copies(context).saturating_sub(1);
-    let known = |acknowledged: usize| Reply::Integer(i64::try_from(acknowledged).unwrap_or(i64::MAX));
     if !context.may_wait {
-        let count = async move { known(caller.acks.wait(replicas, Some(Duration::ZERO), others).await) };
+        let count = async move { Reply::number(caller.acks.wait(replicas, Some(Duration::ZERO), others).await) };
         return Ok(Step::Wait(Box::pin(count)));
     }
     let (server, client) = (context.server.clone(), context.session.client.share());
@@ -38,11 +37,11 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
         };
         let unblocked = tokio::select! {
             biased;
-            acknowledged = waiting => return known(acknowledged),
+            acknowledged = waiting => return Reply::number(acknowledged),
             how = client.unblocked() => how,
         };
         match unblocked {
-            Unblock::TimedOut => known(caller.acks.wait(replicas, Some(Duration::ZERO), others).await),
+            Unblock::TimedOut => Reply::number(caller.acks.wait(replicas, Some(Duration::ZERO), others).await),
             Unblock::WithError => Reply::error(UNBLOCKED),
         }
     })))

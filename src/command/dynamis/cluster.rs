@@ -12,14 +12,14 @@ use crate::command::arguments::target::Target;
 use crate::command::arguments::{count, is, syntax_error};
 use crate::command::dynamis::options::context_of;
 use crate::command::dynamis::policy;
-use crate::command::dynamis::ring::{number, shown_change, text};
+use crate::command::dynamis::ring::shown_change;
 use crate::command::failure;
 use crate::command::step::Step;
 use crate::coordinator::explain::{Explanation, ReplicaView};
 use crate::domain::causality::{Dot, NodeTag};
 use crate::domain::key::Partition;
 use crate::domain::object::lifetime::Deadlines;
-use crate::domain::object::{Name, Object, Sibling};
+use crate::domain::object::{Name, Sibling};
 use crate::dynamo::gossip::state::address;
 use crate::membership::view::View;
 use crate::repair::rebuild::report;
@@ -38,13 +38,7 @@ pub fn ring(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if arguments.get(1).is_some_and(|argument| is(argument, "CHANGE")) {
         return Step::Reply(change);
     }
-    Step::Reply(match ring_reply(&view, copies) {
-        Reply::Map(mut entries) => {
-            entries.push((Reply::text("change"), change));
-            Reply::Map(entries)
-        }
-        shown => shown,
-    })
+    Step::Reply(ring_reply(&view, copies, change))
 }
 
 /// `DYN.MEMBERS`: returns each node's ID, address, bus port, zone, weight, reachability and typical response time in
@@ -93,8 +87,8 @@ pub fn accept_loss(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-fn yes_or_no(name: &str, value: bool) -> (Reply, Reply) {
-    text(name, if value { "yes" } else { "no" })
+fn yes_or_no(value: bool) -> Reply {
+    Reply::text(if value { "yes" } else { "no" })
 }
 
 /// A partition's home nodes, which are the first N of its preference list, as indexes into `view.nodes`.
@@ -107,18 +101,19 @@ fn partitions(view: &View) -> impl Iterator<Item = Partition> {
     (0..view.ring.partitions().count()).map(|number| Partition(number as u16))
 }
 
-fn ring_reply(view: &View, copies: u8) -> Reply {
+fn ring_reply(view: &View, copies: u8, change: Reply) -> Reply {
     let home = |place: usize| view.nodes.get(place).map(|node| Reply::text(address(&node.host, node.port)));
     let rows = partitions(view).map(|partition| {
         let (first, last) = view.ring.partitions().slots(partition);
         let homes = homes(view, partition, copies).filter_map(home).collect();
         Reply::Array(vec![Reply::Integer(first.into()), Reply::Integer(last.into()), Reply::Array(homes)])
     });
-    Reply::Map(vec![
-        number("epoch", view.epoch),
-        number("partitions", view.ring.partitions().count()),
-        number("n", copies),
-        (Reply::text("homes"), Reply::Array(rows.collect())),
+    Reply::fields([
+        ("epoch", Reply::number(view.epoch)),
+        ("partitions", Reply::number(view.ring.partitions().count())),
+        ("n", Reply::number(copies)),
+        ("homes", Reply::Array(rows.collect())),
+        ("change", change),
     ])
 }
 
@@ -130,17 +125,17 @@ fn members_reply(view: &View, copies: u8, hinted_bytes: impl Fn(NodeTag) -> u64)
         }
     }
     let rows = view.nodes.iter().zip(home_of).enumerate().map(|(place, (node, home_of))| {
-        Reply::Map(vec![
-            text("id", node.id.to_string()),
-            text("address", address(&node.host, node.port)),
-            number("cluster-port", node.cluster_port),
-            text("zone", &*node.zone),
-            number("weight", node.weight),
-            yes_or_no("reachable", node.is_reachable()),
-            number("answers-us", node.health.typical_us()),
-            number("hinted-bytes", hinted_bytes(node.tag)),
-            yes_or_no("myself", place == view.me),
-            number("home-of-partitions", home_of),
+        Reply::fields([
+            ("id", Reply::text(node.id.to_string())),
+            ("address", Reply::text(address(&node.host, node.port))),
+            ("cluster-port", Reply::number(node.cluster_port)),
+            ("zone", Reply::text(&*node.zone)),
+            ("weight", Reply::number(node.weight)),
+            ("reachable", yes_or_no(node.is_reachable())),
+            ("answers-us", Reply::number(node.health.typical_us())),
+            ("hinted-bytes", Reply::number(hinted_bytes(node.tag))),
+            ("myself", yes_or_no(place == view.me)),
+            ("home-of-partitions", Reply::number(home_of)),
         ])
     });
     Reply::Array(rows.collect())
@@ -148,38 +143,34 @@ fn members_reply(view: &View, copies: u8, hinted_bytes: impl Fn(NodeTag) -> u64)
 
 fn explanation_reply(explanation: &Explanation, preview: Option<usize>, now_ms: u64) -> Reply {
     let replicas = explanation.replicas.iter().map(|replica| replica_reply(replica, preview, now_ms)).collect();
-    Reply::Map(vec![
-        number("slot", explanation.slot),
-        number("partition", explanation.partition),
-        (Reply::text("replicas"), Reply::Array(replicas)),
-        (Reply::text("locked-by"), explanation.locked_by.clone().map_or(Reply::Null, Reply::text)),
+    Reply::fields([
+        ("slot", Reply::number(explanation.slot)),
+        ("partition", Reply::number(explanation.partition)),
+        ("replicas", Reply::Array(replicas)),
+        ("locked-by", explanation.locked_by.clone().map_or(Reply::Null, Reply::text)),
     ])
 }
 
 fn replica_reply(replica: &ReplicaView, preview: Option<usize>, now_ms: u64) -> Reply {
     let mut entries = vec![
-        text("node", &*replica.node),
-        text("address", &*replica.address),
-        text("role", if replica.home { "home" } else { "fallback" }),
-        yes_or_no("reachable", replica.reachable),
+        ("node", Reply::text(&*replica.node)),
+        ("address", Reply::text(&*replica.address)),
+        ("role", Reply::text(if replica.home { "home" } else { "fallback" })),
+        ("reachable", yes_or_no(replica.reachable)),
     ];
     match &replica.answer {
         Ok(object) => {
-            entries.push(yes_or_no("agrees", replica.agrees));
-            entries.push(context_field(object));
+            entries.push(("agrees", yes_or_no(replica.agrees)));
+            entries.push(("context", context_of(object)));
             let deadlines = object.deadlines();
             let shown = |sibling| sibling_reply(sibling, deadlines, preview.is_some(), now_ms);
             let siblings = object.siblings.iter().take(preview.unwrap_or(usize::MAX)).map(shown).collect();
-            entries.push((Reply::text("siblings"), Reply::Array(siblings)));
-            entries.extend(preview.map(|_| number("siblings-total", object.siblings.len() as u64)));
+            entries.push(("siblings", Reply::Array(siblings)));
+            entries.extend(preview.map(|_| ("siblings-total", Reply::number(object.siblings.len()))));
         }
-        Err(reason) => entries.push(text("error", &**reason)),
+        Err(reason) => entries.push(("error", Reply::text(&**reason))),
     }
-    Reply::Map(entries)
-}
-
-fn context_field(object: &Object) -> (Reply, Reply) {
-    (Reply::text("context"), context_of(object))
+    Reply::fields(entries)
 }
 
 fn sibling_reply(sibling: &Sibling, deadlines: Deadlines, shows_value: bool, now_ms: u64) -> Reply {
@@ -190,30 +181,30 @@ fn sibling_reply(sibling: &Sibling, deadlines: Deadlines, shows_value: bool, now
     };
     let bytes = sibling.value.as_ref().map_or(0, |value| value.len() as u64);
     let mut entries = vec![
-        text("dot", dot_name(&sibling.dot)),
-        text("minted-by", sibling.writer.to_string()),
-        number("age-ms", now_ms.saturating_sub(sibling.dot.hlc.ms())),
-        text("state", state),
-        number("bytes", bytes),
+        ("dot", Reply::text(dot_name(&sibling.dot))),
+        ("minted-by", Reply::text(sibling.writer.to_string())),
+        ("age-ms", Reply::number(now_ms.saturating_sub(sibling.dot.hlc.ms()))),
+        ("state", Reply::text(state)),
+        ("bytes", Reply::number(bytes)),
     ];
     if let Some(Name { kind, name }) = &sibling.name {
-        entries.push(text("member-of", kind.name()));
-        entries.push((Reply::text("name"), Reply::Bulk(name.clone())));
+        entries.push(("member-of", Reply::text(kind.name())));
+        entries.push(("name", Reply::Bulk(name.clone())));
     }
     if let Some(value) = sibling.value.as_ref().filter(|_| shows_value) {
         let start = Bytes::copy_from_slice(&value[..value.len().min(PREVIEW_BYTES)]);
-        entries.push((Reply::text("value"), Reply::Bulk(start)));
+        entries.push(("value", Reply::Bulk(start)));
     }
     if sibling.counter {
-        entries.push(yes_or_no("counter", true));
+        entries.push(("counter", yes_or_no(true)));
     }
     if !sibling.increments.is_empty() {
-        entries.push(text("added", sibling.added().exact().as_str().to_owned()));
+        entries.push(("added", Reply::text(sibling.added().exact().as_str().to_owned())));
     }
     if let Some(at) = deadlines.of(sibling) {
-        entries.push(number("expires-at-ms", at));
+        entries.push(("expires-at-ms", Reply::number(at)));
     }
-    Reply::Map(entries)
+    Reply::fields(entries)
 }
 
 /// Formats a dot for display: its node, actor epoch and HLC, each as 16 hexadecimal digits.
@@ -225,6 +216,7 @@ fn dot_name(dot: &Dot) -> String {
 mod tests {
     use super::*;
     use crate::command::arguments::target::test_support::{NOW_MS, object};
+    use crate::domain::object::Object;
 
     fn entry<'a>(map: &'a Reply, name: &str) -> Option<&'a Reply> {
         match map {

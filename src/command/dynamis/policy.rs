@@ -60,10 +60,7 @@ struct Quorums {
 impl Quorums {
     fn shown(self, policy: &Policy) -> Reply {
         let number = |quorum: u8| Reply::Integer(quorum.min(policy.n).into());
-        Reply::Map(vec![
-            (Reply::text("R"), number(self.r.unwrap_or(policy.r))),
-            (Reply::text("W"), number(self.w.unwrap_or(policy.w))),
-        ])
+        Reply::fields([("R", number(self.r.unwrap_or(policy.r))), ("W", number(self.w.unwrap_or(policy.w)))])
     }
 
     fn changed(mut self, arguments: &[Bytes], copies: u8) -> Result<Quorums, Reply> {
@@ -91,16 +88,14 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
     let (stored, coordinator) = (context.session.databases.stored(index), context.server.coordinator.clone());
     let (policy, view) = (configured(context, stored), coordinator.view());
     if arguments.len() == 2 {
-        let mut reply = shown(&policy, coordinator.best_effort(stored));
-        if let (Reply::Map(fields), true) = (&mut reply, view.has_regions()) {
-            fields.push((Reply::text("kind"), Reply::text(view.kind(stored).map_or("other", DatabaseKind::word))));
+        let mut fields = fields_of(&policy, coordinator.best_effort(stored));
+        if view.has_regions() {
+            fields.push(("kind", Reply::text(view.kind(stored).map_or("other", DatabaseKind::word))));
         }
-        if let Reply::Map(fields) = &mut reply {
-            let options = view.configuration.ring.quorums[usize::from(stored)];
-            fields.extend(options.shares_first_homes.then(|| (Reply::text("first-homes"), Reply::text("shared"))));
-            fields.extend(options.leases_reads.then(|| (Reply::text("reads"), Reply::text("leased"))));
-        }
-        return Ok(Step::Reply(reply));
+        let options = view.configuration.ring.quorums[usize::from(stored)];
+        fields.extend(options.shares_first_homes.then(|| ("first-homes", Reply::text("shared"))));
+        fields.extend(options.leases_reads.then(|| ("reads", Reply::text("leased"))));
+        return Ok(Step::Reply(Reply::fields(fields)));
     }
     let (kind_quorums, policy, best_effort) = match &arguments[2..] {
         [name, value] if is(name, "FIRST-HOMES") => {
@@ -181,24 +176,20 @@ fn index(argument: &[u8]) -> Result<u8, Reply> {
     index.ok_or_else(|| Reply::error("ERR DB index is out of range"))
 }
 
-fn shown(policy: &Policy, best_effort: BestEffort) -> Reply {
-    let number = |name: &str, value: u8| (Reply::text(name), Reply::Integer(value.into()));
-    let text = |name: &str, value: &str| (Reply::text(name), Reply::text(value));
-    Reply::Map(vec![
-        number("n", policy.n),
-        number("r", policy.r),
-        number("w", policy.w),
-        number("dw", policy.dw),
-        text("sloppy", if policy.sloppy { "yes" } else { "no" }),
-        text(
-            "conflict",
-            match policy.conflict {
-                Conflict::Siblings => "siblings",
-                Conflict::Newest => "newest",
-            },
-        ),
-        text("best-effort", best_effort.word()),
-    ])
+fn fields_of(policy: &Policy, best_effort: BestEffort) -> Vec<(&'static str, Reply)> {
+    let conflict = match policy.conflict {
+        Conflict::Siblings => "siblings",
+        Conflict::Newest => "newest",
+    };
+    vec![
+        ("n", Reply::number(policy.n)),
+        ("r", Reply::number(policy.r)),
+        ("w", Reply::number(policy.w)),
+        ("dw", Reply::number(policy.dw)),
+        ("sloppy", Reply::text(if policy.sloppy { "yes" } else { "no" })),
+        ("conflict", Reply::text(conflict)),
+        ("best-effort", Reply::text(best_effort.word())),
+    ]
 }
 
 /// The quorums of the kind that was named, if any, and the new settings.
@@ -329,9 +320,8 @@ mod tests {
 
     #[test]
     fn a_shown_policy_names_every_setting() {
-        let Reply::Map(entries) = shown(&Policy::default(), BestEffort::Auto) else { panic!("no map") };
-        let names: Vec<Reply> = entries.iter().map(|(name, _)| name.clone()).collect();
-        assert_eq!(names, ["n", "r", "w", "dw", "sloppy", "conflict", "best-effort"].map(Reply::text));
+        let names: Vec<&str> = fields_of(&Policy::default(), BestEffort::Auto).iter().map(|(name, _)| *name).collect();
+        assert_eq!(names, ["n", "r", "w", "dw", "sloppy", "conflict", "best-effort"]);
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub fn report(coordinator: &Coordinator) -> Vec<Region> {
 
 pub fn shown(coordinator: &Coordinator) -> Reply {
     let row = |region: Region| {
-        let fields = [
+        Reply::fields([
             ("name", Reply::text(region.name)),
             ("local", Reply::text(if region.is_distant { "no" } else { "yes" })),
             ("nodes", Reply::Integer(region.nodes as i64)),
@@ -62,8 +62,7 @@ pub fn shown(coordinator: &Coordinator) -> Reply {
             ("behind-ms", Reply::Integer(region.behind.as_millis() as i64)),
             ("missed-writes", Reply::Integer(region.missed_writes as i64)),
             ("sent-bytes", Reply::Integer(region.sent_bytes as i64)),
-        ];
-        Reply::Map(fields.map(|(name, value)| (Reply::text(name), value)).into())
+        ])
     };
     Reply::Array(report(coordinator).into_iter().map(row).collect())
 }

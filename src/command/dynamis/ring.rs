@@ -166,14 +166,6 @@ fn without_arguments(context: &CommandContext, arguments: &[Bytes], request: Rin
     if arguments.len() > 1 { Step::Reply(syntax_error()) } else { requested_change(context, request) }
 }
 
-pub(super) fn number(name: &str, value: impl Into<u64>) -> (Reply, Reply) {
-    (Reply::text(name), Reply::Integer(i64::try_from(value.into()).unwrap_or(i64::MAX)))
-}
-
-pub(super) fn text(name: &str, value: impl Into<String>) -> (Reply, Reply) {
-    (Reply::text(name), Reply::text(value))
-}
-
 /// The address at which clients reach `node`.
 pub fn client_address(node: &Node) -> String {
     address(&node.host, node.port)
@@ -193,12 +185,12 @@ pub fn shown_change(view: &View, change: &ChangeStatus) -> Reply {
     });
     let rows: Vec<Reply> = rows.collect();
     let state = state(view.phase, change.waits_for.as_ref(), !rows.is_empty());
-    Reply::Map(vec![
-        number("version", view.version),
-        text("state", state),
-        (Reply::text("waits-for"), Reply::Array(waits_for.iter().map(|id| Reply::text(named(id))).collect())),
-        text("reason", reason(change.waits_for.as_ref())),
-        (Reply::text("members"), Reply::Array(rows)),
+    Reply::fields([
+        ("version", Reply::number(view.version)),
+        ("state", Reply::text(state)),
+        ("waits-for", Reply::Array(waits_for.iter().map(|id| Reply::text(named(id))).collect())),
+        ("reason", Reply::text(reason(change.waits_for.as_ref()))),
+        ("members", Reply::Array(rows)),
     ])
 }
 
@@ -242,17 +234,17 @@ fn reason(waiting: Option<&Waiting>) -> String {
 fn progress_reply(node: &Node, progress: &Progress) -> Reply {
     let left = progress.bytes.saturating_sub(progress.bytes_done);
     let seconds_left = left.div_ceil(progress.bytes_per_s.max(1));
-    Reply::Map(vec![
-        text("id", node.id.to_string()),
-        text("address", client_address(node)),
-        number("partitions", progress.partitions),
-        number("partitions-done", progress.partitions_done),
-        number("bytes", progress.bytes),
-        number("bytes-done", progress.bytes_done),
-        number("bytes-per-s", progress.bytes_per_s),
-        number("seconds-left", if progress.bytes_per_s == 0 { 0 } else { seconds_left }),
-        number("partitions-to-hand-over", progress.to_hand_over),
-        text("trouble", progress.trouble.as_str()),
+    Reply::fields([
+        ("id", Reply::text(node.id.to_string())),
+        ("address", Reply::text(client_address(node))),
+        ("partitions", Reply::number(progress.partitions)),
+        ("partitions-done", Reply::number(progress.partitions_done)),
+        ("bytes", Reply::number(progress.bytes)),
+        ("bytes-done", Reply::number(progress.bytes_done)),
+        ("bytes-per-s", Reply::number(progress.bytes_per_s)),
+        ("seconds-left", Reply::number(if progress.bytes_per_s == 0 { 0 } else { seconds_left })),
+        ("partitions-to-hand-over", Reply::number(progress.to_hand_over)),
+        ("trouble", Reply::text(progress.trouble.as_str())),
     ])
 }
 
@@ -337,11 +329,11 @@ fn plan_reply(view: &View, desired_state: &DesiredState, database: u8, copies: u
         None => "(new node)".to_owned(),
     };
     let moves = plan.moves.iter().map(|((from, to), partitions)| {
-        Reply::Map(vec![
-            text("from", name(*from)),
-            text("to", name(*to)),
-            number("partitions", partitions.len() as u64),
-            number("bytes", partitions.iter().map(|partition| size.bytes(*partition)).sum::<u64>()),
+        Reply::fields([
+            ("from", Reply::text(name(*from))),
+            ("to", Reply::text(name(*to))),
+            ("partitions", Reply::number(partitions.len())),
+            ("bytes", Reply::number(partitions.iter().map(|partition| size.bytes(*partition)).sum::<u64>())),
         ])
     });
     let mut zones: BTreeMap<String, u64> = BTreeMap::new();
@@ -349,31 +341,32 @@ fn plan_reply(view: &View, desired_state: &DesiredState, database: u8, copies: u
         let position = after.position_of(&nodes[at]).or_else(|| now.position_of(&nodes[at]));
         let (zone, weight) = position.map_or(("", 0), |position| (position.zone.as_str(), position.weight));
         *zones.entry(zone.to_owned()).or_default() += u64::from(*holds);
-        Reply::Map(vec![
-            text("address", name(at as u16)),
-            text("zone", zone),
-            number("weight", weight),
-            number("home-of", *held),
-            number("home-of-after", *holds),
+        Reply::fields([
+            ("address", Reply::text(name(at as u16))),
+            ("zone", Reply::text(zone)),
+            ("weight", Reply::number(weight)),
+            ("home-of", Reply::number(*held)),
+            ("home-of-after", Reply::number(*holds)),
         ])
     });
     let members: Vec<Reply> = members.collect();
-    let zones =
-        zones.into_iter().map(|(zone, homes)| Reply::Map(vec![text("zone", zone), number("home-of-after", homes)]));
+    let zones = zones
+        .into_iter()
+        .map(|(zone, homes)| Reply::fields([("zone", Reply::text(zone)), ("home-of-after", Reply::number(homes))]));
     let bytes = plan.moves.values().flatten().map(|partition| size.bytes(*partition)).sum::<u64>();
     let mut fields = vec![
-        number("partitions", finest.count()),
-        number("n", later_copies as u64),
-        number("moved-partitions", plan.moved() as u64),
-        number("moved-bytes", bytes),
-        (Reply::text("moves"), Reply::Array(moves.collect())),
-        (Reply::text("members"), Reply::Array(members)),
-        (Reply::text("zones"), Reply::Array(zones.collect())),
+        ("partitions", Reply::number(finest.count())),
+        ("n", Reply::number(later_copies)),
+        ("moved-partitions", Reply::number(plan.moved())),
+        ("moved-bytes", Reply::number(bytes)),
+        ("moves", Reply::Array(moves.collect())),
+        ("members", Reply::Array(members)),
+        ("zones", Reply::Array(zones.collect())),
     ];
     if now.taken().count() <= usize::from(copies) && after.taken().count() > later_copies {
-        fields.push(text("warning", SPREADS_TRANSACTIONS));
+        fields.push(("warning", Reply::text(SPREADS_TRANSACTIONS)));
     }
-    Reply::Map(fields)
+    Reply::fields(fields)
 }
 
 /// Estimates partition sizes from this node's data. A partition without local keys is assumed to have the mean size.

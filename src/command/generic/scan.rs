@@ -226,10 +226,7 @@ pub fn randomkey(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 /// `DBSIZE`: the keys of the session's database.
 pub fn dbsize(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let scan = whole_scan(context);
-    Step::Wait(Box::pin(async move {
-        let count = scan.count().await;
-        answer(count, |count| Reply::Integer(i64::try_from(count).unwrap_or(i64::MAX)))
-    }))
+    Step::Wait(Box::pin(async move { answer(scan.count().await, Reply::number) }))
 }
 
 #[cfg(test)]

@@ -146,11 +146,6 @@ impl Row {
     }
 
     pub(super) fn shown(&self) -> Reply {
-        let text = |name: &str, value: &str| (Reply::text(name), Reply::text(value));
-        let number = |name: &str, value: Option<u64>| {
-            let value = value.map_or(Reply::Null, |value| Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX)));
-            (Reply::text(name), value)
-        };
         let pause_left = self.stats.pause_left;
         let remark = match self.task.pausing() {
             Pausing::Free(why) | Pausing::WhileRoom(why) if pause_left.is_some() => why.to_owned(),
@@ -158,16 +153,16 @@ impl Row {
                 self.awaited.as_ref().map(|node| format!("tombstones wait for the node at {node}")).unwrap_or_default()
             }
         };
-        Reply::Map(vec![
-            text("task", self.task.name()),
-            text("state", self.state()),
-            number("bytes-per-s", Some(self.bytes_per_s)),
-            number("bytes-per-s-max", Some(self.stats.bytes_per_s_max)),
-            number("backlog", self.backlog),
-            text("unit", unit(self.task)),
-            number("seconds-left", self.seconds_left),
-            number("pause-ends-in-s", Some(pause_left.map_or(0, |left| left.as_secs() + 1))),
-            text("remark", &remark),
+        Reply::fields([
+            ("task", Reply::text(self.task.name())),
+            ("state", Reply::text(self.state())),
+            ("bytes-per-s", Reply::number(self.bytes_per_s)),
+            ("bytes-per-s-max", Reply::number(self.stats.bytes_per_s_max)),
+            ("backlog", self.backlog.map_or(Reply::Null, Reply::number)),
+            ("unit", Reply::text(unit(self.task))),
+            ("seconds-left", self.seconds_left.map_or(Reply::Null, Reply::number)),
+            ("pause-ends-in-s", Reply::number(pause_left.map_or(0, |left| left.as_secs() + 1))),
+            ("remark", Reply::text(remark)),
         ])
     }
 }

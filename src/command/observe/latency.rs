@@ -151,10 +151,10 @@ pub fn histogram(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let rows = named.into_iter().filter_map(|entry| {
         let buckets = histogram_of(context.server, entry)?.by_doubling();
         let calls = buckets.last()?.1;
-        let number = |number: u64| Reply::Integer(number as i64);
-        let buckets = buckets.into_iter().map(|(most_us, count)| (number(most_us), number(count))).collect();
-        let facts = vec![(Reply::text("calls"), number(calls)), (Reply::text("histogram_usec"), Reply::Map(buckets))];
-        Some((Reply::text(entry.name.clone()), Reply::Map(facts)))
+        let buckets =
+            buckets.into_iter().map(|(most_us, count)| (Reply::number(most_us), Reply::number(count))).collect();
+        let facts = Reply::fields([("calls", Reply::number(calls)), ("histogram_usec", Reply::Map(buckets))]);
+        Some((Reply::text(entry.name.clone()), facts))
     });
     done(Reply::Map(rows.collect()))
 }

@@ -150,42 +150,35 @@ pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 
 fn stats_of(server: &Server, mapping: Databases) -> Reply {
     let memory = Memory::of(server);
-    let number = |bytes: u64| Reply::Integer(i64::try_from(bytes).unwrap_or(i64::MAX));
     let replica = server.coordinator.replica();
     let databases: Vec<(u8, u64)> =
         (0..DATABASES).map(|index| (index, replica.keyspace(mapping.stored(index)).0)).collect();
     let keys: u64 = databases.iter().map(|(_, keys)| keys).sum();
     let grown = memory.used.saturating_sub(memory.startup);
-    let table = |name: &str| (Reply::text(name), Reply::Integer(0));
-    let no_tables = || {
-        Reply::Map(
-            ["overhead.hashtable.main", "overhead.hashtable.expires", "overhead.hashtable.slot-to-keys"]
-                .map(table)
-                .to_vec(),
-        )
-    };
+    let tables = ["overhead.hashtable.main", "overhead.hashtable.expires", "overhead.hashtable.slot-to-keys"];
+    let no_tables = || Reply::fields(tables.map(|name| (name, Reply::Integer(0))));
     let facts = [
-        ("peak.allocated", number(memory.peak)),
-        ("total.allocated", number(memory.used)),
-        ("startup.allocated", number(memory.startup)),
+        ("peak.allocated", Reply::number(memory.peak)),
+        ("total.allocated", Reply::number(memory.used)),
+        ("startup.allocated", Reply::number(memory.startup)),
         ("replication.backlog", Reply::Integer(0)),
         ("clients.slaves", Reply::Integer(0)),
-        ("clients.normal", number(memory.clients)),
+        ("clients.normal", Reply::number(memory.clients)),
         ("cluster.links", Reply::Integer(0)),
         ("aof.buffer", Reply::Integer(0)),
         ("lua.caches", Reply::Integer(0)),
         ("functions.caches", Reply::Integer(0)),
     ];
     let more = [
-        ("overhead.total", number(memory.overhead())),
-        ("keys.count", number(keys)),
-        ("keys.bytes-per-key", number(grown.checked_div(keys).unwrap_or(0))),
-        ("dataset.bytes", number(memory.dataset())),
+        ("overhead.total", Reply::number(memory.overhead())),
+        ("keys.count", Reply::number(keys)),
+        ("keys.bytes-per-key", Reply::number(grown.checked_div(keys).unwrap_or(0))),
+        ("dataset.bytes", Reply::number(memory.dataset())),
         ("dataset.percentage", Reply::Double(memory.dataset_percent())),
         ("peak.percentage", Reply::Double(memory.peak_percent())),
-        ("allocator.allocated", number(memory.used)),
-        ("allocator.active", number(memory.used)),
-        ("allocator.resident", number(memory.used)),
+        ("allocator.allocated", Reply::number(memory.used)),
+        ("allocator.active", Reply::number(memory.used)),
+        ("allocator.resident", Reply::number(memory.used)),
         ("allocator-fragmentation.ratio", Reply::Double(1.0)),
         ("allocator-fragmentation.bytes", Reply::Integer(0)),
         ("allocator-rss.ratio", Reply::Double(1.0)),

@@ -98,19 +98,20 @@ pub(super) fn explained(server: &Server, count: usize) -> Reply {
 }
 
 fn explanation(id: u64, slow: &Slow, view: &View) -> Reply {
-    let number = |name: &str, value: u64| (Reply::text(name), Reply::Integer(value as i64));
-    let phase = |phase: Phase| number(&format!("{}-us", phase.name()), phase.of(&slow.waits, slow.took_us));
-    let mut entries = vec![
-        number("id", id),
-        number("unix-time", slow.at_s),
-        number("took-us", slow.took_us),
-        (Reply::text("command"), Reply::Array(slow.arguments.iter().cloned().map(Reply::Bulk).collect())),
-        (Reply::text("client"), Reply::text(slow.address.clone())),
-        (Reply::text("client-name"), Reply::Bulk(slow.name.clone())),
-    ];
-    entries.extend([Phase::Turn, Phase::Storage, Phase::Fsync, Phase::Peers].map(phase));
-    entries.push((Reply::text("slowest-replica"), slowest(&slow.waits, view).map_or(Reply::Null, Reply::text)));
-    Reply::Map(entries)
+    let phase = |phase: Phase| Reply::number(phase.of(&slow.waits, slow.took_us));
+    Reply::fields([
+        ("id", Reply::number(id)),
+        ("unix-time", Reply::number(slow.at_s)),
+        ("took-us", Reply::number(slow.took_us)),
+        ("command", Reply::Array(slow.arguments.iter().cloned().map(Reply::Bulk).collect())),
+        ("client", Reply::text(slow.address.clone())),
+        ("client-name", Reply::Bulk(slow.name.clone())),
+        ("turn-us", phase(Phase::Turn)),
+        ("storage-us", phase(Phase::Storage)),
+        ("fsync-us", phase(Phase::Fsync)),
+        ("peers-us", phase(Phase::Peers)),
+        ("slowest-replica", slowest(&slow.waits, view).map_or(Reply::Null, Reply::text)),
+    ])
 }
 
 /// The client address of the replica that a command waited for, or its node tag if it has left the cluster.

@@ -42,14 +42,6 @@ const FIGURES: [(&str, &str); 9] = [
     ("last-backup-age-s", "dynamis_last_backup_age_seconds"),
 ];
 
-fn map<const FIELDS: usize>(fields: [(&'static str, Reply); FIELDS]) -> Vec<(Reply, Reply)> {
-    fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect()
-}
-
-fn number(value: u64) -> Reply {
-    Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
-}
-
 /// `DYN.STATUS`
 pub fn status(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     each_node(context, "status", StatusRequest::Summary { is_resp3: context.session.protocol == Protocol::Resp3 })
@@ -73,11 +65,11 @@ fn each_node(context: &CommandContext, field: &'static str, request: StatusReque
         let view = coordinator.view();
         let nodes: Vec<&Node> = view.nodes.iter().collect();
         let rows = nodes.iter().zip(coordinator.inquiries.ask_status(&nodes, request).await).map(|(node, response)| {
-            Reply::Map(map([
+            Reply::fields([
                 ("id", Reply::text(node.id.to_string())),
                 ("address", Reply::text(client_address(node))),
                 response.map_or_else(|why| ("error", Reply::text(why)), |reply| (field, Reply::Encoded(reply))),
-            ]))
+            ])
         });
         Reply::Array(rows.collect())
     }))
@@ -103,16 +95,16 @@ pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step
         // Ignore intervals that end in the future, so that a node whose clock is far ahead cannot add extra rows.
         let totals = traffic::totals(intervals.filter(|interval| interval.end_s <= now_s + INTERVAL_S));
         let rows = totals.into_iter().map(|(end_s, total)| {
-            let percentile = |percent| total.latencies.percentile_us(percent).map_or(Reply::Null, number);
-            Reply::Map(map([
-                ("unix-time", number(end_s)),
-                ("seconds", number(INTERVAL_S)),
-                ("nodes", number(total.nodes)),
-                ("commands", number(total.commands)),
+            let percentile = |percent| total.latencies.percentile_us(percent).map_or(Reply::Null, Reply::number);
+            Reply::fields([
+                ("unix-time", Reply::number(end_s)),
+                ("seconds", Reply::number(INTERVAL_S)),
+                ("nodes", Reply::number(total.nodes)),
+                ("commands", Reply::number(total.commands)),
                 ("p50-us", percentile(50.0)),
                 ("p99-us", percentile(99.0)),
                 ("p99.9-us", percentile(99.9)),
-            ]))
+            ])
         });
         Reply::Array(rows.collect())
     })))
@@ -148,44 +140,44 @@ async fn sample_counters(server: &Arc<Server>) {
 
 fn summary(server: &Arc<Server>) -> Reply {
     let (values, view, replica) = (metrics::values(server), server.coordinator.view(), server.coordinator.replica());
-    let mut fields = map([
+    let mut fields = vec![
         ("version", Reply::text(DYNAMIS_VERSION)),
         ("commit", Reply::text(env!("DYNAMIS_COMMIT"))),
         ("clock-ahead-ms", Reply::Integer(replica.clock.time.own_ahead_ms())),
-    ]);
+    ];
     fields.extend(FIGURES.map(|(name, metric)| {
         let known = values.get(metric).filter(|value| **value >= 0.0);
-        (Reply::Bulk(name.into()), known.map_or(Reply::Null, |value| number(*value as u64)))
+        (name, known.map_or(Reply::Null, |value| Reply::number(*value as u64)))
     }));
     let hints = view.nodes.iter().map(|node| (node, replica.hinted_bytes(node.tag))).filter(|(_, bytes)| *bytes > 0);
-    let hints = hints.map(|(node, bytes)| (Reply::text(node.id.to_string()), number(bytes)));
+    let hints = hints.map(|(node, bytes)| (Reply::text(node.id.to_string()), Reply::number(bytes)));
     let rows = background::rows(server);
     let lost = view
         .nodes
         .iter()
-        .filter_map(|node| Some((Reply::text(node.id.to_string()), number(node.health.link_lost_ms()? / 1000))));
-    fields.extend(map([
+        .filter_map(|node| Some((Reply::text(node.id.to_string()), Reply::number(node.health.link_lost_ms()? / 1000))));
+    fields.extend([
         ("hinted-bytes", Reply::Map(hints.collect())),
         ("tasks", Reply::Array(rows.iter().filter(|row| !row.is_idle()).map(background::Row::shown).collect())),
         ("regions", regions::shown(&server.coordinator)),
         ("alerts", Reply::Array(alerts(server, &view, &values))),
         ("cluster-name", Reply::text(server.config.load().cluster_name.clone())),
         ("down-since", Reply::Map(lost.collect())),
-    ]));
-    Reply::Map(fields)
+    ]);
+    Reply::fields(fields)
 }
 
 fn alerts(server: &Server, view: &View, values: &Values) -> Vec<Reply> {
     let firing = server.alerts.lock().firing(values);
     let problems = firing.into_iter().flat_map(|rule| problems(server, view, rule).map(move |problem| (rule, problem)));
     let shown = |(rule, problem): (&Rule, String)| {
-        Reply::Map(map([
+        Reply::fields([
             ("name", Reply::text(rule.name)),
-            ("rank", number(rules::RULES.iter().take_while(|earlier| earlier.name != rule.name).count() as u64)),
+            ("rank", Reply::number(rules::RULES.iter().take_while(|earlier| earlier.name != rule.name).count())),
             ("severity", Reply::text(rule.severity)),
             ("problem", Reply::text(problem)),
             ("remedy", Reply::text(rule.remedy)),
-        ]))
+        ])
     };
     problems.map(shown).collect()
 }

@@ -153,5 +153,5 @@ impl Topology<'_> {
 }
 
 fn record(fields: impl IntoIterator<Item = (&'static str, String)>) -> Reply {
-    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::text(name), Reply::text(value))).collect())
+    Reply::fields(fields.into_iter().map(|(name, value)| (name, Reply::text(value))))
 }

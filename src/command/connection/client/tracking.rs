@@ -168,9 +168,9 @@ pub fn trackinginfo(context: &mut CommandContext, _arguments: &[Bytes]) -> Step 
         ("broken_redirect", client.is_redirect_broken.load(Relaxed)),
     ];
     let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| Reply::text(name));
-    done(Reply::Map(vec![
-        (Reply::text("flags"), Reply::Set(flags.collect())),
-        (Reply::text("redirect"), Reply::Integer(client.redirect.load(Relaxed))),
-        (Reply::text("prefixes"), Reply::Array(options.prefixes.into_iter().map(Reply::Bulk).collect())),
+    done(Reply::fields([
+        ("flags", Reply::Set(flags.collect())),
+        ("redirect", Reply::Integer(client.redirect.load(Relaxed))),
+        ("prefixes", Reply::Array(options.prefixes.into_iter().map(Reply::Bulk).collect())),
     ]))
 }

@@ -52,10 +52,6 @@ fn require(holds: bool, error: &str) -> Result<(), Reply> {
     if holds { Ok(()) } else { Err(Reply::error(error)) }
 }
 
-fn count(count: u64) -> Reply {
-    Reply::Integer(i64::try_from(count).unwrap_or(i64::MAX))
-}
-
 /// `BF.RESERVE key error_rate capacity [EXPANSION expansion] [NONSCALING]`
 pub fn reserve(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
     let arguments = call.arguments;
@@ -182,7 +178,7 @@ pub fn mexists(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> 
 
 /// `BF.CARD key`
 pub fn card(_call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
-    Effect::reply(count(Filter::open(members).items()))
+    Effect::reply(Reply::number(Filter::open(members).items()))
 }
 
 /// `BF.INFO key [CAPACITY | SIZE | FILTERS | ITEMS | EXPANSION]`
@@ -194,12 +190,12 @@ pub fn info(call: &Call<'_>, members: &dyn Ordered) -> Result<Effect, Reply> {
     let layers = &filter.layers;
     let expansion = layers.last().map(|last| u64::from(last.expansion)).filter(|expansion| *expansion > 0);
     let mut fields = [
-        ("CAPACITY", "Capacity", count(layers.iter().map(|layer| layer.capacity).fold(0, u64::saturating_add))),
+        ("CAPACITY", "Capacity", Reply::number(layers.iter().map(|layer| layer.capacity).fold(0, u64::saturating_add))),
         // This is the memory that the filter would take in RedisBloom.
-        ("SIZE", "Size", count((32 + 64 * layers.len() + filter.bytes()) as u64)),
-        ("FILTERS", "Number of filters", count(layers.len() as u64)),
-        ("ITEMS", "Number of items inserted", count(filter.items())),
-        ("EXPANSION", "Expansion rate", expansion.map_or(Reply::Null, count)),
+        ("SIZE", "Size", Reply::number(32 + 64 * layers.len() + filter.bytes())),
+        ("FILTERS", "Number of filters", Reply::number(layers.len())),
+        ("ITEMS", "Number of items inserted", Reply::number(filter.items())),
+        ("EXPANSION", "Expansion rate", expansion.map_or(Reply::Null, Reply::number)),
     ]
     .into_iter();
     let Some(wanted) = call.arguments.get(2) else {

@@ -18,10 +18,6 @@ const DEFAULT_COUNT: usize = 10;
 
 type Field = (&'static str, Reply);
 
-fn map(fields: impl IntoIterator<Item = Field>) -> Reply {
-    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect())
-}
-
 /// Counts the memory of one element of the reply.
 fn counted(stream: &mut Stream<'_>, reply: Reply) -> Result<Reply, Reply> {
     stream.reserve(reply.bytes()).map(|()| reply)
@@ -57,13 +53,13 @@ pub fn stream(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
             fields.push((name, entry.map_or(Ok(Reply::Null), |(id, entry)| stream.entry_reply(id, &entry))?));
         }
         fields.extend(idempotency(stream, call.now_ms));
-        return Ok(map(fields));
+        return Ok(Reply::fields(fields));
     };
     fields.push(("entries", Reply::Array(stream.entry_replies(first(ranks, count))?)));
     let groups = stream.groups().map(|(name, group)| full_group(stream, &name, group, count));
     fields.push(("groups", Reply::Array(groups.collect::<Result<_, _>>()?)));
     fields.extend(idempotency(stream, call.now_ms));
-    Ok(map(fields))
+    Ok(Reply::fields(fields))
 }
 
 fn idempotency(stream: &Stream<'_>, now_ms: u64) -> Vec<Field> {
@@ -99,7 +95,7 @@ fn full_group(stream: &mut Stream<'_>, name: &Bytes, group: Group, count: usize)
             ("seen-time", Reply::Integer(times.seen_ms as i64)),
             ("active-time", Reply::Integer(times.active_ms.map_or(-1, |ms| ms as i64))),
         ];
-        consumers.push(map(fields.into_iter().chain(pending)));
+        consumers.push(Reply::fields(fields.into_iter().chain(pending)));
     }
     let mut fields = vec![("name", counted(stream, Reply::Bulk(name.clone()))?)];
     fields.extend(position(stream, group));
@@ -107,7 +103,7 @@ fn full_group(stream: &mut Stream<'_>, name: &Bytes, group: Group, count: usize)
     fields.push(("consumers", Reply::Array(consumers)));
     let released = stream.released_ranks(name).len();
     fields.extend((released > 0).then(|| ("nacked-count", number(released))));
-    Ok(map(fields))
+    Ok(Reply::fields(fields))
 }
 
 /// The number of pending entries of a group or consumer, and the first `count` of them.
@@ -136,7 +132,7 @@ pub fn groups(_call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply>
             ("consumers", number(stream.consumer_count(&name))),
             ("pending", number(stream.all_pending_ranks(&name, None).len())),
         ];
-        let reply = map(fields.into_iter().chain(position(stream, group)));
+        let reply = Reply::fields(fields.into_iter().chain(position(stream, group)));
         counted(stream, reply)
     });
     replies.collect::<Result<_, _>>().map(Reply::Array)
@@ -147,7 +143,7 @@ pub fn consumers(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Repl
     stream.require_key()?;
     let (group, since) = (named(call.arguments, stream)?, |ms: u64| call.now_ms.saturating_sub(ms) as i64);
     let replies = stream.consumers(group).map(|(name, consumer)| {
-        let reply = map([
+        let reply = Reply::fields([
             ("name", Reply::Bulk(name.clone())),
             ("pending", number(stream.all_pending_ranks(group, Some(&name[..])).len())),
             ("idle", Reply::Integer(since(consumer.seen_ms))),

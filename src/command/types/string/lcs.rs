@@ -118,10 +118,7 @@ fn answer(a: &[u8], b: &[u8], options: Options) -> Reply {
     }
     let long_enough = chart.matches().filter(|found| found.bytes as u64 >= options.match_bytes_min);
     let matches = long_enough.map(|found| shown(&found, options.with_lengths)).collect();
-    Reply::Map(vec![
-        (Reply::text("matches"), Reply::Array(matches)),
-        (Reply::text("len"), Reply::Integer(chart.length as i64)),
-    ])
+    Reply::fields([("matches", Reply::Array(matches)), ("len", Reply::Integer(chart.length as i64))])
 }
 
 fn shown(found: &Match, with_length: bool) -> Reply {
