@@ -6,10 +6,29 @@ pub const DATA: u8 = 0;
 /// First byte of a control-plane body.
 pub const CONTROL: u8 = 1;
 
-/// A data-plane body's second byte.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub enum RequestKind {
+/// Declares [`RequestKind`] and its decoder from one list, so that a new kind cannot be left out of the decoder.
+macro_rules! request_kinds {
+    ($($(#[$doc:meta])* $name:ident = $byte:literal,)*) => {
+        /// A data-plane body's second byte.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(u8)]
+        pub enum RequestKind {
+            $($(#[$doc])* $name = $byte,)*
+        }
+
+        impl RequestKind {
+            /// Reads the second byte.
+            pub fn from_byte(byte: u8) -> Option<RequestKind> {
+                match byte {
+                    $($byte => Some(RequestKind::$name),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+request_kinds! {
     /// Reads and writes of replicas: [`super::data`].
     Replicate = 0,
     /// Operations for another coordinator: [`super::forward`].
@@ -103,59 +122,4 @@ pub enum RequestKind {
     ReadLease = 95,
     /// Like [`RequestKind::Forward`], for reads whose results the receiver has to confirm with the holders of leases.
     LeasedRead = 96,
-}
-
-const ALL: &[RequestKind] = &[
-    RequestKind::Replicate,
-    RequestKind::Forward,
-    RequestKind::Count,
-    RequestKind::Rebuild,
-    RequestKind::Exchange,
-    RequestKind::Durable,
-    RequestKind::Publish,
-    RequestKind::Subscriptions,
-    RequestKind::Audience,
-    RequestKind::RecordedPublish,
-    RequestKind::Keys,
-    RequestKind::SparseKeys,
-    RequestKind::Put,
-    RequestKind::Draft,
-    RequestKind::Reconcile,
-    RequestKind::Pieces,
-    RequestKind::Probe,
-    RequestKind::Transaction,
-    RequestKind::Script,
-    RequestKind::Execute,
-    RequestKind::Pop,
-    RequestKind::Detour,
-    RequestKind::Interest,
-    RequestKind::Fsync,
-    RequestKind::Status,
-    RequestKind::ForwardLocked,
-    RequestKind::PutLocked,
-    RequestKind::ReadOnly,
-    RequestKind::SharedRead,
-    RequestKind::SharedForward,
-    RequestKind::EarlyOutcomes,
-    RequestKind::Accesses,
-    RequestKind::Disposal,
-    RequestKind::Snapshot,
-    RequestKind::Failover,
-    RequestKind::TaggedForward,
-    RequestKind::TaggedExecute,
-    RequestKind::RecordedDraft,
-    RequestKind::RenewingDraft,
-    RequestKind::LoggedDraft,
-    RequestKind::WakeUp,
-    RequestKind::ForwardLockedAt,
-    RequestKind::Expired,
-    RequestKind::ReadLease,
-    RequestKind::LeasedRead,
-];
-
-impl RequestKind {
-    /// Reads the second byte.
-    pub fn from_byte(byte: u8) -> Option<RequestKind> {
-        ALL.iter().copied().find(|request| *request as u8 == byte)
-    }
 }
