@@ -1,6 +1,6 @@
 //! The exchange between an operation and its replicas: sends copies of a write, and handles each response.
 
-use super::{CATCH_UPS_MAX, Op, OpState};
+use super::{CATCH_UPS_MAX, Ended, Op, OpState};
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::outbound::{Behind, Outbound, UNPLACED};
@@ -312,7 +312,10 @@ impl Op {
                 _ => None,
             };
             match operation {
-                Some(operation) => *self = Op::again(*operation, Event::Postponed(Failure::ValueUnknown)),
+                Some(operation) => {
+                    *self =
+                        Op::ended(self.key.clone(), Ended::Again(operation, Event::Postponed(Failure::ValueUnknown)))
+                }
                 None => self.failed(waiting.node, false, at, ctx, outbound),
             }
             return;
