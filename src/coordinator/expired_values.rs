@@ -29,9 +29,7 @@ use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::{Requests, Response, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::disposal::Request;
-use crate::dynamo::message::operation::{
-    Basis, Edit, EditResult, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome, Put, Work,
-};
+use crate::dynamo::message::operation::{Basis, Edit, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome, Put, Work};
 use crate::dynamo::message::transaction::{decode, encode};
 use crate::dynamo::standing::Standing;
 use crate::membership::view::{Node, View};
@@ -244,14 +242,14 @@ impl Coordinator {
             }
         }
         for (key, outcome) in self.run_keyed(writes, caller).await {
-            if has_changed(&outcome) {
+            if outcome.has_changed() {
                 self.replica.stats.expired.fetch_add(1, Relaxed);
             } else {
                 left.push(key);
             }
         }
         let purged = self.run_keyed(purges, caller).await;
-        left.extend(purged.into_iter().filter(|(_, outcome)| !has_changed(outcome)).map(|(key, _)| key));
+        left.extend(purged.into_iter().filter(|(_, outcome)| !outcome.has_changed()).map(|(key, _)| key));
         left
     }
 
@@ -283,11 +281,6 @@ impl Coordinator {
         }
         confirmations >= confirmations_min(view, view.policy_of(key))
     }
-}
-
-fn has_changed(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::Written(_))
-        || matches!(outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)
 }
 
 fn reachable_homes(view: &View, key: &StorageKey) -> Vec<usize> {

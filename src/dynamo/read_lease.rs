@@ -46,8 +46,3 @@ pub fn duration(round_trip: Duration) -> Duration {
 pub fn renewal_interval(duration: Duration) -> Duration {
     duration / 4
 }
-
-/// The numbers of the databases in a mask.
-pub fn databases_in(mask: u16) -> impl Iterator<Item = u8> {
-    (0..u16::BITS as u8).filter(move |database| mask >> database & 1 == 1)
-}

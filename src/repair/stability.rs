@@ -580,21 +580,8 @@ mod tests {
     const B: NodeId = NodeId([2; 20]);
 
     fn stability(replica: &Arc<Replica>) -> Arc<StabilityDriver> {
-        let identity = Identity {
-            cluster_name: "town".into(),
-            secret: Vec::new(),
-            previous_secret: None,
-            lineage: Default::default(),
-            node_id: B,
-            start_number: 1,
-            host: "b".into(),
-            cluster_port: 1,
-        };
-        StabilityDriver::new(
-            B.tag(),
-            Arc::new(PeerSettings::new(identity, Limits::default(), Memory::new(1 << 20), [0; 32])),
-            replica.clone(),
-        )
+        let peers = PeerSettings::new(Identity::of_node(2), Limits::default(), Memory::new(1 << 20), [0; 32]);
+        StabilityDriver::new(B.tag(), Arc::new(peers), replica.clone())
     }
 
     async fn confirms_soon(stability: &StabilityDriver) -> bool {

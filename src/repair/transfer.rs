@@ -22,6 +22,7 @@
 
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::slot_set::databases_in;
 use crate::domain::key::{DATABASES, Partition, StorageKey};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::merkle::tree::Run;
@@ -364,7 +365,7 @@ async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<Atomi
         Effect::Compare { shares, source } => {
             let mut partitions: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
             for share in shares.iter().map(|at| &all[*at]) {
-                for database in (0..16u8).filter(|database| share.databases >> database & 1 == 1) {
+                for database in databases_in(share.databases) {
                     partitions.entry(database).or_default().push(u32::from(share.partition.0));
                 }
             }

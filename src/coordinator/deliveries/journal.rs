@@ -21,7 +21,6 @@ use crate::storage::engine::Keyspace;
 use bytes::Bytes;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 pub(super) const LEGACY: &[u8] = b"delivery/";
@@ -60,14 +59,10 @@ impl Journal {
         let (held, settled, legacy) = Default::default();
         let mut journal = Journal { replica: replica.clone(), held, settled, legacy };
         for prefix in [LEGACY, HELD, DOUBT, SETTLED] {
-            let scanned = replica.store().scan(Keyspace::Meta, prefix, None, &mut |name, value| {
-                if !name.starts_with(prefix) {
-                    return ControlFlow::Break(());
-                }
+            let scanned = replica.store().scan_meta(prefix, |name, value| {
                 if journal.restore(Bytes::copy_from_slice(name), Bytes::copy_from_slice(value)).is_none() {
                     tracing::warn!("ignored an unreadable record in the journal of pops; check this node's disk");
                 }
-                ControlFlow::Continue(())
             });
             if let Err(error) = scanned {
                 tracing::warn!(%error, "could not read the journal of undelivered pops; check this node's disk and restart it");

@@ -8,7 +8,7 @@ use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::eviction::accesses::Measure;
 use crate::dynamo::eviction::{Rank, Rounds, Usage, live_limit, write_rate};
-use crate::dynamo::message::operation::{Basis, Edit, EditResult, Operation, OperationKind, Outcome, Put, Work};
+use crate::dynamo::message::operation::{Basis, Edit, Operation, OperationKind, Outcome, Put, Work};
 use crate::replica::eviction::{Candidate, usage_of};
 use crate::runtime::env::{random_u64, spawn_blocking, yield_to_ready};
 use crate::runtime::ticks;
@@ -206,9 +206,7 @@ impl Round<'_> {
             for (Operation { key, .. }, outcome) in
                 batch.iter().zip(coordinator.run(batch.to_vec(), &self.caller).await)
             {
-                if matches!(&outcome, Outcome::Written(_))
-                    || matches!(&outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)
-                {
+                if outcome.has_changed() {
                     (self.on_evicted)(key);
                     evicted += 1;
                 }

@@ -16,6 +16,7 @@ pub const ALL_DATABASES: DatabaseMask = u16::MAX;
 /// How many runs a message lists before it only counts the rest.
 const RUNS_LISTED_MAX: usize = 8;
 
+/// The numbers of the databases in a mask.
 pub fn databases_in(mask: DatabaseMask) -> impl Iterator<Item = u8> {
     (0..DATABASES).filter(move |database| mask & (1 << database) != 0)
 }

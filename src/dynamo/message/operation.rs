@@ -477,6 +477,12 @@ impl Failure {
 }
 
 impl Outcome {
+    /// Whether it reports a stored put, or an edit whose result is [`EditResult::Changed`].
+    pub fn has_changed(&self) -> bool {
+        matches!(self, Outcome::Written(_))
+            || matches!(self, Outcome::Edited(edited) if edited.result == EditResult::Changed)
+    }
+
     /// The memory that its values or replies take.
     pub fn bytes(&self) -> u64 {
         match self {

@@ -1,9 +1,10 @@
 //! The leases that a node has granted, and so the holders that its replies have to wait for.
 
-use super::{DURATION_MAX, databases_in};
+use super::DURATION_MAX;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::DATABASES;
+use crate::domain::key::slot_set::databases_in;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

@@ -4,7 +4,8 @@
 use super::peer::{ARRIVAL, Broken, Direction, Peer, Urgency, ask};
 use super::repair_keys;
 use crate::domain::causality::NodeId;
-use crate::domain::key::{DATABASES, Partition, StorageKey};
+use crate::domain::key::slot_set::databases_in;
+use crate::domain::key::{Partition, StorageKey};
 use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::exchange::{Effect, Event, Exchange};
 use crate::dynamo::merkle::patience::{COSTLY_KEYS_MIN, Subject};
@@ -68,7 +69,7 @@ pub(in crate::repair) async fn compare_partitions(
         Direction::Give => replica.trees.held(),
     };
     let (mut repaired, mut postponed) = (0, None);
-    for database in (0..DATABASES).filter(|database| held >> database & 1 == 1) {
+    for database in databases_in(held) {
         let partitions = partitions(database);
         if partitions.is_empty() {
             continue;
@@ -151,7 +152,7 @@ pub(in crate::repair) async fn counts(
 ) -> Result<(u64, u64), Broken> {
     let held = ask_sums(link, replica, 0, Caller::Copies, &[]).await?.databases & databases;
     let (mut mine, mut theirs) = (0, 0);
-    for database in (0..DATABASES).filter(|database| held >> database & 1 == 1) {
+    for database in databases_in(held) {
         let sums = ask_sums(link, replica, database, Caller::Copies, &[run]).await?.sums;
         theirs += sums.iter().map(|sum| sum.count).sum::<u64>();
         mine += replica.trees.sums(database, &[run]).iter().map(|sum| sum.count).sum::<u64>();

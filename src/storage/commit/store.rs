@@ -369,6 +369,17 @@ impl Store {
         }
     }
 
+    /// [Scans](Store::scan) the metadata whose keys start with `prefix`.
+    pub fn scan_meta(&self, prefix: &[u8], mut visit: impl FnMut(&[u8], &[u8])) -> Result<(), StorageError> {
+        self.scan(Keyspace::Meta, prefix, None, &mut |key, value| {
+            if !key.starts_with(prefix) {
+                return ControlFlow::Break(());
+            }
+            visit(key, value);
+            ControlFlow::Continue(())
+        })
+    }
+
     /// Like [`Engine::scan_logged`]. Each page and block of a large collection is
     /// [visited](crate::domain::object::indexed::root::writes_in) separately, under the collection's key.
     pub fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {

@@ -44,7 +44,6 @@ use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -172,12 +171,8 @@ impl Participant {
     /// Restores the drafts that were open before a restart. Those in an outdated store were decided long ago.
     pub fn restore_drafts(&self, is_outdated: bool) -> Result<(), StorageError> {
         let mut notes = Vec::new();
-        self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |key, note| {
-            if !key.starts_with(PREFIX) {
-                return ControlFlow::Break(());
-            }
+        self.replica.store().scan_meta(PREFIX, |key, note| {
             notes.push((Bytes::copy_from_slice(key), note.to_vec()));
-            ControlFlow::Continue(())
         })?;
         for (key, note) in notes {
             let (mut rest, mut is_replaced) = (&note[..], false);

@@ -14,7 +14,6 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
-use std::ops::ControlFlow;
 
 const PREFIX: &[u8] = b"transaction/";
 
@@ -62,10 +61,7 @@ impl Participant {
     pub fn restore_groups(&self, is_outdated: bool) -> Result<(), StorageError> {
         self.ledger.restore()?;
         let (mut notes, mut dropped) = (Vec::new(), Vec::new());
-        self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |key, note| {
-            if !key.starts_with(PREFIX) {
-                return ControlFlow::Break(());
-            }
+        self.replica.store().scan_meta(PREFIX, |key, note| {
             let number = key.last_chunk().map_or(0, |number| u32::from_be_bytes(*number));
             // A note that cannot be read is lost data.
             let note = decode(note).unwrap_or(Note::Abstains);
@@ -73,7 +69,6 @@ impl Participant {
                 true => dropped.push(Bytes::copy_from_slice(key)),
                 false => notes.push((number, note)),
             }
-            ControlFlow::Continue(())
         })?;
         self.forget_notes(dropped.into_iter());
         notes.extend(self.replica.is_rebuilding().then_some((0, Note::Abstains)));
