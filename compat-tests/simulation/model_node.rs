@@ -12,11 +12,7 @@ use dynamis::dynamo::message::change::Ballot;
 use dynamis::dynamo::message::transaction::{
     Decision, Ending, GroupHeader, GroupId, NewState, Record, Request, Response, Write,
 };
-use dynamis::dynamo::transaction::voter::accepting::{Cast, VoteRequest};
-use dynamis::dynamo::transaction::voter::admission::{Admission, Condition};
-use dynamis::dynamo::transaction::voter::granting::LockRequest;
-use dynamis::dynamo::transaction::voter::notes::Note;
-use dynamis::dynamo::transaction::voter::{Next, Voter};
+use dynamis::dynamo::transaction::voter::{Admission, Cast, Condition, LockRequest, Next, Note, VoteRequest, Voter};
 use dynamis::dynamo::transaction::votes::{Poll, Tally};
 use dynamis::util::simulated::simulate;
 use std::collections::BTreeMap;

@@ -22,7 +22,7 @@ use crate::domain::key::Partition;
 use crate::dynamo::message::transaction::{GroupId, Request, Response, encode};
 use crate::dynamo::transaction::abstention::Findings;
 use crate::dynamo::transaction::homes::Nodes;
-use crate::dynamo::transaction::voter::notes::Note;
+use crate::dynamo::transaction::voter::Note;
 use crate::membership::view::{Node, View};
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;

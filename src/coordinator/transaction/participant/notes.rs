@@ -9,7 +9,7 @@ use super::Participant;
 use crate::coordinator::transaction::calls::Respond;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::transaction::{GroupId, Response, decode, encode};
-use crate::dynamo::transaction::voter::notes::{Note, Restored};
+use crate::dynamo::transaction::voter::{Note, Restored};
 use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;

@@ -7,7 +7,7 @@ use crate::coordinator::transaction::scope::{Scope, homes_of};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, Request, Response};
-use crate::dynamo::transaction::voter::admission::{Admission, Condition, Disk};
+use crate::dynamo::transaction::voter::{Admission, Condition, Disk};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::exemptions::Exemption;
 use bytes::Bytes;
@@ -143,7 +143,7 @@ impl Participant {
     }
 }
 
-/// Finds the facts by which a node with a full or failed disk [admits](crate::dynamo::transaction::voter::admission)
+/// Finds the facts by which a node with a full or failed disk [admits](crate::dynamo::transaction::voter#admission)
 /// groups. The keys that are locked here may use the disk's reserve, so that the groups that it has joined can end.
 impl Participant {
     fn disk(&self) -> Disk {

@@ -15,7 +15,7 @@ use crate::coordinator::transaction::scope::Scope;
 use crate::domain::object::value_patch::value_bytes_min;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Write, encode};
 use crate::dynamo::transaction::homes::{Nodes, enough_to_end};
-use crate::dynamo::transaction::voter::notes::Note;
+use crate::dynamo::transaction::voter::Note;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::offload;

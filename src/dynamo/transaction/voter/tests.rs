@@ -1,16 +1,6 @@
-use super::accepting::VoteRequest;
-use super::admission::{Admission, Condition, Disk};
-use super::granting::{LockRequest, NotQueued};
-use super::notes::{Note, Restored};
 use super::*;
-use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::dynamo::ledger::Ledger;
-use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{
-    Conditional, Ending, LoggedDraft, NewState, Record, Request, RequestId, Response, Write,
-};
+use crate::dynamo::message::transaction::{Conditional, LoggedDraft, NewState};
 
 const ME: NodeTag = NodeTag(2);
 const ID: GroupId = GroupId { timestamp: Hlc(10), executor: NodeTag(1) };
