@@ -250,12 +250,8 @@ pub fn is_printable(name: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::session;
     use crate::config::Config;
-    use crate::session::clients::Clients;
-
-    fn session(authenticated: bool) -> Session {
-        Session::new(Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap(), authenticated)
-    }
 
     fn users(password: &str) -> Users {
         let mut config = Config::default();

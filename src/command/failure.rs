@@ -267,6 +267,7 @@ fn one_line(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::error_line;
     use crate::storage::error::StorageError;
 
     const UNSURE: Failure = Failure::WriteUnsure { acknowledged: 1, needed: 2 };
@@ -298,16 +299,9 @@ mod tests {
         ]
     }
 
-    fn text(reply: Reply) -> String {
-        match reply {
-            Reply::Error(text) => text,
-            other => panic!("{other:?}"),
-        }
-    }
-
     #[test]
     fn the_prefix_says_whether_a_cluster_wide_command_changed_anything() {
-        let line = |why| text(of_all_nodes(Err(why), "flush", "flushed"));
+        let line = |why| error_line(of_all_nodes(Err(why), "flush", "flushed"));
         assert_eq!(line(NotDone::NothingChanged("disk\r\nfull".into())), "ERR nothing was flushed: disk  full");
         assert_eq!(line(NotDone::NotEverywhere("it spreads".into())), "NOQUORUM the flush is not complete: it spreads");
         assert_eq!(of_all_nodes(Ok(()), "swap", "swapped"), Reply::Ok);
@@ -317,22 +311,22 @@ mod tests {
     fn noreplicas_and_noquorum_keep_their_wording() {
         let too_few = "NOREPLICAS Not enough good replicas to write. 1 of 2 needed replicas can be reached; \
                        nothing was changed";
-        assert!(text(reply(TOO_FEW)).starts_with(too_few));
+        assert!(error_line(reply(TOO_FEW)).starts_with(too_few));
         let unsure = "NOQUORUM 1 of 2 replicas acknowledged; the write may still take effect";
-        assert!(text(reply(UNSURE)).starts_with(unsure));
+        assert!(error_line(reply(UNSURE)).starts_with(unsure));
     }
 
     #[test]
     fn only_writes_in_doubt_say_noquorum() {
         for failure in every_failure() {
-            let written = text(reply(failure.clone()));
+            let written = error_line(reply(failure.clone()));
             assert_eq!(written.starts_with("NOQUORUM "), in_doubt(&failure).is_some(), "{written}");
             assert_eq!(
                 written.matches(NOTHING_CHANGED).count(),
                 usize::from(in_doubt(&failure).is_none()),
                 "{written}"
             );
-            let read = text(reply_to_read(failure));
+            let read = error_line(reply_to_read(failure));
             assert!(!read.contains("NOQUORUM") && read.contains(NOTHING_CHANGED), "{read}");
             assert!(!read.contains("write may") && !read.contains("writing"), "{read}");
             for line in [written, read] {
@@ -344,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_multi_key_error_reports_the_write_in_doubt() {
-        let line = text(reply_to_many(&[TOO_FEW, UNSURE], 3, 5).unwrap());
+        let line = error_line(reply_to_many(&[TOO_FEW, UNSURE], 3, 5).unwrap());
         assert!(
             line.starts_with("NOQUORUM 1 of 2 replicas acknowledged; the write may still take effect; 3 of 5 keys")
         );
@@ -352,7 +346,7 @@ mod tests {
 
     #[test]
     fn a_partly_acknowledged_multi_key_write_returns_noquorum() {
-        let line = text(reply_to_many(&[TOO_FEW], 1, 2).unwrap());
+        let line = error_line(reply_to_many(&[TOO_FEW], 1, 2).unwrap());
         assert!(
             line.starts_with("NOQUORUM ") && line.contains("1 of 2 keys of this command were acknowledged"),
             "{line}"
@@ -362,7 +356,7 @@ mod tests {
 
     #[test]
     fn a_fully_refused_multi_key_write_reports_no_change() {
-        let line = text(reply_to_many(&[TOO_FEW, TOO_FEW], 0, 2).unwrap());
+        let line = error_line(reply_to_many(&[TOO_FEW, TOO_FEW], 0, 2).unwrap());
         assert!(line.starts_with("NOREPLICAS ") && line.contains(NOTHING_CHANGED), "{line}");
         assert_eq!(reply_to_many(&[], 2, 2), None);
     }

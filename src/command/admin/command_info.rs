@@ -260,10 +260,10 @@ fn argument(argument: &Argument) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
 
     fn keys_of(text: &str) -> Result<Vec<Bytes>, Reply> {
-        let arguments: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        keys(&arguments).map(|keys| keys.into_iter().map(|(key, _)| key).collect())
+        keys(&arguments(text)).map(|keys| keys.into_iter().map(|(key, _)| key).collect())
     }
 
     #[test]
@@ -276,8 +276,7 @@ mod tests {
             Reply::error("ERR Invalid number of arguments specified for command")
         );
         assert_eq!(keys_of("ping a").unwrap_err(), Reply::error("ERR The command has no key arguments"));
-        let access =
-            |text: &str| keys(&text.split(' ').map(|w| Bytes::from(w.to_owned())).collect::<Vec<_>>()).unwrap()[0].1;
+        let access = |text: &str| keys(&arguments(text)).unwrap()[0].1;
         assert_eq!(access("set k v"), ["OW", "update"]);
         assert_eq!(access("set k v get"), ["RW", "access", "update"]);
         assert_eq!(keys_of("nothing a").unwrap_err(), Reply::error("ERR Invalid command specified"));

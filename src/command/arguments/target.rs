@@ -200,6 +200,8 @@ pub mod test_support {
     };
     use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
     use crate::domain::object::Sibling;
+    use crate::session::Session;
+    use crate::session::clients::Clients;
 
     /// The current time in every test.
     pub const NOW_MS: u64 = 1_800_000_000_000;
@@ -223,6 +225,17 @@ pub mod test_support {
     /// Splits a request into arguments at spaces.
     pub fn arguments(text: &str) -> Vec<Bytes> {
         text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
+    }
+
+    /// The session of a new client.
+    pub fn session(authenticated: bool) -> Session {
+        Session::new(Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap(), authenticated)
+    }
+
+    /// Expects an error, and returns its text.
+    pub fn error_line(reply: Reply) -> String {
+        let Reply::Error(line) = reply else { panic!("{reply:?}") };
+        line
     }
 
     /// A dot from the node with the given tag.

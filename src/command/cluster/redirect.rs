@@ -95,27 +95,21 @@ pub fn translate_error(reply: Reply) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::arguments;
+    use crate::command::arguments::target::test_support::{arguments, error_line};
     use crate::command::failure;
     use crate::dynamo::message::operation::Failure;
 
-    fn line(reply: Reply) -> String {
-        match reply {
-            Reply::Error(line) => line,
-            other => panic!("{other:?}"),
-        }
-    }
-
     #[test]
     fn only_failures_that_changed_nothing_become_clusterdown() {
-        let error_for = |failure| line(translate_error(failure::reply(failure)));
+        let error_for = |failure| error_line(translate_error(failure::reply(failure)));
         let too_few = error_for(Failure::NoReplicas { reachable: 1, needed: 2 });
         assert!(too_few.starts_with("CLUSTERDOWN Not enough good replicas to write. 1 of 2"), "{too_few}");
         assert!(too_few.contains("nothing was changed"), "{too_few}");
         for failure in [Failure::WriteUnsure { acknowledged: 1, needed: 2 }, Failure::ForwardLost] {
             assert!(error_for(failure).starts_with("NOQUORUM "));
         }
-        let partly = line(translate_error(failure::of_another_key(1, "NOREPLICAS Not enough good replicas to write.")));
+        let partly =
+            error_line(translate_error(failure::of_another_key(1, "NOREPLICAS Not enough good replicas to write.")));
         assert!(partly.starts_with("NOQUORUM "), "{partly}");
         let inside = Reply::Array(vec![Reply::Ok, Reply::error("NOREPLICAS x")]);
         assert_eq!(translate_error(inside.clone()), inside, "the other commands of an EXEC were applied");
@@ -124,7 +118,7 @@ mod tests {
 
     #[test]
     fn commands_that_name_another_database_are_rejected() {
-        let refused = |text: &str| leaves_the_database(&arguments(text)).map(line);
+        let refused = |text: &str| leaves_the_database(&arguments(text)).map(error_line);
         assert_eq!(refused("move a 1").as_deref(), Some("ERR MOVE is not allowed in cluster mode"));
         assert_eq!(refused("SwapDB 0 1").as_deref(), Some("ERR SWAPDB is not allowed in cluster mode"));
         let copying = "ERR Copying to another database is not allowed in cluster mode";

@@ -110,6 +110,7 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
 
     fn keys(first: i32, find: Find) -> Keys {
         Keys { first, find, access: &[], note: None }
@@ -120,9 +121,7 @@ mod tests {
     }
 
     fn places(keys: Keys, text: &str) -> Vec<usize> {
-        let arguments: Vec<Bytes> =
-            text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
-        keys.places(&arguments).collect()
+        keys.places(&arguments(text)).collect()
     }
 
     #[test]

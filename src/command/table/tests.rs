@@ -1,10 +1,7 @@
 use super::*;
+use crate::command::arguments::target::test_support::arguments;
 use crate::coordinator::transaction::mode::TransactionKind;
 use std::collections::HashSet;
-
-fn arguments(text: &str) -> Vec<Bytes> {
-    text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
-}
 
 fn found(text: &str) -> Option<&'static str> {
     find(&arguments(text)).entry().map(|entry| entry.name.as_str())

@@ -1,12 +1,7 @@
 use super::*;
-use crate::command::arguments::target::test_support::{NOW_MS, object, one, target_named};
+use crate::command::arguments::target::test_support::{NOW_MS, error_line, object, one, session, target_named};
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::Failure;
-use crate::session::clients::Clients;
-
-fn session() -> Session {
-    Session::new(Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap(), true)
-}
 
 fn watched(key: &str, object: &Object) -> Watched {
     let key = target_named(key).key().clone();
@@ -18,15 +13,8 @@ fn place() -> Place {
     Places::default().of(0)
 }
 
-fn error(reply: Reply) -> String {
-    match reply {
-        Reply::Error(line) => line,
-        other => panic!("{other:?}"),
-    }
-}
-
 fn refused(session: &Session) -> String {
-    error(to_compare(session, |_| None).unwrap_err())
+    error_line(to_compare(session, |_| None).unwrap_err())
 }
 
 fn too_few() -> Outcome {
@@ -35,7 +23,7 @@ fn too_few() -> Outcome {
 
 #[test]
 fn exec_takes_the_watched_keys_and_unwatches_them() {
-    let mut session = session();
+    let mut session = session(true);
     session.watches.add([watched("k", &one("v"))]);
     assert_eq!(refused(&session), "ERR EXEC without MULTI");
     assert_eq!(session.watches.len(), 1, "a later transaction still needs the watch");
@@ -47,7 +35,7 @@ fn exec_takes_the_watched_keys_and_unwatches_them() {
 
 #[test]
 fn a_refused_exec_runs_nothing_and_unwatches_all_keys() {
-    let mut session = session();
+    let mut session = session(true);
     session.begin_transaction();
     let watch = |session: &Session| {
         session.watches.add([watched("k", &one("v"))]);
@@ -89,7 +77,7 @@ fn exec_returns_nil_if_any_watched_key_has_changed() {
 #[test]
 fn a_key_that_cannot_be_read_discards_the_transaction() {
     let all = vec![watched("k", &one("v")), watched("l", &one("v"))];
-    let line = error(verdict(all, vec![too_few(), Outcome::Got(one("v"))], NOW_MS));
+    let line = error_line(verdict(all, vec![too_few(), Outcome::Got(one("v"))], NOW_MS));
     let expected = "EXECABORT Transaction discarded because a watched key could not be read: NOREPLICAS ";
     assert!(line.starts_with(expected), "{line}");
 }
@@ -102,6 +90,6 @@ fn watch_records_the_index_and_r_and_fails_if_any_read_fails() {
     let key = target_named("k").key().clone();
     assert_eq!((read[0].r, read[0].index, &read[0].version), (Some(3), 2, &version(&key, &one("v"))));
     let outcomes = vec![Outcome::Got(one("v")), too_few()];
-    let line = error(marks(vec![look("k"), look("l")], outcomes, (0, place()), NOW_MS, Hlc(7)).unwrap_err());
+    let line = error_line(marks(vec![look("k"), look("l")], outcomes, (0, place()), NOW_MS, Hlc(7)).unwrap_err());
     assert!(line.starts_with("NOREPLICAS "), "{line}");
 }

@@ -168,17 +168,12 @@ pub(super) fn upgrade_refusal(server: &Server, Entry { command, .. }: &Entry, ar
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::arguments;
-    use crate::session::clients::Clients;
+    use crate::command::arguments::target::test_support::{arguments, session};
     use crate::session::user::{Rules, User};
     use std::sync::Arc;
 
     fn refusal(text: &str, authenticated: bool) -> String {
-        refusal_to(&stranger(authenticated), text)
-    }
-
-    fn stranger(authenticated: bool) -> Session {
-        Session::new(Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap(), authenticated)
+        refusal_to(&session(authenticated), text)
     }
 
     fn refusal_to(session: &Session, text: &str) -> String {
@@ -220,7 +215,7 @@ mod tests {
 
     #[test]
     fn resp2_subscribers_cannot_run_ordinary_commands() {
-        let mut session = stranger(true);
+        let mut session = session(true);
         session.subscriptions = [0, 0, 1];
         let context = "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context";
         assert_eq!(refusal_to(&session, "GET a"), format!("ERR Can't execute 'get': {context}"));
@@ -235,7 +230,7 @@ mod tests {
 
     #[test]
     fn commands_without_permission_are_rejected() {
-        let mut session = stranger(true);
+        let mut session = session(true);
         let mut rules = Rules::everything();
         rules.selectors[0].keys = Some(Vec::new());
         session.become_user(Arc::new(User::new("a", rules)), true);

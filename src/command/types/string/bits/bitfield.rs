@@ -44,7 +44,7 @@ mod tests {
     use super::*;
     use crate::command::arguments::syntax_error;
     use crate::command::arguments::target::or_reply;
-    use crate::command::arguments::target::test_support::{after_get, arguments, one, replies, target};
+    use crate::command::arguments::target::test_support::{after_get, arguments, error_line, one, replies, target};
 
     const LIMIT: u64 = 512 << 20;
 
@@ -73,10 +73,7 @@ mod tests {
         assert_eq!(replies(step("GET u8")), syntax_error());
         assert_eq!(replies(step("OVERFLOW")), syntax_error());
         assert_eq!(replies(step("OVERFLOW x")), Reply::error("ERR Invalid OVERFLOW type specified"));
-        let line = |step: Step| match replies(step) {
-            Reply::Error(line) => line,
-            other => panic!("{other:?}"),
-        };
+        let line = |step: Step| error_line(replies(step));
         assert!(line(step("GET u64 0")).starts_with("ERR Invalid bitfield type."));
         for place in ["-1", "#-1", "x", "#", "4294967296", "#9223372036854775807"] {
             assert!(line(step(&format!("GET u8 {place}"))).starts_with("ERR bit offset "), "{place}");
