@@ -97,9 +97,8 @@ impl Target {
 
     /// Like [`Target::get`], but without values. One member may stand for a whole collection.
     pub fn probe(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        let then = move |mut outcomes: Outcomes, now_ms| {
-            let metadata = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked);
-            or_reply(metadata.and_then(|metadata| then(metadata, now_ms)))
+        let then = move |outcomes: Outcomes, now_ms| {
+            or_reply(looked_one(outcomes).and_then(|metadata| then(metadata, now_ms)))
         };
         Step::Ask(smallvec![self.operation(OperationKind::Probe)], Then::With(Box::new(then)))
     }
@@ -139,6 +138,11 @@ pub fn looked(outcome: Outcome) -> Result<Metadata, Reply> {
         Outcome::Failed(failure) => Err(failure::reply_to_read(failure)),
         _ => Err(failure::out_of_step()),
     }
+}
+
+/// Extracts the metadata from a step that performed a single metadata read.
+pub fn looked_one(mut outcomes: Outcomes) -> Result<Metadata, Reply> {
+    outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked)
 }
 
 /// Returns the key's string value, `None` if the key is missing, or an error if it has another type.

@@ -5,8 +5,7 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::Form;
-use crate::command::arguments::target::{Target, looked, or_reply, reply_or_error};
-use crate::command::failure;
+use crate::command::arguments::target::{Target, looked, looked_one, or_reply, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Kind;
 use crate::domain::object::Object;
@@ -37,16 +36,12 @@ fn probe(context: &CommandContext, key: &Bytes) -> Result<Operation, Reply> {
 }
 
 fn name_type(outcomes: Outcomes, now_ms: u64) -> Reply {
-    reply_or_error(single_metadata(outcomes).map(|head| Reply::Simple(type_name(&head, now_ms))))
+    reply_or_error(looked_one(outcomes).map(|head| Reply::Simple(type_name(&head, now_ms))))
 }
 
 /// The name that TYPE returns for an object.
 pub fn type_name<V: Value>(object: &Object<V>, now_ms: u64) -> &'static str {
     object.shown(now_ms).map_or("none", |shown| shown.kind().map_or("string", Kind::name))
-}
-
-fn single_metadata(mut outcomes: Outcomes) -> Result<Metadata, Reply> {
-    outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked)
 }
 
 fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
