@@ -44,7 +44,6 @@ use crate::domain::collection::Evaluator;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::Object;
-use crate::domain::object::value::Value;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::OperationKind;
@@ -55,7 +54,6 @@ use crate::storage::commit::store::{Committed, Done, Store};
 use crate::storage::engine::Pending;
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
-use bytes::Bytes;
 use clock::NodeClock;
 use damage::suspects::{DamagedValues, Suspects};
 use flush::state::Flushes;
@@ -72,6 +70,7 @@ use summary::backfill::state::Backfill;
 use summary::expired::filter::ExpiryFilter;
 use summary::merkle_trees::state::Trees;
 use summary::tally::{SlotCounters, Summaries};
+use tokio::sync::oneshot;
 
 /// Counters of the replica's work since this node started.
 #[derive(Debug, Default)]
@@ -373,6 +372,13 @@ impl Replica {
         self.store.submit(batch, sync, on_commit);
     }
 
+    /// [Submits](Replica::submit) a batch, and waits for its commit.
+    pub async fn commit(self: &Arc<Self>, batch: Batch, sync: bool) -> Result<Committed, StorageError> {
+        let (sender, receiver) = oneshot::channel();
+        self.submit(batch, sync, move |result| drop(sender.send(result)));
+        receiver.await.unwrap_or(Err(StorageError::Stopped))
+    }
+
     /// Actors with an epoch before the returned one are invalid. Call this after reading the record and before taking a
     /// timestamp, because the loss of a batch may be visible before its writers are notified.
     fn actor_epochs_valid_from(&self) -> Hlc {
@@ -471,13 +477,6 @@ fn refusal(what: &str, error: &StorageError) -> Refusal {
         tracing::error!(%error, "{what}");
     }
     if error.is_in_doubt() { Refusal::Storage } else { Refusal::Unwritable }
-}
-
-/// Encodes an object for another node.
-pub(crate) fn to_bytes<V: Value>(object: &Object<V>) -> Bytes {
-    let mut bytes = Vec::with_capacity(object.encoded_bytes());
-    object.encode(&mut bytes);
-    bytes.into()
 }
 
 /// Whether an injected fault allows writes with timestamps that are already causally stable.

@@ -12,7 +12,6 @@
 //! - The cost is one report per [cycle](Membership::cycle) to each node, and about one fsync per second on each, which `appendfsync
 //!   everysec` performs anyway.
 
-use super::submit_and_wait;
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
@@ -219,7 +218,7 @@ impl StabilityDriver {
     pub async fn flush(&self, from: NodeId, incarnation: u64) -> bool {
         self.has_one_connection(from)
             && !self.peers.inbound.has_older(from, incarnation)
-            && submit_and_wait(&self.replica, Batch::new(), false).await.is_ok()
+            && self.replica.commit(Batch::new(), false).await.is_ok()
     }
 
     fn has_one_connection(&self, from: NodeId) -> bool {
@@ -229,7 +228,7 @@ impl StabilityDriver {
 
     /// Fsyncs everything that this node has applied. Returns false if that fails, or if the node has lost writes.
     pub async fn fsync_now(&self) -> bool {
-        submit_and_wait(&self.replica, Batch::new(), true).await.is_ok_and(|committed| committed.durable)
+        self.replica.commit(Batch::new(), true).await.is_ok_and(|committed| committed.durable)
             && !self.replica.is_rebuilding()
     }
 
@@ -284,13 +283,12 @@ impl StabilityDriver {
 /// Waits until all writes applied so far are fsynced. Returns false if that fails, or if lost data has not been rebuilt
 /// yet.
 async fn fsynced(replica: &Arc<Replica>) -> bool {
-    let Ok(committed) = submit_and_wait(replica, Batch::new(), false).await else { return false };
+    let Ok(committed) = replica.commit(Batch::new(), false).await else { return false };
     let wait = if replica.store().fsync() == Fsync::No { SHARED_SYNC_WAIT } else { PERIODIC_SYNC_WAIT };
     if committed.durable || timeout(wait, replica.store().durable(committed.number)).await.is_ok() {
         return !replica.is_rebuilding();
     }
-    submit_and_wait(replica, Batch::new(), true).await.is_ok_and(|committed| committed.durable)
-        && !replica.is_rebuilding()
+    replica.commit(Batch::new(), true).await.is_ok_and(|committed| committed.durable) && !replica.is_rebuilding()
 }
 
 /// Drives causal stability, and never returns. `lost` means that copies were lost before this incarnation started.
@@ -482,7 +480,7 @@ impl Driver {
     /// Asks the given nodes to fsync, unless such a request is already pending.
     fn sync(&mut self, view: &View, generation: u64, nodes: BTreeSet<NodeTag>) {
         for tag in nodes {
-            let Some(node) = view.index_of_tag(tag).map(|at| &view.nodes[at]) else { continue };
+            let Some(node) = view.node_of_tag(tag) else { continue };
             if !node.is_reachable() || !self.syncing.insert((generation, tag)) {
                 continue;
             }
@@ -582,21 +580,8 @@ mod tests {
     const B: NodeId = NodeId([2; 20]);
 
     fn stability(replica: &Arc<Replica>) -> Arc<StabilityDriver> {
-        let identity = Identity {
-            cluster_name: "town".into(),
-            secret: Vec::new(),
-            previous_secret: None,
-            lineage: Default::default(),
-            node_id: B,
-            start_number: 1,
-            host: "b".into(),
-            cluster_port: 1,
-        };
-        StabilityDriver::new(
-            B.tag(),
-            Arc::new(PeerSettings::new(identity, Limits::default(), Memory::new(1 << 20), [0; 32])),
-            replica.clone(),
-        )
+        let peers = PeerSettings::new(Identity::of_node(2), Limits::default(), Memory::new(1 << 20), [0; 32]);
+        StabilityDriver::new(B.tag(), Arc::new(peers), replica.clone())
     }
 
     async fn confirms_soon(stability: &StabilityDriver) -> bool {

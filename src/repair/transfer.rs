@@ -10,7 +10,7 @@
 //!   nodes. A share is complete when it has been compared leaf by leaf with enough old home nodes, and all of it is
 //!   fsynced.
 //! - All transferred data is charged to the background budget ([`crate::runtime::throttle`]) on both nodes. At most
-//!   [`STREAMS`](self) pages of 1 MiB are in memory.
+//!   four pages of 1 MiB are in memory.
 //! - If this node's disk refuses writes, or too few old home nodes respond, the transfer reports the reason, waits, and
 //!   resumes automatically.
 //! - The handover starts when all nodes know that there is a single ring again, because until then this node still
@@ -22,6 +22,7 @@
 
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::slot_set::databases_in;
 use crate::domain::key::{DATABASES, Partition, StorageKey};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::merkle::tree::Run;
@@ -69,6 +70,9 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// The reason reported while an operator has paused the transfer.
 const PAUSED: &str = "paused on this node; run DYN.BACKGROUND RESUME transfer to continue";
+
+/// The reason reported while the handover cannot tell its strays from the copies that this node holds for others.
+const HAS_ORPHANS: &str = "waiting for the search for copies whose hints were dropped";
 
 /// The longest pause between two tries of the handover.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -212,8 +216,8 @@ async fn copy_gained(ctx: &Ctx, view: &View, mut progress: Progress) {
     let (mut work, mut warned) = (JoinSet::new(), None);
     while !transfer.is_complete() {
         let (now_ms, view) = (begun.elapsed().as_millis() as u64, ctx.view());
-        let reachable = |node: NodeTag| view.index_of_tag(node).is_some_and(|at| view.nodes[at].is_reachable());
-        let is_near = |node: NodeTag| view.index_of_tag(node).is_some_and(|at| !view.nodes[at].is_distant);
+        let reachable = |node: NodeTag| view.node_of_tag(node).is_some_and(|node| node.is_reachable());
+        let is_near = |node: NodeTag| view.node_of_tag(node).is_some_and(|node| !node.is_distant);
         for effect in transfer.next(now_ms, reachable, is_near) {
             work.spawn(boxed(carry_out(ctx.clone(), effect, transfer.shares().clone(), bytes.clone())));
         }
@@ -253,8 +257,13 @@ async fn copy_gained(ctx: &Ctx, view: &View, mut progress: Progress) {
         all_ready(ctx).await;
         return Box::pin(copy_gained(ctx, view, progress)).await;
     }
-    while !(is_durable(ctx).await && has_adopted(ctx)) {
-        report_blocked(&mut progress, Failed::NoSpace.to_string(), &mut warned);
+    loop {
+        let why = match is_durable(ctx).await {
+            true if has_adopted(ctx) => break,
+            true => "waiting for the GC watermarks of the other nodes; check that all of them are up".to_owned(),
+            false => Failed::NoSpace.to_string(),
+        };
+        report_blocked(&mut progress, why, &mut warned);
         ctx.membership.report(progress.clone());
         sleep(AGAIN).await;
     }
@@ -304,7 +313,7 @@ fn planned(view: &View) -> Vec<Share> {
     let Some(next) = &view.other else { return Vec::new() };
     let old = Placement { ring: &view.ring, policies: &view.policies };
     let next = Placement { ring: &next.ring, policies: &next.policies };
-    let living = |node: u16| Some(&view.nodes[usize::from(node)]).filter(|node| !node.is_dead).map(|node| node.tag);
+    let living = |node: u16| Some(view.node(node)).filter(|node| !node.is_dead).map(|node| node.tag);
     let mut planned = shares(view.me as u16, old, next, living);
     if is_broken(Mutation::CopyFromOne) {
         planned.iter_mut().for_each(|share| share.needed = 1);
@@ -356,7 +365,7 @@ async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<Atomi
         Effect::Compare { shares, source } => {
             let mut partitions: BTreeMap<u8, Vec<u32>> = BTreeMap::new();
             for share in shares.iter().map(|at| &all[*at]) {
-                for database in (0..16u8).filter(|database| share.databases >> database & 1 == 1) {
+                for database in databases_in(share.databases) {
                     partitions.entry(database).or_default().push(u32::from(share.partition.0));
                 }
             }
@@ -386,8 +395,7 @@ async fn stream(
     bytes: &AtomicU64,
 ) -> Result<(), String> {
     let (view, databases) = (ctx.view(), share.databases);
-    let node_of = |tag: &NodeTag| view.index_of_tag(*tag).map(|at| &view.nodes[at]);
-    let node = node_of(&source).ok_or("a node has left the cluster")?;
+    let node = view.node_of_tag(source).ok_or("a node has left the cluster")?;
     let job = Job {
         replica: ctx.replica.clone(),
         view: view.clone(),
@@ -397,7 +405,7 @@ async fn stream(
     };
     if cursor.after.is_none() {
         if !is_broken(Mutation::StaleCopiesStay) {
-            let sources = Vec::from_iter(share.sources.iter().filter_map(node_of));
+            let sources = Vec::from_iter(share.sources.iter().filter_map(|tag| view.node_of_tag(*tag)));
             let checked = drop_collected(&job, &sources, ctx.replica.gc_watermark(), &|| true).await;
             if let values @ 1.. = checked.map_err(|error| error.to_string())?.dropped {
                 tracing::info!(values, "dropped old copies that their home nodes had deleted or overwritten long ago");
@@ -465,7 +473,7 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
         return Err("waiting for this node to finish recounting or rebuilding its copies".to_owned());
     }
     if !ctx.replica.homes_with_orphans().is_empty() {
-        return Err("waiting for the search for copies whose hints were dropped".to_owned());
+        return Err(HAS_ORPHANS.to_owned());
     }
     let view = ctx.view();
     let strays = strays(ctx, &view);
@@ -510,7 +518,7 @@ async fn delete(ctx: &Ctx, view: &View, database: u8, partition: Partition) -> R
         let replica = ctx.replica.clone();
         let step = move || replica.delete_strays(database, &from, to.as_ref().map(|to| to.as_slice()));
         let page = ctx.replica.throttle.work(Task::Transfer, step).await.map_err(|error| error.to_string())?;
-        let (deleted, rest) = page.map_err(|error| error.to_string())?;
+        let (deleted, rest) = page.map_err(|error| error.to_string())?.ok_or(HAS_ORPHANS)?;
         (next, keys) = (rest, keys + deleted);
     }
     Ok(keys)
@@ -541,7 +549,7 @@ async fn give(ctx: &Ctx, view: &View, strays: &Strays, peer: usize) -> Result<()
     given.await.map_err(|error| with_address(&error))?;
     let link = node.link.as_ref().ok_or("there is no link to the other node")?;
     let Some(key) = some_key(ctx, view, &shared).await? else { return Ok(()) };
-    let conflict = view.policies[usize::from(key.database())].conflict;
+    let conflict = view.policy_of(&key).conflict;
     give_one(link, &ctx.replica, key, conflict).await.map_err(|error| with_address(&error))
 }
 

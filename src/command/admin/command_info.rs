@@ -8,7 +8,7 @@ use crate::command::arguments::{is, syntax_error};
 use crate::command::step::Step;
 use crate::command::table::argument::Argument;
 use crate::command::table::place::Find;
-use crate::command::table::{Entry, Keys, table};
+use crate::command::table::{Entry, Keys, find, table};
 use crate::command::types::string::comparison::Comparison;
 use crate::command::{CommandContext, done, help_lines};
 use crate::resp::reply::Reply;
@@ -89,10 +89,7 @@ type KeyAccess = (Bytes, &'static [&'static str]);
 
 /// Finds the keys among a command's arguments, with their access flags.
 fn keys(arguments: &[Bytes]) -> Result<Vec<KeyAccess>, Reply> {
-    let found = match crate::command::table::find(arguments) {
-        crate::command::table::Found::Command(entry) => entry.command,
-        _ => return Err(Reply::error("ERR Invalid command specified")),
-    };
+    let found = find(arguments).entry().ok_or_else(|| Reply::error("ERR Invalid command specified"))?.command;
     if found.key_specifications().all(|keys| keys.access.contains(&"not_key")) {
         return Err(Reply::error("ERR The command has no key arguments"));
     }
@@ -152,10 +149,6 @@ fn simple_set(names: impl Iterator<Item = &'static str>) -> Reply {
     Reply::Set(names.map(Reply::Simple).collect())
 }
 
-fn pair(name: &str, value: Reply) -> (Reply, Reply) {
-    (Reply::text(name), value)
-}
-
 /// The ten-element description of a command in `COMMAND INFO`.
 fn entry(entry: &'static Entry) -> Reply {
     let command = entry.command;
@@ -183,16 +176,15 @@ fn entry(entry: &'static Entry) -> Reply {
 
 /// Describes the positions of the keys, in the format that proxies and cluster clients read.
 fn key_specification(keys: &Keys) -> Reply {
-    let number = |name, value: i32| pair(name, Reply::Integer(value.into()));
-    let of_type = |kind: &str, spec| Reply::Map(vec![pair("type", Reply::text(kind)), pair("spec", Reply::Map(spec))]);
+    let number = |name: &'static str, value: i32| (name, Reply::Integer(value.into()));
+    let of_type =
+        |kind: &str, spec: Vec<_>| Reply::fields([("type", Reply::text(kind)), ("spec", Reply::fields(spec))]);
     let begin = match keys.find {
         Find::Range { .. } | Find::Counted { .. } => of_type("index", vec![number("index", keys.first)]),
         Find::Behind(word, _) => {
-            of_type("keyword", vec![pair("keyword", Reply::text(word)), number("startfrom", keys.first)])
+            of_type("keyword", vec![("keyword", Reply::text(word)), number("startfrom", keys.first)])
         }
-        Find::Streams => {
-            of_type("keyword", vec![pair("keyword", Reply::text("STREAMS")), number("startfrom", keys.first)])
-        }
+        Find::Streams => of_type("keyword", vec![("keyword", Reply::text("STREAMS")), number("startfrom", keys.first)]),
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };
     // In a key specification, `lastkey` is relative to the first key.
@@ -207,75 +199,71 @@ fn key_specification(keys: &Keys) -> Reply {
         }
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };
-    let note = keys.note.map(|note| pair("notes", Reply::text(note)));
-    Reply::Map(
-        note.into_iter()
-            .chain([
-                pair("flags", simple_set(keys.access.iter().copied())),
-                pair("begin_search", begin),
-                pair("find_keys", find),
-            ])
-            .collect(),
-    )
+    let note = keys.note.map(|note| ("notes", Reply::text(note)));
+    Reply::fields(note.into_iter().chain([
+        ("flags", simple_set(keys.access.iter().copied())),
+        ("begin_search", begin),
+        ("find_keys", find),
+    ]))
 }
 
 /// A command's entry of `COMMAND DOCS`.
 fn documentation(entry: &'static Entry) -> Reply {
     let command = entry.command;
     let mut map = vec![
-        pair("summary", Reply::text(command.summary)),
-        pair("since", Reply::text(command.since)),
-        pair("group", Reply::text(command.group.name())),
-        pair("complexity", Reply::text(command.complexity)),
+        ("summary", Reply::text(command.summary)),
+        ("since", Reply::text(command.since)),
+        ("group", Reply::text(command.group.name())),
+        ("complexity", Reply::text(command.complexity)),
     ];
     if let Some((since, instead)) = command.deprecated {
-        map.push(pair("doc_flags", simple_set(["deprecated"].into_iter())));
-        map.push(pair("deprecated_since", Reply::text(since)));
-        map.push(pair("replaced_by", Reply::text(instead)));
+        map.push(("doc_flags", simple_set(["deprecated"].into_iter())));
+        map.push(("deprecated_since", Reply::text(since)));
+        map.push(("replaced_by", Reply::text(instead)));
     }
     if !command.arguments.is_empty() {
-        map.push(pair("arguments", Reply::Array(command.arguments.iter().map(argument).collect())));
+        map.push(("arguments", Reply::Array(command.arguments.iter().map(argument).collect())));
     }
     let subcommands = table().subcommands(entry);
     if !subcommands.is_empty() {
         let documented = subcommands.iter().map(|each| (Reply::text(&*each.name), documentation(each)));
-        map.push(pair("subcommands", Reply::Map(documented.collect())));
+        map.push(("subcommands", Reply::Map(documented.collect())));
     }
-    Reply::Map(map)
+    Reply::fields(map)
 }
 
 fn argument(argument: &Argument) -> Reply {
     let mut map = vec![
-        pair("name", Reply::text(argument.name)),
-        pair("type", Reply::text(argument.kind.name())),
-        pair("display_text", Reply::text(argument.name)),
+        ("name", Reply::text(argument.name)),
+        ("type", Reply::text(argument.kind.name())),
+        ("display_text", Reply::text(argument.name)),
     ];
     // The patterns of SORT refer to keys.
     if argument.kind == crate::command::table::argument::Kind::Key || argument.specification > 0 {
-        map.push(pair("key_spec_index", Reply::Integer(argument.specification.into())));
+        map.push(("key_spec_index", Reply::Integer(argument.specification.into())));
     }
     if let Some(token) = argument.token {
-        map.push(pair("token", Reply::text(token)));
+        map.push(("token", Reply::text(token)));
     }
     let flags =
         [(argument.optional, "optional"), (argument.multiple, "multiple"), (argument.multiple_token, "multiple_token")];
     if flags.iter().any(|(holds, _)| *holds) {
         let held = flags.iter().filter(|(holds, _)| *holds).map(|(_, name)| *name);
-        map.push(pair("flags", simple_set(held)));
+        map.push(("flags", simple_set(held)));
     }
     if !argument.inside.is_empty() {
-        map.push(pair("arguments", Reply::Array(argument.inside.iter().map(self::argument).collect())));
+        map.push(("arguments", Reply::Array(argument.inside.iter().map(self::argument).collect())));
     }
-    Reply::Map(map)
+    Reply::fields(map)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
 
     fn keys_of(text: &str) -> Result<Vec<Bytes>, Reply> {
-        let arguments: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        keys(&arguments).map(|keys| keys.into_iter().map(|(key, _)| key).collect())
+        keys(&arguments(text)).map(|keys| keys.into_iter().map(|(key, _)| key).collect())
     }
 
     #[test]
@@ -288,8 +276,7 @@ mod tests {
             Reply::error("ERR Invalid number of arguments specified for command")
         );
         assert_eq!(keys_of("ping a").unwrap_err(), Reply::error("ERR The command has no key arguments"));
-        let access =
-            |text: &str| keys(&text.split(' ').map(|w| Bytes::from(w.to_owned())).collect::<Vec<_>>()).unwrap()[0].1;
+        let access = |text: &str| keys(&arguments(text)).unwrap()[0].1;
         assert_eq!(access("set k v"), ["OW", "update"]);
         assert_eq!(access("set k v get"), ["RW", "access", "update"]);
         assert_eq!(keys_of("nothing a").unwrap_err(), Reply::error("ERR Invalid command specified"));

@@ -97,9 +97,8 @@ impl Target {
 
     /// Like [`Target::get`], but without values. One member may stand for a whole collection.
     pub fn probe(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        let then = move |mut outcomes: Outcomes, now_ms| {
-            let metadata = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked);
-            or_reply(metadata.and_then(|metadata| then(metadata, now_ms)))
+        let then = move |outcomes: Outcomes, now_ms| {
+            or_reply(looked_one(outcomes).and_then(|metadata| then(metadata, now_ms)))
         };
         Step::Ask(smallvec![self.operation(OperationKind::Probe)], Then::With(Box::new(then)))
     }
@@ -139,6 +138,11 @@ pub fn looked(outcome: Outcome) -> Result<Metadata, Reply> {
         Outcome::Failed(failure) => Err(failure::reply_to_read(failure)),
         _ => Err(failure::out_of_step()),
     }
+}
+
+/// Extracts the metadata from a step that performed a single metadata read.
+pub fn looked_one(mut outcomes: Outcomes) -> Result<Metadata, Reply> {
+    outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked)
 }
 
 /// Returns the key's string value, `None` if the key is missing, or an error if it has another type.
@@ -200,6 +204,8 @@ pub mod test_support {
     };
     use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
     use crate::domain::object::Sibling;
+    use crate::session::Session;
+    use crate::session::clients::Clients;
 
     /// The current time in every test.
     pub const NOW_MS: u64 = 1_800_000_000_000;
@@ -223,6 +229,17 @@ pub mod test_support {
     /// Splits a request into arguments at spaces.
     pub fn arguments(text: &str) -> Vec<Bytes> {
         text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
+    }
+
+    /// The session of a new client.
+    pub fn session(authenticated: bool) -> Session {
+        Session::new(Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap(), authenticated)
+    }
+
+    /// Expects an error, and returns its text.
+    pub fn error_line(reply: Reply) -> String {
+        let Reply::Error(line) = reply else { panic!("{reply:?}") };
+        line
     }
 
     /// A dot from the node with the given tag.

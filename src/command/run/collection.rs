@@ -52,11 +52,6 @@ mod joining;
 mod many;
 pub mod report;
 
-/// The handler of all collection commands.
-pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(begin(context, arguments))
-}
-
 /// Evaluates a single-key request on the selected members of its key.
 pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -> Evaluation {
     let effect = match request.query {
@@ -136,10 +131,7 @@ fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Re
 
 /// The evaluator of a request, if it is a stream command.
 fn stream_evaluator(arguments: &[Bytes]) -> Option<EvaluateStream> {
-    match find(Events::command_of(arguments).unwrap_or(arguments)) {
-        Found::Command(entry) => entry.command.evaluate_stream,
-        _ => None,
-    }
+    find(Events::command_of(arguments).unwrap_or(arguments)).entry()?.command.evaluate_stream
 }
 
 /// Runs an evaluator on the members of a stream.
@@ -197,10 +189,8 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
 }
 
 fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
-    match find(arguments) {
-        Found::Command(entry) => entry.command.evaluate.map(|evaluate| (entry, evaluate)),
-        _ => None,
-    }
+    let entry = find(arguments).entry()?;
+    Some((entry, entry.command.evaluate?))
 }
 
 /// Builds the request in which a command is sent to a home node.
@@ -246,7 +236,8 @@ fn add_bloom_defaults(config: &Config, name: &str, arguments: &mut Vec<Bytes>) {
     }
 }
 
-fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+/// The handler of all collection commands.
+pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (entry, evaluate) = evaluated(arguments).ok_or_else(failure::out_of_step)?;
     let command = entry.command;
     let further_keys = command.further_keys;

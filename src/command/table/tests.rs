@@ -1,16 +1,10 @@
 use super::*;
+use crate::command::arguments::target::test_support::arguments;
 use crate::coordinator::transaction::mode::TransactionKind;
 use std::collections::HashSet;
 
-fn arguments(text: &str) -> Vec<Bytes> {
-    text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
-}
-
 fn found(text: &str) -> Option<&'static str> {
-    match find(&arguments(text)) {
-        Found::Command(entry) => Some(&entry.name),
-        _ => None,
-    }
+    find(&arguments(text)).entry().map(|entry| entry.name.as_str())
 }
 
 #[test]

@@ -22,7 +22,6 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::deltas::IndexState;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 /// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum overlaps the majority
@@ -50,7 +49,7 @@ pub fn replicate_when_unlocked(
 fn uncompared(coordinator: &Coordinator, requests: &[data::Request], writes: bool) -> impl Iterator<Item = usize> {
     (0..if coordinator.participant.has_doubts() { requests.len() } else { 0 }).filter(move |at| {
         let (view, key) = (coordinator.glance(), requests[*at].key());
-        let policy = placement::among_voters(&view, view.policies[usize::from(key.database())]);
+        let policy = placement::among_voters(&view, view.policy_of(key));
         waits(&&requests[*at]) && coordinator.needs_comparison(&view, key, policy, writes)
     })
 }
@@ -282,7 +281,7 @@ async fn check_stale_copies(peers: &Peers, replica: &Arc<Replica>, answers: &mut
 
 async fn check_stale_copy(replica: &Arc<Replica>, view: &View, copy: OldCopy) -> Result<bool, Refusal> {
     let OldCopy { key, mut object, sync, is_put, .. } = copy;
-    let conflict = view.policies[usize::from(key.database())].conflict;
+    let conflict = view.policy_of(&key).conflict;
     from_all_homes(replica, view, &key).await.map_err(|_| Refusal::Old)?;
     let (mut batch, (_, held)) = (Batch::new(), replica.describe(&key)?);
     let written = object.newest();
@@ -292,10 +291,5 @@ async fn check_stale_copy(replica: &Arc<Replica>, view: &View, copy: OldCopy) ->
     }
     replica.stats.resurrections_refused.fetch_add(forgotten as u64, Ordering::Relaxed);
     replica.merge(&mut batch, &key, object, replica.gc_watermark().max(Hlc(1)), conflict, None)?;
-    let (sender, hear) = oneshot::channel();
-    replica.submit(batch, sync, move |result| drop(sender.send(result)));
-    match hear.await {
-        Ok(Ok(committed)) => Ok(committed.durable),
-        _ => Err(Refusal::Storage),
-    }
+    replica.commit(batch, sync).await.map(|committed| committed.durable).map_err(|_| Refusal::Storage)
 }

@@ -25,6 +25,7 @@ use crate::domain::object::value::Length;
 use crate::domain::policy::Policy;
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::plain_write::attempts::Event;
 use crate::dynamo::quorum::draft::{Vote, Votes};
 use crate::dynamo::quorum::{Candidates, put};
 use crate::replica::write::apply::OtherCopies;
@@ -122,7 +123,7 @@ impl Dispatch<'_> {
             Err(NotStored::Lacks) if may_read => return self.read_whole_first(at, operation, policy),
             Err(NotStored::Failed(Failure::ClockSpent)) => {
                 self.order.unleased = true;
-                return Op::unleased(operation);
+                return Op::again(operation, Event::Unleased);
             }
             // This node's disk has just failed, or its copy is damaged. Another home node can take the write.
             Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if may_leave => {
@@ -159,7 +160,7 @@ impl Dispatch<'_> {
         let mut candidates = candidates(view, &key, policy.n, &[]);
         wanted.avoid_full_links(&mut candidates, |node| has_full_link(view, node));
         let Ok((mut machine, mut sends)) = put::Put::start(me, candidates, wanted) else {
-            let homes = homes(view, &key, view.policies[usize::from(key.database())].n);
+            let homes = homes(view, &key, view.policy_of(&key).n);
             homes.for_each(|node| coordinator.replica.note_missed(self.ctx.tag(node), &key));
             return Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed: policy.w }));
         };
@@ -198,7 +199,7 @@ impl Dispatch<'_> {
     /// Retries a write with a new timestamp, after a replica has refused it as older than its GC watermark.
     pub fn timestamp_again(&mut self, Behind { at, key, machine, written, timestamps_left }: Behind) -> Op {
         let me = self.ctx.view.me as u16;
-        let policy = self.ctx.view.policies[usize::from(key.database())];
+        let policy = self.ctx.view.policy_of(&key);
         let is_home = machine.is_read(me);
         let (acknowledged, needed) = (machine.acknowledged(), machine.needed());
         // The first attempt may have reached some replicas, and stays there.

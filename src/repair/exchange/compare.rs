@@ -4,7 +4,8 @@
 use super::peer::{ARRIVAL, Broken, Direction, Peer, Urgency, ask};
 use super::repair_keys;
 use crate::domain::causality::NodeId;
-use crate::domain::key::{DATABASES, Partition, StorageKey};
+use crate::domain::key::slot_set::databases_in;
+use crate::domain::key::{Partition, StorageKey};
 use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::exchange::{Effect, Event, Exchange};
 use crate::dynamo::merkle::patience::{COSTLY_KEYS_MIN, Subject};
@@ -41,7 +42,7 @@ pub(in crate::repair) async fn compare_with(
     peer: usize,
     urgency: Urgency<'_>,
 ) -> Result<u64, Broken> {
-    let shared = |database: u8| shared(view, peer, usize::from(view.policies[usize::from(database)].n));
+    let shared = |database: u8| shared(view, peer, database);
     compare_partitions(membership, replica, view, (peer, urgency), Direction::Both, &shared).await
 }
 
@@ -68,7 +69,7 @@ pub(in crate::repair) async fn compare_partitions(
         Direction::Give => replica.trees.held(),
     };
     let (mut repaired, mut postponed) = (0, None);
-    for database in (0..DATABASES).filter(|database| held >> database & 1 == 1) {
+    for database in databases_in(held) {
         let partitions = partitions(database);
         if partitions.is_empty() {
             continue;
@@ -77,7 +78,7 @@ pub(in crate::repair) async fn compare_partitions(
             postponed = Some(Broken::Moot);
             continue;
         }
-        let conflict = view.policies[usize::from(database)].conflict;
+        let conflict = view.policy(database).conflict;
         let peer = Peer { link, replica, database, conflict, direction, urgency };
         let comparison = Comparison {
             peer,
@@ -151,7 +152,7 @@ pub(in crate::repair) async fn counts(
 ) -> Result<(u64, u64), Broken> {
     let held = ask_sums(link, replica, 0, Caller::Copies, &[]).await?.databases & databases;
     let (mut mine, mut theirs) = (0, 0);
-    for database in (0..DATABASES).filter(|database| held >> database & 1 == 1) {
+    for database in databases_in(held) {
         let sums = ask_sums(link, replica, database, Caller::Copies, &[run]).await?.sums;
         theirs += sums.iter().map(|sum| sum.count).sum::<u64>();
         mine += replica.trees.sums(database, &[run]).iter().map(|sum| sum.count).sum::<u64>();
@@ -159,10 +160,10 @@ pub(in crate::repair) async fn counts(
     Ok((mine, theirs))
 }
 
-/// Returns the partitions of which both this node and `peer` are home nodes when N is `n`.
-fn shared(view: &View, peer: usize, n: usize) -> Vec<u32> {
+/// Returns the partitions of which both this node and `peer` are home nodes in a database.
+fn shared(view: &View, peer: usize, database: u8) -> Vec<u32> {
     let both = |partition: &u32| {
-        let homes = view.ring.homes(Partition(*partition as u16), n);
+        let homes = view.read_homes_in(Partition(*partition as u16), database);
         [view.me, peer].iter().all(|node| homes.contains(&(*node as u16)))
     };
     (0..view.ring.partitions().count()).filter(both).collect()

@@ -12,6 +12,7 @@ use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::dynamo::message::data::{Refusal, Response};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::plain_write::attempts::Event;
 use crate::dynamo::quorum::{Verdict, put};
 use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
@@ -239,7 +240,7 @@ impl Op {
     /// Gives a read to another coordinator if this node is behind the node `ahead`, and cannot store what it lacks.
     /// Returns false if the read stays here.
     fn hand_over(&mut self, ahead: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) -> bool {
-        let (coordinator, peer) = (ctx.coordinator, ctx.view.nodes[usize::from(ahead)].id);
+        let (coordinator, peer) = (ctx.coordinator, ctx.view.node(ahead).id);
         if self.decided || coordinator.replica.is_writable() || !coordinator.membership().has_sound_disk(peer) {
             return false;
         }
@@ -271,9 +272,9 @@ impl Op {
             }
             _ => return,
         };
-        let n = among_voters(ctx.view, ctx.view.policies[usize::from(self.key.database())]).n;
+        let n = among_voters(ctx.view, ctx.view.policy_of(&self.key)).n;
         let first = first_responsive_home(ctx.view, &self.key, n, &avoided)
-            .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
+            .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.node(*first).is_in_service());
         let (kind, node) = match purpose {
             Purpose::Read(kind @ (OperationKind::Query(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),
             Purpose::Read(kind) => (kind, if_behind),
@@ -312,7 +313,8 @@ impl Op {
             };
             match operation {
                 Some(operation) => {
-                    *self = Op::ended(self.key.clone(), Ended::Postponed(operation, Failure::ValueUnknown))
+                    *self =
+                        Op::ended(self.key.clone(), Ended::Again(operation, Event::Postponed(Failure::ValueUnknown)))
                 }
                 None => self.failed(waiting.node, false, at, ctx, outbound),
             }
@@ -356,7 +358,7 @@ impl Op {
                 }
                 let mut sends = machine.failed(node, sent);
                 if !self.decided && machine.verdict() == Verdict::Lost {
-                    sends.extend(machine.reach_again(|home| ctx.view.nodes[usize::from(home)].is_reachable()));
+                    sends.extend(machine.reach_again(|home| ctx.view.node(home).is_reachable()));
                 }
                 self.send(&sends, at, ctx, outbound);
             }
@@ -368,5 +370,5 @@ impl Op {
 }
 
 fn is_home(key: &StorageKey, ctx: &Ctx<'_>) -> bool {
-    homes(ctx.view, key, ctx.view.policies[usize::from(key.database())].n).any(|home| usize::from(home) == ctx.view.me)
+    homes(ctx.view, key, ctx.view.policy_of(key).n).any(|home| usize::from(home) == ctx.view.me)
 }

@@ -16,6 +16,7 @@ use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Generation;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::{GroupId, LoggedDraft, NewState, Record, Write, decode, encode};
+use crate::dynamo::plain_write::attempts;
 use crate::dynamo::plain_write::draft::{Draft, Effects, Event, Stage};
 use crate::dynamo::plain_write::lost_vote::LostVote;
 use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
@@ -51,8 +52,8 @@ impl Queued {
             Some(outcome) => Ended::Outcome(outcome),
             // The scheduler sends the steps separately.
             None if matches!(self.operation.kind, OperationKind::Sequence(_)) => Ended::Outcome(Outcome::Raced),
-            None if self.is_unassigned => Ended::Unassigned(Box::new(self.operation)),
-            None => Ended::Declined(Box::new(self.operation)),
+            None if self.is_unassigned => Ended::Again(Box::new(self.operation), attempts::Event::Unassigned),
+            None => Ended::Again(Box::new(self.operation), attempts::Event::Declined),
         }
     }
 }
@@ -242,7 +243,7 @@ impl Proposal {
         (id, gc_watermark): (GroupId, Hlc),
         patch: Option<&Bytes>,
     ) -> Option<Bytes> {
-        let votes = |origin| self.draft.votes().nodes().any(|node| view.nodes[usize::from(node)].tag == origin);
+        let votes = |origin| self.draft.votes().nodes().any(|node| view.node(node).tag == origin);
         let mut tickets = self.operations.iter().flat_map(|queued| &queued.ticket);
         let is_worthwhile = !self.records.is_empty()
             && (self.policy.w, self.policy.dw) == (2, 0)
@@ -281,7 +282,7 @@ impl Proposal {
             timestamp: self.timestamp,
             holds_reads: self.cutoff_ms.is_some() || self.note.is_some(),
             is_offered_again: false,
-            voters: voters.map(|node| view.nodes[usize::from(node)].tag).collect(),
+            voters: voters.map(|node| view.node(node).tag).collect(),
         }
     }
 
@@ -319,7 +320,7 @@ impl Proposal {
         if effects.fails {
             self.fail((coordinator, view), actions);
         }
-        let copies = view.policies[usize::from(self.key.database())].n;
+        let copies = view.policy_of(&self.key).n;
         if let Some(state) =
             self.offer.state.take_if(|_| effects.replicates && (self.draft.acknowledged() < copies || is_moving))
         {

@@ -23,7 +23,6 @@ use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tokio::sync::oneshot;
 
 /// How many times a catch-up waits for changes in transit or for the transfers of others.
 const WAITS_MAX: u8 = 8;
@@ -149,9 +148,8 @@ impl Participant {
         if self.replica.is_incomplete(key) || stored.len() >= paged_bytes_min() || is_large_collection(&stored) {
             return None;
         }
-        let (record, mut encoded): (Record, _) = (Record::decode(&stored).ok()?, Vec::new());
-        record.object.with(|value| value.shared().ok_or(())).ok()?.encode(&mut encoded);
-        Some(encoded.into())
+        let record: Record = Record::decode(&stored).ok()?;
+        Some(record.object.with(|value| value.shared().ok_or(())).ok()?.to_bytes())
     }
 
     /// Catches up with these copies, and responds with [`Response::Done`] once this node has logged everything that
@@ -195,7 +193,7 @@ impl Participant {
         offload::begin_if(offload::is_large(keys.len(), 0)).await;
         let mut asked: BTreeMap<u16, Vec<usize>> = BTreeMap::new();
         let mut missing = Vec::with_capacity(keys.len());
-        let is_dead = |node: u16| view.nodes[usize::from(node)].is_dead;
+        let is_dead = |node: u16| view.node(node).is_dead;
         for (at, key) in keys.iter().enumerate() {
             let homes = scope.homes(view, key);
             let is_home = homes.all().chain(homes.learners.iter().copied()).any(|home| usize::from(home) == view.me);
@@ -214,7 +212,7 @@ impl Participant {
                 let Some(summary) = summary else { continue };
                 missing[*at] = missing[*at].saturating_sub(1);
                 if usize::from(node) != view.me {
-                    sources.push(Source { key: keys[*at].clone(), node: view.nodes[usize::from(node)].tag, summary });
+                    sources.push(Source { key: keys[*at].clone(), node: view.node(node).tag, summary });
                 }
             }
         }
@@ -225,9 +223,7 @@ impl Participant {
 
     /// Responds [`Response::Done`] once the batch is logged.
     pub(in crate::coordinator::transaction) async fn commit(&self, batch: Batch, sync: bool) -> Response {
-        let (report, logged) = oneshot::channel();
-        self.replica.submit(batch, sync, move |result| drop(report.send(result)));
-        if matches!(logged.await, Ok(Ok(_))) { Response::Done } else { Response::Refused }
+        if self.replica.commit(batch, sync).await.is_ok() { Response::Done } else { Response::Refused }
     }
 
     /// Completes the replication of writes whose coordinator has failed after another node had stored them.
@@ -245,7 +241,7 @@ impl Participant {
         for (at, key) in keys.iter().enumerate() {
             placement.add(at, homes_of(view, key));
         }
-        let (tag, time) = (|node: u16| view.nodes[usize::from(node)].tag, self.peers.request_timeout());
+        let (tag, time) = (|node: u16| view.node(node).tag, self.peers.request_timeout());
         let (mut calls, mut sources) = (Calls::new(self, view, time), vec![Vec::new(); keys.len()]);
         for (node, share) in placement.shares.iter().filter(|(node, _)| holders.contains(&tag(**node))) {
             calls.send(*node, Request::Inspect(share.iter().map(|at| keys[*at as usize].clone()).collect()));

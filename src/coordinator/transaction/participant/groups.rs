@@ -19,10 +19,7 @@ use crate::dynamo::paxos::Acceptor;
 use crate::dynamo::snapshot::Coverage;
 use crate::dynamo::transaction::abstention::Abstention;
 use crate::dynamo::transaction::homes::{Nodes, majority};
-use crate::dynamo::transaction::voter::accepting::{Cast, Records, VoteRequest};
-use crate::dynamo::transaction::voter::granting::{LockRequest, NotQueued};
-use crate::dynamo::transaction::voter::notes::Note;
-use crate::dynamo::transaction::voter::{Closed, Next};
+use crate::dynamo::transaction::voter::{Cast, Closed, LockRequest, Next, NotQueued, Note, Records, VoteRequest};
 use crate::membership::view::View;
 use crate::repair::stability::StabilityDriver;
 use crate::runtime::env::spawn_blocking;
@@ -346,7 +343,7 @@ impl Participant {
         let (true, Some(Decision::Commit(writes))) = (group.needs_fsync, decision) else { return false };
         let view = self.peers.glance();
         (!group.acceptors.contains(&view.own().tag) || is_broken(Mutation::AcceptorSkipsFsync))
-            && writes.iter().all(|write| view.policies[usize::from(write.key.database())].dw == 0)
+            && writes.iter().all(|write| view.policy_of(&write.key).dw == 0)
     }
 
     /// Whether this node is the group's executor, and the other acceptors will probably decide without its vote.
@@ -436,7 +433,7 @@ impl Participant {
         let (view, state) = (self.peers.view(), self.state.lock());
         let open = state.groups.values().filter(|entry| entry.has_open_proposal() && !entry.held.is_stuck(&view));
         let mut open = Vec::from_iter(open.map(|entry| entry.header.id));
-        let has_majority = |key| homes_of(&view, key).has_majority(|node| view.nodes[usize::from(node)].is_reachable());
+        let has_majority = |key| homes_of(&view, key).has_majority(|node| view.node(node).is_reachable());
         let lost = self.lost_drafts.lock();
         open.extend(lost.iter().filter(|lost| has_majority(&lost.0.bases[0].0)).map(|lost| lost.0.id));
         open.sort_unstable();

@@ -44,7 +44,6 @@ use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -172,12 +171,8 @@ impl Participant {
     /// Restores the drafts that were open before a restart. Those in an outdated store were decided long ago.
     pub fn restore_drafts(&self, is_outdated: bool) -> Result<(), StorageError> {
         let mut notes = Vec::new();
-        self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |key, note| {
-            if !key.starts_with(PREFIX) {
-                return ControlFlow::Break(());
-            }
+        self.replica.store().scan_meta(PREFIX, |key, note| {
             notes.push((Bytes::copy_from_slice(key), note.to_vec()));
-            ControlFlow::Continue(())
         })?;
         for (key, note) in notes {
             let (mut rest, mut is_replaced) = (&note[..], false);
@@ -334,10 +329,10 @@ impl Participant {
         let mut is_insisting = false;
         loop {
             let mut calls = Calls::new(self, view, self.peers.request_timeout()).extended(self.peers.lock_wait_max());
-            let node = |at: &u16| &view.nodes[usize::from(*at)];
-            let asked: Nodes = others.iter().copied().filter(|at| node(at).standing().is_heard()).collect();
+            let asked: Nodes = others.iter().copied().filter(|at| view.node(*at).standing().is_heard()).collect();
             calls.send_to_all(&asked, &Request::OfferAgain(offers.clone()));
-            let (mut votes, mut without_data) = (Vec::new(), others.iter().filter(|at| node(at).is_dead).count());
+            let (mut votes, mut without_data) =
+                (Vec::new(), others.iter().filter(|at| view.node(**at).is_dead).count());
             while !votes.iter().any(|vote| matches!(vote, Vote::Accepted | Vote::Superseded))
                 && let Some((_, response)) = calls.next().await
             {

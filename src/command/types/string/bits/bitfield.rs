@@ -2,7 +2,7 @@
 //! [update](crate::command::types::string::bit_updates).
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, or_reply, string};
+use crate::command::arguments::target::{Target, string};
 use crate::command::run::update;
 use crate::command::step::Step;
 use crate::command::types::string::bit_updates::{FieldOperation, last_written, operations};
@@ -11,21 +11,17 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `BITFIELD key [GET kind offset | [OVERFLOW WRAP|SAT|FAIL] SET kind offset value | INCRBY kind offset increment …]`
-pub fn bitfield(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let limit = value_bytes_max(context);
-    or_reply(operations(&arguments[2..], limit).and_then(|operations| match last_written(&operations) {
+pub fn bitfield(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let operations = operations(&arguments[2..], value_bytes_max(context))?;
+    match last_written(&operations) {
         Some(_) => Ok(update::run(context, arguments)),
         None => Ok(read(Target::named(context, &arguments[1])?, operations)),
-    }))
+    }
 }
 
 /// `BITFIELD_RO key [GET kind offset …]`
-pub fn bitfield_ro(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let limit = value_bytes_max(context);
-    or_reply(
-        Target::named(context, &arguments[1])
-            .and_then(|target| bitfield_ro_at(target, operations(&arguments[2..], limit)?)),
-    )
+pub fn bitfield_ro(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    bitfield_ro_at(Target::named(context, &arguments[1])?, operations(&arguments[2..], value_bytes_max(context))?)
 }
 
 fn bitfield_ro_at(target: Target, operations: Vec<FieldOperation>) -> Result<Step, Reply> {
@@ -47,7 +43,8 @@ fn read(target: Target, operations: Vec<FieldOperation>) -> Step {
 mod tests {
     use super::*;
     use crate::command::arguments::syntax_error;
-    use crate::command::arguments::target::test_support::{after_get, arguments, one, replies, target};
+    use crate::command::arguments::target::or_reply;
+    use crate::command::arguments::target::test_support::{after_get, arguments, error_line, one, replies, target};
 
     const LIMIT: u64 = 512 << 20;
 
@@ -76,10 +73,7 @@ mod tests {
         assert_eq!(replies(step("GET u8")), syntax_error());
         assert_eq!(replies(step("OVERFLOW")), syntax_error());
         assert_eq!(replies(step("OVERFLOW x")), Reply::error("ERR Invalid OVERFLOW type specified"));
-        let line = |step: Step| match replies(step) {
-            Reply::Error(line) => line,
-            other => panic!("{other:?}"),
-        };
+        let line = |step: Step| error_line(replies(step));
         assert!(line(step("GET u64 0")).starts_with("ERR Invalid bitfield type."));
         for place in ["-1", "#-1", "x", "#", "4294967296", "#9223372036854775807"] {
             assert!(line(step(&format!("GET u8 {place}"))).starts_with("ERR bit offset "), "{place}");
