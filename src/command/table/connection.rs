@@ -120,11 +120,10 @@ const CLIENT: &[Command] = &[
             token("optout", "OPTOUT").optional(),
             token("noloop", "NOLOOP").optional(),
         ]),
-    command("trackinginfo", 2, OWN, Group::Connection)
-        .help("6.2.0", "Returns the connection's tracking status: always off."),
+    command("trackinginfo", 2, OWN, Group::Connection).help("6.2.0", "Returns the connection's tracking status."),
     command("unblock", -3, ADMIN | OWN, Group::Connection)
         .costs("O(log N) where N is the number of client connections")
-        .help("5.0.0", "Unblocks a connection that is waiting for replicas.")
+        .help("5.0.0", "Unblocks a connection that is waiting in a blocking command.")
         .takes_arguments(&[
             integer("client-id"),
             one_of("timeout_error", &[token("timeout", "TIMEOUT"), token("error", "ERROR")]).optional(),

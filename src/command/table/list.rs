@@ -153,7 +153,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .costs(cost::RANK)
-        .help("6.2.0", "Moves an element from one end of a list to one end of another list, in two writes.")
+        .help("6.2.0", "Moves an element from one end of a list to one end of another list, atomically.")
         .takes_arguments(&[
             key("source"),
             key("destination").of_second_keys(),
@@ -168,7 +168,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys_from(2, 2, 1, &["RW", "insert"])
         .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
         .costs(cost::RANK)
-        .help("1.2.0", "Moves the last element of a list to the head of another list, in two writes.")
+        .help("1.2.0", "Moves the last element of a list to the head of another list, atomically.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys()]),
     command("lmpop", -4, WRITE, Group::List)
         .evaluates(list::transfer::lmpop)

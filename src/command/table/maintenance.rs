@@ -68,5 +68,5 @@ const MODULE: &[Command] = &[
     command("help", 2, LOADING | STALE, Group::Server).help("5.0.0", "Lists the subcommands."),
     command("list", 2, ADMIN | NOSCRIPT, Group::Server)
         .tips(&["nondeterministic_output_order"])
-        .help("4.0.0", "Lists the modules; there are none."),
+        .help("4.0.0", "Lists the Redis modules whose commands are built in."),
 ];

@@ -63,7 +63,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .multi_key(MultiKey::MovesMember)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
-        .help("1.0.0", "Moves a member from one set to another, in two writes.")
+        .help("1.0.0", "Moves a member from one set to another, atomically.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys(), string("member")]),
     command("spop", -2, WRITE | FAST, Group::Set)
         .random()
