@@ -201,3 +201,7 @@ fn operate(records: &Records, mut open: Connection, number: usize, version: u64)
         Err(_) => (None, false),
     }
 }
+
+pub fn milliseconds(time: Duration) -> f64 {
+    time.as_secs_f64() * 1000.0
+}

@@ -32,30 +32,30 @@ mod harness;
 mod clients;
 #[path = "../tail/machine.rs"]
 mod machine;
-#[path = "../tail/statistics/marked.rs"]
-#[allow(unused_imports, reason = "its tests are built as a separate program")]
-mod marked;
 #[path = "../tail/page.rs"]
 mod page;
 mod redis_benchmark;
 mod regions;
 mod repair;
+mod setup;
 mod standstill;
 mod takeover;
 
+/// The one file of the tail benchmark's statistics that [`page`] needs.
+#[path = "../tail/statistics"]
+#[allow(unused_imports, reason = "its tests are built as a separate program")]
+mod statistics {
+    pub mod marked;
+}
+
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use clients::{Records, fill, held};
+use clients::{Records, fill, held, milliseconds};
 use harness::cluster::Cluster;
 use harness::info;
+use setup::{NODES, VICTIM, WHOLE_SECONDS_MAX};
 use standstill::Standstills;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-
-const NODES: usize = 3;
-/// The node that fails.
-const VICTIM: usize = 2;
-/// The longest wait for a node to be repaired.
-const WHOLE_SECONDS_MAX: u64 = 300;
 
 /// The fault that is applied to the third node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,10 +204,6 @@ fn measure_fault(fault: Fault, keys: usize, away: Duration, standstills: &Stands
 /// The longest gap that a client of these nodes saw, and when it ended.
 fn longest_gap(records: &Records, nodes: [usize; 2], standstills: &Standstills) -> (Duration, Option<Instant>) {
     nodes.map(|node| records.seen(node, NODES).longest_gap(standstills)).into_iter().max().unwrap_or_default()
-}
-
-fn milliseconds(time: Duration) -> f64 {
-    time.as_secs_f64() * 1000.0
 }
 
 /// Measures the time until a node's own disk holds at least these versions. Repaired keys are not read again.

@@ -2,11 +2,11 @@
 //!
 //! Each run fails the node during another of the [`TESTS`], and leaves it down until the benchmark has ended.
 
-use crate::NODES;
 use crate::harness::clients::redis_benchmark;
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
+use crate::setup::NODES;
 use std::thread;
 use std::time::Instant;
 

@@ -3,12 +3,13 @@
 //! The hash has `--million` fields of 100 bytes. One client changes random fields, and one client of each node writes
 //! 20 other keys at a time. The duration runs from the start of the receiving node until its own copy is complete.
 
+use crate::clients::{self, milliseconds};
 use crate::harness::cluster::Cluster;
 use crate::harness::load::{Client, Load};
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
-use crate::{VICTIM, WHOLE_SECONDS_MAX, clients, milliseconds};
+use crate::setup::{VICTIM, WHOLE_SECONDS_MAX};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 

@@ -8,7 +8,7 @@
 //! With `--versus`, it [compares](versus) three nodes with Redis instead.
 //!
 //! The benchmark runs five nodes as real processes (N=3, R=W=2, everysec). Proxies give each link a round trip of 2 ms.
-//! The load is a mix of plain commands and scripts ([`COMMANDS`]). A closed loop first finds the maximum rate.
+//! The load is a mix of plain commands and scripts ([`workload`]). A closed loop first finds the maximum rate.
 //! An open loop ([`generator`]) then runs at a third of that rate while a sequence of events is applied to the nodes
 //! ([`stage`]). A request belongs to the phase in which it was scheduled. [`statistics`] defines the figures.
 //!
@@ -37,45 +37,26 @@ mod stage;
 mod versus;
 #[path = "../load/wire.rs"]
 mod wire;
+mod workload;
 
-use batch::{Plan, Task, Waits};
+use batch::Task;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use crew::{Run, perform};
 use harness::cluster::Cluster;
 use harness::still_disk::StillDisk;
-use stage::{NODES, ROUND_TRIP_MS, Run as Played, SCENARIOS, VICTIM};
+use stage::{CACHE_BYTES, NODES, ROUND_TRIP_MS, Run as Played, SCENARIOS, VICTIM};
 use statistics::phase::{Figures, Phase};
-use statistics::{marked, plot, table};
+use statistics::{plot, table};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
+use workload::{CLIENTS, Extent, VALUE_BYTES, closed, plan};
 
-const VALUE_BYTES: usize = 100;
-/// Each request is one of these commands. The script is a rate limiter.
-const COMMANDS: &str = "GET key:{key} | GET key:{key} | SET key:{key} {value} | HSET hash:{key} field:{digit} {value} | \
-    EVAL return(redis.call('INCR',KEYS[1])==1)and(redis.call('EXPIRE',KEYS[1],600))or(0) 1 limit:{key}";
-/// Connections of the closed loop.
-const CLIENTS: u64 = 50;
 /// The length of the trial that estimates how many requests take [`TOP_SECONDS`].
 const TRIAL_REQUESTS: u64 = 20_000;
 /// How long the top rate is measured.
 const TOP_SECONDS: f64 = 4.0;
 /// Size of the third node's disk; bytes that are not written take no space.
 const DISK_MEBIBYTES: u64 = 4096;
-/// The smallest default cache size. It keeps memtables small enough to fill during a phase.
-const CACHE_BYTES: &str = "64mb";
-
-/// The size of a run.
-struct Extent {
-    keys: u64,
-    /// Requests per second, or `None` for a third of the maximum rate.
-    rate: Option<u64>,
-    /// The factor for the duration of each phase.
-    scale: f64,
-    /// The scenarios that follow the quiet phase.
-    scenarios: Vec<String>,
-}
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
@@ -185,33 +166,6 @@ fn load(extent: &Extent) -> Result<(Option<u64>, u64, Played), String> {
     let played =
         stage::play(cluster, disk, &addresses, &plan(Task::Mixed, 1, extent), rate, extent.scale, &extent.scenarios)?;
     Ok((top, rate, played))
-}
-
-fn plan(task: Task, pipeline: u64, extent: &Extent) -> Plan {
-    Plan {
-        task,
-        pipeline,
-        waits: Waits::None,
-        replicas: 0,
-        keys: extent.keys,
-        value_bytes: VALUE_BYTES,
-        values: None,
-        seed: 1,
-        command: (task == Task::Mixed).then(|| batch::Command::read(COMMANDS)),
-    }
-}
-
-/// Sends requests in a closed loop, and returns the rate per second.
-fn closed(addresses: &[SocketAddr], task: Task, requests: u64, extent: &Extent) -> Result<f64, String> {
-    let plan = plan(task, if task == Task::Fill { 16 } else { 1 }, extent);
-    let (addresses, time_max) = (addresses.to_vec(), Duration::from_secs(60));
-    let done = perform(&Run { plan, requests, clients: CLIENTS, threads: 1, addresses, lots: Vec::new(), time_max })?;
-    match done.all.tally.first_error {
-        Some(error) => {
-            Err(format!("{} of {requests} requests failed in the closed loop: {error}", done.all.tally.errors))
-        }
-        None => Ok(requests as f64 / done.elapsed.as_secs_f64()),
-    }
 }
 
 /// Describes the machine, the load and what happened in the phases.

@@ -1,6 +1,6 @@
 //! Publishes the results of a benchmark.
 
-use crate::marked;
+use crate::statistics::marked;
 
 const PAGE: &str = "docs/measurements.md";
 

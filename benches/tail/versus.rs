@@ -10,7 +10,7 @@ use crate::harness::reference::{Reference, ReferenceServer};
 use crate::harness::resp::Connection;
 use crate::harness::{info, node};
 use crate::statistics::phase::{Figures, Phase};
-use crate::{Extent, closed, plan};
+use crate::workload::{Extent, closed, plan};
 use std::net::SocketAddr;
 use std::process::Command;
 use std::thread::sleep;

@@ -1,7 +1,8 @@
 //! Tests `/readyz`, and how a node without `sentinel-port` behaves while it cannot reach a quorum.
 
-use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS, free_port};
+use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS};
 use crate::harness::http::get;
+use crate::harness::ports::free_port;
 use crate::harness::{info, wait};
 use std::net::SocketAddr;
 

@@ -5,7 +5,8 @@ mod expiry;
 mod local;
 mod merging;
 
-use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS, free_port};
+use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS};
+use crate::harness::ports::free_port;
 use crate::harness::regions::{NAMES, World};
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{http, info, node, wait};

@@ -4,23 +4,16 @@ use super::links::Links;
 use super::network::Network;
 use super::node::Node;
 use super::permits::Permit;
+use super::ports::free_port;
 use super::resp::{Connection, Value};
 use super::wait;
-use socket2::{Domain, Socket, Type};
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
 
-/// The lowest port to try. The range lies below the ephemeral ports of outgoing connections.
-const FIRST_PORT: u16 = 21_000;
-/// How many ports are tried before starting over.
-const PORTS: u16 = 10_000;
 /// How long a cluster may take to form, or to notice that a node has failed or returned.
 pub const VIEW_SECONDS: u64 = 30;
 /// How long a ring change may take.
 pub const CHANGE_SECONDS: u64 = 60;
-
-static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
 /// A cluster, whose nodes are numbered from 0. Dropping it kills the nodes, and then removes their network and
 /// directories.
@@ -271,21 +264,4 @@ fn place(network: Option<&Network>, node: usize) -> Place {
     };
     let at = |port: u16| SocketAddr::from((ip, port));
     Place { address: at(port), view: at(view), bus: at(bus) }
-}
-
-/// Returns an unused port of 127.0.0.1 that no other test of this process has received.
-pub fn free_port() -> u16 {
-    // Multiplying by the golden ratio gives processes with consecutive IDs ports that are far apart.
-    let offset = (u64::from(std::process::id()) * 6181 % u64::from(PORTS)) as u16;
-    for _ in 0..PORTS {
-        let port = FIRST_PORT + (offset + NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % PORTS;
-        // The probe socket must not listen, because a child process that another test is spawning may inherit it and
-        // keep it open for a moment.
-        let probe = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket can be created");
-        probe.set_reuse_address(true).expect("SO_REUSEADDR can be set");
-        if probe.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, port)).into()).is_ok() {
-            return port;
-        }
-    }
-    panic!("no free port from {FIRST_PORT} on")
 }

@@ -4,7 +4,7 @@
 //! in its handshake, so the bus must not use TLS. Clients reach the nodes directly. Packet loss and the
 //! round trip of the TCP handshake are not modelled.
 
-use super::cluster::free_port;
+use super::ports::free_port;
 use super::proxy::{self, Direction, Listener};
 use parking_lot::Mutex;
 use std::collections::HashMap;

@@ -33,6 +33,7 @@ pub mod network;
 pub mod node;
 pub mod panics;
 pub mod permits;
+pub mod ports;
 pub mod prometheus;
 mod proxy;
 pub mod random;

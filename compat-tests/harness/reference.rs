@@ -1,7 +1,8 @@
 //! Real Redis and Valkey servers, whose replies the tests compare with those of Dynamis.
 
-use super::cluster::{Cluster, free_port};
+use super::cluster::Cluster;
 use super::node::{self, is_serving};
+use super::ports::free_port;
 use super::resp::Connection;
 use super::table::{Row, check};
 use super::{panics, skipped, wait};

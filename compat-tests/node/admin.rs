@@ -1,7 +1,8 @@
 //! Tests the admin port: metrics that agree with `INFO`, and the liveness and readiness checks.
 
-use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::cluster::Cluster;
 use crate::harness::http::{get, send};
+use crate::harness::ports::free_port;
 use crate::harness::prometheus;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;

@@ -2,8 +2,9 @@
 
 use crate::harness::certificates::Authority;
 use crate::harness::clients::run;
-use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::cluster::Cluster;
 use crate::harness::http::{get, send};
+use crate::harness::ports::free_port;
 use crate::harness::wait;
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -2,9 +2,10 @@
 
 use crate::harness::certificates::Authority;
 use crate::harness::clients::run;
-use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::cluster::Cluster;
 use crate::harness::node::{binary, command, is_serving};
 use crate::harness::permits::Permit;
+use crate::harness::ports::free_port;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
 use rustix::process::{Pid, Signal, kill_process};

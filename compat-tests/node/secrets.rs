@@ -4,8 +4,9 @@
 mod files;
 mod rotation;
 
-use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::cluster::Cluster;
 use crate::harness::http::get;
+use crate::harness::ports::free_port;
 use crate::harness::wait;
 use std::net::Ipv4Addr;
 

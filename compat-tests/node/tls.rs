@@ -5,8 +5,9 @@
 
 use crate::harness::certificates::{Authority, Identity};
 use crate::harness::clients::{ClientOutput, python, run};
-use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::cluster::Cluster;
 use crate::harness::node::{Node, binary};
+use crate::harness::ports::free_port;
 use crate::harness::wait;
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -1,7 +1,8 @@
 //! Keys and certificates as `openssl` writes them: each one works, or the error names an `openssl` command that fixes it.
 
 use crate::harness::clients::run;
-use crate::harness::cluster::{Cluster, VIEW_SECONDS, free_port};
+use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::ports::free_port;
 use crate::harness::wait;
 use tempfile::TempDir;
 

@@ -5,7 +5,8 @@ mod outages;
 
 use crate::harness::certificates::Authority;
 use crate::harness::clients::{redis_cli, rust};
-use crate::harness::cluster::{Cluster, VIEW_SECONDS, free_port};
+use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::ports::free_port;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
 use std::net::SocketAddr;

@@ -1,15 +1,14 @@
 //! Histories in which power failures, pauses and partitions must not leave half of a transaction.
 
 use crate::checker;
-use crate::clients::PORT;
 use crate::connection::{Connection, split};
+use crate::environment::{variable, with_logging};
 use crate::faults::{End, Fault};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history, with_anti_entropy, with_defaults};
-use crate::machine::name;
-use crate::resp::Value;
+use crate::machine::{PORT, name};
 use crate::round_trips::commands;
 use crate::run::{Awaited, Run, TIMING};
-use crate::{variable, with_logging};
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::fault_injection::Mutation;
 use dynamis::domain::key::StorageKey;

@@ -6,7 +6,7 @@
 //!   other checkers verify that it survives the heal.
 
 use crate::faults::{Fault, Plan, Planned};
-use crate::resp::Value;
+use crate::harness::resp::Value;
 
 /// The commands that create the permanent keys. The second word of each is its key.
 pub const PERMANENT: [&[&str]; 3] = [&["SET", "name", "v"], &["HSET", "profile", "f", "v"], &["INCRBY", "total", "7"]];

@@ -5,8 +5,9 @@
 //! infers nothing from the contexts currently stored in the replicas, which may be wrong, or garbage-collected once
 //! they are causally stable.
 
-use crate::clients::{History, Outcome, Written};
+use crate::clients::{History, Written};
 use crate::machine::Machine;
+use crate::records::{Outcome, shown};
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::causality::context::is_request;
 use dynamis::domain::causality::{Context, Dot, token};
@@ -123,11 +124,6 @@ pub fn wrong_sums(machines: &[Rc<Machine>]) -> Vec<String> {
     let nodes = machines.iter().filter_map(|machine| machine.node.borrow().clone());
     let wrong = |(number, node): (usize, Arc<Coordinator>)| Some((number, node.replica().wrong_sums()?));
     nodes.enumerate().filter_map(wrong).map(|(number, why)| format!("n{number} has wrong summaries: {why}")).collect()
-}
-
-/// The name that clients use for a key.
-pub fn shown(key: &StorageKey) -> String {
-    String::from_utf8_lossy(key.user_key()).into_owned()
 }
 
 /// A key's final object and its history.

@@ -7,8 +7,9 @@ use crate::faults::{Fault, Plan};
 use crate::field_expiry::{self, Fields};
 use crate::filters::{self, Filters};
 use crate::gathering::{ADDITIONS, Gathered, SETS};
-use crate::machine::Machine;
-use crate::resp::Value;
+use crate::harness::resp::Value;
+use crate::machine::{Machine, PORT};
+use crate::records::Outcome;
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::causality::{Actor, Context};
 use dynamis::domain::key::StorageKey;
@@ -26,20 +27,6 @@ use tokio::time::{sleep, timeout};
 
 /// How long a client waits for a reply. This is longer than a coordinator's request timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
-
-/// The port for clients on every machine.
-pub const PORT: u16 = 6379;
-
-/// How a request ended.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Outcome {
-    /// The request succeeded, and may have returned a context.
-    Acknowledged(Option<String>),
-    /// The node says that nothing was changed.
-    Refused(String),
-    /// The request may have taken effect, or may still do so.
-    Unsure(String),
-}
 
 /// A client's record of a write.
 #[derive(Clone, Debug)]

@@ -1,8 +1,8 @@
 //! Scripted histories that test the rules of collections. A, B and C are the home nodes of the hash `k`.
 
 use crate::faults::{End, Fault};
+use crate::harness::resp::Value;
 use crate::histories::{History, three, with_defaults};
-use crate::resp::Value;
 use crate::run::Run;
 use Step::{Ask, Cut, Heal, Pass, Shows, Start, Stop};
 use dynamis::domain::fault_injection::{Mutation, store_writes_directly};

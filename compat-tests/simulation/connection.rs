@@ -1,6 +1,6 @@
 //! The harness's RESP encoder and parser on a simulated socket.
 
-use crate::resp::{Frame, Value, request};
+use crate::harness::resp::{Frame, Value, request};
 use std::io::{Error, ErrorKind, Result};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use turmoil::net::TcpStream;

@@ -3,12 +3,13 @@
 
 use crate::connection::split;
 use crate::counter_load::{Load, Rules, verify};
+use crate::environment::with_logging;
 use crate::faults::{End, Fault, Plan};
-use crate::histories::run_history;
+use crate::harness::resp::Value;
+use crate::histories::{History, run_history};
 use crate::machine::Snapshot;
-use crate::resp::Value;
 use crate::run::{Run, TIMING};
-use crate::with_logging;
+use dynamis::domain::fault_injection::Mutation;
 use dynamis::domain::ring_config::Phase;
 use std::ops::Range;
 use std::rc::Rc;
@@ -16,6 +17,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const KEYS: usize = 24;
+
+/// Mutations, each with a history that detects it.
+pub const HISTORIES: &[(Mutation, History)] = &[
+    (Mutation::OldDiskTrusted, a_node_starts_from_a_snapshot),
+    (Mutation::CloneAdmitted, a_clone_starts_that_cannot_reach_its_original),
+];
 
 /// A cluster with keys to delete and keys to overwrite, and one more machine that has not started.
 fn filled(nodes: usize) -> Result<Run, String> {
@@ -107,7 +114,7 @@ fn check(timings: u64, history: fn() -> Result<(), String>) {
     }
 }
 
-pub fn a_node_starts_from_a_snapshot() -> Result<(), String> {
+fn a_node_starts_from_a_snapshot() -> Result<(), String> {
     let nodes = [3, 5][TIMING.get() as usize % 2];
     let (mut run, restored) = (filled(nodes)?, TIMING.get() as usize % nodes);
     let load = load(&mut run, nodes)?;
@@ -180,7 +187,7 @@ fn cloned() -> Result<(Run, Rc<Load>), String> {
     Ok((run, load))
 }
 
-pub fn a_clone_starts_that_cannot_reach_its_original() -> Result<(), String> {
+fn a_clone_starts_that_cannot_reach_its_original() -> Result<(), String> {
     let (mut run, load) = cloned()?;
     run.begin(&Fault::Cut(0, 3));
     run.machines[3].waits.set(false);

@@ -3,10 +3,9 @@
 //! Every key is a counter of some type, and every command returns its count. A history is therefore valid if no two
 //! writes return the same count, no count goes back, and the final count matches the writes.
 
-use crate::clients::PORT;
 use crate::connection::Connection;
-use crate::machine::name;
-use crate::resp::Value;
+use crate::harness::resp::Value;
+use crate::machine::{PORT, name};
 use crate::round_trips::commands;
 use crate::run::Run;
 use rand::rngs::StdRng;

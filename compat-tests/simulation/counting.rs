@@ -4,7 +4,7 @@
 //! between the sum of the acknowledged increments and the sum of all that were sent, and must not include rejected
 //! increments.
 
-use crate::clients::Outcome;
+use crate::records::Outcome;
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::Object;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub fn names() -> impl Iterator<Item = String> {
 /// Describes every counter whose value is outside its possible range.
 pub fn faults(copies: &BTreeMap<StorageKey, Object>, additions: &[Addition]) -> Vec<String> {
     let fault = |(key, copy): (&StorageKey, &Object)| {
-        let name = crate::checker::shown(key);
+        let name = crate::records::shown(key);
         let of_key = || additions.iter().filter(|addition| addition.key == name);
         let (mut least, mut most) = (0, 0);
         for Addition { amount, outcome, .. } in of_key() {

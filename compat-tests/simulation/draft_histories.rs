@@ -1,8 +1,8 @@
 //! Scripted histories for the rules that make a write in one round trip safe.
 
 use crate::faults::{End, Fault};
+use crate::harness::resp::Value;
 use crate::histories::{History, a_set_runs_at_a_first_home_that_missed_a_write, run_history, with_defaults};
-use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands};
 use crate::run::{Awaited, Run};
 use dynamis::domain::fault_injection::Mutation;

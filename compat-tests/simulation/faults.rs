@@ -108,7 +108,7 @@ pub struct Plan {
     pub newcomers: usize,
     /// The ring changes during the run.
     pub moves: Vec<moves::Planned>,
-    /// The machine that can be [suspended](crate::suspension), which takes longer to simulate.
+    /// The machine that can be [suspended](crate::machine::Processor), which takes longer to simulate.
     pub suspendable: Option<usize>,
 }
 
@@ -175,7 +175,7 @@ impl Plan {
             }
         }
         plan.jump(random);
-        (plan.newcomers, plan.moves) = moves::draw(&plan);
+        (plan.newcomers, plan.moves) = moves::draw(plan.seed, plan.nodes);
         if plan.moves.iter().any(|(_, what)| matches!(what, Move::Burn(_))) {
             // One of a write's two copies may be destroyed, so no crash may lose the other.
             plan.faults.retain(|planned| !matches!(&planned.fault, Fault::Down(_, end) if *end != End::Stopped));

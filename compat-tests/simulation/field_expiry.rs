@@ -4,9 +4,9 @@
 //! acknowledged deadline may be lost, no expired field may return, and an extended field must outlive its old deadline.
 //! Clients also race on the fields of one more hash, whose replicas only have to converge.
 
-use crate::clients::Outcome;
 use crate::connection::Connection;
-use crate::resp::Value;
+use crate::harness::resp::Value;
+use crate::records::Outcome;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -4,7 +4,7 @@
 //! therefore be present unless it was removed, and a removed member must never reappear, however late a copy of it
 //! arrives.
 
-use crate::clients::Outcome;
+use crate::records::Outcome;
 use dynamis::domain::collection::Held;
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::Object;
@@ -60,7 +60,7 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, gathered: &[Gathered]) -> V
         _ => BTreeSet::new(),
     };
     let held: BTreeMap<String, BTreeSet<String>> =
-        copies.iter().map(|(key, copy)| (crate::checker::shown(key), members(key, copy))).collect();
+        copies.iter().map(|(key, copy)| (crate::records::shown(key), members(key, copy))).collect();
     let fault = |one: &Gathered| {
         let is_in = held.get(&one.key)?.contains(&one.member);
         let belongs = one.belongs().filter(|belongs| *belongs != is_in)?;

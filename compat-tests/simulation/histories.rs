@@ -2,9 +2,8 @@
 //! its rule.
 
 use crate::availability::{PERMANENT, PROBES, check_probe};
-use crate::copied_disks;
 use crate::faults::{End, Fault, Plan};
-use crate::resp::Value;
+use crate::harness::resp::Value;
 use crate::run::Run;
 use dynamis::domain::fault_injection::{Mutation, mutate, store_writes_directly};
 use dynamis::domain::key::StorageKey;
@@ -17,8 +16,6 @@ pub type History = fn() -> Result<(), String>;
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::StableTimestampsAccepted, a_node_restarts_with_an_old_clock_lease),
-    (Mutation::OldDiskTrusted, copied_disks::a_node_starts_from_a_snapshot),
-    (Mutation::CloneAdmitted, copied_disks::a_clone_starts_that_cannot_reach_its_original),
     (Mutation::ConfirmedTooEarly, a_read_outlasts_the_collection_of_a_tombstone),
     (Mutation::HintGoesUnacknowledged, hinted_copies_are_the_only_copies),
     (Mutation::OldCopiesTaken, a_read_repair_that_outlives_the_tombstone),

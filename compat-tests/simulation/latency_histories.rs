@@ -1,11 +1,10 @@
 //! Scripted histories with slow nodes and long links. Simulated time is exact, so they can assert durations.
 
-use crate::clients::PORT;
 use crate::connection::{Connection, split};
 use crate::faults::{End, Fault, Plan};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history, three, with_defaults};
-use crate::machine::name;
-use crate::resp::Value;
+use crate::machine::{PORT, name};
 use crate::run::Run;
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::fault_injection::Mutation;

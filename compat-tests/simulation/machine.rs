@@ -1,13 +1,14 @@
 //! A simulated machine. Its disk and clock persist while the node on it stops and restarts.
+//!
+//! One machine of a run can also be suspended; see [`Processor`].
 
-use crate::clients::PORT;
+use crate::clock::{EPOCH_S, TICK};
 use crate::disk::Disk;
 use crate::faults::Plan;
-use crate::suspension::Processor;
 use dynamis::config::Config;
 use dynamis::coordinator::Coordinator;
 use dynamis::node::{Exit, Node, StartError};
-use dynamis::runtime::env::simulation::{self, Host};
+use dynamis::runtime::env::simulation::{self, Host, OWN_RUNTIME_MS};
 use dynamis::runtime::throttle::task::Task;
 use dynamis::storage::open::EngineChoice;
 use std::cell::{Cell, RefCell};
@@ -16,6 +17,13 @@ use std::ffi::OsString;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+use tokio::task::{JoinHandle, LocalSet};
+use tokio::time::sleep;
+use turmoil::Sim;
+
+/// The port for clients on every machine.
+pub const PORT: u16 = 6379;
 
 /// One machine.
 pub struct Machine {
@@ -104,14 +112,14 @@ impl Machine {
         simulation::enter(&self.host);
         self.stopping.set(false);
         while self.waits.get() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            sleep(Duration::from_millis(20)).await;
         }
         let node = match self.start().await {
             // A service manager keeps starting a node that fails. This skips the attempts that would fail again.
             Err(StartError::Dismissed(Exit::Fail(_))) if self.is_full() => {
                 self.failed_starts.set(self.failed_starts.get() + 1);
                 while self.is_full() {
-                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    sleep(Duration::from_millis(1)).await;
                 }
                 self.restarts.set(true);
                 return Ok(());
@@ -132,7 +140,7 @@ impl Machine {
                         node.coordinator().replica().throttle.pause(task, lagged.then_some(Duration::from_secs(3_600)));
                     }
                 }
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                sleep(Duration::from_millis(20)).await;
             }
         };
         tokio::select! {
@@ -250,5 +258,87 @@ impl Machine {
         let _ = std::fs::remove_file(self.dir.path().join("lock"));
         let Some(life) = self.life.take().upgrade() else { return };
         life.view().nodes.iter().filter_map(|node| node.link.as_ref()).for_each(|link| link.forget());
+    }
+}
+
+/// Runs the node of the machine that a plan names as [suspendable](Plan::suspendable). While the machine is
+/// suspended, its tasks, its timers and both its clocks stand still, and the messages to it wait in its sockets.
+///
+/// Turmoil advances the runtime of every host in every step, so this machine's node runs on a runtime of its own.
+/// Runtimes cannot be nested, and Turmoil lends a host's sockets outside its runtime only while it drops that host's
+/// software. Each step therefore restarts the host, and a [`Placeholder`] runs the node when it is dropped.
+#[derive(Default)]
+pub struct Processor {
+    /// Whether the machine stands still.
+    pub is_suspended: Cell<bool>,
+    /// How far the wall clock has fallen behind. Resetting this corrects it, but the monotonic clock never catches up.
+    pub missed_ms: Cell<u64>,
+    /// The wall clock of the tick that is due.
+    due_ms: Cell<Option<u64>>,
+    process: RefCell<Option<Process>>,
+    failure: Cell<Option<String>>,
+}
+
+struct Process {
+    runtime: Runtime,
+    tasks: LocalSet,
+    /// The node's main task, until it has ended.
+    main: Option<JoinHandle<turmoil::Result>>,
+}
+
+impl Processor {
+    /// Adds the machine to a simulation.
+    pub fn register(sim: &mut Sim<'static>, node: usize, machine: Rc<Machine>) {
+        sim.host(name(node), move || {
+            let placeholder = Placeholder(machine.clone());
+            async move {
+                let _placeholder = placeholder;
+                std::future::pending::<turmoil::Result>().await
+            }
+        });
+    }
+
+    /// Runs the machine for one tick, unless it is suspended or has crashed.
+    pub fn step(&self, sim: &mut Sim<'static>, node: usize, now_ms: u64) -> Result<(), String> {
+        if self.is_suspended.get() {
+            self.missed_ms.set(self.missed_ms.get() + TICK.as_millis() as u64);
+        } else if sim.is_host_running(name(node)) {
+            let _span = tracing::info_span!("node", name = name(node).as_str()).entered();
+            self.due_ms.set(Some(EPOCH_S * 1000 + now_ms - self.missed_ms.get()));
+            sim.bounce(name(node));
+        }
+        self.failure.take().map_or(Ok(()), Err)
+    }
+}
+
+impl Process {
+    fn start(machine: Rc<Machine>) -> Process {
+        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime starts");
+        let tasks = LocalSet::new();
+        Process { main: Some(tasks.spawn_local(machine.live())), runtime, tasks }
+    }
+
+    fn tick(&mut self) -> turmoil::Result {
+        if self.main.is_some() {
+            self.runtime.block_on(self.tasks.run_until(async { sleep(TICK).await }));
+        }
+        match self.main.take_if(|main| main.is_finished()) {
+            Some(main) => self.runtime.block_on(main)?,
+            None => Ok(()),
+        }
+    }
+}
+
+/// The host's software. If it is dropped while no tick is due, the host has crashed or restarts.
+struct Placeholder(Rc<Machine>);
+
+impl Drop for Placeholder {
+    fn drop(&mut self) {
+        let Processor { due_ms, process, failure, .. } = &self.0.processor;
+        let Some(now_ms) = due_ms.take() else { return drop(process.take()) };
+        OWN_RUNTIME_MS.set(Some(now_ms));
+        let result = process.borrow_mut().get_or_insert_with(|| Process::start(self.0.clone())).tick();
+        OWN_RUNTIME_MS.set(None);
+        failure.set(result.err().map(|error| format!("a node did not start: {error}")));
     }
 }

@@ -19,6 +19,7 @@ mod atomicity_histories;
 mod availability;
 mod checker;
 mod clients;
+mod clock;
 mod collection_histories;
 mod connection;
 mod copied_disks;
@@ -26,6 +27,7 @@ mod counter_load;
 mod counting;
 mod disk;
 mod draft_histories;
+mod environment;
 mod faults;
 mod field_expiry;
 mod filters;
@@ -41,11 +43,13 @@ mod moves;
 mod one_fault;
 mod one_round_histories;
 mod one_round_model;
+mod operator;
 mod panics;
 mod pop_histories;
 mod read_histories;
 mod read_lease_histories;
 mod read_lease_model;
+mod records;
 mod regions;
 mod ring_change_model;
 mod ring_histories;
@@ -74,16 +78,13 @@ mod linearizable {
 }
 
 use dynamis::domain::fault_injection::Mutation;
+use environment::{mutation, variable, with_logging};
 use faults::Plan;
-use harness::resp;
 use run::Summary;
 use std::collections::BTreeSet;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::SubscriberExt;
 
 /// The default number of seeds.
 const SEEDS: u64 = 48;
@@ -117,50 +118,9 @@ const CAUGHT_BY: &[(Mutation, &[u64])] = &[
     (Mutation::RetrySkipsQuorum, &[31]),
 ];
 
-fn variable(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {text}")))
-}
-
-fn mutation() -> Option<Mutation> {
-    let name = std::env::var("DYNAMIS_MUTATION").ok().filter(|name| !name.is_empty())?;
-    let found = Mutation::ALL.into_iter().find(|mutation| format!("{mutation:?}") == name);
-    Some(found.unwrap_or_else(|| panic!("there is no mutation {name}, only {:?}", Mutation::ALL)))
-}
-
 /// Runs a seed.
 fn run_seed(seed: u64, mutation: Option<Mutation>) -> Result<Summary, String> {
     with_logging(|| run::run(Plan::draw(seed), mutation))
-}
-
-/// Runs a history, and prints the nodes' logs if `SIMULATION_LOG` is set. A panic in a node counts as a violation.
-fn with_logging<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    let quiet = || catch_unwind(AssertUnwindSafe(run));
-    let result = match std::env::var("SIMULATION_LOG") {
-        Ok(filter) => tracing::subscriber::with_default(log(&filter), quiet),
-        Err(_) => quiet(),
-    };
-    result.unwrap_or_else(|_| {
-        dynamis::runtime::env::simulation::leave();
-        Err("a panic; see above".to_owned())
-    })
-}
-
-fn log(filter: &str) -> impl tracing::Subscriber {
-    struct Simulated;
-    impl tracing_subscriber::fmt::time::FormatTime for Simulated {
-        fn format_time(&self, out: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
-            let own_ms = dynamis::runtime::env::simulation::OWN_RUNTIME_MS.get().map(|ms| ms - 1000 * run::EPOCH_S);
-            write!(
-                out,
-                "{:>6}",
-                own_ms.unwrap_or_else(|| turmoil::sim_elapsed().unwrap_or_default().as_millis() as u64)
-            )
-        }
-    }
-    let filter: Targets = filter.parse().expect("SIMULATION_LOG is a filter such as `debug`");
-    let lines = tracing_subscriber::fmt::layer().with_timer(Simulated).with_ansi(false).with_writer(std::io::stderr);
-    tracing_subscriber::registry().with(filter).with(lines)
 }
 
 /// The totals of several seeds.
@@ -288,6 +248,7 @@ fn is_detected_by_other_seeds(mutation: Mutation) -> bool {
 fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::History)> {
     histories::HISTORIES
         .iter()
+        .chain(copied_disks::HISTORIES)
         .chain(latency_histories::HISTORIES)
         .chain(pop_histories::HISTORIES)
         .chain(routing_histories::HISTORIES)

@@ -4,9 +4,9 @@
 //! and `SIMULATION_SEEDS` choose other seeds, and `DYNAMIS_MUTATION` breaks a rule.
 
 use crate::counter_load::{Load, Rules, verify};
+use crate::environment::{mutation, variable, with_logging};
 use crate::faults::{End, Fault, Plan};
 use crate::run::Run;
-use crate::{mutation, variable, with_logging};
 use dynamis::domain::fault_injection::mutate;
 use dynamis::runtime::env::simulation;
 use dynamis::util::simulated::HAS_REAL_FRAMES;

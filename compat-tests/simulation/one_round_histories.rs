@@ -1,8 +1,8 @@
 //! Scripted histories for the rules that make a transaction in one round safe.
 
 use crate::faults::{End, Fault};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history, with_defaults};
-use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands, count};
 use crate::run::Run;
 use dynamis::domain::fault_injection::Mutation;

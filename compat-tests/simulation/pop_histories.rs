@@ -1,8 +1,8 @@
 //! Blocking pops around restarts: a job that a worker has received stays away, and any other returns exactly once.
 
 use crate::faults::{End, Fault};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history, with_defaults};
-use crate::resp::Value;
 use crate::round_trips::{ROUND_TRIP_MS, cluster};
 use crate::run::{Awaited, Run};
 use dynamis::coordinator::deliveries::Popped;

@@ -1,8 +1,8 @@
 //! Scripted histories in which a read with a strict quorum cannot repair a stale replica.
 
 use crate::faults::Fault;
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history, three};
-use crate::resp::Value;
 use crate::round_trips::commands;
 use crate::run::Run;
 use dynamis::domain::fault_injection::Mutation;

@@ -1,9 +1,9 @@
 //! Scripted histories of read leases: what they save, what a failure costs, and the rules that only their driver upholds.
 
 use crate::faults::{End, Fault, Plan};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history, three, with_defaults};
 use crate::moves::Move;
-use crate::resp::Value;
 use crate::round_trips::{self, count};
 use crate::run::Run;
 use dynamis::domain::fault_injection::Mutation;
@@ -88,7 +88,7 @@ fn a_holder_compares_while_a_transaction_waits_for_another() -> Result<(), Strin
 fn a_holder_misses_a_renewal() -> Result<(), String> {
     let (mut run, [first, second, holder]) = three_holders()?;
     let at_ms = run.now().as_millis() as u64 + 500;
-    run.ask(first, &["PEXPIREAT", "k", &(crate::run::EPOCH_S * 1000 + at_ms).to_string()])?;
+    run.ask(first, &["PEXPIREAT", "k", &(crate::clock::EPOCH_S * 1000 + at_ms).to_string()])?;
     run.pass(at_ms - 40 - run.now().as_millis() as u64)?;
     let holds = [Fault::Hold(first, holder), Fault::Hold(second, holder)];
     holds.iter().for_each(|hold| run.begin(hold));

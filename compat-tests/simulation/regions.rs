@@ -6,12 +6,12 @@ mod expiry;
 mod merging;
 
 use crate::counter_load::{Load, Rules, verify};
+use crate::environment::{mutation, with_logging};
 use crate::faults::{End, Fault, Plan};
+use crate::harness::resp::Value;
 use crate::machine::name;
 use crate::one_fault::{Failure, check_seeds, inflict};
-use crate::resp::Value;
 use crate::run::Run;
-use crate::{mutation, with_logging};
 use dynamis::domain::fault_injection::mutate;
 use dynamis::domain::ring_config::Phase;
 use dynamis::runtime::env::simulation;

@@ -4,10 +4,11 @@
 //! intermediate state of a change by polling every millisecond, and holds the change there by isolating a node that the
 //! next step waits for.
 
+use crate::environment::with_logging;
 use crate::faults::{End, Fault, Plan};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history};
 use crate::machine::name;
-use crate::resp::Value;
 use crate::run::Run;
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::causality::NodeId;
@@ -792,5 +793,5 @@ fn a_node_still_leaves_if_its_log_is_truncated_during_handoff() {
         assert!(run.wait(REPLY_MS, |_| machine.has_file("lost"))?, "the node has not noticed a loss");
         run.wait(2 * CHANGE_MS, |_| machine.gone.get())?.then_some(()).ok_or("the node never left".to_owned())
     };
-    assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
+    assert_eq!(with_logging(|| run_history(history, None)), Ok(()));
 }

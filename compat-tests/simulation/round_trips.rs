@@ -1,8 +1,8 @@
 //! Counts the sequential round trips between nodes that plain commands take. Simulated time makes the counts exact.
 
 use crate::faults::Fault;
+use crate::harness::resp::Value;
 use crate::histories::{run_history, with_defaults};
-use crate::resp::Value;
 use crate::run::Run;
 use dynamis::util::simulated::HAS_REAL_FRAMES;
 

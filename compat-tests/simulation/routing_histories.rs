@@ -1,12 +1,11 @@
 //! Transactions that are forwarded to their executors: their round trips, their throughput on a busy key, and what
 //! happens when a response is lost.
 
-use crate::clients::PORT;
 use crate::connection::Connection;
 use crate::faults::{End, Fault, Plan};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history};
-use crate::machine::name;
-use crate::resp::Value;
+use crate::machine::{PORT, name};
 use crate::round_trips::{ROUND_TRIP_MS, cluster, commands, count};
 use crate::run::{Awaited, Run};
 use dynamis::domain::fault_injection::Mutation;

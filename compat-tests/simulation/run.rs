@@ -1,13 +1,15 @@
 //! One simulation run: executes a fault plan, heals all faults, and checks the guarantees against the final state.
 
 use crate::checker;
-use crate::clients::{self, History, PORT};
+use crate::clients::{self, History};
+use crate::clock::{EPOCH_S, TICK};
 use crate::connection::{Connection, split};
 use crate::faults::{CLIENTS, End, Fault, Plan};
-use crate::machine::{Machine, name};
-use crate::moves::{self, Asked, Move};
-use crate::resp::Value;
-use crate::suspension::Processor;
+use crate::harness::resp::Value;
+use crate::machine::{Machine, PORT, Processor, name};
+use crate::moves::{self, Move};
+use crate::operator::{self, Asked};
+use crate::records::Outcome;
 use crate::{availability, counting, field_expiry, gathering, panics};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
@@ -22,12 +24,6 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 use turmoil::Sim;
-
-/// The Unix time at which every simulation begins.
-pub const EPOCH_S: u64 = 1_800_000_000;
-
-/// Simulated time advances in steps of this length.
-pub const TICK: Duration = Duration::from_millis(1);
 
 /// The time within which all replicas must converge after the faults have healed.
 const HEALED_MS_MAX: u64 = 60_000;
@@ -248,7 +244,7 @@ impl Run {
             moves.remove(at);
             return;
         }
-        let Some(words) = moves::words(&self.machines, what) else { return };
+        let Some(words) = operator::words(&self.machines, what) else { return };
         moves.remove(at);
         let nodes = match what {
             Move::Weigh(machine, _) => vec![machine],
@@ -259,7 +255,7 @@ impl Run {
             self.kill(machine, End::Stopped);
             self.machines[machine].gone.set(true);
         }
-        let asked = moves::ask(&mut self.sim, self.asked.len(), nodes, words);
+        let asked = operator::ask(&mut self.sim, self.asked.len(), nodes, words);
         self.asked.push(asked);
     }
 
@@ -592,12 +588,12 @@ impl Run {
         additions.iter().for_each(|addition| format!("{addition:?}").hash(&mut hash));
         self.history.gathered.borrow().iter().for_each(|one| format!("{one:?}").hash(&mut hash));
         let all = || writes.iter().map(|write| &write.outcome).chain(additions.iter().map(|added| &added.outcome));
-        let ended = |wanted: fn(&clients::Outcome) -> bool| all().filter(|outcome| wanted(outcome)).count();
+        let ended = |wanted: fn(&Outcome) -> bool| all().filter(|outcome| wanted(outcome)).count();
         let merging = self.history.merging_writes.borrow();
         Summary {
             digest: hash.finish(),
-            acknowledged: ended(|outcome| matches!(outcome, clients::Outcome::Acknowledged(_))),
-            unsure: ended(|outcome| matches!(outcome, clients::Outcome::Unsure(_))),
+            acknowledged: ended(|outcome| matches!(outcome, Outcome::Acknowledged(_))),
+            unsure: ended(|outcome| matches!(outcome, Outcome::Unsure(_))),
             probes: self.history.probes.borrow().len(),
             partitioned_writes: merging.iter().filter(|write| availability::must_succeed(&self.plan, write)).count(),
             reads: self.history.reads.get(),

@@ -7,8 +7,8 @@
 //! Plain commands use the same keys. Their acknowledged writes must survive every fault. In a run without faults, they
 //! must also fit into the order of the transactions.
 
-use crate::clients::Outcome;
-use crate::resp::Value;
+use crate::harness::resp::Value;
+use crate::records::Outcome;
 use dynamis::domain::collection::Held;
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::Object;
@@ -131,7 +131,7 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, all: &[Transaction], is_hea
     let mut contents: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (key, copy) in copies {
         if copy.shown_values(0).count() > 1 {
-            faults.push(format!("{} has siblings, so two transactions held it at once", crate::checker::shown(key)));
+            faults.push(format!("{} has siblings, so two transactions held it at once", crate::records::shown(key)));
         }
         let tokens = match copy.held(0) {
             Held::Collection(list) => {
@@ -139,7 +139,7 @@ pub fn faults(copies: &BTreeMap<StorageKey, Object>, all: &[Transaction], is_hea
             }
             _ => split(&copy.shown_value(0).unwrap_or_default()),
         };
-        contents.insert(crate::checker::shown(key), tokens);
+        contents.insert(crate::records::shown(key), tokens);
     }
     for one in all {
         let counts: BTreeSet<usize> =

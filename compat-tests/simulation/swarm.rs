@@ -18,9 +18,10 @@ mod outage;
 mod scenario;
 mod terms;
 
+use crate::environment::{mutation, variable, with_logging};
 use crate::faults::Fault;
 use crate::linearizable::report::Report;
-use crate::{mutation, panics, variable, with_logging};
+use crate::panics;
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use judge::Judge;
 use outage::{OTHER_VOTERS, Record};

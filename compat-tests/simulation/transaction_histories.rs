@@ -6,33 +6,19 @@
 mod early_replies;
 mod patches;
 mod rebuilding;
+mod script;
 mod waiting;
 
-use crate::checker;
-use crate::faults::{End, Fault, Plan};
+use crate::environment::with_logging;
+use crate::faults::{End, Fault};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history};
 use crate::machine::name;
-use crate::resp::Value;
-use crate::run::{Awaited, Run};
-use crate::serializability::{self, Transaction};
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::fault_injection::{Mutation, store_writes_directly};
-use dynamis::domain::key::StorageKey;
 use dynamis::storage::engine::{Engine, Keyspace};
-use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use script::{A, B, BOTH, C, LIST, NOTICED_MS, ONE, Script, storage_key};
 use std::sync::Arc;
-
-const A: usize = 0;
-const B: usize = 1;
-const C: usize = 2;
-
-const ONE: &[&str] = &["text0"];
-const BOTH: &[&str] = &["text0", "text1"];
-const LIST: &[&str] = &["list0"];
-
-/// The time within which nodes detect a fault and recover what they can.
-const NOTICED_MS: u64 = 4_000;
 
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
@@ -69,175 +55,6 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RunsWithoutMajority, both_sides_of_a_partition_have_a_sloppy_quorum),
     (Mutation::PlainWriteIgnoresLock, the_first_home_returns_while_a_transaction_holds_its_key),
 ];
-
-/// A run, and what its clients have sent.
-struct Script {
-    run: Run,
-    sent: Vec<Transaction>,
-    /// The replies that are still to come.
-    awaited: Vec<(usize, Awaited)>,
-    now_ms: u64,
-}
-
-fn storage_key(name: &str) -> StorageKey {
-    StorageKey::new(0, name.as_bytes()).expect("a short name")
-}
-
-impl Script {
-    fn new(nodes: usize, settings: &[(&'static str, &'static str)]) -> Result<Script, String> {
-        let (faults, settings) = (Vec::new(), settings.to_vec());
-        let plan = Plan {
-            nodes,
-            appendfsync: "always",
-            sloppy: true,
-            exchange_ms: 3_600_000,
-            doubled: 0,
-            faults,
-            settings,
-            ..Plan::draw(0)
-        };
-        let mut script = Script { run: Run::new(plan)?, sent: Vec::new(), awaited: Vec::new(), now_ms: 0 };
-        script.pass(1_000)?;
-        Ok(script)
-    }
-
-    /// Sends a transaction, or a plain command, that reads keys and may append to them.
-    fn send(&mut self, node: usize, keys: &[&'static str], (is_plain, appends): (bool, bool)) {
-        // Disable routing so that each history chooses its executor. A transaction must be safe on any node.
-        self.node(node).inspect(|own| own.routing.set_enabled(false));
-        let mut transaction = Transaction::new(format!("v{}", self.sent.len()), is_plain, self.now_ms);
-        keys.iter().for_each(|key| transaction.add(key, appends));
-        self.awaited.push((self.sent.len(), self.run.send_all(node, transaction.commands())));
-        self.sent.push(transaction);
-    }
-
-    fn write(&mut self, node: usize, keys: &[&'static str]) {
-        self.send(node, keys, (false, true));
-    }
-
-    /// Runs a transaction, which must succeed.
-    fn commit(&mut self, node: usize, keys: &[&'static str]) -> Result<(), String> {
-        self.write(node, keys);
-        self.await_success()
-    }
-
-    /// Waits for the last request, which must succeed.
-    fn await_success(&mut self) -> Result<(), String> {
-        self.await_last()?;
-        self.sent
-            .last()
-            .filter(|last| !last.is_acknowledged())
-            .map_or(Ok(()), |last| Err(format!("the request failed: {last:?}")))
-    }
-
-    fn await_last(&mut self) -> Result<(), String> {
-        self.until("a reply", |script| script.awaited.last().is_none_or(|(at, _)| at + 1 < script.sent.len()))
-    }
-
-    fn pass(&mut self, ms: u64) -> Result<(), String> {
-        for _ in 0..ms {
-            self.run.pass(1)?;
-            self.now_ms += 1;
-            let (sent, now_ms) = (&mut self.sent, self.now_ms);
-            self.awaited
-                .retain(|(at, reply)| reply.borrow_mut().take().map(|reply| sent[*at].end(reply, now_ms)).is_none());
-        }
-        Ok(())
-    }
-
-    fn until(&mut self, what: &str, holds: impl Fn(&Script) -> bool) -> Result<(), String> {
-        for _ in 0..20_000 {
-            if holds(self) {
-                return Ok(());
-            }
-            self.pass(1)?;
-        }
-        Err(format!("timed out waiting for {what}"))
-    }
-
-    fn node(&self, node: usize) -> Option<Arc<Coordinator>> {
-        self.run.machines[node].node.borrow().clone()
-    }
-
-    fn stored(&self, node: usize, key: &str) -> Option<bytes::Bytes> {
-        self.run.machines[node]
-            .disk
-            .get(Keyspace::Objects, storage_key(key).as_bytes())
-            .expect("this disk does not fail")
-    }
-
-    /// Waits until a node has logged a vote if `is_vote` is set, and a lock otherwise.
-    fn until_logged(&mut self, node: usize, is_vote: bool) -> Result<(), String> {
-        self.until("a note in the log", |script| {
-            let mut is_found = false;
-            let mut visit = |key: &[u8], _: &[u8]| {
-                is_found |= key.starts_with(b"transaction/") && key.ends_with(&[0; 4]) == is_vote;
-                ControlFlow::Continue(())
-            };
-            script.run.machines[node].disk.scan(Keyspace::Meta, b"t", None, &mut visit).is_ok() && is_found
-        })
-    }
-
-    /// Waits until a node has stored a key that did not exist before.
-    fn until_applied(&mut self, node: usize, key: &str) -> Result<(), String> {
-        self.until("the write", |script| script.stored(node, key).is_some())
-    }
-
-    fn slow_down(&mut self, links: &[(usize, usize)], ms: u64) {
-        for (one, other) in links {
-            // The run injects its current network fault again after a crash. Ending an unrelated fault clears that
-            // record, and leaves the link slow.
-            self.run.begin(&Fault::Slow(*one, *other, ms));
-            self.run.end(&Fault::Hold(*one, *other));
-        }
-    }
-
-    /// Gives every link this latency, and lets the nodes measure it.
-    fn slow_down_all(&mut self, ms: u64) -> Result<(), String> {
-        let nodes = 0..self.run.machines.len();
-        self.slow_down(&nodes.flat_map(|one| (0..one).map(move |other| (one, other))).collect::<Vec<_>>(), ms);
-        self.pass(NOTICED_MS)
-    }
-
-    /// Sends a command that the checker does not see, and compares its reply.
-    fn expect(&mut self, node: usize, command: &[&str], expected: &Value) -> Result<(), String> {
-        let awaited = self.run.send(node, command);
-        self.until("a reply", |_| awaited.borrow().is_some())?;
-        let wrong = awaited.take().filter(|reply| reply != expected);
-        wrong.map_or(Ok(()), |reply| Err(format!("{command:?} returned {reply:?} instead of {expected:?}")))
-    }
-
-    /// Drops the messages that are on their way to or from a node.
-    fn lose_messages(&mut self, node: usize) {
-        self.run.begin(&Fault::Split(vec![node]));
-        self.run.end(&Fault::Split(vec![node]));
-    }
-
-    fn kill(&mut self, node: usize) {
-        self.run.begin(&Fault::Down(node, End::Crashed(0.0)));
-    }
-
-    fn start(&mut self, node: usize) {
-        self.run.end(&Fault::Down(node, End::Stopped));
-    }
-
-    /// Starts the nodes that are down, and checks the history.
-    fn check(mut self, is_healthy: bool) -> Result<(), String> {
-        self.pass(1_000)?;
-        (0..self.run.machines.len()).for_each(|node| self.start(node));
-        let names: BTreeSet<&str> = self.sent.iter().flat_map(Transaction::keys).collect();
-        let keys: Vec<StorageKey> = names.into_iter().map(storage_key).collect();
-        for _ in 0..100 {
-            self.pass(200)?;
-            if checker::unsettled(&self.run.machines, &keys).is_none() {
-                let faults =
-                    serializability::faults(&checker::copies(&self.run.machines, &keys), &self.sent, is_healthy);
-                return faults.into_iter().next().map_or(Ok(()), Err);
-            }
-        }
-        Err(checker::unsettled(&self.run.machines, &keys).unwrap_or_default())
-    }
-}
 
 /// The executor is still running its group, but cannot reach the first home node. The first home node can lock only its
 /// own copy, so it must not run its own transaction.
@@ -591,7 +408,7 @@ fn a_transaction_sees_an_expiry_that_its_executor_has_missed() {
         }
         Ok(())
     };
-    assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
+    assert_eq!(with_logging(|| run_history(history, None)), Ok(()));
 }
 
 /// C fails soon after B has restarted with an empty disk, so A has a majority only if B votes.
@@ -616,5 +433,5 @@ fn a_rebuilt_node_votes_while_another_node_is_down() {
         note.ok().flatten().ok_or("setup failed: C was killed too late")?;
         script.check(false)
     };
-    assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
+    assert_eq!(with_logging(|| run_history(history, None)), Ok(()));
 }

@@ -1,7 +1,8 @@
 //! Tests that a cluster keeps its disks usable while a node is down or full, which stalls garbage collection.
 
-use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::cluster::Cluster;
 use crate::harness::disk::SmallDisk;
+use crate::harness::ports::free_port;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{http, info, wait};

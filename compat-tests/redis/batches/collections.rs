@@ -1,6 +1,6 @@
 //! The request templates for the hash, set, sorted set and list commands.
 
-use super::commands::{Comparison, Row, row};
+use super::row::{Comparison, Row, row};
 
 /// The request templates.
 pub const ROWS: &[Row] = &[

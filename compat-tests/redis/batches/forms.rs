@@ -6,7 +6,8 @@
 //!
 //! `NX|EX,$s|` is a choice among `NX`, `EX $s` and nothing.
 
-use super::commands::{Row, rows};
+use super::commands::rows;
+use super::row::Row;
 use crate::harness::random::Random;
 use crate::harness::resp::request;
 

@@ -1,6 +1,6 @@
 //! The request templates for JSON documents and Bloom filters.
 
-use super::commands::{Row, row};
+use super::row::{Row, row};
 
 const fn module(name: &'static str, forms: &'static [&'static str]) -> Row {
     row(name, forms).not_redis("the reference servers have no modules")

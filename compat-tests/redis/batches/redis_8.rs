@@ -1,6 +1,6 @@
 //! The request templates for the commands and options that Redis 8 or Valkey has and Redis 7.0 lacks.
 
-use super::commands::{Comparison, Row, row};
+use super::row::{Comparison, Row, row};
 
 const fn newer(name: &'static str, forms: &'static [&'static str]) -> Row {
     row(name, forms).not_redis("Redis 7.0 lacks it, so topics.rs compares it with a later server")

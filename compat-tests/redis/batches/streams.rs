@@ -1,6 +1,6 @@
 //! The request templates for the stream commands. They avoid automatic IDs and idle times, which depend on the clock.
 
-use super::commands::{Comparison, Row, row};
+use super::row::{Comparison, Row, row};
 
 const NEWER: &str = "Redis 7.0 creates a consumer only when it receives an entry";
 

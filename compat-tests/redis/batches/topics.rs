@@ -6,8 +6,9 @@
 //! `DYNAMIS_BATCHES_SEED` selects the first sequence, and `DYNAMIS_BATCHES_SEQUENCES` sets how many are sent to three
 //! nodes. One node gets three times as many.
 
-use super::commands::{Comparison, Row, row, rows};
+use super::commands::rows;
 use super::forms::Request;
+use super::row::{Comparison, Row, row};
 use super::ways::{Server, Way, difference};
 use super::{SEED, modules, redis_8, shrink, variable};
 use crate::harness::cluster::Cluster;

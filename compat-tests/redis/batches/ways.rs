@@ -1,7 +1,7 @@
 //! The ways to send a sequence of commands, and the state that results from each.
 
-use super::commands::Comparison;
 use super::forms::{DATABASES, KEYS, KEYS_OF_ONE_TYPE, Request};
+use super::row::Comparison;
 use crate::harness::resp::{Connection, Value, request};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -4,13 +4,12 @@
 //! Each seed draws the regions, the cuts and a restart. `SIMULATION_FROM` and `SIMULATION_SEEDS` choose other seeds.
 
 use super::{Layout, World, check};
-use crate::clients::PORT;
 use crate::connection::{Connection, split};
+use crate::environment::variable;
 use crate::faults::{End, Fault};
-use crate::machine::name;
-use crate::resp::Value;
+use crate::harness::resp::Value;
+use crate::machine::{PORT, name};
 use crate::run::Run;
-use crate::variable;
 use dynamis::domain::key::StorageKey;
 use futures_util::future::join_all;
 use rand::rngs::StdRng;

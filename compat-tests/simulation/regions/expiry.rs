@@ -1,10 +1,9 @@
 //! Sessions that expire on one side of a cut while the other side keeps extending them.
 
 use super::{Layout, World, check};
-use crate::clients::PORT;
 use crate::connection::{Connection, split};
 use crate::faults::{End, Fault};
-use crate::machine;
+use crate::machine::{self, PORT};
 use crate::run::Awaited;
 use dynamis::domain::key::StorageKey;
 use futures_util::future::try_join_all;

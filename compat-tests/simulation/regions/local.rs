@@ -2,14 +2,13 @@
 
 use super::collecting::collects_every_count;
 use super::{Layout, TAG, World, check, patient};
-use crate::clients::PORT;
 use crate::connection::Connection;
 use crate::counter_load::{Load, Rules};
 use crate::faults::{End, Fault};
+use crate::harness::resp::Value;
 use crate::histories::History;
-use crate::machine::name;
+use crate::machine::{PORT, name};
 use crate::one_fault::{Failure, check_seeds, inflict};
-use crate::resp::Value;
 use crate::round_trips::commands;
 use dynamis::domain::fault_injection::Mutation;
 use rand::rngs::StdRng;

@@ -1,10 +1,9 @@
 //! Every region counts with the same keys at once, before, during and after a cut.
 
 use super::{LAYOUTS, World, check};
-use crate::clients::PORT;
 use crate::connection::Connection;
 use crate::faults::Fault;
-use crate::machine::name;
+use crate::machine::{PORT, name};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::Cell;

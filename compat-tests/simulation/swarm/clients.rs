@@ -4,18 +4,16 @@
 //! lost, and no read repairs them before the next write. While a write would end a pair's check, that pair rests too,
 //! unless it is one of the few that test such writes. After recovery, those begin a new history from what they hold.
 
-use super::judge::Sample;
-use super::scenario::{Scenario, Trouble};
+use super::scenario::{Sample, Scenario, Trouble};
 use super::terms::{Exception, Homes, Terms, needs_majority};
-use crate::clients::PORT;
+use crate::clock::EPOCH_S;
 use crate::connection::Connection;
 use crate::harness::random::Random;
+use crate::harness::resp::{Value, request};
 use crate::linearizable::exchange::{self, Wire};
 use crate::linearizable::history::{Action, DEADLINE_TOLERANCE, Excuse, Failure, Form, Operation, Request};
 use crate::linearizable::workload::{Mix, Race, Sequence, Workload};
-use crate::machine::{Machine, name};
-use crate::resp::{Value, request};
-use crate::run::EPOCH_S;
+use crate::machine::{Machine, PORT, name};
 use dynamis::domain::key::StorageKey;
 use dynamis::dynamo::transaction::homes::voters;
 use futures_util::future::{join, join_all};

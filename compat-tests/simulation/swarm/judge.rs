@@ -1,7 +1,10 @@
 //! Checks simulated histories against the reference servers, which run in real time.
 
 use super::clients::Pair;
+use super::scenario::Sample;
+use crate::clock::EPOCH_S;
 use crate::harness::reference::Reference::{self, OneNode, Redis7, Redis8, Valkey};
+use crate::harness::resp::Value;
 use crate::linearizable::checker::{Checker, GAVE_UP};
 use crate::linearizable::commands::{self, Kind};
 use crate::linearizable::history::Operation;
@@ -9,8 +12,6 @@ use crate::linearizable::model::{Model, State};
 use crate::linearizable::report::{Report, Violation};
 use crate::linearizable::workload::now_s;
 use crate::linearizable::{redis_8, sizes};
-use crate::resp::Value;
-use crate::run::EPOCH_S;
 use std::collections::HashMap;
 
 /// Larger values would add little, because a simulated node has much lower thresholds.
@@ -18,9 +19,6 @@ const VALUE_BYTES_MAX: usize = 20_000;
 
 /// A search that gives up is a failure unless this many writes are in doubt.
 const HARD_IN_DOUBT: usize = 6;
-
-/// A kind of key, and the dump from which its keys are created.
-pub type Sample = (Kind, Vec<u8>);
 
 pub struct Judge {
     models: HashMap<Reference, Model>,

@@ -4,9 +4,9 @@
 //! a few kinds of them, which makes each combination of those likely. Some seeds begin with a late boot or a change of
 //! the majority, which the walk would rarely produce. A few have a large cluster instead, in which some node is always down.
 
-use super::judge::Sample;
 use crate::faults::{Fault, Plan};
 use crate::harness::random::Random;
+use crate::linearizable::commands::Kind;
 use crate::linearizable::workload::Mix;
 use crate::moves::Move;
 use rand::rngs::StdRng;
@@ -21,6 +21,9 @@ const HOUR_MS: i64 = 3_600_000;
 
 /// One in this many seeds has a large cluster, which takes much longer to simulate.
 const LARGE_EVERY: u64 = 60;
+
+/// A kind of key, and the dump from which its keys are created.
+pub type Sample = (Kind, Vec<u8>);
 
 /// How a node goes down.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -1,10 +1,10 @@
 //! Commands that arrive after a transaction was acknowledged, but before its writes are applied.
 
-use super::{A, B, C, NOTICED_MS, ONE, Script};
+use super::script::{A, B, C, NOTICED_MS, ONE, Script};
+use crate::environment::with_logging;
 use crate::faults::Fault;
+use crate::harness::resp::Value;
 use crate::histories::run_history;
-use crate::resp::Value;
-use crate::with_logging;
 
 /// A has acknowledged a write of `text0` and died, so that B and C have only their votes.
 fn acknowledged_but_not_applied() -> Result<Script, String> {

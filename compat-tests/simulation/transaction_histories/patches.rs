@@ -1,8 +1,8 @@
 //! Transactions that edit a large string, and are therefore proposed as patches.
 
-use super::{NOTICED_MS, Script, storage_key};
+use super::script::{NOTICED_MS, Script, storage_key};
+use crate::harness::resp::Value;
 use crate::histories::run_history;
-use crate::resp::Value;
 use crate::round_trips::commands;
 use bytes::Bytes;
 use dynamis::domain::causality::{Actor, Dot, Hlc, NodeTag};

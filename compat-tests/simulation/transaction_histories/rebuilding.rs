@@ -1,9 +1,9 @@
 //! A node loses a lock together with its store, while the executor is silent and shares no partition with it.
 
-use super::{NOTICED_MS, ONE, Script, storage_key};
+use super::script::{NOTICED_MS, ONE, Script, storage_key};
+use crate::environment::with_logging;
 use crate::faults::{End, Fault};
 use crate::histories::run_history;
-use crate::with_logging;
 use dynamis::domain::causality::Hlc;
 use dynamis::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response};
 use std::sync::{Arc, OnceLock};

@@ -1,19 +1,19 @@
 //! Which commands wait for a transaction, which nodes a transaction waits for, and how queues drain.
 
-use super::{LIST, NOTICED_MS, ONE, Script};
-use crate::clients::PORT;
+use super::script::{LIST, NOTICED_MS, ONE, Script};
 use crate::connection::Connection;
+use crate::environment::with_logging;
 use crate::faults::{End, Fault};
+use crate::harness::resp::Value;
 use crate::histories::{History, run_history};
-use crate::machine::name;
-use crate::resp::Value;
+use crate::machine::{PORT, name};
 use crate::run::{Run, TIMING};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 
 fn check(history: History) {
-    assert_eq!(crate::with_logging(|| run_history(history, None)), Ok(()));
+    assert_eq!(with_logging(|| run_history(history, None)), Ok(()));
 }
 
 /// Whether one of the requests so far has no reply yet.

@@ -1,8 +1,9 @@
 //! Tests the conditions under which a node refuses to start. Each error is one sentence that names the cause and says
 //! what to do.
 
-use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::cluster::Cluster;
 use crate::harness::node::command;
+use crate::harness::ports::free_port;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Stdio;

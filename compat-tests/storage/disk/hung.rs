@@ -1,10 +1,11 @@
 //! Tests nodes whose disks stop responding.
 
 use super::{BAD, RECOVERY_SECONDS, WRITES_PER_PHASE, assert_no_writes_lost, single_node_on, wait_until_writable};
-use crate::harness::cluster::{Cluster, VIEW_SECONDS, free_port};
+use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::disk::BadDisk;
 use crate::harness::http::get;
 use crate::harness::info::total;
+use crate::harness::ports::free_port;
 use crate::harness::resp::Connection;
 use crate::harness::still_disk::StillDisk;
 use crate::harness::wait;
