@@ -1,11 +1,13 @@
-//! No module has an import cycle among its files, so the files can be read one after the other.
+//! No module of `src/` has an import cycle among its files, and neither has any crate in `compat-tests/` or `benches/`.
+//! The files can therefore be read one after the other.
 //!
 //! A file imports another file when its code, without the tests, has a path that leads there. A re-exported item
 //! (`pub use`) counts as an import of the file that defines it. Declaring a submodule is not an import.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 
-use super::{modules, sources, without_comments};
+use super::{modules, root, sources, without_comments};
 
 /// The only exception. The files of this module may import their parent, whose `Coordinator` holds their timers and
 /// queues. Their other imports are checked.
@@ -74,6 +76,66 @@ fn files_of(module: &str) -> Files {
     }
     files.retain(|module, _| !(1..=module.len()).any(|length| for_tests.contains(&module[..length])));
     files
+}
+
+fn read(file: &std::path::Path) -> String {
+    std::fs::read_to_string(file).unwrap_or_else(|error| panic!("{}: {error}", file.display()))
+}
+
+/// The root file of each crate in `compat-tests/` and `benches/`, as the manifests name them.
+fn crate_roots() -> Vec<PathBuf> {
+    let mut roots: Vec<PathBuf> = Vec::new();
+    for package in [root(), root().join("compat-tests/clients/rust"), root().join("compat-tests/fuzz/.package")] {
+        let manifest = read(&package.join("Cargo.toml"));
+        let named = manifest.lines().filter_map(|line| line.strip_prefix("path = \"")?.strip_suffix('"'));
+        roots.extend(named.map(|file| package.join(file)));
+    }
+    roots.retain(|file| !file.starts_with(root().join("src")));
+    roots
+}
+
+/// The files of a crate, without the code under `#[cfg(test)]`. The root file has the empty path.
+fn files_of_crate(root_file: &std::path::Path) -> Files {
+    let mut files = Files::new();
+    add_file(root_file, &[], root_file.parent().expect("a file is in a folder"), &mut files);
+    files
+}
+
+/// Adds the file of a module, and the files of its submodules, which are in `folder` by default.
+fn add_file(file: &std::path::Path, module: &[String], folder: &std::path::Path, files: &mut Files) {
+    let (code, _) = without_tests(&without_comments(&read(file)));
+    files.insert(module.to_vec(), flatten_inline_modules(&code));
+    add_submodules(&code, module, folder, file.parent().expect("a file is in a folder"), files);
+}
+
+/// Adds the files that the code of a module declares. Its `#[path]` attributes are relative to `base`.
+fn add_submodules(code: &str, module: &[String], folder: &std::path::Path, base: &std::path::Path, files: &mut Files) {
+    let child = |name: &str| [module, &path(name)[..]].concat();
+    let mut given: Option<PathBuf> = None;
+    let mut lines = code.lines();
+    while let Some(line) = lines.next() {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        match words[..] {
+            ["#[path", "=", quoted] => given = Some(base.join(quoted.trim_matches(['"', ']']))),
+            ["mod", name, "{"] | [_, "mod", name, "{"] => {
+                let inner = given.take().unwrap_or_else(|| folder.join(name));
+                let body: Vec<&str> = lines.by_ref().take_while(|line| *line != "}").collect();
+                add_submodules(&body.join("\n"), &child(name), &inner, &inner, files);
+            }
+            ["mod", name] | [_, "mod", name] if name.ends_with(';') => {
+                let name = name.trim_end_matches(';');
+                let (file, inner) = match (given.take(), folder.join(name)) {
+                    (Some(file), _) => (file.clone(), file.parent().expect("a file is in a folder").to_path_buf()),
+                    (None, inner) if inner.join("mod.rs").exists() => (inner.join("mod.rs"), inner),
+                    (None, inner) => (inner.with_extension("rs"), inner),
+                };
+                // An inline module has no file, but the paths to its submodules lead through it.
+                files.entry(module.to_vec()).or_default();
+                add_file(&file, &child(name), &inner, files);
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Every path of two names or more in the code, with brace groups expanded.
@@ -181,12 +243,12 @@ fn target(path: Path, files: &Files, exports: &BTreeMap<Path, Path>) -> (Path, b
 
 /// Finds the files that each file imports.
 fn imports(files: &Files) -> Imports {
-    let exports = exports(files);
+    let (exports, top) = (exports(files), files.keys().next());
     let of = |(module, code): (&Path, &String)| {
         let own: String = code.split_inclusive(';').filter(|statement| exported(statement).is_none()).collect();
         let named = paths(&own).into_iter().filter_map(|path| absolute(module, &path, files));
         let named = named.map(|path| target(path, files, &exports));
-        let named = named.filter(|(to, is_inside)| to != module && (*is_inside || to.len() > 1));
+        let named = named.filter(|(to, is_inside)| to != module && (*is_inside || Some(to) != top));
         (module.clone(), named.map(|(to, _)| to).filter(|to| files.contains_key(to)).collect())
     };
     files.iter().map(of).collect()
@@ -214,6 +276,17 @@ fn cycles(imports: &Imports) -> Imports {
     imports.iter().filter_map(in_cycle).collect()
 }
 
+/// One line for each file that is part of a cycle.
+fn describe_cycles(imports: &Imports) -> Vec<String> {
+    let name = |module: &Path| if module.is_empty() { "crate".to_string() } else { module.join("::") };
+    let mut lines = Vec::new();
+    for (from, to) in cycles(imports) {
+        let to: Vec<String> = to.iter().map(name).collect();
+        lines.push(format!("{} imports {}", name(&from), to.join(", ")));
+    }
+    lines
+}
+
 #[test]
 fn no_files_import_each_other_in_a_cycle() {
     let mut faults = Vec::new();
@@ -224,10 +297,19 @@ fn no_files_import_each_other_in_a_cycle() {
         {
             named.retain(|to| *to != path("coordinator"));
         }
-        for (from, to) in cycles(&imports) {
-            let to: Vec<String> = to.iter().map(|module| module.join("::")).collect();
-            faults.push(format!("{} imports {}", from.join("::"), to.join(", ")));
-        }
+        faults.extend(describe_cycles(&imports));
+    }
+    assert!(faults.is_empty(), "these imports form cycles:\n{}", faults.join("\n"));
+}
+
+#[test]
+fn no_files_of_tests_or_benchmarks_import_each_other_in_a_cycle() {
+    let roots = crate_roots();
+    assert!(roots.contains(&root().join("compat-tests/main.rs")), "the crates were not found in Cargo.toml");
+    let mut faults = Vec::new();
+    for file in roots {
+        let lines = describe_cycles(&imports(&files_of_crate(&file)));
+        faults.extend(lines.iter().map(|line| format!("{}: {line}", file.display())));
     }
     assert!(faults.is_empty(), "these imports form cycles:\n{}", faults.join("\n"));
 }
@@ -261,4 +343,21 @@ fn cycles_are_found_through_re_exports_without_false_positives() {
         let found = cycles(&imports(&files(&cyclic)));
         assert_eq!(found.keys().cloned().collect::<Vec<_>>(), [path("a::b"), path("a::c")], "{code}");
     }
+}
+
+#[test]
+fn cycles_are_found_through_path_attributes_and_the_crate_root() {
+    let folder = tempfile::tempdir().expect("a temporary directory can be made");
+    for (file, code) in [
+        ("main.rs", "#[path = \"x\"]\nmod group {\n    pub mod a;\n}\n#[path = \"y/mod.rs\"]\nmod b;\nuse group::a;"),
+        ("x/a.rs", "use crate::b;"),
+        ("y/mod.rs", "mod c;\nuse c::One;"),
+        ("y/c.rs", "use crate::Two;"),
+    ] {
+        let file = folder.path().join(file);
+        std::fs::create_dir_all(file.parent().expect("a file is in a folder")).expect("the folder can be made");
+        std::fs::write(file, code).expect("the file can be written");
+    }
+    let found = describe_cycles(&imports(&files_of_crate(&folder.path().join("main.rs"))));
+    assert_eq!(found, ["crate imports group::a", "b imports b::c", "b::c imports crate", "group::a imports b"]);
 }
