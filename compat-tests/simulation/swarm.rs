@@ -36,7 +36,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const FIXED_SEEDS: Range<u64> = 2..36;
 
 /// Seeds with rare events.
-const RARE_SEEDS: [u64; 8] = [
+const RARE_SEEDS: [u64; 9] = [
     905_835_824, // The voter of a lost draft returns after a power cut.
     905_911_557, // A paged hash is read while a transaction writes it in place.
     905_987_400, // A full disk gets room between two forwarded writes of one key.
@@ -45,6 +45,7 @@ const RARE_SEEDS: [u64; 8] = [
     908_026_511, // A full disk sends a write back while the next one waits for another round.
     908_026_574, // A catch-up brings the result of a lost draft that is a patch.
     908_248_851, // A node writes a checkpoint between a kill and a power cut.
+    908_349_193, // The link is broken between the first two home nodes that grant a lock, and their copies differ.
 ];
 
 /// A seed takes seconds, unless it blocks the simulation's only thread.

@@ -99,6 +99,9 @@ pub struct LockRound {
     locked_at: Nodes,
     is_granted: bool,
     is_contended: bool,
+    /// Whether the copies of a key differ, and the executor has none. One home node would then have to catch up with
+    /// another, over a link that may be broken, unless a further grant shows that a majority is current.
+    are_others_apart: bool,
     has_lost_data: bool,
     /// Whether one of the nodes that were last waited for in vain is up.
     is_only_slow: bool,
@@ -236,7 +239,7 @@ impl LockRound {
     }
 
     fn is_awaited(&self, node: u16, now: Duration, conditions: &Conditions) -> bool {
-        let is_useful = !self.is_granted || self.awaits_stragglers || node == self.me;
+        let is_useful = !self.is_granted || self.awaits_stragglers || self.are_others_apart || node == self.me;
         (is_useful && (conditions.is_in_service)(node) && now < self.heard_at + conditions.silence_max)
             || self.may_be_first(node, conditions)
     }
@@ -254,6 +257,8 @@ impl LockRound {
             self.has_lost_data |= is_read && summary.is_none();
             let known = locked.grants.first().and_then(|(_, copy)| copy.as_ref());
             let copy = summary.filter(|_| is_read).map(|summary| share(summary, known));
+            self.are_others_apart |= !locked.homes.is_read(self.me)
+                && known.zip(copy.as_ref()).is_some_and(|(known, copy)| known.digest != copy.digest);
             locked.grants.push((from, copy));
         }
         for (at, object) in self.fetches.get(&from).into_iter().flatten().zip(objects) {

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use crate::dynamo::message::transaction::GroupId;
 use Behaviour::*;
@@ -186,4 +187,20 @@ fn a_group_that_a_recovery_has_aborted_does_not_blame_its_home_nodes() {
     (0..4).for_each(|node| round.asked(node, Duration::ZERO));
     (0..4).for_each(|node| assert_eq!(round.count(node, Response::Declined, RESPONSE_TIME, &conditions), Ok(false)));
     assert_eq!(round.result(&conditions), Err(NotLocked::TooFew(Failure::Aborted, false)));
+}
+
+#[test]
+fn an_executor_without_a_copy_waits_for_the_third_grant_if_two_copies_differ() {
+    let is_over = |me, second| {
+        let (mut round, conditions) = (LockRound::new(me, Locking::Try), conditions(&|_, _| false));
+        round.add(&StorageKey::any(0, b"key"), || Homes::new(KEYS[0].0.into(), Nodes::new()), |_| false);
+        (0..3).for_each(|node| round.asked(node, Duration::ZERO));
+        for (node, digest) in [(0, Digest(1)), (1, second)] {
+            let response = Response::Copies(copies(Some(Summary { digest, ..Summary::default() })));
+            round.count(node, response, Duration::ZERO, &conditions).unwrap();
+        }
+        round.is_over(Duration::ZERO, &conditions)
+    };
+    assert!(!is_over(3, Digest(2)));
+    assert!(is_over(3, Digest(1)) && is_over(0, Digest(2)));
 }

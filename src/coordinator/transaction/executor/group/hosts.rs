@@ -42,7 +42,9 @@ impl RunningGroup {
         let (mut sources, mut lagging_hosts) = (BTreeMap::<u16, Vec<Source>>::new(), BTreeSet::new());
         for (key, locked) in keys {
             locked.ignore_leaving_nodes(|node| self.view.node(node).is_leaving());
-            let mut candidates = [self.view.me as u16].into_iter().chain(locked.homes.read.iter().copied());
+            let homes = || locked.homes.read.iter().copied();
+            let current = homes().filter(|node| locked.is_newest_at(*node));
+            let mut candidates = [self.view.me as u16].into_iter().chain(current).chain(homes());
             locked.host = candidates.find(|node| locked.copy_at(*node).is_some()).ok_or(ABORTED)?;
             let copies = || locked.grants.iter().filter_map(|(node, copy)| Some((*node, copy.as_deref()?)));
             let mut lagging: SmallVec<[_; 3]> =
