@@ -110,7 +110,9 @@ impl Node {
             return pending().await;
         }
         let mut versions = self.membership.versions();
-        let has_place = |view: &View| view.phase != Phase::Stable || view.is_in_ring(view.me);
+        // A node that has just moved to another cluster is still waiting for its place.
+        let has_place =
+            |view: &View| view.phase != Phase::Stable || view.is_in_ring(view.me) || !self.membership.is_formed();
         while has_place(&self.membership.view()) {
             if versions.changed().await.is_err() {
                 return pending().await;
