@@ -390,16 +390,19 @@ fn clients_are_listed_and_killed() {
 fn a_scan_does_not_wait_for_its_own_transactions_locks() {
     let cluster = Cluster::start_linked(3, &[], 2);
     (0..3).for_each(|at| drop(cluster.connect(at).done("DYN.BACKGROUND PAUSE exchange")));
-    cluster.links().cut(&[2], &[0, 1]);
-    (0..2).for_each(|at| cluster.wait_until_reachable(at, &[0, 1]));
-    let mut connection = cluster.connect(0);
-    wait::until("the key is written", 30, || !connection.run("SET missed 1").is_error());
-    cluster.links().heal(&[2], &[0, 1]);
-    (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
-    let own_values = cluster.connect(2).done("DYN.GET missed LOCAL").items()[1].to_string();
-    assert_eq!(own_values, "[]", "the scan reads only keys on which the replicas disagree");
-    for command in ["DYN.QUORUM R 3", "MULTI", "EXISTS missed", "KEYS *"] {
+    let (mut connection, mut key) = (cluster.connect(0), "missed".to_owned());
+    // The scan reads only keys on which the replicas disagree. A write that was sent into the cut arrives when it heals.
+    wait::until("one node has missed a key", 60, || {
+        key.push('+');
+        cluster.links().cut(&[2], &[0, 1]);
+        (0..2).for_each(|at| cluster.wait_until_reachable(at, &[0, 1]));
+        wait::until("the key is written", 30, || !connection.run(&format!("SET {key} 1")).is_error());
+        cluster.links().heal(&[2], &[0, 1]);
+        (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
+        cluster.connect(2).done(&format!("DYN.GET {key} LOCAL")).items()[1].to_string() == "[]"
+    });
+    for command in ["DYN.QUORUM R 3", "MULTI", &format!("EXISTS {key}"), &format!("KEYS {key}*")] {
         connection.done(command);
     }
-    assert_eq!(connection.done("EXEC").to_string(), "[:1, [\"missed\"]]");
+    assert_eq!(connection.done("EXEC").to_string(), format!("[:1, [\"{key}\"]]"));
 }
