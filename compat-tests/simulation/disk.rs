@@ -5,11 +5,14 @@ use dynamis::storage::derived::{MemoryDerived, is_journal};
 use dynamis::storage::engine::{DerivedRequest, Engine, Keyspace, Visit, Write};
 use dynamis::storage::error::StorageError;
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 use std::sync::Mutex;
 
 /// The length to which the undo log is trimmed. Unsynced commits are always kept.
 const LOG_COMMITS: usize = 400;
+
+/// The key in the derived tables without which a checkpoint is incomplete.
+const CHECKPOINT_HEADER: u8 = 2;
 
 /// A storage engine that outlives its node. A crash undoes a suffix of its commits.
 #[derive(Default)]
@@ -131,9 +134,15 @@ impl Engine for Disk {
 
     fn derived(&self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
         let (mut state, mut journal) = (self.state(), Vec::new());
-        let is_checkpoint = matches!(request, DerivedRequest::Write(..));
+        let (is_write, mut has_header) = (matches!(request, DerivedRequest::Write(..)), false);
         state.derived.serve(request)?;
-        if is_checkpoint {
+        // During a recount, the tables have no header, and a start ignores them.
+        let mut note_header = |_: &[u8], _: &[u8]| {
+            has_header = true;
+            ControlFlow::Break(())
+        };
+        state.derived.serve(DerivedRequest::Scan(&[CHECKPOINT_HEADER], &[CHECKPOINT_HEADER + 1], &mut note_header))?;
+        if is_write && has_header {
             state.derived.serve(DerivedRequest::Journal(&mut journal))?;
             let unsynced = state.log.iter().filter(|(undo, synced)| !synced && undo.iter().any(is_journal)).count();
             drop(state);
