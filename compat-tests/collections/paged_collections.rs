@@ -318,3 +318,15 @@ fn a_stored_geo_search_reads_only_its_area() {
         }
     }
 }
+
+#[test]
+fn a_collection_that_has_just_shrunk_is_returned_like_a_small_one() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    let names: Vec<String> = (0..600).map(|number| format!("member:{number}")).collect();
+    connection.done(&format!("SADD s {}", names.join(" ")));
+    connection.done(&format!("SREM s {}", names[20..].join(" ")));
+    let texts = |reply: &Value| reply.items().iter().map(Value::text).collect::<Vec<_>>();
+    assert_eq!(texts(&connection.done("SMEMBERS s")), names[..20]);
+    assert_eq!(texts(&connection.done("SSCAN s 0").items()[1]), names[..20]);
+}
