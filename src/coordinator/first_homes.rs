@@ -314,7 +314,7 @@ impl FirstHomes {
             && view.nodes.iter().filter(matters).all(|node| node.standing().is_working())
     }
 
-    /// The lost nodes that store none of these keys.
+    /// The unheard nodes that store none of these keys.
     pub(super) fn absent_for<'a>(&self, keys: impl IntoIterator<Item = &'a StorageKey>) -> Absent {
         unrelated_outages(&self.membership.glance(), keys.into_iter().map(|key| (key.token(), key.database())))
     }

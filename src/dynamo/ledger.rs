@@ -34,7 +34,7 @@ const CAPACITY_KEPT: usize = 512;
 /// The group in which a request runs, or `None` for a draft. A request can make several attempts, one at a time.
 pub type Attempt = Option<GroupId>;
 
-/// The nodes that were lost or distant when a request was sent, and vote on none of its keys.
+/// The nodes that were unheard or distant when a request was sent, and vote on none of its keys.
 pub type Absent = Vec<NodeTag>;
 
 /// One node's records and fences.

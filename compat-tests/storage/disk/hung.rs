@@ -75,10 +75,11 @@ fn a_hung_disk_gives_up_its_keys_while_an_unrelated_node_is_down() {
     let Some(disk) = StillDisk::mount(&cluster.nodes[BAD].dir, 1024) else { return };
     cluster.start_and_settle();
     let key = cluster.key_where("stream", |homes| homes[0] == BAD && !homes.contains(&4));
-    cluster.nodes[4].kill9();
-    (0..4).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2, 3]));
-    let mut frozen = disk.freeze();
     let mut clients = [0, 1, 3].map(|at| cluster.connect(at));
+    let mut frozen = disk.freeze();
+    // The first write is sent before a heartbeat can confirm the failure.
+    cluster.nodes[4].kill9();
+    [0, 1, 3].into_iter().for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2, 3]));
     for client in &mut clients {
         client.send_lines(&[&format!("XADD {key} * f v")]);
         // The later writes have to queue behind the first one, instead of joining its group.

@@ -233,11 +233,11 @@ pub fn has_lost_majority(view: &View, key: &StorageKey, n: u8) -> bool {
     homes(view, key, n).filter(|node| !view.node(*node).standing().is_lost()).count() < majority(n.into())
 }
 
-/// The lost nodes that vote on none of these keys. Each key is given as its token and its database. If only this
-/// region votes, all distant nodes count as lost, because a cut may have begun that this node has not noticed yet.
+/// The nodes that this one cannot hear, and that vote on none of these keys (each a token and a database). If only this
+/// region votes, all distant nodes count, because a cut may have begun that this node has not noticed yet.
 pub fn unrelated_outages(view: &View, keys: impl IntoIterator<Item = (Token, u8)>) -> Absent {
-    let lost = view.nodes.iter().filter(|node| !node.is_dead && node.standing().is_lost());
-    let (mut absent, mut keys) = (Absent::from_iter(lost.map(|node| node.tag)), keys.into_iter().peekable());
+    let unheard = view.nodes.iter().filter(|node| !node.is_dead && !node.standing().is_heard());
+    let (mut absent, mut keys) = (Absent::from_iter(unheard.map(|node| node.tag)), keys.into_iter().peekable());
     let mut stays_local = view.has_regions() && view.other.is_none() && keys.peek().is_some();
     while (stays_local || !absent.is_empty())
         && let Some((token, database)) = keys.next()

@@ -24,7 +24,7 @@ impl InFlightBatch {
     /// Forwards the operations at some positions.
     pub(super) fn forward(self: &Arc<Self>, node: u16, ops: Vec<u32>) {
         let is_shared = self.is_shared && ops.len() > 1;
-        // A forwarded read may be large. While a node is lost, each write names the nodes that its own key can do without.
+        // A forwarded read may be large. During an outage, each write names the nodes that its own key can do without.
         if is_shared && (self.only_reads || !unrelated_outages(&self.view, []).is_empty()) {
             return ops.into_iter().for_each(|at| self.forward(node, vec![at]));
         }
