@@ -1,7 +1,7 @@
 //! `call`: sends one command to one node. It never retries, because the command may not be idempotent.
 
 use super::arguments::{self, endpoints};
-use super::connection::{Connection, Shapes};
+use super::connection::Connection;
 use super::progress::{Summary, notice};
 use crate::resp::reply::Reply;
 use clap::{Arg, ArgMatches, Command};

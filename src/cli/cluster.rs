@@ -1,7 +1,7 @@
 //! A client of a Dynamis cluster, which takes turns among the nodes that the operator has named and avoids those that
 //! fail.
 
-use super::connection::{Connection, Endpoint, Shapes, is_permanent};
+use super::connection::{Connection, Endpoint, is_permanent};
 use super::pace::Pace;
 use super::progress::notice;
 use crate::domain::key::DATABASES;
@@ -365,7 +365,7 @@ impl Cluster {
     pub fn generations(&mut self) -> Result<Vec<String>, String> {
         let generation = |database| {
             let page = self.call(database, &["DYN.SCAN", "0", "SLOTS", "0", "0", "COUNT", "1"])?;
-            Ok(page.items().get(1).map(Shapes::to_text).unwrap_or_default())
+            Ok(page.items().get(1).map(Reply::to_text).unwrap_or_default())
         };
         (0..DATABASES).map(generation).collect()
     }

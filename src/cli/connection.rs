@@ -158,22 +158,12 @@ pub fn words(command: &Reply) -> Option<Vec<Bytes>> {
 }
 
 /// Accessors for a reply. Each returns an empty value if the reply has another type.
-pub trait Shapes {
-    fn bulk(&self) -> Bytes;
-    fn to_text(&self) -> String;
-    fn integer(&self) -> i64;
-    fn items(&self) -> &[Reply];
-    /// The value of an entry of a map, which RESP2 sends as a list of names and values.
-    fn field(&self, name: &str) -> &Reply;
-    fn info_fields(&self) -> BTreeMap<String, String>;
-}
-
-impl Shapes for Reply {
-    fn bulk(&self) -> Bytes {
+impl Reply {
+    pub(super) fn bulk(&self) -> Bytes {
         if let Reply::Bulk(bytes) = self { bytes.clone() } else { Bytes::new() }
     }
 
-    fn to_text(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         match self {
             Reply::Status(text) => text.clone(),
             Reply::Integer(number) => number.to_string(),
@@ -181,19 +171,20 @@ impl Shapes for Reply {
         }
     }
 
-    fn integer(&self) -> i64 {
+    pub(super) fn integer(&self) -> i64 {
         if let Reply::Integer(number) = self { *number } else { 0 }
     }
 
-    fn items(&self) -> &[Reply] {
+    pub(super) fn items(&self) -> &[Reply] {
         if let Reply::Array(items) = self { items } else { &[] }
     }
 
-    fn field(&self, name: &str) -> &Reply {
+    /// The value of an entry of a map, which RESP2 sends as a list of names and values.
+    pub(super) fn field(&self, name: &str) -> &Reply {
         self.items().chunks_exact(2).find(|pair| pair[0].to_text() == name).map_or(&Reply::Null, |pair| &pair[1])
     }
 
-    fn info_fields(&self) -> BTreeMap<String, String> {
+    pub(super) fn info_fields(&self) -> BTreeMap<String, String> {
         self.to_text()
             .lines()
             .filter_map(|line| line.split_once(':'))

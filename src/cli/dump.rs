@@ -1,7 +1,7 @@
 //! Reads the records of keys with `DYN.DUMP`: small ones in a pipeline, and large ones in pieces.
 
 use super::cluster::{Cluster, is_transient};
-use super::connection::{Shapes, encode};
+use super::connection::encode;
 use crate::resp::reply::Reply;
 use bytes::{Buf, Bytes};
 use std::io::{self, Read};

@@ -12,7 +12,6 @@ pub mod unfinished;
 pub mod writer;
 
 use super::cluster::{Cluster, RetryBudget, STABLE_SOON};
-use super::connection::Shapes;
 use super::progress::{Summary, notice, seconds, shown};
 use crate::command::rdb::record::Record;
 use crate::resp::reply::Reply;

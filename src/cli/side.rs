@@ -1,7 +1,6 @@
 //! One side of a comparison or a migration: a server whose keys can be listed and read.
 
 use super::cluster::{Cluster, RetryBudget};
-use super::connection::Shapes;
 use super::dump::Dumped;
 use super::progress::shown;
 use crate::command::rdb::file_reader::{Unsupported, read_record};
@@ -10,6 +9,7 @@ use crate::command::rdb::record::Record;
 use crate::command::script::catalog;
 use crate::domain::collection::Held;
 use crate::domain::key::DATABASES;
+use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::io::BufReader;
@@ -154,7 +154,7 @@ impl Side for Cluster {
         let page = self.call(index(database)?, &["DYN.SCAN", cursor.position.as_deref().unwrap_or("0")])?;
         let [next, _, listed] = page.items() else { return Err("the reply to DYN.SCAN is malformed".to_owned()) };
         cursor.position = Some(next.to_text());
-        Ok(Some(listed.items().iter().step_by(2).map(Shapes::bulk).collect()))
+        Ok(Some(listed.items().iter().step_by(2).map(Reply::bulk).collect()))
     }
 
     fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String> {

@@ -10,7 +10,7 @@ pub mod identity;
 pub mod writing;
 
 use super::cluster::RetryBudget;
-use super::connection::{Connection, Endpoint, Shapes, encode, is_permanent};
+use super::connection::{Connection, Endpoint, encode, is_permanent};
 use super::progress::shown;
 use super::side::{Cursor, Side, Value, pipelines, runs};
 use crate::command::rdb::file_reader::{Unsupported, read_payload};
@@ -326,7 +326,7 @@ impl Source {
         let all = self.exchange(database, &keys, |_| &[&["MEMORY", "USAGE"]])?;
         Ok(keys
             .into_iter()
-            .zip(all.iter().map(|replies| replies.first().map_or(0, Shapes::integer).max(0) as usize))
+            .zip(all.iter().map(|replies| replies.first().map_or(0, Reply::integer).max(0) as usize))
             .collect())
     }
 
@@ -412,9 +412,9 @@ impl Side for Source {
                 true => accepted(server.connection.call(&request)?),
                 false => Ok(Reply::Null),
             })?;
-            cursor.position = page.items().first().map(Shapes::to_text).filter(|next| next != "0");
+            cursor.position = page.items().first().map(Reply::to_text).filter(|next| next != "0");
             cursor.shard += usize::from(cursor.position.is_none());
-            Ok(Some(page.items().get(1).map_or(&[][..], Shapes::items).iter().map(Shapes::bulk).collect()))
+            Ok(Some(page.items().get(1).map_or(&[][..], Reply::items).iter().map(Reply::bulk).collect()))
         })
     }
 

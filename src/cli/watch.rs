@@ -5,7 +5,7 @@
 //! line whenever something has changed.
 
 use super::arguments::endpoints;
-use super::connection::{Connection, Endpoint, Shapes, is_permanent};
+use super::connection::{Connection, Endpoint, is_permanent};
 use crate::resp::reply::Reply;
 use clap::ArgMatches;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
@@ -125,7 +125,7 @@ fn change(reply: &Reply) -> Change {
         version: reply.field("version").integer(),
         state: reply.field("state").to_text(),
         reason: reply.field("reason").to_text(),
-        waits_for: reply.field("waits-for").items().iter().map(Shapes::to_text).collect(),
+        waits_for: reply.field("waits-for").items().iter().map(Reply::to_text).collect(),
         members: reply.field("members").items().iter().map(member).collect(),
     }
 }

@@ -11,7 +11,6 @@ use super::merge::Merge;
 use super::repository::Repository;
 use super::segment::{Entry, SegmentWriter};
 use crate::cli::cluster::{Cluster, RetryBudget};
-use crate::cli::connection::Shapes;
 use crate::cli::dump::Dumped;
 use crate::cli::progress::{Progress, shown};
 use crate::command::dynamis::backup::cursor_at;

@@ -6,7 +6,6 @@
 //! - The restore prints a notice whenever a kind, of the backup or of the cluster, is given up or cannot keep its promise.
 
 use crate::cli::cluster::Cluster;
-use crate::cli::connection::Shapes;
 use crate::cli::progress::notice;
 use crate::cli::selection::Selection;
 use crate::domain::ring_config::regions::DatabaseKind;
@@ -15,7 +14,7 @@ use crate::resp::reply::Reply;
 /// The reply of `DYN.DATABASE` as a line of names and values.
 pub fn read(cluster: &mut Cluster, database: u64) -> Result<String, String> {
     let reply = cluster.call(0, &["DYN.DATABASE", &database.to_string()])?;
-    Ok(reply.items().iter().map(Shapes::to_text).collect::<Vec<_>>().join(" "))
+    Ok(reply.items().iter().map(Reply::to_text).collect::<Vec<_>>().join(" "))
 }
 
 pub fn has_regions(policy: &str) -> bool {

@@ -3,9 +3,9 @@
 use super::manifest::Settings;
 use super::policies;
 use crate::cli::cluster::Cluster;
-use crate::cli::connection::Shapes;
 use crate::cli::loader::Loader;
 use crate::domain::key::DATABASES;
+use crate::resp::reply::Reply;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 const RESET: [&str; 5] = ["resetpass", "resetkeys", "resetchannels", "clearselectors", "-@all"];
 
 fn users(cluster: &mut Cluster) -> Result<Vec<String>, String> {
-    Ok(cluster.call(0, &["ACL", "LIST"])?.items().iter().map(Shapes::to_text).collect())
+    Ok(cluster.call(0, &["ACL", "LIST"])?.items().iter().map(Reply::to_text).collect())
 }
 
 /// The name in a line of `ACL LIST`.

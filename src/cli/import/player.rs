@@ -7,7 +7,7 @@
 use super::aof::Entry;
 use super::placeholder;
 use super::translate::translate;
-use crate::cli::connection::{Connection, Shapes, encode};
+use crate::cli::connection::{Connection, encode};
 use crate::cli::loader::steps;
 use crate::cli::skipped::Skipped;
 use crate::command::acl::unsupported::{ARRAYS, SEARCH, feature};

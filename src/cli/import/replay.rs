@@ -11,7 +11,7 @@ use super::player::{DELETING_VERSION, Facts, Player};
 use super::{aof, placeholder};
 use crate::cli::arguments;
 use crate::cli::cluster::Cluster;
-use crate::cli::connection::{Connection, Shapes};
+use crate::cli::connection::Connection;
 use crate::cli::local_node::{LocalNode, ORPHAN_WAIT};
 use crate::cli::progress::{Progress, notice, shown};
 use crate::cli::side::{Cursor, Side, Value};

@@ -4,9 +4,9 @@
 //! those keys, and disappears when the last of them is complete.
 
 use crate::cli::cluster::Cluster;
-use crate::cli::connection::Shapes;
 use crate::cli::side::pipelines;
 use crate::domain::key::DATABASES;
+use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ impl Unfinished {
     pub fn read(cluster: &mut Cluster) -> Result<Unfinished, String> {
         let mut unfinished = Unfinished::default();
         for (database, listed) in (0..).zip(&mut unfinished.listed) {
-            listed.extend(cluster.call(database, &["SMEMBERS", SET])?.items().iter().map(Shapes::bulk));
+            listed.extend(cluster.call(database, &["SMEMBERS", SET])?.items().iter().map(Reply::bulk));
         }
         Ok(unfinished)
     }

@@ -4,7 +4,7 @@ use super::changes::contains;
 use super::ends::{SHORT_WAIT, SourceEnd};
 use super::listener::Shared;
 use crate::cli::cluster::Cluster;
-use crate::cli::connection::{Endpoint, Shapes, encode};
+use crate::cli::connection::{Endpoint, encode};
 use crate::cli::pace::Pace;
 use crate::cli::side::{Cursor, Side, Value, index, pipelines};
 use crate::cli::source::{Libraries, library_name};

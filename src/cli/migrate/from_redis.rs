@@ -2,7 +2,7 @@
 
 use super::ends::{SHORT_WAIT, SourceEnd};
 use super::listener::{self, Offsets, Shared};
-use crate::cli::connection::{Endpoint, Shapes};
+use crate::cli::connection::Endpoint;
 use crate::cli::side::Side;
 use crate::cli::source::identity::require_one_data_set;
 use crate::cli::source::{Libraries, Source};

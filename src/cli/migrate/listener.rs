@@ -4,7 +4,7 @@
 
 use super::changes::Changes;
 use crate::cli::cluster::RetryBudget;
-use crate::cli::connection::{Connection, Endpoint, Shapes, encode, is_permanent, words};
+use crate::cli::connection::{Connection, Endpoint, encode, is_permanent, words};
 use crate::cli::progress::notice;
 use crate::cli::selection::Selection;
 use crate::cli::source::history::History;
@@ -85,7 +85,7 @@ fn keys(
     let request = [&b"COMMAND"[..], b"GETKEYS"].into_iter().chain(command.iter().map(|word| &word[..]));
     match asking.call(&request.collect::<Vec<_>>())? {
         Reply::Error(line) if line.starts_with("ERR") => Ok(None),
-        reply => Ok(Some(accepted(reply)?.items().iter().map(Shapes::bulk).collect())),
+        reply => Ok(Some(accepted(reply)?.items().iter().map(Reply::bulk).collect())),
     }
 }
 

@@ -2,7 +2,6 @@
 
 use super::ends::{SHORT_WAIT, TargetEnd, Write};
 use crate::cli::cluster::Cluster;
-use crate::cli::connection::Shapes;
 use crate::cli::difference;
 use crate::cli::loader::steps::{self, Outcome};
 use crate::cli::loader::{BATCH_KEYS_MAX, writer};

@@ -1,7 +1,7 @@
 //! Redis, Valkey or a Redis Cluster as the target of a migration. Each key is replaced whole, with `RESTORE`.
 
 use super::ends::{TargetEnd, Write};
-use crate::cli::connection::{Endpoint, Shapes};
+use crate::cli::connection::Endpoint;
 use crate::cli::loader::steps::Outcome;
 use crate::cli::pace::Pace;
 use crate::cli::side::Side;

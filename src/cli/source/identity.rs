@@ -2,7 +2,7 @@
 
 use super::{Source, accepted, is_replica, open};
 use crate::cli::cluster::RetryBudget;
-use crate::cli::connection::{Endpoint, Shapes};
+use crate::cli::connection::Endpoint;
 use crate::cli::progress::notice;
 use std::collections::BTreeSet;
 use std::io;

@@ -5,7 +5,7 @@
 //! [disruption](Source::disruptions), so all keys are compared again.
 
 use super::{Server, Source, accepted, redirection, refusal};
-use crate::cli::connection::{Shapes, encode};
+use crate::cli::connection::encode;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::io::{self, ErrorKind};
