@@ -21,7 +21,7 @@ use super::admin::shared_settings;
 use super::arguments::{integer, is, wrong_subcommand};
 use super::step::Step;
 use super::table::{Found, find, table};
-use super::{CommandContext, Server, done, failure, help_lines, text};
+use super::{CommandContext, Server, done, failure, text};
 use crate::dynamo::gossip::registers::Registers;
 use crate::dynamo::gossip::registers::turn::Edits;
 use crate::resp::reply::Reply;
@@ -307,35 +307,30 @@ pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Result<Step, 
     })))
 }
 
-/// `ACL HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "CAT [<category>]",
-            "    List the command categories, or the commands in one category.",
-            "DELUSER <username> [<username> ...]",
-            "    Delete users, on all nodes.",
-            "DRYRUN <username> <command> [<arg> ...]",
-            "    Check whether a user may run a command, without running it.",
-            "GENPASS [<bits>]",
-            "    Generate a password with the given number of random bits (default: 256).",
-            "GETUSER <username>",
-            "    Show a user's rules.",
-            "LIST",
-            "    Show all users as lines of an ACL file.",
-            "LOAD",
-            "    Load the users from this node's ACL file and apply them on all nodes.",
-            "LOG [<count> | RESET]",
-            "    Show the requests that this node denied, or clear the log.",
-            "SAVE",
-            "    Write the users into this node's ACL file.",
-            "SETUSER <username> <attribute> [<attribute> ...]",
-            "    Create or modify a user, on all nodes.",
-            "USERS",
-            "    List the names of all users.",
-            "WHOAMI",
-            "    Return the name of this connection's user.",
-        ],
-    )
-}
+/// The reply to `ACL HELP`.
+pub const HELP: &str = "\
+ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CAT [<category>]
+    List the command categories, or the commands in one category.
+DELUSER <username> [<username> ...]
+    Delete users, on all nodes.
+DRYRUN <username> <command> [<arg> ...]
+    Check whether a user may run a command, without running it.
+GENPASS [<bits>]
+    Generate a password with the given number of random bits (default: 256).
+GETUSER <username>
+    Show a user's rules.
+LIST
+    Show all users as lines of an ACL file.
+LOAD
+    Load the users from this node's ACL file and apply them on all nodes.
+LOG [<count> | RESET]
+    Show the requests that this node denied, or clear the log.
+SAVE
+    Write the users into this node's ACL file.
+SETUSER <username> <attribute> [<attribute> ...]
+    Create or modify a user, on all nodes.
+USERS
+    List the names of all users.
+WHOAMI
+    Return the name of this connection's user.";

@@ -16,7 +16,7 @@ pub mod redirect;
 
 use super::arguments::integer;
 use super::step::Step;
-use super::{CommandContext, done, failure, help_lines, text};
+use super::{CommandContext, done, failure, text};
 use crate::domain::key;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::view::Node;
@@ -198,43 +198,38 @@ pub fn refused(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     )))
 }
 
-/// `CLUSTER HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "COUNT-FAILURE-REPORTS <node-id>",
-            "    Return 0 if this node can reach the given node, and 1 otherwise.",
-            "COUNTKEYSINSLOT <slot>",
-            "    Count the keys of a slot that this node holds.",
-            "FORGET (<node-id> [<node-id> ...] | ZONE <name> | REGION <name>) [FORCE]",
-            "    Declare unreachable nodes permanently dead; the other nodes take over their data.",
-            "GETKEYSINSLOT <slot> <count>",
-            "    Return some of the keys that this node holds in a slot.",
-            "INFO",
-            "    Return information about the state of the cluster.",
-            "KEYSLOT <key>",
-            "    Return the hash slot of a key.",
-            "LINKS",
-            "    List this node's links to other nodes.",
-            "MEET <ip> <port> [<bus-port>]",
-            "    Join this node and another one into one cluster; one of them must hold no data.",
-            "MYID",
-            "    Return this node's ID.",
-            "MYSHARDID",
-            "    Return this node's ID, because each node is its own shard.",
-            "NODES",
-            "    List the nodes and the slots for which each is the master.",
-            "REPLICAS <node-id>",
-            "    Return an empty list, because every node is a master.",
-            "SAVECONFIG",
-            "    Do nothing, because the cluster state is always saved on disk.",
-            "SHARDS",
-            "    List the nodes with their slots and health.",
-            "SLOTS",
-            "    List the slot ranges and the master of each.",
-            "ADDSLOTS, BUMPEPOCH, FAILOVER, REPLICATE, RESET, SETSLOT ...",
-            "    Not supported: slots are assigned automatically, and nodes join through their seeds.",
-        ],
-    )
-}
+/// The reply to `CLUSTER HELP`.
+pub const HELP: &str = "\
+CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+COUNT-FAILURE-REPORTS <node-id>
+    Return 0 if this node can reach the given node, and 1 otherwise.
+COUNTKEYSINSLOT <slot>
+    Count the keys of a slot that this node holds.
+FORGET (<node-id> [<node-id> ...] | ZONE <name> | REGION <name>) [FORCE]
+    Declare unreachable nodes permanently dead; the other nodes take over their data.
+GETKEYSINSLOT <slot> <count>
+    Return some of the keys that this node holds in a slot.
+INFO
+    Return information about the state of the cluster.
+KEYSLOT <key>
+    Return the hash slot of a key.
+LINKS
+    List this node's links to other nodes.
+MEET <ip> <port> [<bus-port>]
+    Join this node and another one into one cluster; one of them must hold no data.
+MYID
+    Return this node's ID.
+MYSHARDID
+    Return this node's ID, because each node is its own shard.
+NODES
+    List the nodes and the slots for which each is the master.
+REPLICAS <node-id>
+    Return an empty list, because every node is a master.
+SAVECONFIG
+    Do nothing, because the cluster state is always saved on disk.
+SHARDS
+    List the nodes with their slots and health.
+SLOTS
+    List the slot ranges and the master of each.
+ADDSLOTS, BUMPEPOCH, FAILOVER, REPLICATE, RESET, SETSLOT ...
+    Not supported: slots are assigned automatically, and nodes join through their seeds.";

@@ -10,7 +10,7 @@ use super::rdb::libraries;
 use super::script::cache::LongRun;
 use super::script::catalog::{self, Author, BYTES_MAX, Conflict, Policy};
 use super::step::Step;
-use super::{CommandContext, SCRIPT_BYTES_MAX, Server, done, failure, help_lines, text};
+use super::{CommandContext, SCRIPT_BYTES_MAX, Server, done, failure, text};
 use crate::dynamo::gossip::registers::Registers;
 use crate::lua::STACK_BYTES;
 use crate::lua::host::Host;
@@ -173,31 +173,26 @@ pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `FUNCTION HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "FUNCTION <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "LOAD [REPLACE] <FUNCTION CODE>",
-            "    Store a library on every node.",
-            "DELETE <LIBRARY NAME>",
-            "    Delete a library on every node.",
-            "LIST [LIBRARYNAME <PATTERN>] [WITHCODE]",
-            "    List the libraries and their functions.",
-            "STATS",
-            "    Count the libraries and functions, and show a long-running function of this node.",
-            "KILL",
-            "    Stop the long-running functions and scripts of every node, and discard their writes.",
-            "FLUSH [ASYNC|SYNC]",
-            "    Delete all libraries on every node.",
-            "DUMP",
-            "    Serialize all libraries in Redis's format.",
-            "RESTORE <PAYLOAD> [FLUSH|APPEND|REPLACE]",
-            "    Load the libraries of a dump. FLUSH deletes all libraries first, APPEND (the default)",
-            "    fails if one of them exists, and REPLACE replaces it.",
-        ],
-    )
-}
+/// The reply to `FUNCTION HELP`.
+pub const HELP: &str = "\
+FUNCTION <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+LOAD [REPLACE] <FUNCTION CODE>
+    Store a library on every node.
+DELETE <LIBRARY NAME>
+    Delete a library on every node.
+LIST [LIBRARYNAME <PATTERN>] [WITHCODE]
+    List the libraries and their functions.
+STATS
+    Count the libraries and functions, and show a long-running function of this node.
+KILL
+    Stop the long-running functions and scripts of every node, and discard their writes.
+FLUSH [ASYNC|SYNC]
+    Delete all libraries on every node.
+DUMP
+    Serialize all libraries in Redis's format.
+RESTORE <PAYLOAD> [FLUSH|APPEND|REPLACE]
+    Load the libraries of a dump. FLUSH deletes all libraries first, APPEND (the default)
+    fails if one of them exists, and REPLACE replaces it.";
 
 fn describe(library: &Library, with_code: bool) -> Reply {
     let function = |Declaration { name, description, flags }: &Declaration| {

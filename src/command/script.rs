@@ -25,7 +25,7 @@ use super::observe::executed::Executed;
 use super::observe::monitor;
 use super::step::Step;
 use super::table::{self, Entry, Found, flag};
-use super::{CommandContext, Server, done, failure, help_lines};
+use super::{CommandContext, Server, done, failure};
 use crate::dynamo::message::script::ScriptRequest;
 use crate::lua::script::{Flags, Script};
 use crate::resp::reply::Reply;
@@ -262,21 +262,16 @@ pub fn kill(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `SCRIPT HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "EXISTS <sha1> [<sha1> ...]",
-            "    Check whether any node has cached these scripts.",
-            "FLUSH [ASYNC|SYNC]",
-            "    Empty the script cache of every node.",
-            "KILL",
-            "    Stop the long-running scripts and functions of every node, and discard their writes.",
-            "LOAD <script>",
-            "    Add a script to the cache of every node, without running it.",
-            "SHOW <sha1>",
-            "    Return the source of a cached script.",
-        ],
-    )
-}
+/// The reply to `SCRIPT HELP`.
+pub const HELP: &str = "\
+SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+EXISTS <sha1> [<sha1> ...]
+    Check whether any node has cached these scripts.
+FLUSH [ASYNC|SYNC]
+    Empty the script cache of every node.
+KILL
+    Stop the long-running scripts and functions of every node, and discard their writes.
+LOAD <script>
+    Add a script to the cache of every node, without running it.
+SHOW <sha1>
+    Return the source of a cached script.";

@@ -10,7 +10,7 @@ use crate::command::table::argument::Argument;
 use crate::command::table::place::Find;
 use crate::command::table::{Entry, Keys, find, table};
 use crate::command::types::string::comparison::Comparison;
-use crate::command::{CommandContext, done, help_lines};
+use crate::command::{CommandContext, done};
 use crate::resp::reply::Reply;
 use crate::util::glob;
 use bytes::Bytes;
@@ -122,28 +122,23 @@ pub fn access(keys: &Keys, arguments: &[Bytes]) -> &'static [&'static str] {
     }
 }
 
-/// `COMMAND HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "COMMAND <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "(no subcommand)",
-            "    Describe all commands.",
-            "COUNT",
-            "    Count the commands.",
-            "DOCS [<name> ...]",
-            "    Return the documentation of the given commands (default: all).",
-            "GETKEYS <command> [<arg> ...]",
-            "    Return the keys among a command's arguments.",
-            "GETKEYSANDFLAGS <command> [<arg> ...]",
-            "    Return the keys among a command's arguments, with their access flags.",
-            "INFO [<name> ...]",
-            "    Describe the given commands (default: all).",
-            "LIST [FILTERBY (MODULE <name>|ACLCAT <category>|PATTERN <pattern>)]",
-            "    List the names of the commands.",
-        ],
-    )
-}
+/// The reply to `COMMAND HELP`.
+pub const HELP: &str = "\
+COMMAND <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+(no subcommand)
+    Describe all commands.
+COUNT
+    Count the commands.
+DOCS [<name> ...]
+    Return the documentation of the given commands (default: all).
+GETKEYS <command> [<arg> ...]
+    Return the keys among a command's arguments.
+GETKEYSANDFLAGS <command> [<arg> ...]
+    Return the keys among a command's arguments, with their access flags.
+INFO [<name> ...]
+    Describe the given commands (default: all).
+LIST [FILTERBY (MODULE <name>|ACLCAT <category>|PATTERN <pattern>)]
+    List the names of the commands.";
 
 fn simple_set(names: impl Iterator<Item = &'static str>) -> Reply {
     Reply::Set(names.map(Reply::Simple).collect())

@@ -17,7 +17,7 @@ use crate::command::acl::users::PREFIX;
 use crate::command::arguments::is;
 use crate::command::cluster::tls_ports;
 use crate::command::step::Step;
-use crate::command::{CommandContext, Server, acl, done, failure, help_lines, text};
+use crate::command::{CommandContext, Server, acl, done, failure, text};
 use crate::config::{Config, REDACTED, load};
 use crate::membership::NotDone;
 use crate::membership::announced_address::AnnouncedAddress;
@@ -257,22 +257,17 @@ pub fn resetstat(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
-/// `CONFIG HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "CONFIG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "GET <pattern> [<pattern> ...]",
-            "    Show the settings whose names match, with their values.",
-            "SET <name> <value> [<name> <value> ...]",
-            "    Change settings of this node until it stops.",
-            "REWRITE",
-            "    Write the current settings to the configuration file that this node was started with.",
-            "RESETSTAT",
-            "    Reset the counters reported by INFO.",
-        ],
-    )
-}
+/// The reply to `CONFIG HELP`.
+pub const HELP: &str = "\
+CONFIG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+GET <pattern> [<pattern> ...]
+    Show the settings whose names match, with their values.
+SET <name> <value> [<name> <value> ...]
+    Change settings of this node until it stops.
+REWRITE
+    Write the current settings to the configuration file that this node was started with.
+RESETSTAT
+    Reset the counters reported by INFO.";
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,7 @@ use crate::command::arguments::{is, parse_integer, wrong_subcommand};
 use crate::command::generic::object::encoding_of;
 use crate::command::rdb::payload;
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, help_lines, text};
+use crate::command::{CommandContext, done, help, text};
 use crate::config::DebugCommand;
 use crate::domain::collection::Held;
 use crate::domain::object::Sibling;
@@ -40,7 +40,7 @@ pub fn debug(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         return done(Reply::error(NOT_ALLOWED));
     }
     match &arguments[1..] {
-        [name] if is(name, "HELP") => help(),
+        [name] if is(name, "HELP") => help(HELP),
         [name, seconds] if is(name, "SLEEP") => sleep(seconds),
         [name, key] if is(name, "OBJECT") => or_reply(object(context, key)),
         [name, switch] if is(name, "SET-ACTIVE-EXPIRE") => {
@@ -170,30 +170,26 @@ fn example(kind: &[u8], protocol: Protocol) -> Reply {
     }
 }
 
-fn help() -> Step {
-    help_lines(
-        "DEBUG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "ERROR <string>",
-            "    Return an error with the given text.",
-            "LOG <message>",
-            "    Write the message to this node's log.",
-            "OBJECT <key>",
-            "    Describe the value that GET returns.",
-            "PROTOCOL <type>",
-            "    Reply with an example of a type: string, integer, double, bignum, null, array,",
-            "    set, map, attrib, push, verbatim, true, false.",
-            "SET-ACTIVE-EXPIRE <0|1>",
-            "    With 0, expired keys stay on this node's disk until it is set to 1 again.",
-            "SET-DISABLE-DENY-SCRIPTS <0|1>",
-            "    With 1, scripts may call DEBUG.",
-            "SET-TRANSACTION-ROUTING <0|1>",
-            "    With 0, this node executes all transactions of its clients itself.",
-            "SLEEP <seconds>",
-            "    Block this connection for the given number of seconds. Decimals allowed.",
-        ],
-    )
-}
+/// The reply to `DEBUG HELP`.
+const HELP: &str = "\
+DEBUG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+ERROR <string>
+    Return an error with the given text.
+LOG <message>
+    Write the message to this node's log.
+OBJECT <key>
+    Describe the value that GET returns.
+PROTOCOL <type>
+    Reply with an example of a type: string, integer, double, bignum, null, array,
+    set, map, attrib, push, verbatim, true, false.
+SET-ACTIVE-EXPIRE <0|1>
+    With 0, expired keys stay on this node's disk until it is set to 1 again.
+SET-DISABLE-DENY-SCRIPTS <0|1>
+    With 1, scripts may call DEBUG.
+SET-TRANSACTION-ROUTING <0|1>
+    With 0, this node executes all transactions of its clients itself.
+SLEEP <seconds>
+    Block this connection for the given number of seconds. Decimals allowed.";
 
 #[cfg(test)]
 mod tests {

@@ -3,7 +3,7 @@
 use crate::command::arguments::{integer, is};
 use crate::command::step::Step;
 use crate::command::table::group::MODULES;
-use crate::command::{CommandContext, DYNAMIS_VERSION, REDIS_VERSION, done, help_lines};
+use crate::command::{CommandContext, DYNAMIS_VERSION, REDIS_VERSION, done};
 use crate::domain::key::Partition;
 use crate::membership::view::View;
 use crate::resp::reply::Reply;
@@ -39,13 +39,11 @@ pub fn module_list(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step 
     done(Reply::Array(modules.collect()))
 }
 
-/// `MODULE HELP`
-pub fn module_help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "MODULE <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &["LIST", "    Return the modules whose types are built in. This server loads no others."],
-    )
-}
+/// The reply to `MODULE HELP`.
+pub const MODULE_HELP: &str = "\
+MODULE <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+LIST
+    Return the modules whose types are built in. This server loads no others.";
 
 /// The picture's size, in characters.
 const PICTURE: (usize, usize) = (39, 19);

@@ -12,7 +12,7 @@ pub mod tracking;
 use super::{BAD_NAME, is_printable};
 use crate::command::arguments::{integer, is, parse_integer, syntax_error, timeout_ms, wrong_subcommand};
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, help_lines, text};
+use crate::command::{CommandContext, done, text};
 use crate::config::ClientListScope;
 use crate::dynamo::message::status::{ListedClient, StatusRequest};
 use crate::membership::view::Node;
@@ -256,52 +256,47 @@ pub fn kill(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     }
 }
 
-/// `CLIENT HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "CACHING (YES|NO)",
-            "    Control tracking for the next command.",
-            "CAPA <capability> [<capability> ...]",
-            "    Declare the client's capabilities. None of them has an effect.",
-            "GETNAME",
-            "    Return this connection's name.",
-            "GETREDIR",
-            "    Return the ID of the connection that receives invalidation messages, 0 for this one, or -1.",
-            "ID",
-            "    Return this connection's ID.",
-            "INFO",
-            "    Describe this connection.",
-            "KILL <ip:port>",
-            "    Close the connection from that address.",
-            "KILL <option> <value> [<option> <value> ...]",
-            "    Close connections: ID, TYPE, USER, ADDR, LADDR, SKIPME (yes|no), MAXAGE.",
-            "LIST [TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID <id> ...]",
-            "    Describe connections.",
-            "NO-EVICT (ON|OFF)",
-            "    Protect this connection from eviction when clients use too much memory.",
-            "NO-TOUCH (ON|OFF)",
-            "    Set whether this connection's reads count as key accesses.",
-            "PAUSE <milliseconds> [WRITE|ALL]",
-            "    Suspend all commands, or only the writes, of this node's clients.",
-            "REPLY (ON|OFF|SKIP)",
-            "    Control which replies are sent to this connection.",
-            "SETINFO (LIB-NAME|LIB-VER) <value>",
-            "    Set the name or version of this connection's client library.",
-            "SETNAME <name>",
-            "    Name this connection.",
-            "TRACKING (ON|OFF) [<option> ...]",
-            "    Control key tracking for client-side caching.",
-            "TRACKINGINFO",
-            "    Return this connection's tracking status.",
-            "UNBLOCK <client-id> [TIMEOUT|ERROR]",
-            "    Unblock a connection that is waiting in a blocking command.",
-            "UNPAUSE",
-            "    End the pause.",
-        ],
-    )
-}
+/// The reply to `CLIENT HELP`.
+pub const HELP: &str = "\
+CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CACHING (YES|NO)
+    Control tracking for the next command.
+CAPA <capability> [<capability> ...]
+    Declare the client's capabilities. None of them has an effect.
+GETNAME
+    Return this connection's name.
+GETREDIR
+    Return the ID of the connection that receives invalidation messages, 0 for this one, or -1.
+ID
+    Return this connection's ID.
+INFO
+    Describe this connection.
+KILL <ip:port>
+    Close the connection from that address.
+KILL <option> <value> [<option> <value> ...]
+    Close connections: ID, TYPE, USER, ADDR, LADDR, SKIPME (yes|no), MAXAGE.
+LIST [TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID <id> ...]
+    Describe connections.
+NO-EVICT (ON|OFF)
+    Protect this connection from eviction when clients use too much memory.
+NO-TOUCH (ON|OFF)
+    Set whether this connection's reads count as key accesses.
+PAUSE <milliseconds> [WRITE|ALL]
+    Suspend all commands, or only the writes, of this node's clients.
+REPLY (ON|OFF|SKIP)
+    Control which replies are sent to this connection.
+SETINFO (LIB-NAME|LIB-VER) <value>
+    Set the name or version of this connection's client library.
+SETNAME <name>
+    Name this connection.
+TRACKING (ON|OFF) [<option> ...]
+    Control key tracking for client-side caching.
+TRACKINGINFO
+    Return this connection's tracking status.
+UNBLOCK <client-id> [TIMEOUT|ERROR]
+    Unblock a connection that is waiting in a blocking command.
+UNPAUSE
+    End the pause.";
 
 /// The maximum size of one node's lines, which is enough for about 50,000 clients.
 const NODE_BYTES_MAX: usize = 16 << 20;

@@ -19,7 +19,7 @@ pub mod local_subscribers;
 
 use crate::command::arguments::wrong_subcommand;
 use crate::command::step::Step;
-use crate::command::{CommandContext, arguments, done, help_lines};
+use crate::command::{CommandContext, arguments, done};
 use crate::coordinator::pubsub::Found;
 use crate::dynamo::message::audience::{Channels, may_receive_events};
 use crate::dynamo::message::publish::{Names, Published, Survey};
@@ -206,25 +206,20 @@ pub fn numsub(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> 
     }))
 }
 
-/// `PUBSUB HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "PUBSUB <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "CHANNELS [<pattern>]",
-            "    Return the currently active channels matching a <pattern> (default: '*').",
-            "NUMPAT",
-            "    Return number of subscriptions to patterns.",
-            "NUMSUB [<channel> ...]",
-            "    Return the number of subscribers for the specified channels, excluding",
-            "    pattern subscriptions(default: no channels).",
-            "SHARDCHANNELS [<pattern>]",
-            "    Return the currently active shard level channels matching a <pattern> (default: '*').",
-            "SHARDNUMSUB [<shardchannel> ...]",
-            "    Return the number of subscribers for the specified shard level channel(s)",
-        ],
-    )
-}
+/// The reply to `PUBSUB HELP`.
+pub const HELP: &str = "\
+PUBSUB <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CHANNELS [<pattern>]
+    Return the currently active channels matching a <pattern> (default: '*').
+NUMPAT
+    Return number of subscriptions to patterns.
+NUMSUB [<channel> ...]
+    Return the number of subscribers for the specified channels, excluding
+    pattern subscriptions(default: no channels).
+SHARDCHANNELS [<pattern>]
+    Return the currently active shard level channels matching a <pattern> (default: '*').
+SHARDNUMSUB [<shardchannel> ...]
+    Return the number of subscribers for the specified shard level channel(s)";
 
 #[cfg(test)]
 mod tests {

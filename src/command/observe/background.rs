@@ -11,7 +11,7 @@ pub mod pace;
 
 use crate::command::arguments::{integer, syntax_error};
 use crate::command::step::Step;
-use crate::command::{CommandContext, Server, done, help_lines, text};
+use crate::command::{CommandContext, Server, done, text};
 use crate::config::value::memory;
 use crate::dynamo::gossip::state::address;
 use crate::repair::pauses;
@@ -279,24 +279,19 @@ pub fn compact(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `DYN.BACKGROUND HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "DYN.BACKGROUND [<subcommand> <task> [<arg>]]. Without a subcommand it lists the tasks. Subcommands are:",
-        &[
-            "CLIENT",
-            "    Mark this connection as background work, whose latency does not slow the tasks down.",
-            "COMPACT",
-            "    Start compacting all data of this node, which frees the space of overwritten and deleted values.",
-            "PAUSE <task> [<seconds>]",
-            "    Pause a task for the given number of seconds (default: 3600), or until this node restarts.",
-            "RATE <task> <bytes>",
-            "    Limit a task to the given number of bytes per second (for example 10mb; 0 removes the limit).",
-            "RESUME <task>",
-            "    End a pause.",
-        ],
-    )
-}
+/// The reply to `DYN.BACKGROUND HELP`.
+pub const HELP: &str = "\
+DYN.BACKGROUND [<subcommand> <task> [<arg>]]. Without a subcommand it lists the tasks. Subcommands are:
+CLIENT
+    Mark this connection as background work, whose latency does not slow the tasks down.
+COMPACT
+    Start compacting all data of this node, which frees the space of overwritten and deleted values.
+PAUSE <task> [<seconds>]
+    Pause a task for the given number of seconds (default: 3600), or until this node restarts.
+RATE <task> <bytes>
+    Limit a task to the given number of bytes per second (for example 10mb; 0 removes the limit).
+RESUME <task>
+    End a pause.";
 
 #[cfg(test)]
 mod tests {

@@ -15,7 +15,7 @@ pub mod histogram;
 
 use crate::command::step::Step;
 use crate::command::table::{Entry, table};
-use crate::command::{CommandContext, Server, done, help_lines, text};
+use crate::command::{CommandContext, Server, done, text};
 use crate::config::{AppendFsync, Config};
 use crate::resp::reply::Reply;
 use crate::runtime::ticks;
@@ -199,28 +199,23 @@ pub async fn watch_log(server: Arc<Server>) {
     }
 }
 
-/// `LATENCY HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "LATENCY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "DOCTOR",
-            "    Return a human readable latency analysis report.",
-            "GRAPH <event>",
-            "    Return an ASCII latency graph for the <event> class.",
-            "HISTORY <event>",
-            "    Return time-latency samples for the <event> class.",
-            "LATEST",
-            "    Return the latest latency samples for all events.",
-            "RESET [<event> ...]",
-            "    Reset latency data of one or more <event> classes.",
-            "    (default: reset all data for all event classes)",
-            "HISTOGRAM [COMMAND ...]",
-            "    Return a cumulative distribution of latencies in the format of a histogram for the specified command names.",
-            "    If no commands are specified then all histograms are replied.",
-        ],
-    )
-}
+/// The reply to `LATENCY HELP`.
+pub const HELP: &str = "\
+LATENCY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+DOCTOR
+    Return a human readable latency analysis report.
+GRAPH <event>
+    Return an ASCII latency graph for the <event> class.
+HISTORY <event>
+    Return time-latency samples for the <event> class.
+LATEST
+    Return the latest latency samples for all events.
+RESET [<event> ...]
+    Reset latency data of one or more <event> classes.
+    (default: reset all data for all event classes)
+HISTOGRAM [COMMAND ...]
+    Return a cumulative distribution of latencies in the format of a histogram for the specified command names.
+    If no commands are specified then all histograms are replied.";
 
 /// The number of samples per line.
 const COLUMNS: usize = 80;

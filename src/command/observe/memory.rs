@@ -13,7 +13,7 @@ use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Outcomes, Step, Then};
-use crate::command::{CommandContext, Server, done, help_lines};
+use crate::command::{CommandContext, Server, done};
 use crate::domain::key::DATABASES;
 use crate::domain::key::databases::Databases;
 use crate::domain::object::encode::member_bytes;
@@ -228,24 +228,19 @@ pub fn malloc_stats(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step
     done(Reply::Verbatim("Stats not supported for the current allocator".to_owned()))
 }
 
-/// `MEMORY HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "DOCTOR",
-            "    Report memory problems on this node.",
-            "MALLOC-STATS",
-            "    Show the allocator's statistics.",
-            "PURGE",
-            "    Ask the allocator to release unused memory.",
-            "STATS",
-            "    Show a breakdown of this node's memory usage.",
-            "USAGE <key> [SAMPLES <count>]",
-            "    Return the size in bytes of one replica of a key. SAMPLES has no effect.",
-        ],
-    )
-}
+/// The reply to `MEMORY HELP`.
+pub const HELP: &str = "\
+MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+DOCTOR
+    Report memory problems on this node.
+MALLOC-STATS
+    Show the allocator's statistics.
+PURGE
+    Ask the allocator to release unused memory.
+STATS
+    Show a breakdown of this node's memory usage.
+USAGE <key> [SAMPLES <count>]
+    Return the size in bytes of one replica of a key. SAMPLES has no effect.";
 
 #[cfg(test)]
 mod tests {

@@ -17,7 +17,7 @@ use super::phases::Phase;
 use super::redact::shown;
 use crate::command::arguments::{parse_integer, syntax_error, wrong_subcommand};
 use crate::command::step::Step;
-use crate::command::{CommandContext, Server, done, help_lines};
+use crate::command::{CommandContext, Server, done};
 use crate::coordinator::request::waits::Waits;
 use crate::dynamo::gossip::state::address;
 use crate::membership::view::View;
@@ -143,23 +143,18 @@ pub fn reset(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
-/// `SLOWLOG HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "GET [<count>]",
-            "    Return top <count> entries from the slowlog (default: 10, -1 mean all).",
-            "    Entries are made of:",
-            "    id, timestamp, time in microseconds, arguments array, client IP and port,",
-            "    client name",
-            "LEN",
-            "    Return the length of the slowlog.",
-            "RESET",
-            "    Reset the slowlog.",
-        ],
-    )
-}
+/// The reply to `SLOWLOG HELP`.
+pub const HELP: &str = "\
+SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+GET [<count>]
+    Return top <count> entries from the slowlog (default: 10, -1 mean all).
+    Entries are made of:
+    id, timestamp, time in microseconds, arguments array, client IP and port,
+    client name
+LEN
+    Return the length of the slowlog.
+RESET
+    Reset the slowlog.";
 
 #[cfg(test)]
 mod tests {

@@ -14,7 +14,7 @@ use crate::command::table::{Entry, Found, find, flag};
 use crate::command::types::stream::idempotency::LIMITS_OPTION;
 use crate::command::types::stream::producers::Idempotency;
 use crate::command::types::stream::read::Read;
-use crate::command::{CommandContext, failure, help_lines};
+use crate::command::{CommandContext, failure};
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{AccessPattern, Request};
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
@@ -201,36 +201,26 @@ fn combine(keys: Vec<Bytes>, replies: Vec<Bytes>, protocol: Protocol) -> Reply {
     }
 }
 
-/// `XGROUP HELP`
-pub fn xgroup_help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD <entries_read>]",
-            "    Create a consumer group. MKSTREAM creates the stream if it does not exist.",
-            "CREATECONSUMER <key> <groupname> <consumer>",
-            "    Create a consumer in a group.",
-            "DELCONSUMER <key> <groupname> <consumer>",
-            "    Remove a consumer and its pending entries.",
-            "DESTROY <key> <groupname>",
-            "    Remove a group.",
-            "SETID <key> <groupname> <id|$> [ENTRIESREAD <entries_read>]",
-            "    Set the last delivered ID of a group.",
-        ],
-    )
-}
+/// The reply to `XGROUP HELP`.
+pub const XGROUP_HELP: &str = "\
+XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD <entries_read>]
+    Create a consumer group. MKSTREAM creates the stream if it does not exist.
+CREATECONSUMER <key> <groupname> <consumer>
+    Create a consumer in a group.
+DELCONSUMER <key> <groupname> <consumer>
+    Remove a consumer and its pending entries.
+DESTROY <key> <groupname>
+    Remove a group.
+SETID <key> <groupname> <id|$> [ENTRIESREAD <entries_read>]
+    Set the last delivered ID of a group.";
 
-/// `XINFO HELP`
-pub fn xinfo_help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "CONSUMERS <key> <groupname>",
-            "    Show the consumers of a group.",
-            "GROUPS <key>",
-            "    Show the consumer groups of a stream.",
-            "STREAM <key> [FULL [COUNT <count>]]",
-            "    Show information about a stream.",
-        ],
-    )
-}
+/// The reply to `XINFO HELP`.
+pub const XINFO_HELP: &str = "\
+XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CONSUMERS <key> <groupname>
+    Show the consumers of a group.
+GROUPS <key>
+    Show the consumer groups of a stream.
+STREAM <key> [FULL [COUNT <count>]]
+    Show information about a stream.";
