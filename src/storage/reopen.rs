@@ -58,164 +58,72 @@ impl Reopenable {
     fn close(&self) -> Result<(), StorageError> {
         let Some(mut engine) = self.current.swap(None) else { return Ok(()) };
         let until = Instant::now() + REOPEN_TIMEOUT;
-        loop {
-            engine = match Arc::try_unwrap(engine) {
-                Ok(alone) => {
-                    drop(alone);
-                    return Ok(());
-                }
-                Err(shared) => shared,
-            };
+        while let Err(shared) = Arc::try_unwrap(engine) {
             if Instant::now() >= until {
-                self.current.store(Some(engine));
+                self.current.store(Some(shared));
                 return Err(StorageError::Poisoned);
             }
+            engine = shared;
             std::thread::sleep(Duration::from_millis(1));
         }
+        Ok(())
     }
 }
 
+/// Implements methods of [`Engine`] by calling the open engine through `$via`, with the same arguments.
+macro_rules! forward {
+    ($via:ident: $(fn $name:ident($($argument:ident: $kind:ty),*) $(-> $result:ty)?;)*) => { $(
+        fn $name(&self, $($argument: $kind),*) $(-> $result)? {
+            self.$via(|engine| engine.$name($($argument),*))
+        }
+    )* };
+}
+
 impl Engine for Reopenable {
-    fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.with(|engine| engine.get(space, key))
+    forward! { with:
+        fn get(space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
+        fn commit(writes: &[Write], sync: bool) -> Result<(), StorageError>;
+        fn sync() -> Result<(), StorageError>;
+        fn secure() -> Result<(), StorageError>;
+        fn scan(space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
+        fn derived(request: DerivedRequest<'_, '_>) -> Result<(), StorageError>;
+        fn scan_logged(visit: &mut Visit<'_>) -> Result<(), StorageError>;
+        fn value(apart: &BlobValue) -> Result<Option<Bytes>, StorageError>;
+        fn tidy() -> Result<(), StorageError>;
+        fn give_back() -> Result<(), StorageError>;
+        fn repair(report: &mut ReportLoss<'_>) -> Result<(), StorageError>;
+        fn check_table(id: u64) -> Result<Option<TableCheck>, StorageError>;
+        fn check_log_and_metadata() -> Result<u64, StorageError>;
+        fn is_value_intact(apart: &BlobRef) -> Result<bool, StorageError>;
+        fn snapshot() -> Result<Box<dyn ObjectSnapshot>, StorageError>;
     }
 
-    fn fetch_ahead(&self, keys: &[&[u8]]) -> Option<Pending> {
+    forward! { if_open:
+        fn can_commit_inline() -> bool;
+        fn is_full() -> bool;
+        fn is_behind() -> bool;
+        fn background() -> Background;
+        fn is_in_doubt() -> bool;
+        fn lacks_commits() -> bool;
+        fn expect_edit(key: &[u8]);
+        fn expects_edit(key: &[u8]) -> bool;
+        fn log_damage() -> LogDamage;
+        fn has_damage() -> bool;
+        fn table_ids() -> Vec<u64>;
+        fn disk_bytes() -> u64;
+        fn retained_bytes() -> u64;
         // If the engine is closed, the read itself reports the error.
-        self.if_open(|engine| engine.fetch_ahead(keys))
-    }
-
-    fn write_blobs_ahead(&self, record: &KeyValue, sync: bool) {
+        fn fetch_ahead(keys: &[&[u8]]) -> Option<Pending>;
         // If the engine is closed, the commit reports the error.
-        self.if_open(|engine| engine.write_blobs_ahead(record, sync));
-    }
-
-    fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
-        self.with(|engine| engine.commit(writes, sync))
-    }
-
-    fn can_commit_inline(&self) -> bool {
-        self.if_open(|engine| engine.can_commit_inline())
-    }
-
-    fn is_full(&self) -> bool {
-        self.if_open(|engine| engine.is_full())
-    }
-
-    fn is_behind(&self) -> bool {
-        self.if_open(|engine| engine.is_behind())
-    }
-
-    fn steer_compaction(&self, is_paused: bool, bytes_per_s: u64) {
+        fn write_blobs_ahead(record: &KeyValue, sync: bool);
         // The caller repeats this call, so a closed engine gets the setting after it reopens.
-        self.if_open(|engine| engine.steer_compaction(is_paused, bytes_per_s));
-    }
-
-    fn compact_all(&self) {
+        fn steer_compaction(is_paused: bool, bytes_per_s: u64);
         // A closed engine has nothing to merge.
-        self.if_open(|engine| engine.compact_all());
-    }
-
-    fn background(&self) -> Background {
-        self.if_open(|engine| engine.background())
-    }
-
-    fn sync(&self) -> Result<(), StorageError> {
-        self.with(|engine| engine.sync())
-    }
-
-    fn secure(&self) -> Result<(), StorageError> {
-        self.with(|engine| engine.secure())
-    }
-
-    fn is_in_doubt(&self) -> bool {
-        self.if_open(|engine| engine.is_in_doubt())
-    }
-
-    fn lacks_commits(&self) -> bool {
-        self.if_open(|engine| engine.lacks_commits())
-    }
-
-    fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        self.with(|engine| engine.scan(space, from, to, visit))
-    }
-
-    fn derived(&self, request: DerivedRequest<'_, '_>) -> Result<(), StorageError> {
-        self.with(|engine| engine.derived(request))
-    }
-
-    fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        self.with(|engine| engine.scan_logged(visit))
-    }
-
-    fn value(&self, apart: &BlobValue) -> Result<Option<Bytes>, StorageError> {
-        self.with(|engine| engine.value(apart))
-    }
-
-    fn expect_edit(&self, key: &[u8]) {
-        self.if_open(|engine| engine.expect_edit(key));
-    }
-
-    fn expects_edit(&self, key: &[u8]) -> bool {
-        self.if_open(|engine| engine.expects_edit(key))
-    }
-
-    fn replaced(&self, key: &[u8], old: &Bytes, new: Option<&Bytes>) {
+        fn compact_all();
         // A closed engine finds the unreferenced blobs when it reopens.
-        self.if_open(|engine| engine.replaced(key, old, new));
-    }
-
-    fn tidy(&self) -> Result<(), StorageError> {
-        self.with(|engine| engine.tidy())
-    }
-
-    fn give_back(&self) -> Result<(), StorageError> {
-        self.with(|engine| engine.give_back())
-    }
-
-    fn log_damage(&self) -> LogDamage {
-        self.if_open(|engine| engine.log_damage())
-    }
-
-    fn has_damage(&self) -> bool {
-        self.if_open(|engine| engine.has_damage())
-    }
-
-    fn repair(&self, report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
-        self.with(|engine| engine.repair(report))
-    }
-
-    fn table_ids(&self) -> Vec<u64> {
-        self.if_open(|engine| engine.table_ids())
-    }
-
-    fn check_table(&self, id: u64) -> Result<Option<TableCheck>, StorageError> {
-        self.with(|engine| engine.check_table(id))
-    }
-
-    fn mark_table_damaged(&self, id: u64) {
+        fn replaced(key: &[u8], old: &Bytes, new: Option<&Bytes>);
         // If the engine is closed, the next read or check of that table finds the damage again.
-        self.if_open(|engine| engine.mark_table_damaged(id));
-    }
-
-    fn check_log_and_metadata(&self) -> Result<u64, StorageError> {
-        self.with(|engine| engine.check_log_and_metadata())
-    }
-
-    fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
-        self.with(|engine| engine.is_value_intact(apart))
-    }
-
-    fn snapshot(&self) -> Result<Box<dyn ObjectSnapshot>, StorageError> {
-        self.with(|engine| engine.snapshot())
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        self.if_open(|engine| engine.disk_bytes())
-    }
-
-    fn retained_bytes(&self) -> u64 {
-        self.if_open(|engine| engine.retained_bytes())
+        fn mark_table_damaged(id: u64);
     }
 
     fn can_reopen(&self) -> bool {
