@@ -5,11 +5,8 @@
 
 use super::ciphers::default_provider;
 use super::credentials::{CaCertificates, TlsError, certificates, key};
-use super::verify::CaVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use super::verify::{AnyCertificate, CaVerifier};
+use rustls::{ClientConfig, Error, RootCertStore};
 use std::sync::Arc;
 
 /// The parts of a server's certificate that are verified.
@@ -35,9 +32,10 @@ pub fn config(
         ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().map_err(refused)?;
     let mut roots = RootCertStore::empty();
     let builder = match ca_file {
-        _ if verified == Verified::Nothing => builder
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider.signature_verification_algorithms))),
+        _ if verified == Verified::Nothing => {
+            let algorithms = provider.signature_verification_algorithms;
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate { algorithms }))
+        }
         Some(path) if verified == Verified::Name => {
             roots.add_parsable_certificates(certificates("--cacert", path)?);
             builder.with_root_certificates(roots)
@@ -60,43 +58,4 @@ pub fn config(
         }
         None => builder.with_no_client_auth(),
     }))
-}
-
-/// The verifier of `--insecure`.
-#[derive(Debug)]
-struct AnyCertificate(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }
