@@ -50,10 +50,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     };
     let mut pass = Pass::new(&mut first, &mut second, &selection)?;
     let (mut count, mut missing, mut extra, mut different, mut examples) = (0, 0_u64, 0_u64, 0_u64, Vec::new());
-    while let Some(Page { databases, is_of_target, mut keys }) = pass.next_page(&mut first, &mut second, &selection)? {
-        if is_of_target {
-            keys = first.absent(databases.0, &keys)?;
-        }
+    while let Some(Page { databases, is_of_target, keys }) = pass.next_page(&mut first, &mut second, &selection)? {
         let sized = if is_of_target { second.sized(databases.1, keys)? } else { first.sized(databases.0, keys)? };
         for (keys, bytes) in Source::batches(&sized) {
             pace.take(bytes);

@@ -294,7 +294,7 @@ impl Migration<'_> {
         self.round = (count(&dirty), since);
         for (database, keys) in dirty {
             for keys in Vec::from_iter(keys).chunks(1000) {
-                let mut sized = self.copier.source.sized(database, keys.to_vec())?;
+                let mut sized = self.copier.source.side().sized(database, keys.to_vec())?;
                 for (key, _) in sized.extract_if(.., |(_, bytes)| *bytes > LARGE_BYTES) {
                     if !self.is_waiting(database, &key) {
                         self.large.0.push_back((database, key, since.unwrap_or_else(Instant::now)));
@@ -367,17 +367,14 @@ impl Migration<'_> {
     /// Copies the differing keys of the next page, and returns them with their database. Returns `None` at the end.
     fn copy_page(&mut self, pass: &mut Pass) -> Result<Option<(u64, Vec<Bytes>)>, String> {
         let Copier { source, target, selection, .. } = &mut self.copier;
-        let Some(Page { databases: (database, _), is_of_target, mut keys }) =
+        let Some(Page { databases: (database, _), keys, .. }) =
             pass.next_page(source.side(), target.side(), selection)?
         else {
             return Ok(None);
         };
-        if is_of_target {
-            keys = source.absent(database, &keys)?;
-        }
         self.listed += keys.len();
         let mut differing = Vec::new();
-        for (keys, _) in Source::batches(&source.sized(database, keys)?) {
+        for (keys, _) in Source::batches(&source.side().sized(database, keys)?) {
             differing.extend(self.copier.copy(database, &keys, !self.is_fresh)?);
         }
         Ok(Some((database, differing)))
@@ -466,7 +463,7 @@ impl Migration<'_> {
     fn compare_witnesses(&mut self) -> Result<bool, String> {
         let mut are_equal = true;
         for (database, keys) in self.copier.witnesses.clone() {
-            let mut sized = self.copier.source.sized(database, keys.into_values().collect())?;
+            let mut sized = self.copier.source.side().sized(database, keys.into_values().collect())?;
             // One batch of the smallest keeps the pause short.
             sized.sort_by_key(|(_, bytes)| *bytes);
             let Some((keys, _)) = Source::batches(&sized).next() else { continue };

@@ -1,4 +1,4 @@
-//! A pass: lists the selected keys of a source, and then those of a target, one page at a time.
+//! A pass: lists the selected keys of a source, and then those that only a target has, one page at a time.
 
 use super::selection::Selection;
 use super::side::{Cursor, Side};
@@ -46,6 +46,9 @@ impl Pass {
                 // A scan may return a key twice.
                 keys.sort_unstable();
                 keys.dedup();
+                if is_of_target {
+                    keys = source.absent(databases.0, &keys)?;
+                }
                 return Ok(Some(Page { databases, is_of_target, keys }));
             }
             self.scans.pop();

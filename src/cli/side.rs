@@ -1,6 +1,7 @@
 //! One side of a comparison or a migration: a server whose keys can be listed and read.
 
 use super::cluster::{Cluster, RetryBudget};
+use super::connection::encode;
 use super::dump::Dumped;
 use super::progress::shown;
 use crate::command::rdb::file_reader::{Unsupported, read_record};
@@ -10,9 +11,10 @@ use crate::command::script::catalog;
 use crate::domain::collection::Held;
 use crate::domain::key::DATABASES;
 use crate::resp::reply::Reply;
+use crate::util::inline;
 use bytes::Bytes;
-use std::collections::BTreeSet;
-use std::io::BufReader;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufReader};
 
 /// The maximum size of one pipeline. Its requests must fit into the socket's buffer, because replies are read only
 /// after all requests have been sent.
@@ -53,6 +55,16 @@ pub struct Cursor {
     pub position: Option<String>,
 }
 
+/// The code of function libraries by name. A name has several versions if the shards of a cluster disagree.
+pub type Libraries = BTreeMap<Bytes, BTreeSet<Bytes>>;
+
+/// Returns the name in a library's first line, which looks like `#!lua name=mylib`.
+pub fn library_name(code: &Bytes) -> Bytes {
+    let line = code.slice_ref(code.split(|byte| *byte == b'\n').next().unwrap_or_default());
+    let name = |word: Bytes| word.get(..5)?.eq_ignore_ascii_case(b"name=").then(|| word.slice(5..));
+    inline::split(&line).into_iter().flatten().find_map(name).unwrap_or(line)
+}
+
 /// A server whose keys can be listed and read. Each method retries for as long as the operator allows.
 pub trait Side {
     /// The databases that may have keys.
@@ -63,6 +75,14 @@ pub trait Side {
 
     /// The values of keys, in the same order.
     fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String>;
+
+    /// Returns the keys that do not exist.
+    fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String>;
+
+    /// Returns the keys with their approximate sizes, which are 0 if the server does not report them.
+    fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String>;
+
+    fn libraries(&mut self) -> Result<Libraries, String>;
 }
 
 /// Splits items into runs whose sizes add up to at most `bytes_max`. A larger item is a run of its own.
@@ -134,6 +154,28 @@ impl Cluster {
         }
         Ok(Ok(()))
     }
+
+    /// Sends a command for each key, and returns the replies as numbers.
+    fn ask_each(&mut self, database: u64, command: &[&[u8]], keys: &[Bytes]) -> Result<Vec<i64>, String> {
+        let Ok(database) = index(database) else { return Ok(vec![0; keys.len()]) };
+        let mut numbers = Vec::with_capacity(keys.len());
+        for keys in pipelines(keys) {
+            let requests: Vec<Vec<&[u8]>> = keys.iter().map(|key| [command, &[&key[..]]].concat()).collect();
+            let (connection, mut encoded) = (self.connection(database)?, Vec::new());
+            requests.iter().for_each(|request| encode(&mut encoded, request));
+            let replies: io::Result<Vec<Reply>> =
+                connection.send(&encoded).and_then(|()| keys.iter().map(|_| connection.receive()).collect());
+            let replies = replies.map_err(|error| self.fail_over(&error)).unwrap_or_default();
+            for (at, request) in requests.iter().enumerate() {
+                numbers.push(match replies.get(at) {
+                    // A single call retries for as long as the operator allows.
+                    None | Some(Reply::Error(_)) => self.call(database, request)?.integer(),
+                    Some(reply) => reply.integer(),
+                });
+            }
+        }
+        Ok(numbers)
+    }
 }
 
 pub fn index(database: u64) -> Result<u8, String> {
@@ -142,24 +184,41 @@ pub fn index(database: u64) -> Result<u8, String> {
     })
 }
 
+/// The other side may have more databases than Dynamis. They count as empty here.
 impl Side for Cluster {
     fn databases(&mut self) -> Result<BTreeSet<u64>, String> {
         Ok((0..DATABASES.into()).collect())
     }
 
     fn page(&mut self, database: u64, cursor: &mut Cursor) -> Result<Option<Vec<Bytes>>, String> {
+        let Ok(database) = index(database) else { return Ok(None) };
         if cursor.position.as_deref() == Some("0") {
             return Ok(None);
         }
-        let page = self.call(index(database)?, &["DYN.SCAN", cursor.position.as_deref().unwrap_or("0")])?;
+        let page = self.call(database, &["DYN.SCAN", cursor.position.as_deref().unwrap_or("0")])?;
         let [next, _, listed] = page.items() else { return Err("the reply to DYN.SCAN is malformed".to_owned()) };
         cursor.position = Some(next.to_text());
         Ok(Some(listed.items().iter().step_by(2).map(Reply::bulk).collect()))
     }
 
     fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String> {
+        let Ok(database) = index(database) else { return Ok(keys.iter().map(Value::absent).collect()) };
         let mut values = Vec::with_capacity(keys.len());
-        self.read_each(index(database)?, keys, false, &mut |value| (values.push(value), Ok(())).1)?;
+        self.read_each(database, keys, false, &mut |value| (values.push(value), Ok(())).1)?;
         Ok(values)
+    }
+
+    fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String> {
+        let found = keys.iter().zip(self.ask_each(database, &[b"EXISTS"], keys)?);
+        Ok(found.filter(|(_, count)| *count == 0).map(|(key, _)| key.clone()).collect())
+    }
+
+    fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String> {
+        let sizes = self.ask_each(database, &[b"MEMORY", b"USAGE"], &keys)?;
+        Ok(keys.into_iter().zip(sizes).map(|(key, bytes)| (key, bytes.max(0) as usize)).collect())
+    }
+
+    fn libraries(&mut self) -> Result<Libraries, String> {
+        Ok(self.functions()?.into_iter().map(|code| (library_name(&code), BTreeSet::from([code]))).collect())
     }
 }

@@ -12,7 +12,7 @@ pub mod writing;
 use super::cluster::RetryBudget;
 use super::connection::{Connection, Endpoint, encode, is_permanent};
 use super::progress::shown;
-use super::side::{Cursor, Side, Value, pipelines, runs};
+use super::side::{Cursor, Libraries, Side, Value, library_name, pipelines, runs};
 use crate::command::rdb::file_reader::{Unsupported, read_payload};
 use crate::command::rdb::libraries;
 use crate::command::rdb::module::format::Problem;
@@ -21,7 +21,6 @@ use crate::domain::collection::{Collection, Held, Kind};
 use crate::domain::key::{DATABASES, slot};
 use crate::resp::reply::Reply;
 use crate::runtime::env::wall_ms;
-use crate::util::inline;
 use bytes::Bytes;
 use history::History;
 use parking_lot::Mutex;
@@ -45,16 +44,6 @@ const REREADS_MAX: usize = 32;
 
 /// The most bytes of function libraries that are read from one server.
 const LIBRARY_BYTES_MAX: usize = 256 << 20;
-
-/// The code of function libraries by name. A name has several versions if the shards of a cluster disagree.
-pub type Libraries = BTreeMap<Bytes, BTreeSet<Bytes>>;
-
-/// Returns the name in a library's first line, which looks like `#!lua name=mylib`.
-pub fn library_name(code: &Bytes) -> Bytes {
-    let line = code.slice_ref(code.split(|byte| *byte == b'\n').next().unwrap_or_default());
-    let name = |word: Bytes| word.get(..5)?.eq_ignore_ascii_case(b"name=").then(|| word.slice(5..));
-    inline::split(&line).into_iter().flatten().find_map(name).unwrap_or(line)
-}
 
 /// Converts an error reply to an I/O error, which is [permanent](is_permanent) unless the server's state is transient.
 pub fn refusal(line: String) -> io::Error {
@@ -254,18 +243,6 @@ impl Source {
         })
     }
 
-    /// Returns the function libraries of all primaries. A server before Redis 7 has none.
-    pub fn libraries(&mut self) -> Result<Libraries, String> {
-        let mut all = Libraries::new();
-        for (_, reply) in self.ask_all(&["FUNCTION", "DUMP"])? {
-            let Reply::Bulk(payload) = reply else { continue };
-            for code in libraries::open(&payload, LIBRARY_BYTES_MAX)? {
-                all.entry(library_name(&code)).or_default().insert(code);
-            }
-        }
-        Ok(all)
-    }
-
     /// Sends `commands` for each key to the key's primary, and returns the replies for each key. A key has no replies
     /// if the database does not exist.
     fn exchange(&mut self, database: u64, keys: &[Bytes], commands: Commands) -> Result<Vec<Vec<Reply>>, String> {
@@ -312,25 +289,7 @@ impl Source {
         }
     }
 
-    /// Returns the keys that do not exist.
-    pub fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String> {
-        let found = keys.iter().zip(self.exchange(database, keys, |_| &[&["EXISTS"]])?);
-        Ok(found
-            .filter(|(_, replies)| replies.iter().all(|reply| reply.integer() == 0))
-            .map(|(key, _)| key.clone())
-            .collect())
-    }
-
-    /// Returns the keys with their approximate sizes, which are 0 if the server does not report them.
-    pub fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String> {
-        let all = self.exchange(database, &keys, |_| &[&["MEMORY", "USAGE"]])?;
-        Ok(keys
-            .into_iter()
-            .zip(all.iter().map(|replies| replies.first().map_or(0, Reply::integer).max(0) as usize))
-            .collect())
-    }
-
-    /// Splits [sized](Source::sized) keys into batches that can be read at once, each with its size.
+    /// Splits [sized](Side::sized) keys into batches that can be read at once, each with its size.
     pub fn batches(sized: &[(Bytes, usize)]) -> impl Iterator<Item = (Vec<Bytes>, usize)> {
         runs(sized, BATCH_BYTES_MAX, |(key, bytes)| key.len() + bytes)
             .map(|run| (run.iter().map(|(key, _)| key.clone()).collect(), run.iter().map(|(_, bytes)| bytes).sum()))
@@ -420,6 +379,34 @@ impl Side for Source {
 
     fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String> {
         self.read_values(database, keys, REREADS_MAX)
+    }
+
+    fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String> {
+        let found = keys.iter().zip(self.exchange(database, keys, |_| &[&["EXISTS"]])?);
+        Ok(found
+            .filter(|(_, replies)| replies.iter().all(|reply| reply.integer() == 0))
+            .map(|(key, _)| key.clone())
+            .collect())
+    }
+
+    fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String> {
+        let all = self.exchange(database, &keys, |_| &[&["MEMORY", "USAGE"]])?;
+        Ok(keys
+            .into_iter()
+            .zip(all.iter().map(|replies| replies.first().map_or(0, Reply::integer).max(0) as usize))
+            .collect())
+    }
+
+    fn libraries(&mut self) -> Result<Libraries, String> {
+        let mut all = Libraries::new();
+        for (_, reply) in self.ask_all(&["FUNCTION", "DUMP"])? {
+            // A server before Redis 7 has no libraries.
+            let Reply::Bulk(payload) = reply else { continue };
+            for code in libraries::open(&payload, LIBRARY_BYTES_MAX)? {
+                all.entry(library_name(&code)).or_default().insert(code);
+            }
+        }
+        Ok(all)
     }
 }
 

@@ -91,7 +91,7 @@ impl Copier<'_> {
     /// Copies any number of keys.
     pub fn copy_all(&mut self, keys: Keys, compares: bool) -> Result<(), String> {
         for (database, keys) in keys {
-            let sized = self.source.sized(database, keys.into_iter().collect())?;
+            let sized = self.source.side().sized(database, keys.into_iter().collect())?;
             Source::batches(&sized).try_for_each(|(keys, _)| self.copy(database, &keys, compares).map(drop))?;
         }
         Ok(())
@@ -197,7 +197,7 @@ impl Copier<'_> {
         if !self.copies_functions() {
             return Ok(());
         }
-        let found = self.source.libraries().map_err(failed)?;
+        let found = self.source.side().libraries().map_err(failed)?;
         if let Some((name, _)) = found.iter().find(|(_, versions)| versions.len() > 1) {
             let why = format!("the shards have different versions of the library {}", shown(name));
             return if is_final { Err(format!("{why}; load the same one on all of them")) } else { Ok(()) };

@@ -3,7 +3,8 @@
 use super::copier::Copier;
 use crate::cli::connection::Endpoint;
 use crate::cli::progress::notice;
-use crate::cli::side::Cursor;
+use crate::cli::selection::Selection;
+use crate::cli::side::{Cursor, Side};
 use crate::cli::source;
 
 /// Counting stops at this number of keys, which takes a few seconds.
@@ -36,10 +37,12 @@ pub fn is_way_back(sources: &[Endpoint], targets: &[Endpoint]) -> Result<bool, S
 
 /// Returns whether the selected part of the target is empty. Fails if it is not, unless it may be mirrored.
 pub fn check_target(copier: &mut Copier<'_>, (from, to): (&str, &str), mirrors: bool) -> Result<bool, String> {
-    let present = count(copier, true, COUNTED_MAX)?;
-    let is_empty = present == 0 && !(copier.copies_functions() && copier.target.has_functions()?);
-    let wanted = count(copier, false, if is_empty { 1 } else { COUNTED_MAX })?;
-    copier.selection.warn_if_none(wanted as u64, from);
+    let selection = &copier.selection;
+    let present = count(copier.target.side(), selection, |at| selection.has_target(at), COUNTED_MAX)?;
+    let is_empty = present == 0 && (!copier.copies_functions() || copier.target.side().libraries()?.is_empty());
+    let limit = if is_empty { 1 } else { COUNTED_MAX };
+    let wanted = count(copier.source.side(), selection, |at| selection.target(at).is_some(), limit)?;
+    selection.warn_if_none(wanted as u64, from);
     if is_empty {
         return Ok(true);
     }
@@ -61,26 +64,22 @@ pub fn check_target(copier: &mut Copier<'_>, (from, to): (&str, &str), mirrors: 
     }
 }
 
-/// Counts the selected keys of one end, and stops once it has found `limit`.
+/// Counts the matching keys in the selected databases of one end, and stops once it has found `limit`.
 fn count(
-    Copier { source, target, selection, .. }: &mut Copier<'_>,
-    is_of_target: bool,
+    side: &mut dyn Side,
+    selection: &Selection,
+    is_selected: impl Fn(u64) -> bool,
     limit: usize,
 ) -> Result<usize, String> {
-    let (mut databases, mut total) = (if is_of_target { target.side() } else { source.side() }.databases()?, 0);
-    databases.retain(|at| if is_of_target { selection.has_target(*at) } else { selection.target(*at).is_some() });
-    for database in databases {
+    let mut total = 0;
+    for database in side.databases()?.into_iter().filter(|database| is_selected(*database)) {
         let mut cursor = Cursor::default();
         while total < limit
-            && let Some(mut keys) =
-                if is_of_target { target.side() } else { source.side() }.page(database, &mut cursor)?
+            && let Some(mut keys) = side.page(database, &mut cursor)?
         {
             keys.retain(|key| selection.matches(key));
             // A scan also lists keys that have just been flushed.
-            total += match is_of_target {
-                true => target.count(database, &keys)?,
-                false => keys.len() - source.absent(database, &keys)?.len(),
-            };
+            total += keys.len() - side.absent(database, &keys)?.len();
         }
     }
     Ok(total)

@@ -2,7 +2,6 @@
 
 use crate::cli::loader::steps::Outcome;
 use crate::cli::side::Side;
-use crate::cli::source::Libraries;
 use crate::command::rdb::record::Record;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -14,14 +13,6 @@ pub const SHORT_WAIT: Duration = Duration::from_secs(3);
 /// The end that is read. It adds what it learns to the migration's [changes](super::changes::Changes).
 pub trait SourceEnd {
     fn side(&mut self) -> &mut dyn Side;
-
-    /// Returns the keys that do not exist.
-    fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String>;
-
-    /// Returns the keys with their approximate sizes.
-    fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String>;
-
-    fn libraries(&mut self) -> Result<Libraries, String>;
 
     /// Starts or continues to follow the changes.
     fn watch(&mut self) -> Result<(), String>;
@@ -66,9 +57,6 @@ pub type Write<'a> = (&'a Record, Option<Record>);
 pub trait TargetEnd {
     fn side(&mut self) -> &mut dyn Side;
 
-    /// The number of these keys that exist.
-    fn count(&mut self, database: u64, keys: &[Bytes]) -> Result<usize, String>;
-
     /// Replaces or deletes keys, and returns an outcome for each. After [`Outcome::Refused`], the key does not exist.
     fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String>;
 
@@ -76,8 +64,6 @@ pub trait TargetEnd {
     fn kind_of_refused(&self, _record: &Record, _error: &str) -> Option<&'static str> {
         None
     }
-
-    fn has_functions(&mut self) -> Result<bool, String>;
 
     /// Replaces all function libraries with these sources.
     fn set_functions(&mut self, wanted: &BTreeSet<Bytes>) -> Result<(), String>;

@@ -4,14 +4,10 @@ use super::changes::contains;
 use super::ends::{SHORT_WAIT, SourceEnd};
 use super::listener::Shared;
 use crate::cli::cluster::Cluster;
-use crate::cli::connection::{Endpoint, encode};
+use crate::cli::connection::Endpoint;
 use crate::cli::pace::Pace;
-use crate::cli::side::{Cursor, Side, Value, index, pipelines};
-use crate::cli::source::{Libraries, library_name};
-use crate::resp::reply::Reply;
+use crate::cli::side::{Side, index};
 use bytes::Bytes;
-use std::collections::BTreeSet;
-use std::io;
 use std::time::{Duration, Instant};
 
 /// While a node fails, changes are reported as missed once a second. A pass starts when that has stopped for this long.
@@ -54,66 +50,11 @@ impl FromDynamis {
         }
         Ok(status.to_text() == "complete")
     }
-
-    /// Sends a command for each key, and returns the replies as numbers.
-    fn ask_each(&mut self, database: u64, command: &[&[u8]], keys: &[Bytes]) -> Result<Vec<i64>, String> {
-        let Ok(database) = index(database) else { return Ok(vec![0; keys.len()]) };
-        let mut numbers = Vec::with_capacity(keys.len());
-        for keys in pipelines(keys) {
-            let requests: Vec<Vec<&[u8]>> = keys.iter().map(|key| [command, &[&key[..]]].concat()).collect();
-            let (connection, mut encoded) = (self.cluster.connection(database)?, Vec::new());
-            requests.iter().for_each(|request| encode(&mut encoded, request));
-            let replies: io::Result<Vec<Reply>> =
-                connection.send(&encoded).and_then(|()| keys.iter().map(|_| connection.receive()).collect());
-            let replies = replies.map_err(|error| self.cluster.fail_over(&error)).unwrap_or_default();
-            for (at, request) in requests.iter().enumerate() {
-                numbers.push(match replies.get(at) {
-                    // A single call retries for as long as the operator allows.
-                    None | Some(Reply::Error(_)) => self.cluster.call(database, request)?.integer(),
-                    Some(reply) => reply.integer(),
-                });
-            }
-        }
-        Ok(numbers)
-    }
-}
-
-/// The target may have more databases than Dynamis. They count as empty here.
-impl Side for FromDynamis {
-    fn databases(&mut self) -> Result<BTreeSet<u64>, String> {
-        self.cluster.databases()
-    }
-
-    fn page(&mut self, database: u64, cursor: &mut Cursor) -> Result<Option<Vec<Bytes>>, String> {
-        if index(database).is_ok() { self.cluster.page(database, cursor) } else { Ok(None) }
-    }
-
-    fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String> {
-        if index(database).is_ok() {
-            self.cluster.read(database, keys)
-        } else {
-            Ok(keys.iter().map(Value::absent).collect())
-        }
-    }
 }
 
 impl SourceEnd for FromDynamis {
     fn side(&mut self) -> &mut dyn Side {
-        self
-    }
-
-    fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String> {
-        let found = keys.iter().zip(self.ask_each(database, &[b"EXISTS"], keys)?);
-        Ok(found.filter(|(_, count)| *count == 0).map(|(key, _)| key.clone()).collect())
-    }
-
-    fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String> {
-        let sizes = self.ask_each(database, &[b"MEMORY", b"USAGE"], &keys)?;
-        Ok(keys.into_iter().zip(sizes).map(|(key, bytes)| (key, bytes.max(0) as usize)).collect())
-    }
-
-    fn libraries(&mut self) -> Result<Libraries, String> {
-        Ok(self.cluster.functions()?.into_iter().map(|code| (library_name(&code), BTreeSet::from([code]))).collect())
+        &mut self.cluster
     }
 
     fn watch(&mut self) -> Result<(), String> {

@@ -4,9 +4,8 @@ use super::ends::{SHORT_WAIT, SourceEnd};
 use super::listener::{self, Offsets, Shared};
 use crate::cli::connection::Endpoint;
 use crate::cli::side::Side;
+use crate::cli::source::Source;
 use crate::cli::source::identity::require_one_data_set;
-use crate::cli::source::{Libraries, Source};
-use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
@@ -31,18 +30,6 @@ impl FromRedis {
 impl SourceEnd for FromRedis {
     fn side(&mut self) -> &mut dyn Side {
         &mut self.servers
-    }
-
-    fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String> {
-        self.servers.absent(database, keys)
-    }
-
-    fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String> {
-        self.servers.sized(database, keys)
-    }
-
-    fn libraries(&mut self) -> Result<Libraries, String> {
-        self.servers.libraries()
     }
 
     fn watch(&mut self) -> Result<(), String> {

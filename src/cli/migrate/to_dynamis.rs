@@ -5,7 +5,7 @@ use crate::cli::cluster::Cluster;
 use crate::cli::difference;
 use crate::cli::loader::steps::{self, Outcome};
 use crate::cli::loader::{BATCH_KEYS_MAX, writer};
-use crate::cli::side::{Side, index, pipelines};
+use crate::cli::side::{Side, index};
 use crate::command::rdb::libraries;
 use crate::command::rdb::record::Record;
 use crate::domain::collection::{Held, Kind};
@@ -38,14 +38,6 @@ impl TargetEnd for ToDynamis {
         &mut self.0
     }
 
-    fn count(&mut self, database: u64, keys: &[Bytes]) -> Result<usize, String> {
-        let mut total = 0;
-        for keys in pipelines(keys) {
-            total += self.0.call(index(database)?, &[&[Bytes::from("EXISTS")], keys].concat())?.integer() as usize;
-        }
-        Ok(total)
-    }
-
     fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String> {
         let (database, mut outcomes) = (index(database)?, vec![Outcome::InDoubt; writes.len()]);
         let (small, large): (Vec<usize>, Vec<usize>) =
@@ -62,10 +54,6 @@ impl TargetEnd for ToDynamis {
         // The copier has left out what Dynamis cannot store, so any refusal ends the migration.
         let strict = |outcome| if let Outcome::Refused(line) = outcome { Outcome::Fatal(line) } else { outcome };
         Ok(outcomes.into_iter().map(strict).collect())
-    }
-
-    fn has_functions(&mut self) -> Result<bool, String> {
-        Ok(!self.0.functions()?.is_empty())
     }
 
     fn set_functions(&mut self, wanted: &BTreeSet<Bytes>) -> Result<(), String> {

@@ -92,10 +92,6 @@ impl TargetEnd for ToRedis {
         &mut self.servers
     }
 
-    fn count(&mut self, database: u64, keys: &[Bytes]) -> Result<usize, String> {
-        Ok(keys.len() - self.servers.absent(database, keys)?.len())
-    }
-
     fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String> {
         let (keys, requests): (Vec<Bytes>, Vec<Requests>) =
             writes.iter().map(|(record, _)| (record.key.clone(), self.requests(record))).unzip();
@@ -117,10 +113,6 @@ impl TargetEnd for ToRedis {
             Some(Kind::Stream) => Some("streams"),
             _ => (record.field_deadlines() > 0).then_some("field-expiry"),
         }
-    }
-
-    fn has_functions(&mut self) -> Result<bool, String> {
-        Ok(!self.servers.libraries()?.is_empty())
     }
 
     fn set_functions(&mut self, wanted: &BTreeSet<Bytes>) -> Result<(), String> {
