@@ -9,40 +9,47 @@ use super::repository::Repository;
 use super::segment::{Entry, SegmentReader, open_data};
 use crate::command::rdb::file_reader::Item;
 
+/// The entries of a segment or a run, in storage order.
+type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
+
 struct Run<'a> {
-    segments: &'a [Segment],
-    reader: Option<Entries<'a>>,
     head: Option<Entry>,
+    rest: Entries<'a>,
 }
 
 pub struct Merge<'a> {
-    repository: &'a Repository,
-    reads_data: bool,
-    damage: Option<&'a Damage>,
     /// The runs, newest first.
     runs: Vec<Run<'a>>,
 }
 
 impl<'a> Merge<'a> {
-    /// Starts a merge. The entries have records only if `reads_data` is set.
-    pub fn new(repository: &'a Repository, segments: &'a [Segment], reads_data: bool) -> Merge<'a> {
-        let runs = segments.chunk_by(|a, b| a.backup == b.backup).rev().map(|segments| Run {
-            segments,
-            reader: None,
-            head: None,
-        });
-        Merge { repository, reads_data, damage: None, runs: runs.collect() }
+    /// Starts a merge of the indexes, whose entries have no records.
+    pub fn new(repository: &'a Repository, segments: &'a [Segment]) -> Merge<'a> {
+        Merge::of(segments, move |segment| indexed(repository, segment, false))
     }
 
     /// Starts a merge of all files that are not damaged. An entry has no record if its newest value is lost.
     pub fn salvaging(repository: &'a Repository, segments: &'a [Segment], damage: &'a Damage) -> Merge<'a> {
-        Merge { damage: Some(damage), ..Merge::new(repository, segments, true) }
+        Merge::of(segments, move |segment| intact_entries(repository, segment, damage))
+    }
+
+    fn of(segments: &'a [Segment], open: impl Fn(&'a Segment) -> Result<Entries<'a>, String> + Copy + 'a) -> Merge<'a> {
+        let entries = move |segment: &'a Segment| -> Entries<'a> {
+            open(segment).unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
+        };
+        let mut runs = Vec::new();
+        for run in segments.chunk_by(|a, b| a.backup == b.backup).rev() {
+            runs.push(Run { head: None, rest: Box::new(run.iter().flat_map(entries)) });
+        }
+        Merge { runs }
     }
 
     /// The next key that has not been deleted.
     pub fn next_entry(&mut self) -> Result<Option<Entry>, String> {
         loop {
-            self.fill_heads()?;
+            for run in self.runs.iter_mut().filter(|run| run.head.is_none()) {
+                run.head = run.rest.next().transpose()?;
+            }
             let heads = self.runs.iter_mut().map(|run| &mut run.head).filter(|head| head.is_some());
             // Among equal keys, `min_by` picks the first, which comes from the newest run.
             let least =
@@ -54,32 +61,7 @@ impl<'a> Merge<'a> {
             }
         }
     }
-
-    fn fill_heads(&mut self) -> Result<(), String> {
-        for run in &mut self.runs {
-            while run.head.is_none() {
-                let reader = match &mut run.reader {
-                    Some(reader) => reader,
-                    None => match run.segments.split_off_first() {
-                        Some(segment) => run.reader.insert(match self.damage {
-                            Some(damage) => intact_entries(self.repository, segment, damage)?,
-                            None => indexed(self.repository, segment, self.reads_data)?,
-                        }),
-                        None => break,
-                    },
-                };
-                run.head = reader.next().transpose()?;
-                if run.head.is_none() {
-                    run.reader = None;
-                }
-            }
-        }
-        Ok(())
-    }
 }
-
-/// The entries of a segment, in storage order.
-type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
 
 /// Reads a segment's index, and its data file if `reads_data` is set.
 fn indexed<'a>(repository: &'a Repository, segment: &'a Segment, reads_data: bool) -> Result<Entries<'a>, String> {

@@ -65,7 +65,7 @@ fn digest(reply: &Reply) -> Option<Digest> {
 pub fn back_up(shared: &Shared<'_>, cluster: &mut Cluster, part: Part) -> Result<(), String> {
     let from = part.unread.as_ref().and_then(|token| u64::from_str_radix(token, 16).ok()).unwrap_or(0);
     let earlier: Vec<Segment> = part.segments.iter().filter(|segment| segment.backup != shared.id).cloned().collect();
-    let mut earlier = Merge::new(shared.repository, &earlier, false);
+    let mut earlier = Merge::new(shared.repository, &earlier);
     let mut next_old = move || loop {
         match earlier.next_entry() {
             Ok(Some(entry)) if entry.key.token < from => {}

@@ -106,7 +106,7 @@ impl Verifier<'_> {
 
     /// Returns whether a part has as many keys as its manifest says.
     fn check_count(&mut self, manifest: &Manifest, part: &Part) -> Result<bool, String> {
-        let (mut entries, mut keys) = (Merge::new(self.repository, &part.segments, false), 0);
+        let (mut entries, mut keys) = (Merge::new(self.repository, &part.segments), 0);
         while entries.next_entry()?.is_some() {
             keys += 1;
         }
