@@ -25,25 +25,14 @@ const STABLE_MIN: u32 = 6;
 const FAILURES_MAX: u32 = 20;
 
 /// The parsed reply of `DYN.RING CHANGE`.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq)]
 struct Change {
     version: i64,
     state: String,
     reason: String,
     waits_for: Vec<String>,
-    members: Vec<Member>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Member {
-    address: String,
-    partitions: u64,
-    partitions_done: u64,
-    bytes: u64,
-    bytes_done: u64,
-    bytes_per_s: u64,
-    to_hand_over: u64,
-    trouble: String,
+    /// The progress of each node, as names and values.
+    members: Vec<Reply>,
 }
 
 /// Shows how the cluster of the node at `address` changes, and returns when its ring is stable.
@@ -108,25 +97,12 @@ fn ask(connection: &mut Option<Connection>, endpoint: &Endpoint) -> io::Result<C
 }
 
 fn change(reply: &Reply) -> Change {
-    let member = |member: &Reply| {
-        let count = |name: &str| member.field(name).integer().unsigned_abs();
-        Member {
-            address: member.field("address").to_text(),
-            partitions: count("partitions"),
-            partitions_done: count("partitions-done"),
-            bytes: count("bytes"),
-            bytes_done: count("bytes-done"),
-            bytes_per_s: count("bytes-per-s"),
-            to_hand_over: count("partitions-to-hand-over"),
-            trouble: member.field("trouble").to_text(),
-        }
-    };
     Change {
         version: reply.field("version").integer(),
         state: reply.field("state").to_text(),
         reason: reply.field("reason").to_text(),
         waits_for: reply.field("waits-for").items().iter().map(Reply::to_text).collect(),
-        members: reply.field("members").items().iter().map(member).collect(),
+        members: reply.field("members").items().to_vec(),
     }
 }
 
@@ -139,22 +115,22 @@ impl Change {
     }
 }
 
-impl Member {
-    fn line(&self) -> String {
-        let mib = |bytes: u64| bytes >> 20;
-        let copied = format!(
-            "{} of {} partitions, {} of about {} MiB, {} MiB/s",
-            self.partitions_done,
-            self.partitions,
-            mib(self.bytes_done),
-            mib(self.bytes),
-            mib(self.bytes_per_s)
-        );
-        let handed =
-            if self.to_hand_over > 0 { format!(", {} to hand over", self.to_hand_over) } else { String::new() };
-        let trouble = if self.trouble.is_empty() { String::new() } else { format!("; {}", self.trouble) };
-        format!("{copied}{handed}{trouble}")
-    }
+fn address_of(member: &Reply) -> String {
+    member.field("address").to_text()
+}
+
+fn count(member: &Reply, name: &str) -> u64 {
+    member.field(name).integer().unsigned_abs()
+}
+
+fn progress_line(member: &Reply) -> String {
+    let [done, partitions, to_hand_over] =
+        ["partitions-done", "partitions", "partitions-to-hand-over"].map(|name| count(member, name));
+    let [mib_done, mib, mib_per_s] = ["bytes-done", "bytes", "bytes-per-s"].map(|name| count(member, name) >> 20);
+    let handed = if to_hand_over > 0 { format!(", {to_hand_over} to hand over") } else { String::new() };
+    let trouble = member.field("trouble").to_text();
+    let trouble = if trouble.is_empty() { trouble } else { format!("; {trouble}") };
+    format!("{done} of {partitions} partitions, {mib_done} of about {mib} MiB, {mib_per_s} MiB/s{handed}{trouble}")
 }
 
 /// The state of the display.
@@ -182,7 +158,7 @@ impl Shown {
         self.last = change.clone();
         let Some((bars, head)) = &self.bars else {
             println!("{}", change.headline());
-            change.members.iter().for_each(|member| println!("  {}: {}", member.address, member.line()));
+            change.members.iter().for_each(|member| println!("  {}: {}", address_of(member), progress_line(member)));
             return;
         };
         head.set_message(change.headline());
@@ -191,18 +167,18 @@ impl Shown {
         let style = ProgressStyle::with_template("{prefix:22} [{bar:30}] {msg}")
             .unwrap_or_else(|_| ProgressStyle::default_bar());
         for member in &change.members {
-            let bar = self.members.entry(member.address.clone()).or_insert_with(|| {
+            let bar = self.members.entry(address_of(member)).or_insert_with(|| {
                 let bar = bars.add(ProgressBar::new(1));
                 bar.set_style(style.clone());
-                bar.set_prefix(member.address.clone());
+                bar.set_prefix(address_of(member));
                 bar
             });
-            bar.set_length(member.partitions.max(1));
-            bar.set_position(member.partitions_done);
-            bar.set_message(member.line());
+            bar.set_length(count(member, "partitions").max(1));
+            bar.set_position(count(member, "partitions-done"));
+            bar.set_message(progress_line(member));
         }
         for (address, bar) in &self.members {
-            if !change.members.iter().any(|member| member.address == *address) {
+            if !change.members.iter().any(|member| address_of(member) == *address) {
                 bar.set_position(bar.length().unwrap_or(1));
                 bar.set_message("done");
             }
@@ -230,6 +206,6 @@ mod tests {
                      $7\r\nmembers\r\n*1\r\n*4\r\n$7\r\naddress\r\n$3\r\na:1\r\n$15\r\npartitions-done\r\n:7\r\n";
         let read = change(&read_reply(&mut reply.as_bytes(), &mut Vec::new()).unwrap());
         assert_eq!((read.version, read.headline()), (3, "copying: a:1".to_owned()));
-        assert_eq!((read.members[0].address.as_str(), read.members[0].partitions_done), ("a:1", 7));
+        assert_eq!((address_of(&read.members[0]), count(&read.members[0], "partitions-done")), ("a:1".to_owned(), 7));
     }
 }
