@@ -236,20 +236,13 @@ impl Config {
 
     /// Returns a copy of these settings with the `[[database]]` table for `index` applied, if there is one.
     pub fn for_database(&self, index: u8) -> Config {
-        let Some(database) = self.databases.iter().find(|database| database.index == index) else {
-            return self.clone();
-        };
-        Config {
-            n: database.n.unwrap_or(self.n),
-            r: database.r.unwrap_or(self.r),
-            w: database.w.unwrap_or(self.w),
-            dw: database.dw.unwrap_or(self.dw),
-            sloppy: database.sloppy.unwrap_or(self.sloppy),
-            conflict: database.conflict.unwrap_or(self.conflict),
-            best_effort: database.best_effort.unwrap_or(self.best_effort),
-            reads: database.reads.unwrap_or(self.reads),
-            ..self.clone()
+        let mut config = self.clone();
+        if let Some(database) = self.databases.iter().find(|database| database.index == index) {
+            for (name, text) in &database.settings {
+                config.set(name, text).expect("the value was checked when the file was read");
+            }
         }
+        config
     }
 }
 

@@ -123,7 +123,7 @@ fn check_optional_ports(config: &Config) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Config, DatabaseSettings};
+    use crate::config::{Config, file};
 
     fn error_for(pairs: &[(&str, &str)]) -> String {
         let mut config = Config::default();
@@ -167,13 +167,9 @@ mod tests {
 
     #[test]
     fn database_overrides_are_checked_with_inherited_settings() {
-        let mut config = Config {
-            databases: vec![DatabaseSettings { index: 3, n: Some(1), ..Default::default() }],
-            ..Config::default()
-        };
+        let config = file::parse("[[database]]\nindex = 3\nn = 1").unwrap();
         assert!(config.check().unwrap_err().to_string().starts_with("[[database]] 3: r (2) must not exceed n (1)"));
-        config.databases[0].r = Some(1);
-        config.databases[0].w = Some(1);
+        let mut config = file::parse("[[database]]\nindex = 3\nn = 1\nr = 1\nw = 1").unwrap();
         assert_eq!(config.check(), Ok(()));
         assert_eq!((config.for_database(3).n, config.for_database(2).n), (1, 3));
         config.databases.push(config.databases[0].clone());

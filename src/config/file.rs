@@ -7,7 +7,7 @@ use super::database::DatabaseSettings;
 use super::range::Range;
 use super::value::Value as _;
 use super::{Config, ConfigError, DATABASES};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use toml::{Table, Value};
 
@@ -98,40 +98,27 @@ fn database(table: &Table) -> Result<DatabaseSettings, ConfigError> {
         let is_known = DatabaseSettings::KEYS.contains(&key.as_str());
         pairs.push((key.as_str(), is_known.then(|| flag_text(key, value)).transpose()?));
     }
-    let (mut database, mut index) = (DatabaseSettings::default(), None);
+    let (mut settings, mut index) = (BTreeMap::new(), None);
     for (key, text) in pairs {
         match text {
             Some(text) if key == "index" => index = Some(database_index(&text)?),
-            Some(text) => set_override(&mut database, key, &text)?,
+            Some(text) => {
+                // The rules for a value are the same as at the top level.
+                Config::default().set(key, &text)?;
+                settings.insert(key.to_owned(), text);
+            }
             None => {
                 return Err(ConfigError::mistyped("key of [[database]]", key, DatabaseSettings::KEYS.iter().copied()));
             }
         }
     }
     let missing = || ConfigError::Database("has no index; add index = 0 to 15".to_string());
-    Ok(DatabaseSettings { index: index.ok_or_else(missing)?, ..database })
+    Ok(DatabaseSettings { index: index.ok_or_else(missing)?, settings })
 }
 
 fn database_index(text: &str) -> Result<u8, ConfigError> {
     let range = Range::Between(0, u64::from(DATABASES) - 1);
     u8::parse(text, &range).map_err(|why| ConfigError::refused("index", text, why))
-}
-
-/// Parses one setting of a `[[database]]` table with the same rules as at the top level.
-fn set_override(database: &mut DatabaseSettings, key: &str, text: &str) -> Result<(), ConfigError> {
-    let mut parsed = Config::default();
-    parsed.set(key, text)?;
-    match key {
-        "n" => database.n = Some(parsed.n),
-        "r" => database.r = Some(parsed.r),
-        "w" => database.w = Some(parsed.w),
-        "dw" => database.dw = Some(parsed.dw),
-        "sloppy" => database.sloppy = Some(parsed.sloppy),
-        "best-effort" => database.best_effort = Some(parsed.best_effort),
-        "reads" => database.reads = Some(parsed.reads),
-        _ => database.conflict = Some(parsed.conflict),
-    }
-    Ok(())
 }
 
 /// Converts a TOML value to the text that the equivalent flag would have.
@@ -154,7 +141,7 @@ fn flag_text(key: &str, value: &Value) -> Result<String, ConfigError> {
 #[cfg(test)]
 mod tests {
     use super::parse;
-    use crate::config::{Config, Conflict, DatabaseSettings};
+    use crate::config::{Config, Conflict};
 
     fn refused(text: &str) -> String {
         parse(text).unwrap_err().to_string()
@@ -191,10 +178,10 @@ mod tests {
         let text = "[[database]]\nindex = 1\nn = 1\nr = 1\nw = 1\n\
             [[database]]\nindex = 15\nconflict = 'newest'\nsloppy = 'no'";
         let config = parse(text).unwrap();
-        let first = DatabaseSettings { index: 1, n: Some(1), r: Some(1), w: Some(1), ..Default::default() };
-        let second =
-            DatabaseSettings { index: 15, conflict: Some(Conflict::Newest), sloppy: Some(false), ..Default::default() };
-        assert_eq!(config.databases, [first, second]);
+        let tables = config.databases.iter().map(|table| (table.index, table.settings.len()));
+        assert_eq!(tables.collect::<Vec<_>>(), [(1, 3), (15, 2)]);
+        assert_eq!(config.for_database(1), Config { n: 1, r: 1, w: 1, ..config.clone() });
+        assert_eq!(config.for_database(15), Config { conflict: Conflict::Newest, sloppy: false, ..config.clone() });
     }
 
     #[test]
