@@ -8,11 +8,11 @@ use super::{CLUSTER_PORT_OFFSET, Config, ConfigError, PortChoice, VIEW_PORT_OFFS
 impl Config {
     /// Returns the first contradiction between settings, if there is one.
     pub fn check(&self) -> Result<(), ConfigError> {
-        check_quorums(self).map_err(ConfigError::Contradiction)?;
-        check_addresses(self).map_err(ConfigError::Contradiction)?;
+        check_quorums(self).map_err(ConfigError::Other)?;
+        check_addresses(self).map_err(ConfigError::Other)?;
         if self.cluster_secret.is_empty() && !self.previous_cluster_secret.is_empty() {
             let message = "previous-cluster-secret is set without cluster-secret; set that to the new secret";
-            return Err(ConfigError::Contradiction(message.to_owned()));
+            return Err(ConfigError::Other(message.to_owned()));
         }
         for (at, database) in self.databases.iter().enumerate() {
             let index = database.index;

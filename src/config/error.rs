@@ -16,16 +16,6 @@ pub enum ConfigError {
         /// The name, shortened.
         name: String,
     },
-    /// An unknown key in the file, or an unknown flag.
-    #[error("there is no {kind} {name}; the nearest known one is {nearest}")]
-    Mistyped {
-        /// `key`, `flag`, or `key of [[database]]`.
-        kind: &'static str,
-        /// The name, shortened.
-        name: String,
-        /// The known name with the smallest edit distance.
-        nearest: String,
-    },
     /// An invalid value for a setting.
     #[error("{name} cannot be {text:?}: {why}")]
     Refused {
@@ -40,50 +30,26 @@ pub enum ConfigError {
     /// An attempt to change a Redis setting that has a fixed value in Dynamis.
     #[error("{name} is always {value:?} here and cannot be set to anything else: {why}")]
     Fixed { name: &'static str, value: &'static str, why: &'static str },
-    /// Settings that are valid individually but contradict each other.
-    #[error("{0}")]
-    Contradiction(String),
     /// A `[[database]]` table that cannot be used.
     #[error("[[database]] {0}")]
     Database(String),
-    /// A value of a kind that no setting has: a float, a date, a list, a table.
-    #[error("{name} is {kind}; write a number, yes or no, or a quoted string")]
-    Kind {
-        name: String,
-        /// The type that was found, such as "a list".
-        kind: &'static str,
-    },
     #[error("not a TOML file: {0}")]
     Syntax(String),
-    /// The file to rewrite is a `redis.conf`.
-    #[error(
-        "this is a redis.conf, which Dynamis does not change; convert it with `dynamis-server convert-config`, and start the node with the result"
-    )]
-    RedisConf,
     /// Directives of Redis that are refused, each with its place and its remedy.
     #[error("these settings cannot be used:\n  {}", .0.join("\n  "))]
     Directives(Vec<String>),
-    /// An error together with the file in which it occurred.
-    #[error("{}: {why}", path.display())]
-    InFile { path: PathBuf, why: Box<ConfigError> },
     #[error("the configuration file {} cannot be read: {why}", redacted(&path.to_string_lossy()))]
     Unreadable {
         path: PathBuf,
         /// The reason, usually from the operating system.
         why: String,
     },
-    /// A secret's file cannot be used. Its path is not shown, because it may be the secret itself by mistake.
-    #[error("cannot use the file that {name}-file names: {why}; correct the path or the file")]
-    SecretFile {
-        /// The secret setting.
-        name: &'static str,
-        why: String,
-    },
-    #[error("the configuration file {} cannot be written: {why}; the file is unchanged", path.display())]
-    Unwritable { path: PathBuf, why: String },
     /// The command line cannot be understood.
     #[error("{0}; --help lists all flags")]
     Usage(String),
+    /// Any other problem, such as settings that contradict each other.
+    #[error("{0}")]
+    Other(String),
 }
 
 impl ConfigError {
@@ -95,15 +61,15 @@ impl ConfigError {
         ConfigError::Refused { name: name.to_string(), text: shortened(text), why }
     }
 
-    /// Reports an unknown name, and suggests the known name with the smallest edit distance.
+    /// Reports an unknown key or flag, and suggests the known name with the smallest edit distance.
     pub(super) fn mistyped<'a>(kind: &'static str, name: &str, known: impl Iterator<Item = &'a str>) -> ConfigError {
         let name = shortened(name);
         let nearest = known.min_by_key(|known| strsim::damerau_levenshtein(&name, known)).unwrap_or_default();
-        ConfigError::Mistyped { kind, nearest: nearest.to_string(), name }
+        ConfigError::Other(format!("there is no {kind} {name}; the nearest known one is {nearest}"))
     }
 
     pub(super) fn in_file(self, path: &Path) -> ConfigError {
-        ConfigError::InFile { path: path.to_path_buf(), why: Box::new(self) }
+        ConfigError::Other(format!("{}: {self}", path.display()))
     }
 
     /// The text that follows `ERR CONFIG SET failed (possibly related to argument '…') - `. It matches Redis where

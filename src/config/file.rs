@@ -135,7 +135,7 @@ fn flag_text(key: &str, value: &Value) -> Result<String, ConfigError> {
         Value::Array(_) => "a list",
         Value::Table(_) => "a table",
     };
-    Err(ConfigError::Kind { name: key.to_string(), kind })
+    Err(ConfigError::Other(format!("{key} is {kind}; write a number, yes or no, or a quoted string")))
 }
 
 #[cfg(test)]

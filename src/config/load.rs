@@ -158,7 +158,9 @@ fn utf8(path: &Path, bytes: Vec<u8>) -> Result<String, ConfigError> {
 pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
     let old = read(path)?;
     if file::is_redis_conf(path, &old) {
-        return Err(ConfigError::RedisConf.in_file(path));
+        let why = "this is a redis.conf, which Dynamis does not change; convert it with \
+                   `dynamis-server convert-config`, and start the node with the result";
+        return Err(ConfigError::Other(why.to_owned()).in_file(path));
     }
     secret_files::check_saved(running, secret_text)?;
     let old = utf8(path, old)?;
@@ -166,8 +168,10 @@ pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
     if new == old {
         return Ok(());
     }
-    let failed = |why: std::io::Error| ConfigError::Unwritable { path: path.to_path_buf(), why: why.to_string() };
-    replace(path, &new).map_err(failed)
+    replace(path, &new).map_err(|why| {
+        let path = path.display();
+        ConfigError::Other(format!("the configuration file {path} cannot be written: {why}; the file is unchanged"))
+    })
 }
 
 fn replace(path: &Path, text: &str) -> std::io::Result<()> {

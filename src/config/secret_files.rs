@@ -18,7 +18,7 @@ pub(super) fn apply(config: &mut Config, read: Read) -> Result<(), ConfigError> 
     for setting @ Setting { name, .. } in SETTINGS {
         let Some(path) = path(config, setting) else { continue };
         if !(setting.get)(config, &setting.range).is_empty() {
-            return Err(ConfigError::Contradiction(format!("{name} and {name}-file must not both be set: keep one")));
+            return Err(ConfigError::Other(format!("{name} and {name}-file must not both be set: keep one")));
         }
         config.set(name, &value(name, &path, read)?)?;
     }
@@ -31,7 +31,7 @@ pub(super) fn check_saved(running: &Config, read: Read) -> Result<(), ConfigErro
         let (Some(path), name) = (path(running, setting), setting.name) else { continue };
         let saved = value(name, &path, read)?;
         if saved != (setting.get)(running, &setting.range) {
-            return Err(ConfigError::Contradiction(format!(
+            return Err(ConfigError::Other(format!(
                 "{name} differs from the contents of {name}-file; nothing was written; make them equal first"
             )));
         }
@@ -45,10 +45,14 @@ pub(super) fn trimmed(text: &str) -> &str {
 }
 
 /// Reads the value of a setting. An empty secret is refused, because it would turn authentication off.
-fn value(name: &'static str, path: &Path, read: Read) -> Result<String, ConfigError> {
-    let text = read(path).map_err(|why| ConfigError::SecretFile { name, why })?;
+fn value(name: &str, path: &Path, read: Read) -> Result<String, ConfigError> {
+    // The path is not shown, because it may be the secret itself by mistake.
+    let unusable = |why: &str| {
+        ConfigError::Other(format!("cannot use the file that {name}-file names: {why}; correct the path or the file"))
+    };
+    let text = read(path).map_err(|why| unusable(&why))?;
     let secret = match trimmed(&text) {
-        "" => return Err(ConfigError::SecretFile { name, why: "it is empty".to_owned() }),
+        "" => return Err(unusable("it is empty")),
         // Nodes of 0.5 remove only one line break. `Config::second_cluster_secret` adds the trimmed form.
         _ if name.ends_with("cluster-secret") => text.strip_suffix("\r\n").or(text.strip_suffix('\n')).unwrap_or(&text),
         secret => secret,
