@@ -69,21 +69,12 @@ fn check_addresses(config: &Config) -> Result<(), String> {
              it; set cluster-view-port to a port, or to 0 to disable the cluster view"
         ));
     }
-    for (name, other) in [("port", port), ("cluster-port", config.cluster_port())] {
-        if config.admin_port != 0 && config.admin_port == other {
-            return Err(format!("admin-port ({other}) must differ from {name} ({other})"));
-        }
-    }
-    if let Some(view) = config.view_port() {
-        if view == config.admin_port {
-            return Err(format!("admin-port ({view}) must differ from cluster-view-port ({view})"));
-        }
-        for (name, other) in [("port", port), ("cluster-port", config.cluster_port())] {
-            if view == other {
-                let shown = config.get("cluster-view-port").unwrap_or_default();
-                return Err(format!("cluster-view-port ({shown}: {view}) must differ from {name} ({other})"));
-            }
-        }
+    let view = config.view_port().unwrap_or_default();
+    let others = [("port", port), ("cluster-port", config.cluster_port()), ("cluster-view-port", view)];
+    check_differs("admin-port", config.admin_port, &others)?;
+    if let Some((name, _)) = others[..2].iter().find(|(_, other)| view != 0 && *other == view) {
+        let shown = config.get("cluster-view-port").unwrap_or_default();
+        return Err(format!("cluster-view-port ({shown}: {view}) must differ from {name} ({view})"));
     }
     if config.sentinel_port != 0 && port == 0 {
         return Err(format!("sentinel-port ({}) needs a fixed port to announce, not port (0)", config.sentinel_port));
@@ -108,17 +99,17 @@ fn check_optional_ports(config: &Config) -> Result<(), String> {
             config.tls_port
         ));
     }
-    let own = [
-        ("tls-port", config.tls_port, 4),
-        ("cluster-view-tls-port", config.view_tls_port().unwrap_or_default(), 5),
-        ("sentinel-port", config.sentinel_port, 6),
-    ];
-    for (name, port, before) in own {
-        if let Some((other, _)) = others[..before].iter().find(|(_, other)| port != 0 && *other == port) {
-            return Err(format!("{name} ({port}) must differ from {other} ({port})"));
-        }
+    check_differs("tls-port", config.tls_port, &others[..4])?;
+    check_differs("cluster-view-tls-port", config.view_tls_port().unwrap_or_default(), &others[..5])?;
+    check_differs("sentinel-port", config.sentinel_port, &others)
+}
+
+/// Checks that a port, unless it is 0, differs from the `others`.
+fn check_differs(name: &str, port: u16, others: &[(&str, u16)]) -> Result<(), String> {
+    match others.iter().find(|(_, other)| port != 0 && *other == port) {
+        Some((other, _)) => Err(format!("{name} ({port}) must differ from {other} ({port})")),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 #[cfg(test)]

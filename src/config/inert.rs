@@ -78,11 +78,6 @@ impl Inert {
         self
     }
 
-    /// Whether `name` is the setting's name or alias, ignoring case.
-    pub fn is_called(&self, name: &str) -> bool {
-        self.name.eq_ignore_ascii_case(name) || self.alias.is_some_and(|alias| alias.eq_ignore_ascii_case(name))
-    }
-
     /// Validates a value, and returns it in the form that `CONFIG GET` shows.
     pub fn read(&self, text: &str) -> Result<String, Refusal> {
         match self.kind {
@@ -206,8 +201,10 @@ pub const INERT: &[Inert] = &[
     number("busy-reply-threshold", "5000", 0, LONG_MAX).or("lua-time-limit"),
 ];
 
+/// Finds a setting by its name or alias, ignoring case.
 pub fn find(name: &str) -> Option<&'static Inert> {
-    INERT.iter().find(|inert| inert.is_called(name))
+    let is_name = |known: &str| known.eq_ignore_ascii_case(name);
+    INERT.iter().find(|inert| is_name(inert.name) || inert.alias.is_some_and(is_name))
 }
 
 /// The names and aliases of all settings without effect.

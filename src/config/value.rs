@@ -204,12 +204,8 @@ impl EvictionPolicy {
 
 impl Value for i64 {
     fn parse(text: &str, range: &Range) -> Result<i64, Refusal> {
-        let (negative, digits) = match text.strip_prefix('-') {
-            Some(rest) => (true, rest),
-            None => (false, text),
-        };
-        let size = self::digits(digits).filter(|_| !digits.is_empty()).and_then(|size| i64::try_from(size).ok());
-        let value = size.map(|size| if negative { -size } else { size }).ok_or(Refusal::NoNumber)?;
+        let (sign, size) = text.strip_prefix('-').map_or((1, text), |size| (-1, size));
+        let value = sign * digits(size).and_then(|size| i64::try_from(size).ok()).ok_or(Refusal::NoNumber)?;
         match range {
             Range::AtLeast(least) if value < *least => Err(Refusal::OutsideSigned(*least, i64::MAX)),
             _ => Ok(value),
@@ -232,13 +228,10 @@ pub enum PortChoice {
 
 impl Value for PortChoice {
     fn parse(text: &str, range: &Range) -> Result<PortChoice, Refusal> {
-        match text {
-            _ if text.eq_ignore_ascii_case("auto") => Ok(PortChoice::Auto),
-            _ => match text.parse::<u16>().ok().filter(|_| digits(text).is_some()) {
-                Some(port) => Ok(PortChoice::Given(port)),
-                None => Err(Refusal::Not(*range)),
-            },
+        if text.eq_ignore_ascii_case("auto") {
+            return Ok(PortChoice::Auto);
         }
+        digits(text).and_then(|port| u16::try_from(port).ok()).map(PortChoice::Given).ok_or(Refusal::Not(*range))
     }
 
     fn show(&self, _: &Range) -> String {
@@ -269,7 +262,12 @@ impl Value for String {
         let fits = match range {
             Range::Word(least, most) => (*least..=*most).contains(&text.len()) && text.chars().all(word),
             Range::Text(most) => text.len() <= *most,
-            Range::HostName => return host_name(text).map(str::to_string),
+            // These are Redis's rules. The name is not resolved.
+            Range::HostName if text.len() > HOST_NAME_MAX => return Err(Refusal::HostNameLong),
+            Range::HostName if text.contains('_') || !text.chars().all(word) => {
+                return Err(Refusal::HostNameCharacters);
+            }
+            Range::HostName => true,
             _ => text.is_empty() || is_host(text),
         };
         if fits { Ok(text.to_string()) } else { Err(Refusal::Not(*range)) }
@@ -500,15 +498,6 @@ fn is_host(text: &str) -> bool {
     let address =
         !text.contains(':') || text.split('%').next().is_some_and(|ip| ip.parse::<std::net::Ipv6Addr>().is_ok());
     !text.is_empty() && text.len() <= 255 && !text.starts_with('-') && text.chars().all(allowed) && address
-}
-
-/// Validates a host name by Redis's rules, without resolving it.
-fn host_name(text: &str) -> Result<&str, Refusal> {
-    match text {
-        _ if text.len() > HOST_NAME_MAX => Err(Refusal::HostNameLong),
-        _ if text.chars().all(|c| c.is_ascii_alphanumeric() || "-.".contains(c)) => Ok(text),
-        _ => Err(Refusal::HostNameCharacters),
-    }
 }
 
 /// Whether `text` has the form `host:port`. An IPv6 address must be in brackets.
