@@ -34,3 +34,21 @@ pub mod loss;
 pub mod change;
 pub mod reminders;
 pub mod healing;
+
+use std::collections::BTreeMap;
+
+/// Merges two maps by keeping the greater value of each key. Returns whether `ours` has changed.
+fn keep_greater<K: Ord + Clone, V: Clone>(
+    ours: &mut BTreeMap<K, V>,
+    theirs: &BTreeMap<K, V>,
+    is_greater: impl Fn(&V, &V) -> bool,
+) -> bool {
+    let mut changed = false;
+    for (key, value) in theirs {
+        if ours.get(key).is_none_or(|known| is_greater(value, known)) {
+            ours.insert(key.clone(), value.clone());
+            changed = true;
+        }
+    }
+    changed
+}

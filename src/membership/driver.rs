@@ -6,7 +6,7 @@ use crate::domain::key::databases::Shown;
 use crate::domain::ring_config::desired_state::RequestedPosition;
 use crate::dynamo::gossip::detector::{Detector, Effect};
 use crate::dynamo::gossip::identity::Dismissal;
-use crate::dynamo::gossip::state::{ClusterState, NotMerged};
+use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::membership::call::LongRequest;
 use crate::membership::change_state::Changes;
@@ -460,10 +460,7 @@ impl Driver {
     pub(super) async fn merge(&mut self, from: Option<NodeId>, bytes: &[u8]) -> Result<(), Refusal> {
         let theirs = ClusterState::decode(bytes).map_err(|error| Refusal::Malformed(error.to_string()))?;
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
-        let changed = state.merge(&theirs).map_err(|error| match error {
-            NotMerged::OtherCluster { ours, theirs } => Refusal::OtherCluster { ours, theirs },
-            NotMerged::Forked { version } => Refusal::Forked(version),
-        })?;
+        let changed = state.merge(&theirs)?;
         if is_broken(Mutation::DropDesiredState)
             && let Some(known) = &self.state
         {

@@ -12,7 +12,7 @@ use crate::domain::key::{DATABASES, Partition, Partitions, StorageKey};
 use crate::domain::policy::Policy;
 use crate::domain::ring::Ring;
 use crate::domain::ring_config::regions::DatabaseKind;
-use crate::domain::ring_config::{Configuration, MemberList, Phase, Quorums, RingPosition};
+use crate::domain::ring_config::{Configuration, MemberList, Phase};
 use crate::dynamo::gossip::state::{ClusterState, Member, address};
 use crate::dynamo::gossip::swaps::Places;
 use crate::dynamo::message::control::{Announced, JoinRequest};
@@ -147,51 +147,10 @@ impl Node {
 impl View {
     /// The view of a node that has not joined a cluster yet, and so contains only that node.
     pub fn alone(me: &JoinRequest, partitions: Partitions, policies: &Policies) -> View {
-        let position =
-            RingPosition { joined: 1, id: me.id, left: None, node: me.id, zone: me.zone.clone(), weight: me.weight };
-        let quorums = policies.map(|policy| Quorums::of(&policy));
-        let list = MemberList {
-            positions: vec![position],
-            splits: Vec::new(),
-            quorums,
-            is_even: false,
-            regions: Default::default(),
-        };
-        let node = Node {
-            id: me.id,
-            incarnation: me.start_number,
-            tag: me.id.tag(),
-            host: me.host.clone(),
-            port: me.port,
-            cluster_port: me.cluster_port,
-            announced: me.announced.clone(),
-            zone: me.zone.clone(),
-            weight: me.weight,
-            region: String::new(),
-            is_distant: false,
-            is_dead: false,
-            link: None,
-            health: Arc::new(Health::default()),
-        };
-        View {
-            me: 0,
-            nodes: vec![node],
-            ring: Arc::new(list.ring(partitions, &[me.id])),
-            other: None,
-            phase: Phase::Stable,
-            version: 0,
-            configuration: Arc::new(Configuration::first(list)),
-            founded: partitions,
-            epoch: 0,
-            membership_fingerprint: 0,
-            ring_fingerprint: 0,
-            places: Places::default(),
-            policies: policies.map(|policy| policy.capped(1)),
-            configured: *policies,
-            leased_databases: 0,
-            cluster_name: me.cluster_name.clone(),
-            cluster_id: 0,
-        }
+        let mut state = ClusterState::found(&me.cluster_name, 0, partitions, policies, me.id.tag());
+        state.members.insert(me.id, Member::new(me, 1));
+        let view = Rings::of(&state, None).and_then(|rings| View::of(&state, me.id, &rings, |_| None));
+        View { epoch: 0, membership_fingerprint: 0, ring_fingerprint: 0, ..view.expect("the node is a member") }
     }
 
     /// Builds the view of node `me` from `state` and its `rings`. Returns `None` if `me` is not a member. `way` returns
@@ -202,13 +161,9 @@ impl View {
         rings: &Rings,
         way: impl Fn(&NodeId) -> Option<(Arc<Link>, Arc<Health>)>,
     ) -> Option<View> {
-        let member = |id: &NodeId| state.members.get(id);
-        let mut nodes: Vec<Node> = rings
-            .nodes
-            .iter()
-            .filter_map(member)
-            .map(|line| node(line, !state.is_present(line), way(&line.id)))
-            .collect();
+        let members = rings.nodes.iter().filter_map(|id| state.members.get(id));
+        let mut nodes: Vec<Node> =
+            members.map(|member| node(member, !state.is_present(member), way(&member.id))).collect();
         for node in &mut nodes {
             // For a node in the ring, the zone and weight of its position override those that it was started with.
             let target = rings.configuration.target().position_of(&node.id);
@@ -471,6 +426,7 @@ impl View {
 
     /// The view of node `me` with N=5, if nodes 0 to 2 are in the region `a`, and nodes 3 and 4 in `b`.
     pub(crate) fn two_regions(kind: DatabaseKind, me: usize) -> View {
+        use crate::domain::ring_config::Quorums;
         let (mut view, regions) = (View { me, ..View::five() }, ["a", "a", "a", "b", "b"]);
         let (mut list, quorum) = (view.configuration.ring.clone(), if kind == DatabaseKind::Exact { 3 } else { 2 });
         list.regions.0 = vec!["a".to_owned(), "b".to_owned()];

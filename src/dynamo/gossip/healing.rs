@@ -210,11 +210,7 @@ fn check_copies(
 mod tests {
     use super::*;
     use crate::domain::ring_config::regions::{DatabaseKind, Regions};
-    use crate::dynamo::gossip::state::tests::state_of;
-
-    fn id(n: u8) -> NodeId {
-        NodeId([n; 20])
-    }
+    use crate::dynamo::gossip::state::tests::{id, state_of};
 
     type Reports = BTreeMap<NodeId, OutageReport>;
 

@@ -21,7 +21,7 @@
 
 use crate::domain::causality::NodeId;
 use crate::domain::ring_config::desired_state::{RequestedChange, RequestedPosition};
-use crate::dynamo::gossip::state::{ClusterState, IDS_MAX, MEMBERS_MAX, Member, MemberState};
+use crate::dynamo::gossip::state::{ClusterState, IDS_MAX, MEMBERS_MAX, Member};
 use crate::dynamo::message::control::{JoinRequest, PlaceRequest, Refusal};
 
 /// A request that was granted.
@@ -141,28 +141,16 @@ impl ClusterState {
 
     /// The member entry that the requesting node would get.
     fn entry(&self, request: &JoinRequest) -> Member {
-        let known = self.members.get(&request.id);
-        Member {
-            generation: known.map_or(0, |known| known.generation) + 1,
-            state: MemberState::Up,
-            start_number: request.start_number,
-            id: request.id,
-            host: request.host.clone(),
-            port: request.port,
-            cluster_port: request.cluster_port,
-            zone: known.map_or(&request.zone, |known| &known.zone).clone(),
-            weight: known.map_or(request.weight, |known| known.weight),
-            joined: known.map_or_else(|| self.next_place(), |known| known.joined),
-            left: None,
-            announced: request.announced.clone(),
-        }
+        let Some(known) = self.members.get(&request.id) else { return Member::new(request, self.next_place()) };
+        let renewed = Member::new(request, known.joined);
+        Member { generation: known.generation + 1, zone: known.zone.clone(), weight: known.weight, ..renewed }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::NodeId;
+    use crate::dynamo::gossip::state::MemberState;
     use crate::dynamo::gossip::state::tests::state_of;
     use crate::dynamo::message::control::Announced;
 

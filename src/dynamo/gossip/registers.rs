@@ -16,6 +16,7 @@
 
 pub mod turn;
 
+use super::keep_greater;
 use crate::domain::causality::NodeTag;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -93,14 +94,7 @@ impl Registers {
 
     /// Merges `other` into these registers, and returns whether anything changed.
     pub fn merge(&mut self, other: &Registers) -> bool {
-        let mut changed = false;
-        for (name, register) in &other.0 {
-            if self.0.get(name).is_none_or(|known| register > known) {
-                self.0.insert(name.clone(), register.clone());
-                changed = true;
-            }
-        }
-        changed
+        keep_greater(&mut self.0, &other.0, Register::gt)
     }
 
     /// Hash of the encoding.

@@ -36,6 +36,7 @@
 //! - an [`Announced`] entry that is empty or belongs to no member;
 //! - [`Swaps`] that no node could have produced.
 
+use super::keep_greater;
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::object::flush::{FlushVector, FlushVectors};
@@ -43,7 +44,7 @@ use crate::domain::policy::{Conflict, Policy};
 use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::{Configuration, MemberList, Quorums, RingPosition};
 use crate::dynamo::gossip::swaps::{Full, PROMISE_EVERY, Swaps};
-use crate::dynamo::message::control::{Announced, Summary};
+use crate::dynamo::message::control::{Announced, JoinRequest, Refusal, Summary};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -159,23 +160,6 @@ pub struct PolicyEntry {
     pub by: NodeTag,
 }
 
-/// A state that cannot be merged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotMerged {
-    /// The state belongs to another cluster.
-    #[error(
-        "received the state of cluster {theirs:016x}, but this is cluster {ours:016x}; two clusters do not merge; \
-         nothing changed"
-    )]
-    OtherCluster { ours: u64, theirs: u64 },
-    /// The cluster has split in two, and each part has voted for its own configuration.
-    #[error("the cluster has split into two since configuration {version}; they do not merge; nothing changed")]
-    Forked {
-        /// The first configuration that differs, or a later one.
-        version: u64,
-    },
-}
-
 /// Why a cluster state could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
@@ -212,15 +196,16 @@ impl ClusterState {
         }
     }
 
-    /// Merges `other` into this state, and returns whether anything changed.
-    pub fn merge(&mut self, other: &ClusterState) -> Result<bool, NotMerged> {
+    /// Merges `other` into this state, and returns whether anything changed. It refuses the state of another cluster, or
+    /// of a part of this one that has split off and voted for its own configuration.
+    pub fn merge(&mut self, other: &ClusterState) -> Result<bool, Refusal> {
         if self.cluster_id != other.cluster_id {
-            return Err(NotMerged::OtherCluster { ours: self.cluster_id, theirs: other.cluster_id });
+            return Err(Refusal::OtherCluster { ours: self.cluster_id, theirs: other.cluster_id });
         }
         let mut changed = self.merge_configuration(other.configuration.as_ref())?;
         changed |= self.merge_members(other);
         changed |= !other.is_founded_even && std::mem::take(&mut self.is_founded_even);
-        changed |= keep_greater(&mut self.policies, &other.policies, PolicyEntry::order);
+        changed |= keep_greater(&mut self.policies, &other.policies, |new, old| new.order() > old.order());
         for (database, vector) in &other.flushes {
             changed |= self.flushes.entry(*database).or_default().join(vector);
         }
@@ -231,8 +216,8 @@ impl ClusterState {
     /// Merges the entries and the requested changes, and returns whether any changed.
     fn merge_members(&mut self, other: &ClusterState) -> bool {
         let before = (self.members.clone(), self.desired_state.clone(), self.pruned.clone());
-        keep_greater(&mut self.members, &other.members, Member::clone);
-        keep_greater(&mut self.pruned, &other.pruned, u64::clone);
+        keep_greater(&mut self.members, &other.members, Member::gt);
+        keep_greater(&mut self.pruned, &other.pruned, u64::gt);
         self.desired_state.join(&other.desired_state);
         self.discard_pruned();
         (&self.members, &self.desired_state, &self.pruned) != (&before.0, &before.1, &before.2)
@@ -275,7 +260,7 @@ impl ClusterState {
     }
 
     /// Adopts `other` if it is a later configuration, and returns whether it did.
-    fn merge_configuration(&mut self, other: Option<&Configuration>) -> Result<bool, NotMerged> {
+    fn merge_configuration(&mut self, other: Option<&Configuration>) -> Result<bool, Refusal> {
         let Some(theirs) = other else { return Ok(false) };
         let order = |configuration: &Configuration| {
             // There can be several first configurations, if different nodes admitted members that not all nodes knew
@@ -285,7 +270,7 @@ impl ClusterState {
         let is_later = match &self.configuration {
             None => true,
             Some(ours) if ours.version == theirs.version && ours.version > 0 && ours != theirs => {
-                return Err(NotMerged::Forked { version: ours.version });
+                return Err(Refusal::Forked(ours.version));
             }
             Some(ours) => order(theirs) > order(ours),
         };
@@ -431,12 +416,8 @@ impl ClusterState {
 
     /// The bytes as saved and sent; see the module's layout.
     pub fn encode(&self) -> Vec<u8> {
-        let announced: BTreeMap<NodeId, &Announced> = self
-            .members
-            .iter()
-            .map(|(id, member)| (*id, &member.announced))
-            .filter(|(_, announced)| **announced != Announced::default())
-            .collect();
+        let all = self.members.iter().map(|(id, member)| (*id, &member.announced));
+        let announced: BTreeMap<NodeId, &Announced> = all.filter(|(_, own)| **own != Announced::default()).collect();
         let format = match (announced.is_empty(), self.flushes.is_empty(), self.swaps.is_empty()) {
             _ if self.needs_even_format() => EVEN_FORMAT,
             _ if self.configuration.is_some() => CONFIGURED_FORMAT,
@@ -552,6 +533,24 @@ impl ClusterState {
 }
 
 impl Member {
+    /// The first entry of a node, whose join has the sequence number `joined`.
+    pub fn new(request: &JoinRequest, joined: u64) -> Member {
+        Member {
+            generation: 1,
+            state: MemberState::Up,
+            start_number: request.start_number,
+            id: request.id,
+            host: request.host.clone(),
+            port: request.port,
+            cluster_port: request.cluster_port,
+            zone: request.zone.clone(),
+            weight: request.weight,
+            joined,
+            left: None,
+            announced: request.announced.clone(),
+        }
+    }
+
     /// Checks that the values that a node reports about itself are in range.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.host.is_empty() || self.host.len() > NAME_BYTES_MAX || self.zone.len() > NAME_BYTES_MAX {
@@ -597,21 +596,6 @@ impl PolicyEntry {
     }
 }
 
-fn keep_greater<K: Ord + Copy, V: Clone, O: Ord>(
-    ours: &mut BTreeMap<K, V>,
-    theirs: &BTreeMap<K, V>,
-    order: impl Fn(&V) -> O,
-) -> bool {
-    let mut changed = false;
-    for (key, value) in theirs {
-        if ours.get(key).is_none_or(|known| order(value) > order(known)) {
-            ours.insert(*key, value.clone());
-            changed = true;
-        }
-    }
-    changed
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
@@ -619,21 +603,12 @@ pub(crate) mod tests {
     use crate::dynamo::gossip::swaps::tests::any_swaps;
     use proptest::prelude::*;
 
+    pub(crate) fn id(n: u8) -> NodeId {
+        NodeId([n; 20])
+    }
+
     pub(crate) fn member(n: u8) -> Member {
-        Member {
-            generation: 1,
-            state: MemberState::Up,
-            start_number: 1,
-            id: NodeId([n; 20]),
-            host: format!("node-{n}"),
-            port: 7000,
-            cluster_port: 17000,
-            zone: String::new(),
-            weight: 1,
-            joined: u64::from(n),
-            left: None,
-            announced: Announced::default(),
-        }
+        Member::new(&JoinRequest::of_node(n), n.into())
     }
 
     pub(crate) fn state_of(numbers: &[u8]) -> ClusterState {
@@ -724,7 +699,7 @@ pub(crate) mod tests {
     fn two_clusters_do_not_merge() {
         let (mut ours, mut theirs) = (state_of(&[1]), state_of(&[2]));
         theirs.cluster_id = 78;
-        assert_eq!(ours.merge(&theirs), Err(NotMerged::OtherCluster { ours: 77, theirs: 78 }));
+        assert_eq!(ours.merge(&theirs), Err(Refusal::OtherCluster { ours: 77, theirs: 78 }));
         assert_eq!(ours, state_of(&[1]));
     }
 

@@ -28,6 +28,7 @@
 //! nodes are heard from again. A swap that arrives with a timestamp below the base is dropped; it can only come from a
 //! node that was removed from the cluster or restored from an old copy of its disk.
 
+use super::keep_greater;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;
 use crate::domain::key::databases::Databases;
@@ -113,15 +114,9 @@ impl Swaps {
     pub fn join(&mut self, other: &Swaps) -> bool {
         let mut joined = self.clone();
         (joined.folded, joined.base) = (self.folded, self.base).max((other.folded, other.base));
-        for (timestamp, swapped) in &other.since {
-            let known = joined.since.entry(*timestamp).or_insert(*swapped);
-            *known = (*known).max(*swapped);
-        }
+        keep_greater(&mut joined.since, &other.since, |new, old| new > old);
         joined.since.retain(|(hlc, _), _| *hlc > joined.folded);
-        for (node, promise) in &other.promises {
-            let known = joined.promises.entry(*node).or_default();
-            *known = (*known).max(*promise);
-        }
+        keep_greater(&mut joined.promises, &other.promises, Hlc::gt);
         let changed = joined != *self;
         *self = joined;
         changed

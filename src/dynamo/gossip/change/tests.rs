@@ -5,13 +5,9 @@ use super::*;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Partitions;
 use crate::domain::ring_config::Quorums;
-use crate::dynamo::gossip::state::tests::state_of;
+use crate::dynamo::gossip::state::tests::{id, state_of};
 use crate::dynamo::message::change::Progress;
 use proptest::prelude::*;
-
-fn id(n: u8) -> NodeId {
-    NodeId([n; 20])
-}
 
 fn first(nodes: &[u8]) -> Configuration {
     state_of(nodes).configuration()

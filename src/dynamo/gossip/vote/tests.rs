@@ -3,12 +3,8 @@
 
 use super::*;
 use crate::domain::ring_config::desired_state::DesiredState;
-use crate::dynamo::gossip::state::tests::state_of;
+use crate::dynamo::gossip::state::tests::{id, state_of};
 use proptest::prelude::*;
-
-fn id(n: u8) -> NodeId {
-    NodeId([n; 20])
-}
 
 fn known(nodes: u8) -> Configuration {
     state_of(&Vec::from_iter(1..=nodes)).configuration()
