@@ -176,7 +176,7 @@ impl<V: Value> Object<V> {
         let edited = Edited { is_changed: true, entry: None };
         let mut session = Session { object: self, editor, last, register, edited };
         match effect {
-            Effect::Write => drop(session.put_until(kind, member, deadline)?),
+            Effect::Write => session.put(kind, member, deadline)?,
             _ if is_plain => drop(session.dot()?),
             _ => session.end_removal()?,
         }
@@ -210,7 +210,9 @@ struct Session<'a, 'b, V> {
 impl<V: Value> Session<'_, '_, V> {
     fn change(&mut self, kind: Kind, changes: &[Change]) -> Result<(), NotEdited> {
         let now_ms = self.editor.now_ms;
-        let (names, rescheduled) = (Names::replaced_by(changes), Names::rescheduled_by(changes));
+        let names = Names::replaced_by(changes);
+        let rescheduled =
+            Names::of(changes, |change| if let Change::Expire(name, _) = change { Some(name) } else { None });
         let expired =
             Names::of(changes, |change| if let Change::RemoveExpired(name) = change { Some(name) } else { None });
         let is_purged = |field: &Sibling<V>| field.field_expiry.has_passed(now_ms) && expired.has(Kind::Hash, field);
@@ -229,21 +231,22 @@ impl<V: Value> Session<'_, '_, V> {
         }
         let mut is_written = !rescheduled.is_empty() && self.set_deadlines(&rescheduled, changes)?;
         for (at, change) in changes.iter().enumerate() {
-            is_written |= match change {
+            match change {
                 Change::Remove(_) | Change::RemoveExpired(_) | Change::Expire(..) => continue,
                 // If a name is written several times, the last value wins.
                 Change::Put(member) | Change::PutExpiring(member, _) if names.last(&member.name) != Some(at) => {
                     continue;
                 }
-                Change::Put(Member { name, value }) => self.put(kind, name.clone(), value.clone())?,
-                Change::PutExpiring(member, deadline) => self.put_until(kind, member, Some(*deadline))?,
-                Change::PutSibling(member, deadline) => self.put_until(kind, member, *deadline)?,
+                Change::Put(member) | Change::PutExpiring(member, _) | Change::PutSibling(member, _) => {
+                    self.put(kind, member, change.deadline())?
+                }
                 Change::Add(name, amount) => self.add(kind, name, *amount)?,
                 Change::CountTo(Member { name, value }) => self.count_to(kind, name, value.clone())?,
                 Change::PushHead(value) => self.push(value, |timestamp| MIDDLE - timestamp.0)?,
                 Change::PushTail(value) => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
                 Change::Insert { after, before, value } => self.insert(after.as_ref(), before.as_ref(), value)?,
-            };
+            }
+            is_written = true;
         }
         self.edited.is_changed = true;
         if is_written { Ok(()) } else { self.end_removal() }
@@ -313,8 +316,8 @@ impl<V: Value> Session<'_, '_, V> {
             match collection.kind {
                 // The names are positions in the source list, so the elements get new ones.
                 Kind::List => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
-                kind => self.put_until(kind, member, collection.deadlines.get(name))?,
-            };
+                kind => self.put(kind, member, collection.deadlines.get(name))?,
+            }
         }
         Ok(())
     }
@@ -324,13 +327,9 @@ impl<V: Value> Session<'_, '_, V> {
         Ok(self.last)
     }
 
-    fn timestamp(&mut self) -> Result<Hlc, NotEdited> {
-        let above = if self.last == Hlc::default() { self.object.highest() } else { self.last };
-        self.timestamp_above(above)
-    }
-
     fn dot(&mut self) -> Result<Dot, NotEdited> {
-        self.timestamp().map(|hlc| Dot { hlc, actor: self.editor.actor })
+        let above = if self.last == Hlc::default() { self.object.highest() } else { self.last };
+        Ok(Dot { hlc: self.timestamp_above(above)?, actor: self.editor.actor })
     }
 
     /// A tombstone for what was removed.
@@ -352,39 +351,28 @@ impl<V: Value> Session<'_, '_, V> {
         self.object.siblings.push(sibling);
     }
 
-    fn put(&mut self, kind: Kind, name: Bytes, value: Bytes) -> Result<bool, NotEdited> {
-        let dot = self.dot()?;
-        self.put_at(dot, Name { kind, name }, value);
-        Ok(true)
+    /// Writes a member. Only a hash field gets the deadline.
+    fn put(&mut self, kind: Kind, member: &Member, deadline: Option<u64>) -> Result<(), NotEdited> {
+        let (dot, Member { name, value }) = (self.dot()?, member.clone());
+        self.put_at(dot, Name { kind, name }, value, deadline.filter(|_| kind == Kind::Hash));
+        Ok(())
     }
 
-    fn put_until(&mut self, kind: Kind, member: &Member, deadline: Option<u64>) -> Result<bool, NotEdited> {
-        self.put(kind, member.name.clone(), member.value.clone())?;
-        self.set_initial_deadline(deadline.filter(|_| kind == Kind::Hash));
-        Ok(true)
-    }
-
-    /// Gives a deadline to the sibling that was just written.
-    fn set_initial_deadline(&mut self, deadline: Option<u64>) {
-        if let Some(field) = self.object.siblings.last_mut() {
-            field.field_expiry = FieldExpiry::initial(field.dot.hlc, deadline);
-        }
-    }
-
-    fn put_at(&mut self, dot: Dot, name: Name, value: Bytes) {
+    fn put_at(&mut self, dot: Dot, name: Name, value: Bytes, deadline: Option<u64>) {
         let sibling = Sibling::new(dot, self.editor.writer, Some(V::from(value)), None);
         let expiry = if is_broken(Mutation::NewMemberHasOwnExpiry) { sibling.expiry } else { self.register };
-        self.write(Sibling { name: Some(name), expiry, ..sibling });
+        let field_expiry = FieldExpiry::initial(dot.hlc, deadline);
+        self.write(Sibling { name: Some(name), expiry, field_expiry, ..sibling });
     }
 
-    fn push(&mut self, value: &Bytes, moment: impl Fn(Hlc) -> u64) -> Result<bool, NotEdited> {
+    fn push(&mut self, value: &Bytes, moment: impl Fn(Hlc) -> u64) -> Result<(), NotEdited> {
         let dot = self.dot()?;
         let name = Bytes::copy_from_slice(&step(moment(dot.hlc), self.editor.writer));
-        self.put_at(dot, Name { kind: Kind::List, name }, value.clone());
-        Ok(true)
+        self.put_at(dot, Name { kind: Kind::List, name }, value.clone(), None);
+        Ok(())
     }
 
-    fn insert(&mut self, after: Option<&Bytes>, before: Option<&Bytes>, value: &Bytes) -> Result<bool, NotEdited> {
+    fn insert(&mut self, after: Option<&Bytes>, before: Option<&Bytes>, value: &Bytes) -> Result<(), NotEdited> {
         let (after, before) = match (after, before) {
             (Some(after), Some(before)) => (after, before),
             (None, _) => return self.push(value, |timestamp| MIDDLE - timestamp.0),
@@ -398,12 +386,12 @@ impl<V: Value> Session<'_, '_, V> {
             return Err(NotEdited::PositionFull);
         }
         let name = Bytes::from([prefix, &step(moment, self.editor.writer)].concat());
-        self.put_at(dot, Name { kind: Kind::List, name }, value.clone());
-        Ok(true)
+        self.put_at(dot, Name { kind: Kind::List, name }, value.clone(), None);
+        Ok(())
     }
 
     /// Adds an integer to a member.
-    fn add(&mut self, kind: Kind, name: &Bytes, amount: i64) -> Result<bool, NotEdited> {
+    fn add(&mut self, kind: Kind, name: &Bytes, amount: i64) -> Result<(), NotEdited> {
         let now_ms = self.editor.now_ms;
         let result = |object: &Object<V>| {
             plus(
@@ -424,7 +412,7 @@ impl<V: Value> Session<'_, '_, V> {
     }
 
     /// Adds whatever gives a member this value.
-    fn count_to(&mut self, kind: Kind, name: &Bytes, value: Bytes) -> Result<bool, NotEdited> {
+    fn count_to(&mut self, kind: Kind, name: &Bytes, value: Bytes) -> Result<(), NotEdited> {
         let now_ms = self.editor.now_ms;
         let step = match self.object.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).last() {
             Some(shown) => {
@@ -444,7 +432,7 @@ impl<V: Value> Session<'_, '_, V> {
         name: &Bytes,
         step: Option<Sum>,
         result: impl FnOnce(&Object<V>) -> Bytes,
-    ) -> Result<bool, NotEdited> {
+    ) -> Result<(), NotEdited> {
         let dot = self.dot()?;
         let Editor { now_ms, doubtful, tracks, .. } = *self.editor;
         // A Bloom filter's count of items means nothing without its other members.
@@ -456,19 +444,17 @@ impl<V: Value> Session<'_, '_, V> {
         let step = step.filter(|_| !newest.is_some_and(doubtful));
         if step.is_some() && newest.is_none_or(|sibling| sibling.removed_at().is_some()) {
             at = Some(self.object.siblings.len());
-            self.put_at(dot, Name { kind, name: name.clone() }, zero(Some(kind)));
-            self.set_initial_deadline(deadline);
+            self.put_at(dot, Name { kind, name: name.clone() }, zero(Some(kind)), deadline);
             self.object.siblings.last_mut().into_iter().for_each(|sibling| sibling.counter = true);
         }
         if let Some(entry) = at.zip(step).and_then(|(at, step)| self.object.add_at(at, (dot, tracks), step).ok()) {
             self.edited.entry = Some(entry);
-            return Ok(true);
+            return Ok(());
         }
         let value = result(self.object);
         self.object.remove(|sibling| sibling.is_named(kind, name));
-        self.put_at(dot, Name { kind, name: name.clone() }, value);
-        self.set_initial_deadline(deadline);
-        Ok(true)
+        self.put_at(dot, Name { kind, name: name.clone() }, value, deadline);
+        Ok(())
     }
 }
 
@@ -503,11 +489,6 @@ impl<'a> Names<'a> {
             }
             _ => None,
         })
-    }
-
-    /// The names whose deadlines are set or cleared.
-    fn rescheduled_by(changes: &'a [Change]) -> Names<'a> {
-        Names::of(changes, |change| if let Change::Expire(name, _) = change { Some(name) } else { None })
     }
 
     fn of(changes: &'a [Change], name: impl Fn(&'a Change) -> Option<&'a Bytes>) -> Names<'a> {
