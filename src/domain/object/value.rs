@@ -31,10 +31,18 @@ pub trait Value: Clone + Debug + PartialEq + From<Bytes> {
     fn bytes(&self) -> usize;
     /// The size of this representation when encoded.
     fn encoded_bytes(&self) -> usize;
+    /// The value's bytes, if this representation has them.
+    fn in_memory(&self) -> Option<&Bytes>;
+
     /// Borrows the value's bytes, if they are in memory.
-    fn at_hand(&self) -> Option<&[u8]>;
+    fn at_hand(&self) -> Option<&[u8]> {
+        self.in_memory().map(|bytes| &bytes[..])
+    }
+
     /// Returns a shared handle to the value's bytes, if they are in memory.
-    fn shared(&self) -> Option<Bytes>;
+    fn shared(&self) -> Option<Bytes> {
+        self.in_memory().cloned()
+    }
 }
 
 impl Value for Bytes {
@@ -58,12 +66,8 @@ impl Value for Bytes {
         self.len()
     }
 
-    fn at_hand(&self) -> Option<&[u8]> {
+    fn in_memory(&self) -> Option<&Bytes> {
         Some(self)
-    }
-
-    fn shared(&self) -> Option<Bytes> {
-        Some(self.clone())
     }
 }
 
@@ -194,16 +198,9 @@ impl Value for Held {
         }
     }
 
-    fn at_hand(&self) -> Option<&[u8]> {
+    fn in_memory(&self) -> Option<&Bytes> {
         match self {
             Held::Here(value) => Some(value),
-            Held::BlobRef(_) => None,
-        }
-    }
-
-    fn shared(&self) -> Option<Bytes> {
-        match self {
-            Held::Here(value) => Some(value.clone()),
             Held::BlobRef(_) => None,
         }
     }
@@ -243,11 +240,7 @@ impl Value for Length {
         4
     }
 
-    fn at_hand(&self) -> Option<&[u8]> {
-        None
-    }
-
-    fn shared(&self) -> Option<Bytes> {
+    fn in_memory(&self) -> Option<&Bytes> {
         None
     }
 }
@@ -320,6 +313,7 @@ impl Object<Held> {
 mod tests {
     use super::*;
     use crate::domain::object::model::{run, steps};
+    use crate::domain::object::test_support::key;
     use crate::domain::policy::Conflict;
     use proptest::prelude::*;
 
@@ -347,10 +341,8 @@ mod tests {
                 let bytes = metadata.to_bytes();
                 prop_assert_eq!(&Metadata::decode(&bytes).unwrap(), &metadata);
                 prop_assert!(object.siblings.iter().all(|sibling| sibling.value.is_none()) || Object::<Bytes>::decode(&bytes).is_err());
-                let key = crate::domain::key::StorageKey::new(0, b"key").unwrap();
-                prop_assert_eq!(
-                    (metadata.digest(&key), metadata.value_bytes()), (object.digest(&key), object.value_bytes())
-                );
+                prop_assert_eq!(metadata.digest(&key()), object.digest(&key()));
+                prop_assert_eq!(metadata.value_bytes(), object.value_bytes());
             }
         }
     }
