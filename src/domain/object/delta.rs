@@ -22,6 +22,7 @@
 //!
 //! Other replicas receive the deltas as [changes](super::changes).
 
+use super::encode::{put_actor, read_actor};
 use super::member_patch::{self, Base, Encoder, Patches, candidate};
 use super::record::Record;
 use super::value::{Held, Value};
@@ -97,25 +98,11 @@ impl ExpiryRewrite {
     pub(super) fn marker(self) -> Dot {
         Dot { hlc: Hlc(self.from_ms), actor: RESERVED }
     }
-
-    /// Returns `None` unless the dot is a [marker](ExpiryRewrite::marker).
-    pub(super) fn from_marker(dot: Dot, register: Register) -> Option<ExpiryRewrite> {
-        (dot.actor == RESERVED).then_some(ExpiryRewrite { register, from_ms: dot.hlc.0 })
-    }
-}
-
-fn put_dot(out: &mut Vec<u8>, Dot { hlc, actor }: &Dot) {
-    [hlc.0, actor.node.0, actor.actor_epoch.0].into_iter().for_each(|word| put_u64(out, word));
-}
-
-fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, Damaged> {
-    let (hlc, node, actor_epoch) = (reader.u64()?, reader.u64()?, reader.u64()?);
-    Ok(Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(actor_epoch) } })
 }
 
 fn read_removed(reader: &mut Reader<'_>) -> Result<Vec<Removed>, Damaged> {
     let removed = (0..reader.count(DOT_BYTES)?).map(|_| {
-        let dot = read_dot(reader)?;
+        let dot = Dot { hlc: Hlc(reader.u64()?), actor: read_actor(reader)? };
         let name = if reader.flag()? { Some(reader.shared()?) } else { None };
         Ok(Removed { dot, name, value: None })
     });
@@ -190,7 +177,8 @@ impl PatchedDelta {
 impl Delta {
     /// The rewrite that this delta stands for, if any.
     pub(super) fn expiry_rewrite(&self) -> Option<ExpiryRewrite> {
-        ExpiryRewrite::from_marker(self.removed.first()?.dot, self.written.lifetime)
+        let marker = self.removed.first().filter(|one| one.dot.actor == RESERVED)?.dot;
+        Some(ExpiryRewrite { register: self.written.lifetime, from_ms: marker.hlc.0 })
     }
 
     /// The approximate size of the delta's encoding.
@@ -286,7 +274,8 @@ impl Delta {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_count(out, self.removed.len());
         for Removed { dot, name, .. } in &self.removed {
-            put_dot(out, dot);
+            put_u64(out, dot.hlc.0);
+            put_actor(out, &dot.actor);
             put_flag(out, name.is_some());
             name.iter().for_each(|name| put_bytes(out, name));
         }

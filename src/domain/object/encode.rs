@@ -109,23 +109,18 @@ impl<V: Value> Object<V> {
 
     /// Reads an object, and fails if any bytes follow it.
     pub(super) fn read_last(mut reader: Reader<'_>) -> Result<Object<V>, Damaged> {
-        let object = Object::read(&mut reader)?;
-        reader.finish()?;
-        Ok(object)
-    }
-
-    fn read(reader: &mut Reader<'_>) -> Result<Object<V>, Damaged> {
         let (has_members, lifetime) = match reader.u8()? {
             VERSION => (false, Register::default()),
-            VERSION_OF_MEMBERS => (true, read_lifetime(reader)?),
+            VERSION_OF_MEMBERS => (true, read_lifetime(&mut reader)?),
             _ => return Err(Damaged::Malformed("version of an object")),
         };
-        let context = read_entries(reader)?.iter().map(entry).collect();
+        let context = read_entries(&mut reader)?.iter().map(entry).collect();
         let count = reader.count(SIBLING_BYTES_MIN)?;
         let mut siblings: Vec<Sibling<V>> = Vec::with_capacity(count);
         for _ in 0..count {
-            Sibling::read(&context, has_members, reader, &mut siblings)?;
+            Sibling::read(&context, has_members, &mut reader, &mut siblings)?;
         }
+        reader.finish()?;
         Ok(Object { context, siblings, lifetime })
     }
 }
@@ -292,16 +287,8 @@ impl<V: Value> Sibling<V> {
             return Err(Damaged::Malformed("field expiry outside a hash"));
         }
         let value = if flags & VALUE != 0 { Some(V::read(reader, flags & KINDS)?) } else { None };
-        siblings.push(Sibling {
-            dot,
-            writer,
-            value,
-            name,
-            expiry,
-            field_expiry,
-            increments,
-            counter: flags & COUNTER != 0,
-        });
+        let counter = flags & COUNTER != 0;
+        siblings.push(Sibling { dot, writer, value, name, expiry, field_expiry, increments, counter });
         Ok(())
     }
 }

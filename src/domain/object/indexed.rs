@@ -24,6 +24,7 @@ use super::digest::of_members;
 use super::field_expiry::FieldExpiry;
 use super::lifetime::{Deadlines, ExpiryBounds};
 use super::member_patch::Base;
+use super::members::name_of;
 use super::record::Record;
 use super::summary::Summary;
 use super::tracked::{has_tracked, increment_dots, name_hash};
@@ -662,10 +663,6 @@ impl Indexed {
         }
         answer
     }
-}
-
-fn name_of(sibling: &Sibling<Held>) -> Option<&[u8]> {
-    sibling.name.as_ref().map(|name| &name.name[..])
 }
 
 /// The sort key of an encoded score.

@@ -162,8 +162,8 @@ impl<'a, V: Value> Counters<'a, V> {
     }
 }
 
-fn name_of<V>(sibling: &Sibling<V>) -> Option<&Bytes> {
-    sibling.name.as_ref().map(|name| &name.name)
+pub(super) fn name_of<V>(sibling: &Sibling<V>) -> Option<&[u8]> {
+    sibling.name.as_ref().map(|name| &name.name[..])
 }
 
 /// Converts a sibling to a member. `named` includes every live sibling of its name that is among the [`Counters`].
@@ -175,7 +175,7 @@ fn member_of<V: Value>(sibling: &Sibling<V>, named: &[&Sibling<V>]) -> Member {
     {
         value = total.added_to(sibling.kind(), &value).unwrap_or(value);
     }
-    Member { name: name_of(sibling).cloned().unwrap_or_default(), value }
+    Member { name: sibling.name.as_ref().map(|name| name.name.clone()).unwrap_or_default(), value }
 }
 
 fn deadlines_of<V>(fields: &[&Sibling<V>]) -> FieldDeadlines {
@@ -211,6 +211,6 @@ impl Object {
         if self.has_members() {
             return (self.encoded_bytes() + self.siblings.len() * DECODED_MEMBER_BYTES) as u64;
         }
-        self.siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Bytes::len).sum::<usize>() as u64
+        self.value_bytes() as u64
     }
 }

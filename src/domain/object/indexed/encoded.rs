@@ -7,14 +7,15 @@
 //! # Contract
 //! Both operations give the same result as they would after [`Indexed::of_object`] on the decoded object.
 
+use super::Indexed;
 use super::difference::{Difference, Outline, add_to_bucket, is_disputed};
 use super::entry::{self, IndexEntry};
 use super::root::Layout;
-use super::{Indexed, name_of};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::delta::Removed;
 use crate::domain::object::encode::Siblings;
+use crate::domain::object::members::name_of;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::tracked::increment_dots;
 use crate::domain::object::value::{Held, Value};
