@@ -41,25 +41,10 @@ impl Default for Policy {
     }
 }
 
-/// Settings of one policy that contradict each other.
+/// Says which settings of a policy are out of range or contradict each other.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PolicyError {
-    /// N is zero or too large.
-    #[error("n must be between 1 and {COPIES_MAX}, not {0}")]
-    Copies(u8),
-    #[error("{0} must be at least 1")]
-    Zero(&'static str),
-    /// One setting exceeds the setting that bounds it.
-    #[error("{small} ({small_value}) must not exceed {large} ({large_value})")]
-    Exceeds {
-        /// The setting that is too large.
-        small: &'static str,
-        small_value: u8,
-        /// The setting that bounds it.
-        large: &'static str,
-        large_value: u8,
-    },
-}
+#[error("{0}")]
+pub struct PolicyError(String);
 
 impl Policy {
     /// Whether every read sees every write that was acknowledged before it: R + W > N (§4.5).
@@ -87,18 +72,18 @@ impl Policy {
 
     pub fn check(&self) -> Result<(), PolicyError> {
         if self.n == 0 || self.n > COPIES_MAX {
-            return Err(PolicyError::Copies(self.n));
+            return Err(PolicyError(format!("n must be between 1 and {COPIES_MAX}, not {}", self.n)));
         }
         for (name, value) in [("r", self.r), ("w", self.w)] {
             if value == 0 {
-                return Err(PolicyError::Zero(name));
+                return Err(PolicyError(format!("{name} must be at least 1")));
             }
         }
         for (small, small_value, large, large_value) in
             [("r", self.r, "n", self.n), ("w", self.w, "n", self.n), ("dw", self.dw, "w", self.w)]
         {
             if small_value > large_value {
-                return Err(PolicyError::Exceeds { small, small_value, large, large_value });
+                return Err(PolicyError(format!("{small} ({small_value}) must not exceed {large} ({large_value})")));
             }
         }
         Ok(())
