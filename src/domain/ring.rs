@@ -132,7 +132,11 @@ impl Ring {
             fallback::complete(&assignment, row, &mut |node| lists.push(index_of[node as usize]));
         }
         let members: Vec<NodeId> = present.iter().map(|&node| history[node].id).collect();
-        Ring { partitions, width: members.len(), members, lists, shared_orders: SharedOrders::default() }
+        Ring::of_lists(partitions, members, present.len(), lists)
+    }
+
+    fn of_lists(partitions: Partitions, members: Vec<NodeId>, width: usize, lists: Vec<u16>) -> Ring {
+        Ring { partitions, members, width, lists, shared_orders: SharedOrders::default() }
     }
 
     /// Reorders each preference list so that the zones take turns: every zone's first node precedes any zone's second,
@@ -167,13 +171,7 @@ impl Ring {
         let lists = self.lists.iter().map(|old| new[usize::from(*old)]).filter(|new| *new < members.len());
         let lists: Vec<u16> = lists.map(|new| new as u16).collect();
         let width = new.iter().filter(|new| **new < members.len()).count();
-        Ring {
-            partitions: self.partitions,
-            members: members.to_vec(),
-            width,
-            lists,
-            shared_orders: SharedOrders::default(),
-        }
+        Ring::of_lists(self.partitions, members.to_vec(), width, lists)
     }
 
     /// Combines rings so that they take turns in each preference list: a1 b1 a2 b2 and so on. There must be at least one,
@@ -186,13 +184,7 @@ impl Ring {
                 lists.extend(rings.iter().filter_map(|ring| ring.preference(partition).get(rank)));
             }
         }
-        Ring {
-            partitions,
-            members: rings[0].members.clone(),
-            width: widths.sum(),
-            lists,
-            shared_orders: SharedOrders::default(),
-        }
+        Ring::of_lists(partitions, rings[0].members.clone(), widths.sum(), lists)
     }
 
     /// Splits the ring into more partitions, each of which inherits its parent's preference list.

@@ -46,9 +46,12 @@ struct Node {
 /// The assignment after some part of history. Nodes are numbered by order of joining.
 pub(super) struct Assignment {
     nodes: Vec<Node>,
-    present: Vec<u32>,
-    zone_count: usize,
-    width: usize,
+    /// The present nodes, in order of joining.
+    pub(super) present: Vec<u32>,
+    /// The number of distinct zones among the current nodes.
+    pub(super) zone_count: usize,
+    /// How many positions a row has.
+    pub(super) width: usize,
     rows: Vec<[u32; RANKS]>,
     /// The rows as they were before the current step.
     former: Vec<[u32; RANKS]>,
@@ -112,24 +115,9 @@ impl Assignment {
         &self.rows[row][..self.width]
     }
 
-    /// How many positions a row has.
-    pub(super) fn width(&self) -> usize {
-        self.width
-    }
-
     /// Number of partitions.
     pub(super) fn row_count(&self) -> usize {
         self.rows.len()
-    }
-
-    /// The present nodes, in order of joining.
-    pub(super) fn present(&self) -> &[u32] {
-        &self.present
-    }
-
-    /// The number of distinct zones among the current nodes.
-    pub(super) fn zone_count(&self) -> usize {
-        self.zone_count
     }
 
     pub(super) fn zone(&self, node: u32) -> u32 {

@@ -67,13 +67,13 @@ impl Assignment {
     pub(super) fn worst(&self, stage: &BalanceStage, except: &[bool]) -> Option<u32> {
         let distance = |node: u32| stage.excess[node as usize].abs();
         let is_excepted = |node: u32| except.get(node as usize).is_some_and(|&is_in| is_in);
-        let uneven = self.present().iter().copied().filter(|&node| distance(node) >= UNIT && !is_excepted(node));
+        let uneven = self.present.iter().copied().filter(|&node| distance(node) >= UNIT && !is_excepted(node));
         uneven.max_by_key(|&node| (distance(node), node))
     }
 
     fn even_out_within(&mut self, stage: &mut BalanceStage, scope: &mut SearchScope) {
         let mut hopeless = vec![false; stage.excess.len()];
-        for _ in 0..self.row_count() * (stage.prefix + 1) + self.present().len() {
+        for _ in 0..self.row_count() * (stage.prefix + 1) + self.present.len() {
             let Some(node) = self.worst(stage, &hopeless) else { return };
             let Some(chain) = self.chain(stage, scope, node) else {
                 hopeless[node as usize] = true;
@@ -106,7 +106,7 @@ impl Assignment {
         let mut reached_by: Vec<Option<Move>> = vec![None; stage.excess.len()];
         let mut queue = VecDeque::from([start]);
         let mut best = start;
-        let steps_max = if scope.free_only { FREE_SEARCH_MAX } else { self.present().len() };
+        let steps_max = if scope.free_only { FREE_SEARCH_MAX } else { self.present.len() };
         for _ in 0..steps_max {
             let Some(node) = queue.pop_front().filter(|_| need(best) >= 0) else { break };
             let mut visit = |step: Move| {
@@ -152,7 +152,7 @@ impl Assignment {
             } else if scope.free_only {
                 self.free_entrants(stage, row, node)
             } else {
-                self.present()
+                &self.present
             };
             if entrants
                 .iter()

@@ -11,14 +11,14 @@ use super::assignment::{Assignment, draw};
 pub(super) fn complete(assignment: &Assignment, row: usize, push: &mut impl FnMut(u32)) {
     let assigned = assignment.row(row);
     assigned.iter().for_each(|&node| push(node));
-    let absent = assignment.present().iter().filter(|node| !assigned.contains(node));
+    let absent = assignment.present.iter().filter(|node| !assigned.contains(node));
     let mut rest: Vec<(u64, u32)> = absent.map(|&node| (rendezvous_score(assignment, node, row), node)).collect();
     rest.sort_unstable();
 
     let mut seen: Vec<u32> = assigned.iter().map(|&node| assignment.zone(node)).collect();
     seen.sort_unstable();
     seen.dedup();
-    if seen.len() < assignment.zone_count() {
+    if seen.len() < assignment.zone_count {
         rest.retain(|&(_, node)| match seen.binary_search(&assignment.zone(node)) {
             Ok(_) => true,
             Err(place) => {

@@ -62,13 +62,13 @@ impl Assignment {
     /// Restores the invariants and the balance after a change of members.
     fn rebalance(&mut self, joiner: Option<u32>) {
         // With two zones, balance the first two ranks first, because they determine which nodes can take the third.
-        let anchor = if self.zone_count() == 2 { 2 } else { ANCHOR }.min(self.width());
+        let anchor = if self.zone_count == 2 { 2 } else { ANCHOR }.min(self.width);
         if anchor == 0 {
             return;
         }
         let turns = joiner.map(|node| (node, self.row_order(node)));
         self.rebalance_outside(anchor, 0..anchor, turns.as_ref());
-        if anchor < ANCHOR.min(self.width()) {
+        if anchor < ANCHOR.min(self.width) {
             self.rebalance_outside(ANCHOR, anchor..ANCHOR, turns.as_ref());
             self.reconcile(anchor);
         }
@@ -77,7 +77,7 @@ impl Assignment {
             self.swap_inside(&mut stage, joiner);
             self.even_out(&mut stage);
         }
-        for prefix in ANCHOR + 1..=self.width() {
+        for prefix in ANCHOR + 1..=self.width {
             self.rebalance_outside(prefix, prefix - 1..prefix, turns.as_ref());
         }
     }
@@ -125,7 +125,7 @@ impl Assignment {
                 if self.is_valid_position(stage, row, rank) {
                     continue;
                 }
-                let fit = self.present().iter().filter(|&&node| self.may_enter(stage, row, rank, node));
+                let fit = self.present.iter().filter(|&&node| self.may_enter(stage, row, rank, node));
                 let least = fit.min_by_key(|&&node| {
                     (stage.excess[node as usize] >= 0, stage.excess_sum(node, rank), draw(self.seed(node), row))
                 });
@@ -140,7 +140,7 @@ impl Assignment {
         let places = self.row(row);
         let before = places[..rank].iter().filter(|&&other| other != VACANT);
         places[rank] != VACANT
-            && (stage.prefix > self.zone_count()
+            && (stage.prefix > self.zone_count
                 || before.map(|&other| self.zone(other)).all(|zone| zone != self.zone(places[rank])))
     }
 
