@@ -11,7 +11,7 @@
 //!
 //! This module knows no addresses and does not decide which nodes are reachable.
 
-use crate::domain::key::{Partition, SLOTS};
+use crate::domain::key::Partition;
 use crate::domain::ring::Ring;
 use smallvec::SmallVec;
 
@@ -44,7 +44,7 @@ impl SlotOwners {
         let partitions = ring.partitions();
         let mut slot_owners = SlotOwners {
             ranges: Vec::new(),
-            slots_per_partition: (u32::from(SLOTS) / partitions.count()) as u16,
+            slots_per_partition: partitions.slots_each(),
             ranges_of: Vec::with_capacity(partitions.count() as usize),
         };
         for partition in (0..partitions.count() as u16).map(Partition) {
@@ -70,17 +70,15 @@ impl SlotOwners {
         runs.map(|run| (run[0].first, run[run.len() - 1].last, run[0].owners[0]))
     }
 
-    /// The owners of a slot below [`SLOTS`], starting with the master.
+    /// The owners of a slot below [`SLOTS`](crate::domain::key::SLOTS), starting with the master.
     pub fn owners(&self, slot: u16) -> &[u16] {
         &self.ranges[usize::from(self.ranges_of[usize::from(slot / self.slots_per_partition)])].owners
     }
 
     /// The inclusive slot ranges that a node is the master of, in order and with adjacent ranges merged.
     pub fn primary_ranges(&self, node: usize) -> Vec<(u16, u16)> {
-        self.masters()
-            .filter(|(.., master)| usize::from(*master) == node)
-            .map(|(first, last, _)| (first, last))
-            .collect()
+        let own = self.masters().filter(|(.., master)| usize::from(*master) == node);
+        own.map(|(first, last, _)| (first, last)).collect()
     }
 }
 
@@ -102,18 +100,13 @@ fn owners(preference: &[u16], homes: usize, in_service: &[bool]) -> Owners {
 mod tests {
     use super::*;
     use crate::domain::causality::NodeId;
-    use crate::domain::key::Partitions;
+    use crate::domain::key::{Partitions, SLOTS};
     use crate::domain::ring::RingMember;
     use proptest::prelude::*;
 
     fn ring(members: u8, partitions: u32) -> Ring {
-        let member = |n: u8| RingMember {
-            id: NodeId([n; 20]),
-            zone: String::new(),
-            weight: 1,
-            joined: u64::from(n),
-            left: None,
-        };
+        let member =
+            |n: u8| RingMember { id: NodeId([n; 20]), zone: String::new(), weight: 1, joined: n.into(), left: None };
         let members: Vec<RingMember> = (1..=members).map(member).collect();
         Ring::new(&members, Partitions::new(partitions).unwrap())
     }

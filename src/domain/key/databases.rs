@@ -35,11 +35,8 @@ impl Databases {
 
     /// Swaps the stored databases of two indexes.
     pub fn swap(&mut self, first: u8, second: u8) {
-        let differ = self.stored(first) ^ self.stored(second);
-        self.0 ^= u64::from(differ) << shift(first);
-        if first != second {
-            self.0 ^= u64::from(differ) << shift(second);
-        }
+        let differ = u64::from(self.stored(first) ^ self.stored(second));
+        self.0 ^= (differ << shift(first)) | (differ << shift(second));
     }
 }
 
