@@ -47,36 +47,30 @@ fn quoted(text: &[u8], plain: usize) -> Option<(Bytes, usize)> {
             let next = text.get(at + 1);
             return next.is_none_or(|byte| is_blank(*byte)).then(|| (Bytes::from(argument), at + 1));
         }
-        let (value, used) = if quote == b'"' { double_quoted(&text[at..]) } else { single_quoted(&text[at..]) };
+        let (value, used) = escape(&text[at..], quote).unwrap_or((byte, 1));
         argument.push(value);
         at += used;
     }
 }
 
-/// Decodes one byte inside double quotes. Returns it and the number of bytes consumed. A trailing `\` is literal.
-fn double_quoted(text: &[u8]) -> (u8, usize) {
-    match *text {
-        [b'\\', b'x', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
+/// Decodes the escape sequence at the start of `text`, if there is one that `quote` supports. Returns its byte and its
+/// length. A trailing `\` is literal.
+fn escape(text: &[u8], quote: u8) -> Option<(u8, usize)> {
+    if quote == b'\'' {
+        return text.starts_with(br"\'").then_some((quote, 2));
+    }
+    Some(match *text.strip_prefix(b"\\")? {
+        [b'x', high, low, ..] if high.is_ascii_hexdigit() && low.is_ascii_hexdigit() => {
             (hex_digit(high) << 4 | hex_digit(low), 4)
         }
-        [b'\\', b'n', ..] => (b'\n', 2),
-        [b'\\', b'r', ..] => (b'\r', 2),
-        [b'\\', b't', ..] => (b'\t', 2),
-        [b'\\', b'b', ..] => (0x08, 2),
-        [b'\\', b'a', ..] => (0x07, 2),
-        [b'\\', other, ..] => (other, 2),
-        [byte, ..] => (byte, 1),
-        [] => (0, 1),
-    }
-}
-
-/// Decodes one byte inside single quotes. Returns it and the number of bytes consumed.
-fn single_quoted(text: &[u8]) -> (u8, usize) {
-    match *text {
-        [b'\\', b'\'', ..] => (b'\'', 2),
-        [byte, ..] => (byte, 1),
-        [] => (0, 1),
-    }
+        [b'n', ..] => (b'\n', 2),
+        [b'r', ..] => (b'\r', 2),
+        [b't', ..] => (b'\t', 2),
+        [b'b', ..] => (0x08, 2),
+        [b'a', ..] => (0x07, 2),
+        [other, ..] => (other, 2),
+        [] => return None,
+    })
 }
 
 /// The value of a hexadecimal digit.
