@@ -256,10 +256,7 @@ pub fn unseal(sealed: &[u8]) -> Result<&[u8], Damaged> {
 
 #[cfg(test)]
 mod tests {
-    use super::{
-        Damaged, Reader, put_bytes, put_count, put_flag, put_i64, put_u8, put_u16, put_u32, put_u64, seal, unseal,
-    };
-    use bytes::Bytes;
+    use super::*;
     use proptest::prelude::{any, proptest};
 
     fn parcel(small: (u8, u16, bool), large: (u32, u64, i64), piece: &[u8], list: &[u16]) -> Vec<u8> {

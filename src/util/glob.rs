@@ -112,11 +112,8 @@ mod tests {
 
     #[test]
     fn many_stars_do_not_cause_exponential_backtracking() {
-        assert!(!matches(
-            format!("{}c", "a*".repeat(40)).as_bytes(),
-            format!("{}b", "a".repeat(5000)).as_bytes(),
-            false
-        ));
+        let (pattern, text) = (format!("{}c", "a*".repeat(40)), format!("{}b", "a".repeat(5000)));
+        assert!(!matches(pattern.as_bytes(), text.as_bytes(), false));
     }
 
     /// A line-by-line port of `stringmatchlen_impl` from Redis 7.0.15. Reading past the pattern's end yields zero.

@@ -9,33 +9,29 @@ use std::sync::atomic::Ordering::SeqCst;
 /// The lower half of a counter is the number of open sections. The upper half counts how often that has reached zero.
 const EMPTIED: u64 = 1 << 32;
 
-#[derive(Debug, Default)]
-#[repr(align(64))]
-struct Counter(AtomicU64);
-
 /// The critical sections of all threads.
 #[derive(Debug, Default)]
-pub struct Sections(Striped<Counter>);
+pub struct Sections(Striped<AtomicU64>);
 
 /// A critical section, which ends when this is dropped.
 #[derive(Debug)]
-pub struct Section<'a>(&'a Counter);
+pub struct Section<'a>(&'a AtomicU64);
 
 /// The sections that were open at one moment.
 #[derive(Debug)]
-pub struct GracePeriod<'a>(SmallVec<[(&'a Counter, u64); 2]>);
+pub struct GracePeriod<'a>(SmallVec<[(&'a AtomicU64, u64); 2]>);
 
 impl Sections {
     /// Starts a critical section.
     #[inline]
     pub fn enter(&self) -> Section<'_> {
         let counter = self.0.local();
-        counter.0.fetch_add(1, SeqCst);
+        counter.fetch_add(1, SeqCst);
         Section(counter)
     }
 
     pub fn grace_period(&self) -> GracePeriod<'_> {
-        let counters = self.0.iter().map(|counter| (counter, counter.0.load(SeqCst)));
+        let counters = self.0.iter().map(|counter| (counter, counter.load(SeqCst)));
         GracePeriod(counters.filter(|(_, value)| !value.is_multiple_of(EMPTIED)).collect())
     }
 }
@@ -44,14 +40,14 @@ impl Drop for Section<'_> {
     #[inline]
     fn drop(&mut self) {
         let left = |value: u64| (value - 1).wrapping_add(if value % EMPTIED == 1 { EMPTIED } else { 0 });
-        let _ = self.0.0.fetch_update(SeqCst, SeqCst, |value| Some(left(value)));
+        let _ = self.0.fetch_update(SeqCst, SeqCst, |value| Some(left(value)));
     }
 }
 
 impl GracePeriod<'_> {
     /// Whether all its sections have ended.
     pub fn is_over(&self) -> bool {
-        self.0.iter().all(|(counter, then)| counter.0.load(SeqCst) / EMPTIED != then / EMPTIED)
+        self.0.iter().all(|(counter, then)| counter.load(SeqCst) / EMPTIED != then / EMPTIED)
     }
 }
 

@@ -25,17 +25,12 @@ impl LongDouble {
     /// underflow.
     pub fn parse(text: &[u8]) -> Option<LongDouble> {
         let text = std::str::from_utf8(text).ok().filter(|text| text.len() < TEXT_BYTES_MAX)?;
-        let (sign, rest) = match text.as_bytes().first()? {
-            b'-' => (true, &text[1..]),
-            b'+' => (false, &text[1..]),
-            _ => (false, text),
-        };
-        let rest = rest.to_ascii_lowercase();
+        let rest = text.strip_prefix(['-', '+']).unwrap_or(text).to_ascii_lowercase();
         let number = match rest.as_str() {
             "inf" | "infinity" => X87DoubleExtended::INFINITY,
             text => digits(text)?,
         };
-        Some(LongDouble(if sign { -number } else { number }))
+        Some(LongDouble(if text.starts_with('-') { -number } else { number }))
     }
 
     /// The largest finite number.
@@ -79,10 +74,7 @@ impl From<f64> for LongDouble {
 pub(crate) fn digits<F: Float>(text: &str) -> Option<F> {
     let hexadecimal = text.strip_prefix("0x");
     let bare = hexadecimal.unwrap_or(text);
-    let (mantissa, exponent) = match bare.split_once(if hexadecimal.is_some() { 'p' } else { 'e' }) {
-        Some((mantissa, exponent)) => (mantissa, exponent),
-        None => (bare, "0"),
-    };
+    let (mantissa, exponent) = bare.split_once(if hexadecimal.is_some() { 'p' } else { 'e' }).unwrap_or((bare, "0"));
     let is_digit = |byte: u8| if hexadecimal.is_some() { byte.is_ascii_hexdigit() } else { byte.is_ascii_digit() };
     let (whole, decimals) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let power = exponent.strip_prefix(['-', '+']).unwrap_or(exponent);
@@ -197,27 +189,9 @@ mod tests {
 
     #[test]
     fn text_that_redis_rejects_is_rejected() {
-        for text in [
-            "",
-            " 1",
-            "1 ",
-            "abc",
-            "1e",
-            "e5",
-            ".",
-            "0x",
-            "0xp1",
-            "1_0",
-            "nan",
-            "NaN(12)",
-            "1e5000",
-            "1e-5000",
-            "--1",
-            "1e999999999999",
-            "1e+-1",
-            "0x1e+",
-            "infin",
-        ] {
+        let malformed = ["", " 1", "1 ", "abc", "1e", "e5", ".", "0x", "0xp1", "1_0", "--1", "1e+-1", "0x1e+", "infin"];
+        let unrepresentable = ["nan", "NaN(12)", "1e5000", "1e-5000", "1e999999999999"];
+        for text in malformed.into_iter().chain(unrepresentable) {
             assert_eq!(LongDouble::parse(text.as_bytes()), None, "{text:?}");
         }
         for infinite in ["inf", "-INF", "Infinity"] {

@@ -67,14 +67,11 @@ mod tests {
 
     #[test]
     fn the_sum_includes_every_thread() {
-        let count = StripedCounter::default();
+        let count = &StripedCounter::default();
         std::thread::scope(|scope| {
-            (1..=2 * STRIPES as u64).for_each(|amount| {
-                drop(scope.spawn({
-                    let count = &count;
-                    move || count.add(amount)
-                }))
-            });
+            for amount in 1..=2 * STRIPES as u64 {
+                scope.spawn(move || count.add(amount));
+            }
         });
         assert_eq!(count.sum(), (1..=2 * STRIPES as u64).sum::<u64>());
         count.clear();

@@ -46,9 +46,7 @@ impl<T: Entry> BulkLoader<T> {
             self.end_leaf(next, write);
             self.lower = upper;
         }
-        self.leaf.bytes += entry.bytes();
-        self.leaf.numbers.push_back(number);
-        self.leaf.entries.push_back(entry);
+        self.leaf.put(Err(self.leaf.len()), number, entry);
     }
 
     /// Writes the remaining pages, and returns the map.
@@ -73,12 +71,8 @@ impl<T: Entry> BulkLoader<T> {
     /// Gives the nodes of one height a parent.
     fn end_branch(&mut self, height: usize, next: &mut u64, write: &mut dyn FnMut(Unwritten)) {
         let children = std::mem::take(&mut self.levels[height]);
-        self.store(
-            children[0].separator.clone(),
-            Node::Branch(Branch { height: height as u8 + 1, children }),
-            next,
-            write,
-        );
+        let separator = children[0].separator.clone();
+        self.store(separator, Node::Branch(Branch { height: height as u8 + 1, children }), next, write);
     }
 
     fn store(&mut self, separator: Separator, node: Node<T>, next: &mut u64, write: &mut dyn FnMut(Unwritten)) {

@@ -116,17 +116,14 @@ impl<T: Entry> Node<T> {
 
 impl<T> Clone for Child<T> {
     fn clone(&self) -> Child<T> {
-        let Child { separator, length, page, patch, node, encoded, filter, is_used } = self;
-        let is_used = is_used.load(Relaxed).into();
         Child {
-            separator: separator.clone(),
-            length: *length,
-            page: *page,
-            patch: patch.clone(),
-            node: node.clone(),
-            encoded: encoded.clone(),
-            filter: filter.clone(),
-            is_used,
+            separator: self.separator.clone(),
+            patch: self.patch.clone(),
+            node: self.node.clone(),
+            encoded: self.encoded.clone(),
+            filter: self.filter.clone(),
+            is_used: self.is_used.load(Relaxed).into(),
+            ..*self
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::util::codec;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::ops::{AddAssign, SubAssign};
+use std::ops::AddAssign;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -33,13 +33,6 @@ impl AddAssign for Size {
     fn add_assign(&mut self, other: Size) {
         self.bytes += other.bytes;
         self.memory_bytes += other.memory_bytes;
-    }
-}
-
-impl SubAssign for Size {
-    fn sub_assign(&mut self, other: Size) {
-        self.bytes = self.bytes.saturating_sub(other.bytes);
-        self.memory_bytes = self.memory_bytes.saturating_sub(other.memory_bytes);
     }
 }
 
@@ -160,6 +153,7 @@ impl Pager {
     /// Reverses [`Pager::added`].
     pub(super) fn removed(&mut self, entry: Size) {
         self.dropped(entry.memory_bytes, 0);
-        self.dirty -= entry;
+        self.dirty.bytes = self.dirty.bytes.saturating_sub(entry.bytes);
+        self.dirty.memory_bytes = self.dirty.memory_bytes.saturating_sub(entry.memory_bytes);
     }
 }
