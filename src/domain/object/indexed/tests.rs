@@ -7,7 +7,8 @@ use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::object::Name;
 use crate::domain::object::changes::{encode_changes, read_changes};
 use crate::domain::object::delta::{Block, hash, replay};
-use crate::domain::object::test_support::{bounds, editor_of};
+use crate::domain::object::edit::Editor;
+use crate::domain::object::test_support::{bounds, editor_of, key};
 use crate::domain::policy::Conflict;
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -19,10 +20,32 @@ mod patches;
 const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 
 /// Uses timestamps just above the object's highest, which exposes a part that omits that timestamp.
+fn new_editor(actor: Actor) -> Editor<'static, Held> {
+    editor_of(actor, 5, Box::leak(Box::new(|above: Hlc| Some(Hlc(above.0 + 1)))))
+}
+
 fn edit(object: &mut Object<Held>, write: &Write) -> bool {
-    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor = editor_of(ACTOR, 5, &mut timestamp);
-    object.edit(write, None, &mut editor).unwrap().is_changed
+    object.edit(write, None, &mut new_editor(ACTOR)).unwrap().is_changed
+}
+
+/// The collection that these changes create.
+fn created(kind: Kind, changes: impl IntoIterator<Item = Change>) -> Record {
+    let mut object = Object::default();
+    edit(&mut object, &Write::Change(kind, changes.into_iter().collect()));
+    Record { actor_epoch: Some(ACTOR.actor_epoch), object }
+}
+
+/// A collection whose members have their numbers as their values.
+fn numbered(kind: Kind, members: u8) -> Record {
+    created(kind, (0..members).map(|at| if kind == Kind::List { Change::PushTail(bytes(at)) } else { set(at, at) }))
+}
+
+/// The record that a node reads after it has stored these deltas behind `base`.
+fn replayed(base: &Record, deltas: &[Delta]) -> Record {
+    let base = base.encode();
+    let mut block = Block::behind(hash(&base));
+    deltas.iter().for_each(|delta| _ = block.push(delta));
+    replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap()
 }
 
 #[derive(Clone, Debug)]
@@ -49,21 +72,23 @@ fn bytes(byte: u8) -> Bytes {
     Bytes::from(vec![byte; 3])
 }
 
+fn set(name: u8, value: u8) -> Change {
+    Change::Put(Member { name: bytes(name), value: bytes(value) })
+}
+
 /// Converts a step to a write on a collection whose members are `names`.
 fn write(kind: Kind, names: &[Bytes], step: &Step) -> Write {
     let is_list = kind == Kind::List;
     let changes = match step {
-        Step::Put(name, value) if !is_list => vec![Change::Put(Member { name: bytes(*name), value: bytes(*value) })],
+        Step::Put(name, value) if !is_list => vec![set(*name, *value)],
         Step::Remove(name) if !is_list => vec![Change::Remove(bytes(*name)), Change::Remove(bytes(*name + 1))],
         Step::Push(true, value) if is_list => vec![Change::PushHead(bytes(*value)), Change::PushHead(bytes(1))],
         Step::Push(false, value) if is_list => vec![Change::PushTail(bytes(*value))],
         Step::Pop(true, count) => names.iter().take(*count).cloned().map(Change::Remove).collect(),
         Step::Pop(false, count) => names.iter().rev().take(*count).cloned().map(Change::Remove).collect(),
-        Step::Swap(value) => names
-            .last()
-            .map(|name| Change::Put(Member { name: name.clone(), value: bytes(*value) }))
-            .into_iter()
-            .collect(),
+        Step::Swap(value) => {
+            Vec::from_iter(names.last().map(|name| Change::Put(Member { name: name.clone(), value: bytes(*value) })))
+        }
         _ => Vec::new(),
     };
     Write::Change(kind, changes)
@@ -75,15 +100,8 @@ proptest! {
         kind in proptest::sample::select(&[Kind::List, Kind::Hash, Kind::SortedSet][..]),
         steps in steps(),
     ) {
-        let put = |at| match kind {
-            Kind::List => Change::PushTail(bytes(at)),
-            _ => Change::Put(Member { name: bytes(at), value: bytes(at) }),
-        };
-        let (key, mut object) = (StorageKey::new(0, b"key").unwrap(), Object::default());
-        edit(&mut object, &Write::Change(kind, (0..200).map(put).collect()));
-        let mut planned = Indexed::of_object(&object, Some(ACTOR.actor_epoch)).unwrap();
-        let (mut edited, mut timestamp) = (planned.clone(), |above: Hlc| Some(Hlc(above.0 + 1)));
-        let mut editor = editor_of(ACTOR, 5, &mut timestamp);
+        let mut planned = Indexed::of(numbered(kind, 200)).unwrap();
+        let (mut edited, mut editor) = (planned.clone(), new_editor(ACTOR));
         let sorted = |mut delta: Delta| {
             delta.removed.sort_by_key(|one| one.dot);
             delta
@@ -94,26 +112,22 @@ proptest! {
             let delta = planned.plan(&write, &mut editor);
             delta.iter().for_each(|delta| planned.apply_planned(delta));
             prop_assert_eq!(delta.map(sorted), edited.delta_of(unlogged).map(sorted));
-            prop_assert_eq!(planned.summary(&key), edited.summary(&key));
+            prop_assert_eq!(planned.summary(&key()), edited.summary(&key()));
         }
         prop_assert_eq!(planned.record(), edited.record());
-        let twice = Write::Change(kind, vec![Change::Put(Member { name: bytes(1), value: bytes(1) }); 2]);
+        let twice = Write::Change(kind, vec![set(1, 1); 2]);
         prop_assert_eq!(planned.plan(&twice, &mut editor), None);
     }
 
     #[test]
     fn indexed_edits_match_edits_of_the_whole_object(is_list: bool, first in 1u8..20, steps in steps()) {
         let kind = if is_list { Kind::List } else { Kind::Hash };
-        let put = |at| if is_list { Change::PushTail(bytes(at)) } else { Change::Put(Member { name: bytes(at), value: bytes(at) }) };
-        let mut whole = Record { actor_epoch: Some(ACTOR.actor_epoch), object: Object::default() };
-        edit(&mut whole.object, &Write::Change(kind, (0..first).map(put).collect()));
-        let key = StorageKey::new(0, b"key").unwrap();
+        let mut whole = numbered(kind, first);
         let index = |whole: &Record| Indexed::of(whole.clone()).map(|indexed| (indexed, whole.encode()));
         let (mut indexed, mut base) = index(&whole).unwrap();
         let (mut full, mut block) = (Vec::new(), Block::behind(hash(&base)));
         for step in &steps {
-            let names: Vec<Bytes> = names(&indexed);
-            let write = write(kind, &names, step);
+            let write = write(kind, &names(&indexed), step);
             edit(&mut whole.object, &write);
             let Some(before) = indexed.part(std::slice::from_ref(&write)) else {
                 let Some(again) = index(&whole) else { return Ok(()) };
@@ -126,7 +140,7 @@ proptest! {
                 block.push(&indexed.take(ACTOR.actor_epoch, &before, after).unwrap());
             }
             prop_assert_eq!(&indexed.record().unwrap(), &whole);
-            prop_assert_eq!(indexed.summary(&key), Summary::of(&whole.object, &key));
+            prop_assert_eq!(indexed.summary(&key()), Summary::of(&whole.object, &key()));
             prop_assert_eq!(indexed.bytes(), whole.object.encoded_bytes());
             prop_assert_eq!(indexed.highest(), whole.object.highest());
             let last = Bytes::from(block.sealed());
@@ -142,10 +156,8 @@ proptest! {
 
 #[test]
 fn only_collections_with_one_expiry_in_effect_are_indexed() {
-    let field = |name| Change::Put(Member { name: bytes(name), value: bytes(0) });
-    let mut object = Object::default();
-    edit(&mut object, &Write::Change(Kind::Hash, vec![field(1), field(2)]));
-    let index = |object: &Object<Held>| Indexed::of(Record { actor_epoch: None, object: object.clone() });
+    let object = created(Kind::Hash, [set(1, 0), set(2, 0)]).object;
+    let index = |object: &Object<Held>| Indexed::of_object(object, None);
     assert!(!index(&object).unwrap().is_over(u64::MAX));
     let mut expiring = object.clone();
     expiring.expire(5, Hlc(100), Some(1000));
@@ -163,9 +175,7 @@ fn only_collections_with_one_expiry_in_effect_are_indexed() {
 
 #[test]
 fn concurrently_written_member_has_the_newer_value_and_counts_once() {
-    let field = |value| Write::Change(Kind::Hash, vec![Change::Put(Member { name: bytes(1), value: bytes(value) })]);
-    let mut object = Object::default();
-    edit(&mut object, &field(5));
+    let mut object = created(Kind::Hash, [set(1, 5)]).object;
     let mut other = object.siblings[0].clone();
     (other.dot.actor.node, other.dot.hlc) = (NodeTag(8), Hlc(9));
     other.value = Some(Held::Here(bytes(6)));
@@ -212,31 +222,26 @@ proptest! {
     /// replica that cannot guarantee this must refuse it.
     #[test]
     fn applying_deltas_matches_merging_whole_objects(events in events()) {
-        let key = StorageKey::new(0, b"key").unwrap();
         let put = |at| Change::Put(Member { name: bytes(at), value: Bytes::from_static(b"7") });
-        let mut first = Object::default();
-        edit(&mut first, &Write::Change(Kind::Hash, (0..20).map(put).collect()));
+        let first = created(Kind::Hash, (0..20).map(put)).object;
         let of = |object: Object<Held>, node: usize| Indexed::of(Record { actor_epoch: Some(Hlc(node as u64 + 2)), object });
         let mut nodes: Vec<Indexed> = (0..3).map(|node| of(first.clone(), node).unwrap()).collect();
         let (mut sent, mut last) = (Vec::<(Bytes, Object<Held>)>::new(), 1000);
-        let mut outlines: Vec<_> = nodes.iter().map(|node| node.outline(&key).unwrap()).collect();
+        let mut outlines: Vec<_> = nodes.iter().map(|node| node.outline(&key()).unwrap()).collect();
         for event in events {
             match event {
-                Event::Outline { at } => outlines[at] = nodes[at].outline(&key).unwrap(),
+                Event::Outline { at } => outlines[at] = nodes[at].outline(&key()).unwrap(),
                 Event::Reconcile { at, with } => {
                     let (held, whole) = (nodes[at].record().unwrap(), nodes[with].record().unwrap().object);
-                    let difference = nodes[with].difference(&key, &outlines[at]).unwrap();
-                    let Some(deltas) = nodes[at].merge_difference(&key, &outlines[at], difference) else {
+                    let difference = nodes[with].difference(&key(), &outlines[at]).unwrap();
+                    let Some(deltas) = nodes[at].merge_difference(&key(), &outlines[at], difference) else {
                         prop_assert!(
-                            !nodes[at].summary(&key).includes(&outlines[at].summary), "only GC may cause a refusal"
+                            !nodes[at].summary(&key()).includes(&outlines[at].summary), "only GC may cause a refusal"
                         );
                         continue;
                     };
-                    let base = held.encode();
+                    prop_assert_eq!(replayed(&held, &deltas), nodes[at].record().unwrap());
                     prop_assert_eq!(nodes[at].record().unwrap().object, held.object.merge(whole, Conflict::Siblings));
-                    let mut block = Block::behind(hash(&base));
-                    deltas.iter().for_each(|delta| _ = block.push(delta));
-                    prop_assert_eq!(replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), nodes[at].record().unwrap());
                 }
                 Event::Write { at, step, adds } => {
                     let write = match step {
@@ -249,7 +254,7 @@ proptest! {
                     let actor = Actor { node: NodeTag(at as u64 + 1), actor_epoch: Hlc(at as u64 + 2) };
                     let mut editor = editor_of(actor, 5, &mut timestamp);
                     if after.edit(&write, None, &mut editor).unwrap().is_changed {
-                        let summary = nodes[at].summary(&key);
+                        let summary = nodes[at].summary(&key());
                         let delta = nodes[at].take(actor.actor_epoch, &before, after).unwrap();
                         sent.push((encode_changes(&summary, &[delta]), nodes[at].record().unwrap().object));
                     }
@@ -259,16 +264,13 @@ proptest! {
                     let (before, deltas) = read_changes(changes).unwrap();
                     let held = nodes[to].record().unwrap();
                     let merged = held.object.clone().merge(whole.clone(), Conflict::Siblings);
-                    let base = held.encode();
                     let mut applied = nodes[to].clone();
-                    nodes[to] = match applied.apply(&key, &before, deltas) {
+                    nodes[to] = match applied.apply(&key(), &before, deltas) {
                         Some(deltas) => {
                             prop_assert_eq!(&applied.record().unwrap().object, &merged);
-                            let mut block = Block::behind(hash(&base));
-                            deltas.iter().for_each(|delta| _ = block.push(delta));
-                            prop_assert_eq!(replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), applied.record().unwrap());
+                            prop_assert_eq!(replayed(&held, &deltas), applied.record().unwrap());
                             let fresh = Indexed::of(applied.record().unwrap()).unwrap();
-                            prop_assert_eq!(applied.summary(&key).digest, fresh.summary(&key).digest);
+                            prop_assert_eq!(applied.summary(&key()).digest, fresh.summary(&key()).digest);
                             applied
                         }
                         None => of(merged, to).unwrap(),
@@ -294,38 +296,27 @@ proptest! {
 /// applied only p, its context would cover b, and it would never accept b.
 #[test]
 fn replica_that_missed_a_delta_refuses_the_next() {
-    let key = StorageKey::new(0, b"key").unwrap();
-    let put = |name| Write::Change(Kind::Set, vec![Change::Put(Member { name: bytes(name), value: Bytes::new() })]);
-    let mut object = Object::default();
-    edit(&mut object, &put(1));
-    let record = Record { actor_epoch: Some(ACTOR.actor_epoch), object };
-    let [mut writer, mut reader] = [(); 2].map(|()| Indexed::of(record.clone()).unwrap());
-    let mut change = |name| {
-        let before = writer.part(&[put(name)]).unwrap();
-        let mut after = before.clone();
-        edit(&mut after, &put(name));
-        let summary = writer.summary(&key);
-        (summary, writer.take(ACTOR.actor_epoch, &before, after).unwrap())
-    };
-    let [(before_b, b), (before_p, p)] = [2, 3].map(&mut change);
-    assert_eq!(reader.clone().apply(&key, &before_p, vec![p.clone()]), None);
-    assert!(reader.apply(&key, &before_b, vec![b]).is_some());
-    assert!(reader.apply(&key, &before_p, vec![p]).is_some());
+    let add = |name| vec![Change::Put(Member { name: bytes(name), value: Bytes::new() })];
+    let [mut writer, mut reader] = [(); 2].map(|()| Indexed::of(created(Kind::Set, add(1))).unwrap());
+    let change = |name| (writer.summary(&key()), edit_indexed(&mut writer, &Write::Change(Kind::Set, add(name))));
+    let [(before_b, b), (before_p, p)] = [2, 3].map(change);
+    assert_eq!(reader.clone().apply(&key(), &before_p, vec![p.clone()]), None);
+    assert!(reader.apply(&key(), &before_b, vec![b]).is_some());
+    assert!(reader.apply(&key(), &before_p, vec![p]).is_some());
     assert_eq!(reader.record().unwrap(), writer.record().unwrap());
 }
 
 #[test]
 fn difference_contains_new_members_and_only_a_few_per_removal() {
-    let key = StorageKey::new(0, b"key").unwrap();
     let [mut ahead, mut behind] = [(); 2].map(|()| Indexed::of(filled(Kind::Hash, 250)).unwrap());
-    let outline = behind.outline(&key).unwrap();
-    let travelling = |ahead: &Indexed| ahead.difference(&key, &outline).unwrap().part.siblings.len();
+    let outline = behind.outline(&key()).unwrap();
+    let travelling = |ahead: &Indexed| ahead.difference(&key(), &outline).unwrap().part.siblings.len();
     assert_eq!(travelling(&ahead), 0);
     edit_indexed(&mut ahead, &write(Kind::Hash, &[], &Step::Put(251, 0)));
     assert_eq!(travelling(&ahead), 1);
     edit_indexed(&mut ahead, &write(Kind::Hash, &[], &Step::Remove(7)));
     assert!(travelling(&ahead) < 40);
-    behind.merge_difference(&key, &outline, ahead.difference(&key, &outline).unwrap()).unwrap();
+    behind.merge_difference(&key(), &outline, ahead.difference(&key(), &outline).unwrap()).unwrap();
     assert_eq!(behind.record().unwrap(), ahead.record().unwrap());
 }
 
@@ -335,30 +326,20 @@ fn listing_is_unaffected_by_later_changes() {
         name: format!("{number:05}").into(),
         value: collection::score_bytes(-(number as f64)),
     };
-    let put =
-        |range: std::ops::Range<usize>| Write::Change(Kind::SortedSet, range.map(member).map(Change::Put).collect());
-    let mut object = Object::default();
-    edit(&mut object, &put(0..5000));
-    let mut indexed = Indexed::of(Record { actor_epoch: Some(ACTOR.actor_epoch), object }).unwrap();
+    let puts = |range: std::ops::Range<usize>| range.map(member).map(Change::Put);
+    let mut indexed = Indexed::of(created(Kind::SortedSet, puts(0..5000))).unwrap();
     let ranks = |start, end, is_reverse| request(AccessPattern::Ranks { start, end, is_reverse, arguments: 2 });
     assert!(indexed.listing(&ranks(0, 99, false), 0).is_none(), "a short range needs no listing");
     let list = |request| indexed.listing(&request, 0).unwrap();
     let (each, rising, falling) =
         (list(request(AccessPattern::Each)), list(ranks(0, -1, false)), list(ranks(1, -1, true)));
-    let change = Write::Change(
-        Kind::SortedSet,
-        (0..5000).map(|number| Change::Remove(member(number).name)).chain([Change::Put(member(7000))]).collect(),
-    );
-    edit_indexed(&mut indexed, &put(6000..6001));
-    edit_indexed(&mut indexed, &change);
+    let removals = (0..5000).map(|number| Change::Remove(member(number).name));
+    edit_indexed(&mut indexed, &Write::Change(Kind::SortedSet, puts(6000..6001).collect()));
+    edit_indexed(&mut indexed, &Write::Change(Kind::SortedSet, removals.chain(puts(7000..7001)).collect()));
     assert_eq!(indexed.len(), 2);
     let numbers = |listing: &listing::Listing, from, count| -> Vec<usize> {
-        listing
-            .members(from, count)
-            .unwrap()
-            .iter()
-            .map(|member| std::str::from_utf8(&member.name).unwrap().parse().unwrap())
-            .collect()
+        let members = listing.members(from, count).unwrap();
+        members.iter().map(|member| str::from_utf8(&member.name).unwrap().parse().unwrap()).collect()
     };
     assert_eq!((each.len(), rising.len(), falling.len()), (5000, 5000, 4999));
     let mut all = [numbers(&each, 0, 4990), numbers(&each, 4990, 100)].concat();
@@ -369,11 +350,11 @@ fn listing_is_unaffected_by_later_changes() {
     assert_eq!(numbers(&falling, 4996, 9), [4997, 4998, 4999]);
 }
 
-fn edit_indexed(indexed: &mut Indexed, write: &Write) {
+fn edit_indexed(indexed: &mut Indexed, write: &Write) -> Delta {
     let before = indexed.part(std::slice::from_ref(write)).unwrap();
     let mut after = before.clone();
     edit(&mut after, write);
-    indexed.take(ACTOR.actor_epoch, &before, after).unwrap();
+    indexed.take(ACTOR.actor_epoch, &before, after).unwrap()
 }
 
 fn names(indexed: &Indexed) -> Vec<Bytes> {
@@ -390,9 +371,7 @@ fn filled(kind: Kind, members: u8) -> Record {
         Kind::List => Change::PushTail(bytes(at)),
         _ => Change::Put(Member { name: bytes(at), value: collection::score_bytes(f64::from(at % 7)) }),
     };
-    let mut object = Object::default();
-    edit(&mut object, &Write::Change(kind, (0..members).map(put).collect()));
-    Record { actor_epoch: Some(ACTOR.actor_epoch), object }
+    created(kind, (0..members).map(put))
 }
 
 proptest! {
@@ -405,18 +384,16 @@ proptest! {
         batch in 1usize..12,
         steps in steps(),
     ) {
-        let (kind, key) = (if is_list { Kind::List } else { Kind::SortedSet }, StorageKey::new(0, b"key").unwrap());
+        let kind = if is_list { Kind::List } else { Kind::SortedSet };
         let mut whole = filled(kind, members);
         if expires {
             whole.object.expire(5, Hlc(100), Some(1000));
         }
         let [mut writer, mut reader] = [(); 2].map(|()| Indexed::of(whole.clone()).unwrap());
         let base = whole.encode();
-        let mut block = Block::behind(hash(&base));
-        let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-        let mut editor = editor_of(ACTOR, 5, &mut timestamp);
+        let (mut block, mut editor) = (Block::behind(hash(&base)), new_editor(ACTOR));
         for steps in steps.chunks(batch) {
-            let (before, mut unlogged, mut is_changed) = (writer.summary(&key), Unlogged::default(), false);
+            let (before, mut unlogged, mut is_changed) = (writer.summary(&key()), Unlogged::default(), false);
             for step in steps {
                 let write = write(kind, &names(&writer), step);
                 match writer.edit_in_place(&write, &mut editor, &mut unlogged).unwrap() {
@@ -429,11 +406,11 @@ proptest! {
             delta.iter().for_each(|delta| _ = block.push(delta));
             prop_assert_eq!(&replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), &whole);
             let (before, deltas) = read_changes(&encode_changes(&before, delta.as_slice())).unwrap();
-            prop_assert!(reader.apply(&key, &before, deltas.clone()).and(reader.apply(&key, &before, deltas)).is_some());
+            prop_assert!(reader.apply(&key(), &before, deltas.clone()).and(reader.apply(&key(), &before, deltas)).is_some());
             let fresh = Indexed::of(whole.clone()).unwrap();
             for indexed in [&writer, &reader] {
                 prop_assert_eq!(&indexed.record().unwrap(), &whole);
-                prop_assert_eq!((indexed.summary(&key), indexed.bytes()), (Summary::of(&whole.object, &key), whole.object.encoded_bytes()));
+                prop_assert_eq!((indexed.summary(&key()), indexed.bytes()), (Summary::of(&whole.object, &key()), whole.object.encoded_bytes()));
                 prop_assert!(indexed.scores.range(0..usize::MAX).eq(fresh.scores.range(0..usize::MAX)));
             }
         }
@@ -444,11 +421,9 @@ proptest! {
 fn a_mix_of_puts_and_removals_in_place_matches_the_edit_of_the_whole_object() {
     let mut whole = filled(Kind::Hash, 9);
     let (mut indexed, mut unlogged) = (Indexed::of(whole.clone()).unwrap(), Unlogged::default());
-    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor = editor_of(ACTOR, 5, &mut timestamp);
-    let put = |at| Change::Put(Member { name: bytes(at), value: bytes(1) });
-    let write = Write::Change(Kind::Hash, vec![put(0), Change::Remove(bytes(1)), Change::Remove(bytes(2)), put(9)]);
-    assert!(indexed.edit_in_place(&write, &mut editor, &mut unlogged).unwrap());
+    let changes = vec![set(0, 1), Change::Remove(bytes(1)), Change::Remove(bytes(2)), set(9, 1)];
+    let write = Write::Change(Kind::Hash, changes);
+    assert!(indexed.edit_in_place(&write, &mut new_editor(ACTOR), &mut unlogged).unwrap());
     let replayed = whole.object.changed_by(vec![indexed.delta_of(unlogged).unwrap()]);
     edit(&mut whole.object, &write);
     assert_eq!((&indexed.record().unwrap(), &replayed), (&whole, &whole.object));

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::domain::causality::{Actor, Hlc, NodeTag};
-use crate::domain::collection::{self, Write};
+use crate::domain::collection::{self, Change, Kind, Member, Write};
 use crate::domain::object::Object;
 use crate::domain::object::delta::{Block, hash, replay};
 use crate::domain::object::record::Record;
@@ -37,7 +37,7 @@ fn fields(object: &Object<Held>, now_ms: u64) -> BTreeSet<Bytes> {
 }
 
 fn index(object: &Object<Held>, now_ms: u64) -> Option<Indexed> {
-    Indexed::of(Record { actor_epoch: None, object: object.clone() }).filter(|indexed| !indexed.is_over(now_ms))
+    Indexed::of_object(object, None).filter(|indexed| !indexed.is_over(now_ms))
 }
 
 /// Changes an object through its index, and checks that the deltas and the summary agree with the result.
@@ -58,8 +58,7 @@ fn by_index(
 #[test]
 fn a_deadline_before_its_own_timestamp_is_set_through_the_index() {
     let mut object = Object::default();
-    let field = collection::Member { name: "field".into(), value: "value".into() };
-    edit(&mut object, &Write::Change(collection::Kind::Hash, vec![collection::Change::Put(field)]), dot(0, 10));
+    edit(&mut object, &put("field", "value"), dot(0, 10));
     assert!(by_index(&mut object, 20, |indexed| indexed.expire(dot(0, 30), Some(21))).is_some());
     assert_eq!([20, 21].map(|now_ms| fields(&object, now_ms).len()), [1, 0]);
 }
@@ -137,11 +136,8 @@ fn sliding_expiry_rewrites_members_once_per_ttl() {
 #[test]
 fn a_rewritten_expiry_matches_the_whole_object_and_logs_no_member() {
     let mut object = Object::default();
-    let field = |number: usize| {
-        collection::Change::Put(collection::Member { name: number.to_string().into(), value: "1".into() })
-    };
-    let fields = (0..2000).map(field).collect();
-    edit(&mut object, &Write::Change(collection::Kind::Hash, fields), dot(0, 1));
+    let field = |number: usize| Change::Put(Member { name: number.to_string().into(), value: "1".into() });
+    edit(&mut object, &Write::Change(Kind::Hash, (0..2000).map(field).collect()), dot(0, 1));
     let mut whole = object.clone();
     let deltas = by_index(&mut object, 10, |own| own.expire(dot(0, 10), Some(110))).unwrap();
     whole.expire(10, Hlc::from_ms(10), Some(110));
@@ -157,9 +153,8 @@ fn later_expiry_applies_to_members_kept_alive_by_the_key_register() {
     indexed.expire(dot(0, 10), Some(110)).and(indexed.expire(dot(0, 100), Some(200))).unwrap();
     edit(&mut fallback, &put("g", "1"), dot(1, 150));
     fallback.expire(151, Hlc::from_ms(151), Some(251));
-    for (mut own, other) in
-        [(indexed.record().unwrap().object, fallback.clone()), (fallback, indexed.record().unwrap().object)]
-    {
+    let home = indexed.record().unwrap().object;
+    for (mut own, other) in [(home.clone(), fallback.clone()), (fallback, home)] {
         take(&mut own, other, 220);
         assert_eq!([250, 251].map(|now_ms| fields(&own, now_ms).len()), [2, 0]);
     }

@@ -73,7 +73,7 @@ proptest! {
 
     #[test]
     fn encodings_digests_and_summaries_cover_the_register(replicas in replicas()) {
-        let ([a, b, _], key) = (&replicas, StorageKey::new(0, b"key").unwrap());
+        let ([a, b, _], key) = (&replicas, key());
         let both = merged(a, b);
         prop_assert_eq!(&Object::decode(&both.to_bytes()).unwrap(), &both);
         prop_assert!(both.siblings == a.siblings || !Summary::of(a, &key).includes(&Summary::of(&both, &key)));
@@ -81,7 +81,7 @@ proptest! {
 
     #[test]
     fn index_hides_the_same_fields_as_the_whole_hash((object, indexed) in hashes(), now_ms in 0..END_MS) {
-        let (key, expected) = (StorageKey::new(0, b"key").unwrap(), fields(object.held(now_ms)));
+        let (key, expected) = (key(), fields(object.held(now_ms)));
         prop_assert_eq!(indexed.live_len(now_ms), expected.0.len());
         prop_assert_eq!(indexed.is_over(now_ms), expected.0.is_empty());
         prop_assert_eq!(indexed.part(&[]).unwrap().shown(now_ms).is_none(), expected.0.is_empty());
@@ -106,7 +106,7 @@ proptest! {
 
     #[test]
     fn in_place_edits_and_their_delta_match_the_whole_hash((object, mut indexed) in hashes(), changes in vec(changes(), 1..12)) {
-        let (key, mut whole, mut replica) = (StorageKey::new(0, b"key").unwrap(), object.into_held(), indexed.clone());
+        let (key, mut whole, mut replica) = (key(), object.into_held(), indexed.clone());
         let (before, mut unlogged) = (indexed.summary(&key), Unlogged::default());
         for write in changes.into_iter().map(write_of) {
             let highest = indexed.highest();

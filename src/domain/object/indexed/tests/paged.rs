@@ -58,9 +58,7 @@ fn long(kind: Kind, members: usize) -> Record {
         }
         _ => Change::Put(Member { name: name(number), value: number.to_string().into() }),
     };
-    let mut object = Object::default();
-    edit(&mut object, &Write::Change(kind, (0..members).map(put).collect()));
-    Record { actor_epoch: Some(ACTOR.actor_epoch), object }
+    created(kind, (0..members).map(put))
 }
 
 /// Applies the operation that `what` selects to the member at `rank`.
@@ -109,7 +107,7 @@ proptest! {
         kind in prop_oneof![Just(Kind::Hash), Just(Kind::SortedSet), Just(Kind::List)],
         steps in proptest::collection::vec(((0u8..12, any::<usize>()), 0u8..10), 1..60),
     ) {
-        let (key, record) = (StorageKey::new(0, b"key").unwrap(), long(kind, 300));
+        let (key, record) = (key(), long(kind, 300));
         let (mut kept, mut plain) = (StoredIndex::of(record.clone()), Indexed::of(record).unwrap());
         for (at, (step, upkeep)) in (0u64..).zip(steps) {
             let timestamp = Hlc(1000 + 10 * at);
@@ -137,7 +135,7 @@ proptest! {
         kind in prop_oneof![Just(Kind::Hash), Just(Kind::SortedSet), Just(Kind::List)],
         steps in proptest::collection::vec((0u8..12, any::<usize>()), 0..40),
     ) {
-        let (key, mut plain) = (StorageKey::new(0, b"key").unwrap(), Indexed::of(long(kind, 300)).unwrap());
+        let (key, mut plain) = (key(), Indexed::of(long(kind, 300)).unwrap());
         let outline = plain.outline(&key).unwrap();
         (0u64..).zip(steps).for_each(|(at, step)| drop(change(&mut plain, step, Hlc(1000 + 10 * at))));
         let object = plain.record().unwrap().object;
@@ -164,10 +162,8 @@ proptest! {
 fn deadline_tree_survives_being_emptied_and_refilled() {
     let mut kept = StoredIndex::of(long(Kind::Hash, 300));
     for (deadline, live) in [(Some(100), 50), (None, 300), (Some(200), 50), (Some(900), 300)] {
-        edit_indexed(
-            &mut kept.indexed,
-            &Write::Change(Kind::Hash, (0..250).map(|number| Change::Expire(name(number), deadline)).collect()),
-        );
+        let changes = (0..250).map(|number| Change::Expire(name(number), deadline)).collect();
+        edit_indexed(&mut kept.indexed, &Write::Change(Kind::Hash, changes));
         kept.write_back();
         kept.reopen();
         kept.indexed.save_memory();
@@ -180,7 +176,7 @@ fn deadline_tree_survives_being_emptied_and_refilled() {
 /// offers those members again.
 #[test]
 fn member_removed_before_write_back_is_not_resurrected() {
-    let (key, old) = (StorageKey::new(0, b"key").unwrap(), long(Kind::Hash, 300));
+    let (key, old) = (key(), long(Kind::Hash, 300));
     let mut whole = old.clone();
     edit(&mut whole.object, &Write::Change(Kind::Hash, (10..300).map(name).map(Change::Remove).collect()));
     edit(&mut whole.object, &Write::Change(Kind::Hash, vec![Change::Add(name(0), 1)]));
@@ -196,7 +192,7 @@ fn member_removed_before_write_back_is_not_resurrected() {
 /// the others would treat them as removed.
 #[test]
 fn index_with_a_lost_page_refuses_to_return_its_contents() {
-    let (key, record) = (StorageKey::new(0, b"key").unwrap(), long(Kind::Hash, 300));
+    let (key, record) = (key(), long(Kind::Hash, 300));
     let mut kept = StoredIndex::of(record.clone());
     let lost = kept.indexed.members(0..1).next().unwrap().name;
     kept.pages.pages.lock().remove(&0);
@@ -262,10 +258,8 @@ fn gc_prunes_actors_without_members_from_a_long_context() {
 #[test]
 fn every_write_is_found_in_the_pages_the_root_or_the_deltas() {
     let mut kept = StoredIndex::of(long(Kind::SortedSet, 300));
-    [(2, 5), (4, 9)]
-        .into_iter()
-        .zip(1000..)
-        .for_each(|(step, timestamp)| drop(change(&mut kept.indexed, step, Hlc(timestamp))));
+    change(&mut kept.indexed, (2, 5), Hlc(1000));
+    change(&mut kept.indexed, (4, 9), Hlc(1001));
     kept.write_back();
     let deltas = change(&mut kept.indexed, (3, 77), Hlc(2000));
     kept.log(&deltas);

@@ -3,21 +3,17 @@
 use super::*;
 use crate::domain::object::changes::{encode_patched_changes, read_patched_changes, resolve};
 use crate::domain::object::delta::{patch_cost, read_block};
-use crate::domain::object::test_support::key;
 
 const OTHER: Actor = Actor { node: NodeTag(8), actor_epoch: Hlc(1) };
 
 fn start(kind: Kind) -> Record {
     let member = Member { name: Bytes::from_static(&[1, 0]), value: (0..600u32).map(|n| (n * n / 7) as u8).collect() };
-    let mut object = Object::default();
-    edit(&mut object, &Write::Change(kind, vec![Change::Put(member)]));
-    Record { actor_epoch: Some(ACTOR.actor_epoch), object }
+    created(kind, [Change::Put(member)])
 }
 
 /// Flips a bit in each named member, which starts as zeros if it is new.
 fn flip(indexed: &mut Indexed, actor: Actor, bits: &[(u8, usize)]) -> Delta {
-    let (mut timestamp, mut unlogged) = (|above: Hlc| Some(Hlc(above.0 + 1)), Unlogged::default());
-    let mut editor = editor_of(actor, 5, &mut timestamp);
+    let (mut editor, mut unlogged) = (new_editor(actor), Unlogged::default());
     for (name, bit) in bits {
         let name = Bytes::from(vec![1, *name]);
         let mut value = indexed.member(&name).map_or(vec![0; 700], |member| member.value.to_vec());
