@@ -117,8 +117,7 @@ pub fn of_members(digests: u128, (set, at): Register, key: &StorageKey) -> Diges
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
-    use crate::domain::object::Sibling;
+    use crate::domain::causality::NodeTag;
     use bytes::Bytes;
     use proptest::prelude::*;
 

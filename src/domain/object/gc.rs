@@ -233,15 +233,7 @@ fn is_forgotten<V: Value, W>(sibling: &Sibling<V>, gc_watermark: Hlc, held: &Obj
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::NodeTag;
-    use crate::domain::object::test_support::{actor, bounds};
-    use crate::domain::policy::Conflict;
-    use bytes::Bytes;
-
-    fn sibling(node: u64, hlc: u64, value: Option<&'static str>) -> Sibling {
-        let value = value.map(|value| Bytes::from_static(value.as_bytes()));
-        Sibling::new(Dot { hlc: Hlc(hlc), actor: actor(node) }, NodeTag(node), value, None)
-    }
+    use crate::domain::object::test_support::{actor, bounds, concurrent, dot, sibling, value};
 
     fn below(gc_watermark: u64) -> GcBounds<'static> {
         GcBounds { drift_ms_max: 500, is_member: &|actor| actor.node.0 < 100, ..bounds(Hlc(gc_watermark)) }
@@ -253,7 +245,7 @@ mod tests {
 
     fn overwritten(writes: &[(u64, u64, Option<&'static str>)]) -> Object {
         let mut object = Object::default();
-        writes.iter().for_each(|(node, hlc, value)| object.overwrite(sibling(*node, *hlc, *value)));
+        writes.iter().for_each(|(node, hlc, value)| object.overwrite(sibling(*node, *hlc, *value, None)));
         object
     }
 
@@ -277,18 +269,14 @@ mod tests {
 
     #[test]
     fn tombstone_concurrent_with_a_value_is_kept() {
-        let mut object = overwritten(&[(1, 5, None)]);
-        object.put(&Default::default(), sibling(2, 7, Some("y")), Conflict::Siblings);
+        let mut object = concurrent([sibling(1, 5, None, None), value(2, 7)]);
         assert!(!object.collect_garbage(&below(20)));
         assert_eq!(object.siblings.len(), 2);
     }
 
     #[test]
     fn expired_value_is_collected_once_the_watermark_passes_expiry_plus_drift() {
-        let mut object = Object::default();
-        let mut value = sibling(1, 5, Some("x"));
-        value.expiry = (Hlc(5), Some(1000));
-        object.overwrite(value);
+        let mut object = concurrent([sibling(1, 5, Some("x"), Some(1000))]);
         assert!(!object.collect_garbage(&below(1500 << 16)));
         assert!(object.collect_garbage(&below(1501 << 16)));
         assert!(object.is_empty());
@@ -296,25 +284,12 @@ mod tests {
 
     #[test]
     fn collectable_from_is_the_first_watermark_that_removes_something() {
-        let expiring = |node, at| {
-            let mut value = sibling(node, 5 + node, Some("x"));
-            value.expiry = (Hlc(5 + node), Some(at));
-            value
-        };
-        let (mut once, mut twice, mut late) = (Object::default(), Object::default(), Object::default());
-        once.overwrite(expiring(1, 1000));
-        twice.put(&Default::default(), expiring(1, 3000), Conflict::Siblings);
-        twice.put(&Default::default(), expiring(2, 2000), Conflict::Siblings);
-        late.overwrite(expiring(1, 1000));
+        let expiring = |node, at| sibling(node, 5 + node, Some("x"), Some(at));
+        let (once, twice) = (concurrent([expiring(1, 1000)]), concurrent([expiring(1, 3000), expiring(2, 2000)]));
+        let mut late = once.clone();
         late.siblings[0].increments.push((actor(2), Hlc(1900 << 16), 1.into()));
         let tombstone = overwritten(&[(1, 5, None), (2, 9, None)]);
-        let long = overwritten(&[
-            (1, 1, Some("x")),
-            (2, 2, Some("x")),
-            (3, 3, Some("x")),
-            (4, 4, Some("x")),
-            (5, 5, Some("x")),
-        ]);
+        let long = overwritten(&[1, 2, 3, 4, 5].map(|node| (node, node, Some("x"))));
         let mut long_and_expiring = long.clone();
         long_and_expiring.siblings[0].expiry = (Hlc(5), Some(1000));
         for (object, collectable_from) in [
@@ -363,10 +338,8 @@ mod tests {
 
     #[test]
     fn stale_copy_contributes_only_new_or_known_siblings() {
-        let held = overwritten(&[(1, 5, Some("known"))]);
-        let mut old = overwritten(&[(1, 5, Some("known"))]);
-        old.put(&Default::default(), sibling(2, 8, Some("forgotten")), Conflict::Siblings);
-        old.put(&Default::default(), sibling(3, 30, Some("new")), Conflict::Siblings);
+        let (known, forgotten, new) = (value(1, 5), value(2, 8), value(3, 30));
+        let (held, mut old) = (concurrent([known.clone()]), concurrent([known, forgotten, new]));
         assert!(old.has_forgotten(Hlc(10), &held) && !old.has_forgotten(Hlc(7), &held));
         assert_eq!(old.drop_forgotten(Hlc(10), &held), 1);
         assert_eq!(timestamps(&old), [5, 30]);
@@ -374,14 +347,13 @@ mod tests {
 
     #[test]
     fn drop_stable_removes_only_selected_siblings_and_keeps_the_context() {
-        let mut object = overwritten(&[(1, 5, Some("forgotten by all others"))]);
-        object.put(&Default::default(), sibling(2, 8, Some("held")), Conflict::Siblings);
-        object.put(&Default::default(), sibling(3, 30, Some("new")), Conflict::Siblings);
+        let (forgotten_by_all_others, held, new) = (value(1, 5), value(2, 8), value(3, 30));
+        let mut object = concurrent([forgotten_by_all_others, held, new]);
         let may = |dot: &Dot| dot.hlc != Hlc(8);
         assert_eq!(object.drop_stable(Hlc(4), may), 0);
         assert_eq!(object.drop_stable(Hlc(10), may), 1);
         assert_eq!(timestamps(&object), [8, 30]);
-        assert!(object.context.covers(&Dot { hlc: Hlc(5), actor: actor(1) }));
+        assert!(object.context.covers(&dot(1, 5)));
     }
 
     #[test]

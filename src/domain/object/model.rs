@@ -6,7 +6,7 @@
 //! increment together with the write that it was applied to, and the number that an object shows must be their sum.
 
 use super::counter::Increment;
-use super::test_support::{actor, value};
+use super::test_support::{actor, concurrent, sibling, value};
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::policy::Conflict;
@@ -67,7 +67,7 @@ enum Kind {
     Counter,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Replica {
     pub(crate) object: Object,
     history: History,
@@ -75,18 +75,6 @@ pub(crate) struct Replica {
     /// The target write and the amount of each increment, by timestamp.
     added: BTreeMap<Hlc, (Dot, i64)>,
     actor_epoch: Hlc,
-}
-
-impl Default for Replica {
-    fn default() -> Replica {
-        Replica {
-            object: Object::default(),
-            history: History::new(),
-            kinds: BTreeMap::new(),
-            added: BTreeMap::new(),
-            actor_epoch: Hlc(1),
-        }
-    }
 }
 
 impl Replica {
@@ -300,10 +288,8 @@ proptest! {
 
 #[test]
 fn decoder_accepts_an_explicit_hlc_in_a_dot() {
-    let mut object = Object::default();
-    object.overwrite(value(1, 5));
-    let mut bytes = Vec::new();
-    object.encode(&mut bytes);
+    let object = concurrent([value(1, 5)]);
+    let mut bytes = object.to_bytes().to_vec();
     // The actor index follows the version, one context entry and two counts. Its highest bit means that the HLC is
     // omitted.
     let place = 1 + 4 + 24 + 4;
@@ -316,16 +302,14 @@ fn decoder_accepts_an_explicit_hlc_in_a_dot() {
 #[test]
 fn a_put_is_not_a_merge() {
     // A client that has not seen A:5 writes through A. A:5 must survive, although A:9 is higher.
-    let mut object = Object::default();
-    object.overwrite(value(1, 5));
+    let mut object = concurrent([value(1, 5)]);
     object.put(&Context::new(), value(1, 9), Conflict::Siblings);
     assert_eq!(object.siblings.len(), 2);
 }
 
 #[test]
 fn increments_of_concurrent_coordinators_all_count() {
-    let mut a = Object::default();
-    a.overwrite(value(1, 5));
+    let mut a = concurrent([value(1, 5)]);
     let mut b = a.clone();
     a.siblings[0].increments = vec![(actor(1), Hlc(6), 3.into()), (actor(3), Hlc(2), 1.into())];
     b.siblings[0].increments = vec![(actor(2), Hlc(6), 4.into()), (actor(3), Hlc(4), 2.into())];
@@ -337,20 +321,17 @@ fn increments_of_concurrent_coordinators_all_count() {
 
 #[test]
 fn value_survives_a_concurrent_delete() {
-    let mut base = Object::default();
-    base.overwrite(value(1, 5));
+    let base = concurrent([value(1, 5)]);
     let (mut written, mut deleted) = (base.clone(), base);
     written.overwrite(value(1, 7));
-    let tombstone = Sibling::new(Dot { hlc: Hlc(9), actor: actor(2) }, NodeTag(2), None, None);
-    deleted.overwrite(tombstone);
+    deleted.overwrite(sibling(2, 9, None, None));
     let both = merged(&written, &deleted, Conflict::Siblings);
     assert_eq!(both.shown(0).map(|sibling| sibling.dot.hlc), Some(Hlc(7)));
 }
 
 #[test]
 fn expiry_is_absolute_and_the_newest_setting_wins() {
-    let mut a = Object::default();
-    a.overwrite(value(1, 5));
+    let mut a = concurrent([value(1, 5)]);
     let mut b = a.clone();
     a.expire(0, Hlc(8), Some(1000));
     b.expire(0, Hlc(9), None);
@@ -363,8 +344,7 @@ fn expiry_is_absolute_and_the_newest_setting_wins() {
 #[test]
 fn newest_wins_merge_never_drops_all_siblings() {
     // With `Newest`, this merge would be empty if new timestamps were not above everything in the object.
-    let mut a = Object::default();
-    a.overwrite(value(2, 12));
+    let mut a = concurrent([value(2, 12)]);
     let mut b = a.clone();
     a.put(&Context::new(), value(3, 13), Conflict::Newest);
     b.put(&Context::new(), value(1, 14), Conflict::Newest);

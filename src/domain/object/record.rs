@@ -251,23 +251,17 @@ pub fn separate<E>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::{Actor, Dot, NodeTag};
+    use crate::domain::causality::NodeTag;
     use crate::domain::object::Sibling;
-    use crate::domain::policy::Conflict;
+    use crate::domain::object::test_support::{concurrent, dot};
     use std::convert::Infallible;
 
     fn record(lengths: &[usize]) -> Record {
-        let mut object = Object::default();
-        for (hlc, length) in (1..).zip(lengths) {
-            let dot = Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(hlc), actor_epoch: Hlc(1) } };
-            let value = Held::Here(Bytes::from(vec![hlc as u8; *length]));
-            object.put(
-                &Default::default(),
-                Sibling::new(dot, dot.actor.node, Some(value), Some(hlc)),
-                Conflict::Siblings,
-            );
-        }
-        Record { actor_epoch: Some(Hlc(7)), object }
+        let sibling = |(number, length): (u64, &usize)| {
+            let value = Held::Here(Bytes::from(vec![number as u8; *length]));
+            Sibling::new(dot(number, number), NodeTag(number), Some(value), Some(number))
+        };
+        Record { actor_epoch: Some(Hlc(7)), object: concurrent((1..).zip(lengths).map(sibling)) }
     }
 
     #[test]

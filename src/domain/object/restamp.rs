@@ -113,25 +113,20 @@ impl<V: Value> Object<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::object::test_support::{actor, value};
+    use crate::domain::object::test_support::{actor, concurrent, value};
     use crate::domain::policy::Conflict;
 
     #[test]
     fn restamped_value_replaces_only_its_original() {
-        let mut object = Object::default();
-        object.overwrite(value(1, 5));
-        object.put(&Default::default(), value(2, 7), Conflict::Siblings);
+        let mut object = concurrent([value(1, 5), value(2, 7)]);
         let before = object.clone();
         let dots = object.restamp(Hlc(5), Hlc(9), |actor| actor).unwrap();
         assert_eq!((dots.0.hlc, dots.1.hlc, object.newest()), (Hlc(5), Hlc(9), Hlc(9)));
         assert_eq!(object.siblings.iter().map(|sibling| sibling.dot.hlc.0).collect::<Vec<_>>(), [7, 9]);
         assert_eq!(object.siblings[1].expiry.0, Hlc(9));
         assert!(before.would_change(&object) && !object.would_change(&before));
-        assert_eq!(
-            before.merge(object.clone(), Conflict::Siblings),
-            object,
-            "merging replaces the original with the restamped value"
-        );
+        let merged = before.merge(object.clone(), Conflict::Siblings);
+        assert_eq!(merged, object, "merging replaces the original with the restamped value");
         assert_eq!(object.restamp(Hlc(5), Hlc(10), |actor| actor), None, "overwritten meanwhile");
     }
 
@@ -139,8 +134,7 @@ mod tests {
     fn restamping_an_increment_preserves_concurrent_increments() {
         let mut counter = value(1, 5);
         counter.increments.push((actor(1), Hlc(5), 3.into()));
-        let mut object = Object::default();
-        object.overwrite(counter);
+        let mut object = concurrent([counter]);
         let mut elsewhere = object.clone();
         elsewhere.siblings[0].increments.push((actor(2), Hlc(6), 4.into()));
         object.restamp(Hlc(5), Hlc(9), |actor| actor).unwrap();

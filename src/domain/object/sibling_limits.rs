@@ -46,14 +46,13 @@ impl<V: Value> Object<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+    use crate::domain::causality::Context;
+    use crate::domain::object::test_support::sibling;
     use crate::domain::policy::Conflict;
-    use bytes::Bytes;
 
     /// Adds a sibling at the time 10, under limits of three values and ten bytes.
     fn add(object: &mut Object, value: Option<&'static str>, expiry: Option<u64>) -> Result<(), u32> {
-        let dot = Dot { hlc: Hlc(object.highest().0 + 1), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
-        object.put(&Context::new(), Sibling::new(dot, NodeTag(1), value.map(Bytes::from), expiry), Conflict::Siblings);
+        object.put(&Context::new(), sibling(1, object.highest().0 + 1, value, expiry), Conflict::Siblings);
         object.limit_siblings(SiblingLimits { count: 3, bytes: 10 }, 10)
     }
 

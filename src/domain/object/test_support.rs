@@ -2,8 +2,9 @@
 
 use super::edit::{Edited, Editor, NotEdited};
 use super::gc::GcBounds;
+use super::value::Value;
 use super::{Object, Sibling};
-use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::policy::Conflict;
@@ -21,9 +22,21 @@ pub(crate) fn dot(node: u64, hlc: u64) -> Dot {
     Dot { hlc: Hlc(hlc), actor: actor(node) }
 }
 
+/// A string, or a tombstone if `value` is `None`.
+pub(crate) fn sibling(node: u64, hlc: u64, value: Option<&'static str>, expiry: Option<u64>) -> Sibling {
+    Sibling::new(dot(node, hlc), NodeTag(node), value.map(Bytes::from), expiry)
+}
+
 /// A string whose bytes do not matter.
 pub(crate) fn value(node: u64, hlc: u64) -> Sibling {
-    Sibling::new(dot(node, hlc), NodeTag(node), Some(Bytes::from_static(b"v")), None)
+    sibling(node, hlc, Some("v"), None)
+}
+
+/// An object whose siblings were written without seeing each other. They must be in the order of their timestamps.
+pub(crate) fn concurrent<V: Value>(siblings: impl IntoIterator<Item = Sibling<V>>) -> Object<V> {
+    let mut object = Object::default();
+    siblings.into_iter().for_each(|sibling| object.put(&Context::new(), sibling, Conflict::Siblings));
+    object
 }
 
 /// The bounds of a cluster without clock skew, in which every actor is a node.
@@ -88,9 +101,8 @@ impl Home {
         expiry: Option<u64>,
         now_ms: u64,
     ) -> Result<Edited, NotEdited> {
-        let whole =
+        let mut object =
             read.iter().fold(self.object.clone(), |whole, read| whole.merge((*read).clone(), Conflict::Siblings));
-        let mut object = whole;
         let last = &mut self.last;
         let mut timestamp = |above: Hlc| {
             *last = Hlc(above.max(*last).0 + 1).max(Hlc::from_ms(now_ms));

@@ -98,24 +98,11 @@ fn live<V: Value>(key: &StorageKey, object: &Object<V>, now_ms: u64) -> Digest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::NodeTag;
-    use crate::domain::object::Sibling;
-    use crate::domain::object::test_support::{dot, key};
+    use crate::domain::object::test_support::{concurrent, dot, key, sibling, value};
     use crate::domain::policy::Conflict;
     use proptest::prelude::*;
 
     const NOW_MS: u64 = 1_000;
-
-    /// A sibling of node 1, or a tombstone if `value` is `None`.
-    fn sibling(hlc: u64, value: Option<&'static str>, expiry: Option<u64>) -> Sibling {
-        Sibling::new(dot(1, hlc), NodeTag(1), value.map(Bytes::from), expiry)
-    }
-
-    fn object(siblings: Vec<Sibling>) -> Object {
-        let mut context = Context::new();
-        siblings.iter().for_each(|sibling| context.add(sibling.dot));
-        Object { context, siblings, ..Object::default() }
-    }
 
     fn touched(before: &Object, after: &Object, now_ms: u64) -> bool {
         WatchVersion::of(&key(), before, NOW_MS, Hlc(0)).is_touched(&key(), after, now_ms)
@@ -123,10 +110,10 @@ mod tests {
 
     #[test]
     fn only_an_expiry_after_the_watch_counts_as_a_change() {
-        let expiring = object(vec![sibling(5, Some("v"), Some(NOW_MS + 10))]);
+        let expiring = concurrent([sibling(1, 5, Some("v"), Some(NOW_MS + 10))]);
         assert!(!touched(&expiring, &expiring, NOW_MS + 9));
         assert!(touched(&expiring, &expiring, NOW_MS + 10));
-        let expired = object(vec![sibling(5, Some("v"), Some(NOW_MS))]);
+        let expired = concurrent([sibling(1, 5, Some("v"), Some(NOW_MS))]);
         assert!(!touched(&expired, &expired, NOW_MS + 9));
         assert!(!touched(&expired, &Object::default(), NOW_MS + 9), "even after garbage collection");
     }
@@ -134,7 +121,7 @@ mod tests {
     #[test]
     fn only_a_live_value_changes_the_version_of_an_absent_key() {
         let nothing = WatchVersion::of_nothing(&key());
-        let gone = object(vec![sibling(5, None, None), sibling(6, Some("v"), Some(NOW_MS))]);
+        let gone = concurrent([sibling(1, 5, None, None), sibling(1, 6, Some("v"), Some(NOW_MS))]);
         assert!(!nothing.is_touched(&key(), &Metadata::default(), NOW_MS));
         assert!(!nothing.is_touched(&key(), &gone, NOW_MS));
         assert!(nothing.is_touched(&key(), &gone, NOW_MS - 1));
@@ -142,13 +129,13 @@ mod tests {
 
     #[test]
     fn a_write_followed_by_a_delete_counts_as_a_change() {
-        assert!(touched(&Object::default(), &object(vec![sibling(9, None, None)]), NOW_MS));
-        assert!(touched(&object(vec![sibling(5, None, None)]), &object(vec![sibling(9, None, None)]), NOW_MS));
+        assert!(touched(&Object::default(), &concurrent([sibling(1, 9, None, None)]), NOW_MS));
+        assert!(touched(&concurrent([sibling(1, 5, None, None)]), &concurrent([sibling(1, 9, None, None)]), NOW_MS));
     }
 
     #[test]
     fn an_expiry_or_an_increment_counts_as_a_change() {
-        let before = object(vec![sibling(5, Some("1"), None)]);
+        let before = concurrent([sibling(1, 5, Some("1"), None)]);
         let mut expires = before.clone();
         expires.expire(NOW_MS, Hlc(9), Some(NOW_MS + 100));
         assert!(touched(&before, &expires, NOW_MS));
@@ -161,7 +148,7 @@ mod tests {
     fn garbage_that_another_home_node_still_has_is_not_a_change() {
         // The first read saw home nodes that had collected the tombstone and node 2's old write. The second sees one
         // that has not.
-        let mut longer = object(vec![sibling(5, None, None)]);
+        let mut longer = concurrent([sibling(1, 5, None, None)]);
         longer.context.add(dot(2, 3));
         let mark = WatchVersion::of(&key(), &Object::default(), NOW_MS, Hlc(5));
         assert!(!mark.is_touched(&key(), &longer, NOW_MS));
@@ -178,8 +165,7 @@ mod tests {
             let (mut copy, mut hlc) = (Object::default(), 10);
             for (node, lives) in before {
                 hlc += 1;
-                let value = lives.then(|| Bytes::from_static(b"v"));
-                copy.overwrite(Sibling::new(dot(node, hlc), NodeTag(node), value, None));
+                copy.overwrite(sibling(node, hlc, lives.then_some("v"), None));
             }
             let mark = WatchVersion::of(&key(), &copy, NOW_MS, Hlc(10));
             prop_assert!(!mark.is_touched(&key(), &copy, NOW_MS));
@@ -187,8 +173,8 @@ mod tests {
             for (node, what) in after {
                 hlc += 1;
                 match what {
-                    0 => copy.overwrite(Sibling::new(dot(node, hlc), NodeTag(node), Some(Bytes::from_static(b"v")), None)),
-                    1 => copy.overwrite(Sibling::new(dot(node, hlc), NodeTag(node), None, None)),
+                    0 => copy.overwrite(value(node, hlc)),
+                    1 => copy.overwrite(sibling(node, hlc, None, None)),
                     _ if copy.live(NOW_MS).next().is_some() => copy.expire(NOW_MS, Hlc(hlc), Some(NOW_MS + hlc)),
                     _ => continue,
                 }

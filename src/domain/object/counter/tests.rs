@@ -2,20 +2,12 @@
 
 use super::*;
 use crate::domain::causality::Context;
-use crate::domain::object::test_support::actor;
+use crate::domain::object::test_support::{actor, concurrent, sibling};
 
 const NOW_MS: u64 = 1_000;
 
 fn holding(value: &'static str, node: u64, hlc: u64) -> Object {
-    let mut object = Object::default();
-    put_concurrent(&mut object, value, node, hlc, None);
-    object
-}
-
-fn put_concurrent(object: &mut Object, value: &'static str, node: u64, hlc: u64, expiry: Option<u64>) {
-    let dot = Dot { hlc: Hlc(hlc), actor: actor(node) };
-    let sibling = Sibling::new(dot, NodeTag(node), Some(Bytes::from_static(value.as_bytes())), expiry);
-    object.put(&Context::new(), sibling, Conflict::Siblings);
+    concurrent([sibling(node, hlc, Some(value), None)])
 }
 
 fn increment_by(node: u64, hlc: u64, amounts: &[i64]) -> Increment<'_> {
@@ -56,15 +48,14 @@ fn concurrently_created_counters_read_as_their_sum() {
     assert_eq!((both.siblings.len(), shown(&both).as_str()), (2, "7"));
     assert_eq!(add(&mut both, 1, 9, 1), Some(8));
     assert_eq!(both.shown_values(NOW_MS).collect::<Vec<_>>(), ["8"]);
-    put_concurrent(&mut both, "other", 3, 10, None);
+    both.put(&Context::new(), sibling(3, 10, Some("other"), None), Conflict::Siblings);
     assert_eq!(both.shown_values(NOW_MS).collect::<Vec<_>>(), ["8", "other"]);
     assert_eq!(shown(&both), "other");
 }
 
 #[test]
 fn incrementing_a_string_keeps_its_expiry() {
-    let mut object = Object::default();
-    put_concurrent(&mut object, "41", 1, 5, Some(NOW_MS + 1));
+    let mut object = concurrent([sibling(1, 5, Some("41"), Some(NOW_MS + 1))]);
     assert_eq!(add(&mut object, 2, 6, 1), Some(42));
     assert_eq!((shown(&object).as_str(), object.siblings[0].expiry), ("42", (Hlc(5), Some(NOW_MS + 1))));
     assert_eq!(object.shown_value(NOW_MS + 1), None);
@@ -72,10 +63,7 @@ fn incrementing_a_string_keeps_its_expiry() {
 
 #[test]
 fn increment_restarts_from_zero_after_expiry_or_deletion() {
-    let mut object = Object::default();
-    put_concurrent(&mut object, "41", 1, 5, Some(NOW_MS));
-    let tombstone = Sibling::new(Dot { hlc: Hlc(6), actor: actor(2) }, NodeTag(2), None, None);
-    object.put(&Context::new(), tombstone, Conflict::Siblings);
+    let mut object = concurrent([sibling(1, 5, Some("41"), Some(NOW_MS)), sibling(2, 6, None, None)]);
     let old = object.clone();
     assert_eq!(add(&mut object, 3, 7, 1), Some(1));
     assert_eq!(merged(&old, &object), object);
@@ -127,9 +115,7 @@ fn overflow_of_an_actors_sum_requires_a_new_actor() {
 fn reusing_an_actor_after_handoff_would_lose_increments() {
     let mut kept = Object::default();
     add(&mut kept, 1, 6, 3);
-    let mut again = holding("0", 9, 1);
-    again.siblings = kept.siblings.clone();
-    again.context = kept.context.clone();
+    let mut again = kept.clone();
     again.siblings[0].increments.clear();
     let mut with_old_actor = again.clone();
     add(&mut with_old_actor, 1, 9, 1);
@@ -160,7 +146,7 @@ fn increment_still_counts_as_applied_after_its_sibling_is_overwritten() {
     assert!(object.has_entry(&entry) && object.has_entry(&first));
     assert!(!before.has_entry(&entry) && before.has_entry(&first));
     assert!(!Object::<Bytes>::default().has_entry(&first));
-    object.overwrite(Sibling::new(Dot { hlc: Hlc(9), actor: actor(2) }, NodeTag(2), None, None));
+    object.overwrite(sibling(2, 9, None, None));
     assert!(object.has_entry(&entry));
 }
 

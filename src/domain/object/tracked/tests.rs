@@ -46,11 +46,7 @@ impl Region {
             Held::String(value) => Some(value),
             Held::Collection(collection) => collection.value(NAME.as_bytes()).cloned(),
         }?;
-        Some(if self.kind == Some(Kind::SortedSet) {
-            score(&value)?
-        } else {
-            str::from_utf8(&value).ok()?.parse().ok()?
-        })
+        if self.kind == Some(Kind::SortedSet) { score(&value) } else { str::from_utf8(&value).ok()?.parse().ok() }
     }
 
     fn encoded(&self, number: f64) -> Bytes {
@@ -112,12 +108,11 @@ impl Region {
 
     fn put(&mut self, name: &'static str, number: f64, others: &[Region]) {
         let value = self.encoded(number);
-        match self.kind {
-            Some(kind) => {
-                self.edit(&Write::Change(kind, vec![Change::Put(Member { name: name.into(), value })]), others)
-            }
-            None => self.edit(&Write::Replace(Held::String(value)), others),
-        }
+        let write = match self.kind {
+            Some(kind) => Write::Change(kind, vec![Change::Put(Member { name: name.into(), value })]),
+            None => Write::Replace(Held::String(value)),
+        };
+        self.edit(&write, others);
     }
 
     fn add(&mut self, amount: i64, others: &[Region]) {
@@ -344,11 +339,8 @@ fn unseen_increments_count_on_top_of_a_new_number_and_expire_with_it() {
 #[test]
 fn a_value_that_was_written_beside_a_counter_on_purpose_stays_a_sibling() {
     let [mut eu, _] = sharing(None, None);
-    eu.object.put(
-        &Context::new(),
-        Sibling::new(eu.dot(), NodeTag(1), Some(Bytes::from("0").into()), None),
-        Conflict::Siblings,
-    );
+    let beside = Sibling::new(eu.dot(), NodeTag(1), Some(Bytes::from("0").into()), None);
+    eu.object.put(&Context::new(), beside, Conflict::Siblings);
     eu.add(1, &[]);
     let object = eu.object.with(|value| crate::domain::object::value::Value::shared(&value).ok_or(())).unwrap();
     assert_eq!(Vec::from_iter(object.shown_values(1)), ["5", "1"]);
