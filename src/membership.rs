@@ -328,16 +328,12 @@ impl Membership {
     /// Returns once the node is in a cluster.
     pub async fn formed(&self) {
         // The sender lives in `self`, so waiting cannot fail.
-        let mut formed = self.formed.subscribe();
-        let waited = formed.wait_for(|formed| *formed).await;
-        drop(waited);
+        drop(self.formed.subscribe().wait_for(|formed| *formed).await);
     }
 
     /// Waits until this node has moved to another cluster and does not have its place in that ring yet.
     pub async fn unformed(&self) {
-        let mut formed = self.formed.subscribe();
-        let waited = formed.wait_for(|formed| !*formed).await;
-        drop(waited);
+        drop(self.formed.subscribe().wait_for(|formed| !*formed).await);
     }
 
     /// Waits until this node must stop serving, because it was removed or is not the current node with its id.
@@ -440,11 +436,10 @@ impl Membership {
         let members_up = view.nodes.iter().filter(|node| node.is_reachable()).count();
         let fallen = view.nodes.iter().map(|node| node.health.fallen());
         let (downs, lates) = fallen.fold((0, 0), |sum, fallen| (sum.0 + fallen.0, sum.1 + fallen.1));
+        let detection_max = self.detector.detection_max(view.nodes.len());
         Stats {
             members_up,
-            failure_detection_max: self
-                .detector
-                .stretched(self.detector.detection_max(view.nodes.len()), self.round_trip()),
+            failure_detection_max: self.detector.stretched(detection_max, self.round_trip()),
             downs,
             lates,
             members_down: view.nodes.len() - members_up,

@@ -47,14 +47,9 @@ pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Member
     tell_driver(&membership, command).await;
 }
 
-/// Sends a cluster state to the given nodes. A node that misses it catches up when digests are compared.
-pub(super) async fn push(members: Vec<Peer>, state: LongRequest) {
-    drop(send_all(members, state).await);
-}
-
 /// Sends a locally saved cluster state to the given nodes, and reports whether all of them saved it.
 pub(super) async fn broadcast(members: Vec<Peer>, state: LongRequest, done: Done) {
-    let failed = send_all(members, state).await;
+    let failed = push(members, state).await;
     let outcome = if failed.is_empty() {
         Ok(())
     } else {
@@ -79,8 +74,9 @@ pub(super) async fn announce_leaving(members: Vec<Peer>, message: Control, done:
     let _ = done.send(());
 }
 
-/// Sends the state to the given nodes, and returns an error message for each one that did not accept it.
-async fn send_all(members: Vec<Peer>, state: LongRequest) -> Vec<String> {
+/// Sends a cluster state to the given nodes, and returns an error message for each one that did not accept it. Such a
+/// node catches up when digests are compared.
+pub(super) async fn push(members: Vec<Peer>, state: LongRequest) -> Vec<String> {
     let mut tasks = JoinSet::new();
     for Peer { id, link, .. } in members {
         let state = state.clone();

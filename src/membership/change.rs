@@ -99,20 +99,14 @@ impl Driver {
     /// Sends this node's progress to the other nodes if it has changed or they may have missed it. Then proposes the
     /// next step if one is due.
     pub(super) fn drive_change(&mut self) {
-        let (Some(membership), Some(configuration)) = (self.membership.upgrade(), self.configuration()) else { return };
-        if let Some(state) = &self.state {
-            // A node whose forced removal was cancelled can vote again.
-            self.changes.forced.retain(|id| state.desired_state.is_dead(id));
-        }
-        if is_broken(Mutation::TwoDeadAtOnce)
-            && let Some(state) = &self.state
-        {
+        let (Some(membership), Some(state)) = (self.membership.upgrade(), &self.state) else { return };
+        let configuration = state.configuration();
+        // A node whose forced removal was cancelled can vote again.
+        self.changes.forced.retain(|id| state.desired_state.is_dead(id));
+        if is_broken(Mutation::TwoDeadAtOnce) {
             self.changes.forced.extend(state.members.keys().filter(|id| state.desired_state.is_dead(id)));
         }
-        if is_broken(Mutation::StableBeforeAllKnow)
-            && configuration.phase == Phase::Switched
-            && let Some(state) = &self.state
-        {
+        if is_broken(Mutation::StableBeforeAllKnow) && configuration.phase == Phase::Switched {
             let progress = Progress { version: configuration.version, knows: true, ..Progress::default() };
             let report = ChangeReport { digest: configuration.digest(), progress };
             self.changes.reports.extend(state.members.keys().map(|id| (*id, report.clone())));
@@ -127,18 +121,15 @@ impl Driver {
             self.changes.reports.insert(self.me.id, report.clone());
             self.refresh_change_status();
         }
-        let last_sent = self.changes.last_sent.as_ref();
-        let is_fresh =
-            last_sent.is_some_and(|(last_sent, at)| *last_sent == report && at.elapsed() < membership.cycle());
+        let last_sent = self.changes.last_sent.as_ref().filter(|(sent, _)| *sent == report).map(|(_, at)| *at);
+        let is_fresh = last_sent.is_some_and(|at| at.elapsed() < membership.cycle());
+        // The report is only repeated, and no ring change is running or requested.
+        let is_reminder = last_sent.is_some() && membership.change().waits_for == Some(Waiting::Nothing);
         // Reports continue after a change, because a restarted node must learn that every node knows the ring.
         // Self-healing needs them before the first change, too.
-        let is_quiet = configuration.version == 0
-            && membership.outage.lock().report.missing.is_none()
-            && is_known
-            && self.is_at_rest()
-            && last_sent.is_some_and(|(last_sent, _)| *last_sent == report);
+        let is_quiet =
+            is_reminder && is_known && configuration.version == 0 && membership.outage.lock().report.missing.is_none();
         if !is_fresh && !is_quiet {
-            let is_reminder = self.is_at_rest() && last_sent.is_some_and(|(last_sent, _)| *last_sent == report);
             let peers: Vec<NodeId> = self.peers.iter().map(|peer| peer.id).collect();
             let recipients =
                 if is_reminder { self.changes.reminders.recipients(&peers) } else { BTreeSet::from_iter(peers) };
@@ -147,14 +138,6 @@ impl Driver {
             recipients.iter().filter_map(|id| self.peers.get(id)).for_each(|peer| peer.link.tell(body.clone()));
         }
         self.propose_if_due(&configuration);
-    }
-
-    /// Whether no ring change is running or requested.
-    fn is_at_rest(&self) -> bool {
-        self.membership.upgrade().is_some_and(|membership| {
-            let change = membership.change.borrow();
-            change.waits_for == Some(Waiting::Nothing)
-        })
     }
 
     /// Returns the next configuration, or the condition that it is waiting for.
@@ -167,7 +150,7 @@ impl Driver {
             desired_state,
             members: &members,
             reports: &self.changes.reports,
-            ring: self.rings.as_ref()?.read(),
+            ring: &self.rings.as_ref()?.read,
             forced: &self.changes.forced,
         });
         if is_broken(Mutation::CancelLate)
@@ -209,14 +192,9 @@ impl Driver {
             let way = |id: &NodeId| self.peers.way(id).map(|peer| (peer.link.clone(), peer.health.clone()));
             View::of(state, self.me.id, &rings, way).into_iter().for_each(|view| membership.show(view));
         }
-        let is_changed = |known: &mut Arc<ChangeStatus>| {
-            let is_changed = **known != status;
-            if is_changed {
-                *known = Arc::new(status);
-            }
-            is_changed
-        };
-        membership.change.send_if_modified(is_changed);
+        if *membership.change() != status {
+            membership.change.send_replace(Arc::new(status));
+        }
         // A node in the read ring may always serve clients. A new node may serve once all nodes send it writes.
         let view = membership.view();
         let may_serve = view.is_read_from(view.me) || view.is_in_ring(view.me) && all_know;
@@ -354,9 +332,8 @@ impl Driver {
         spawn(async move {
             let mut asked = JoinSet::new();
             for Peer { link, .. } in others {
-                asked.spawn(boxed(
-                    async move { call::ask(&link, Control::IsLatest(version, digest), VOTE_TIMEOUT).await },
-                ));
+                let request = Control::IsLatest(version, digest);
+                asked.spawn(boxed(async move { call::ask(&link, request, VOTE_TIMEOUT).await }));
             }
             while 2 * agreed <= voters.len()
                 && let Some(answer) = asked.join_next().await
@@ -375,24 +352,16 @@ impl Driver {
         let names = |of: &BTreeSet<NodeId>, without: &BTreeSet<NodeId>| -> Vec<String> {
             of.difference(without).map(NodeId::to_string).collect()
         };
-        let (new, gone) = (names(&came, &went), names(&went, &came));
+        let (version, new, gone) = (now.version, names(&came, &went), names(&went, &came));
         match now.phase {
             Phase::Transfer if before.phase == Phase::PreCopy => {
-                tracing::info!(
-                    version = now.version,
-                    "the ring is changing: the new home nodes are checking their data"
-                )
+                tracing::info!(version, "the ring is changing: the new home nodes are checking their data")
             }
-            Phase::PreCopy | Phase::Transfer => tracing::info!(
-                version = now.version,
-                ?new,
-                ?gone,
-                "the ring is changing: the new home nodes are copying data"
-            ),
-            Phase::Switched => {
-                tracing::info!(version = now.version, "the ring is changing: reads now use the new ring")
+            Phase::PreCopy | Phase::Transfer => {
+                tracing::info!(version, ?new, ?gone, "the ring is changing: the new home nodes are copying data")
             }
-            Phase::Stable => tracing::info!(version = now.version, ?gone, "the ring is stable"),
+            Phase::Switched => tracing::info!(version, "the ring is changing: reads now use the new ring"),
+            Phase::Stable => tracing::info!(version, ?gone, "the ring is stable"),
         }
     }
 }
@@ -401,27 +370,21 @@ impl Driver {
 /// cluster state.
 async fn propose(
     mut proposer: Proposer,
-    mut request: VoteRequest,
+    request: VoteRequest,
     me: (NodeId, Vec<u8>),
     others: Vec<Peer>,
     timeout: Duration,
     membership: Weak<Membership>,
 ) {
-    let mut outcome = Err(Ballot::default());
-    while let Some(counted) = ask_all(&mut proposer, &request, &me, &others, timeout, &membership).await {
-        match counted {
-            Counted::Ask(next) => request = next,
-            Counted::Decided(proposal) => {
-                outcome = Ok(proposal);
-                break;
-            }
-            Counted::Outbid(ballot) => {
-                outcome = Err(ballot);
-                break;
-            }
-            Counted::Pending => break,
-        }
+    let mut counted = Some(Counted::Ask(request));
+    while let Some(Counted::Ask(request)) = counted {
+        counted = ask_all(&mut proposer, &request, &me, &others, timeout, &membership).await;
     }
+    let outcome = match counted {
+        Some(Counted::Decided(proposal)) => Ok(proposal),
+        Some(Counted::Outbid(ballot)) => Err(ballot),
+        _ => Err(Ballot::default()),
+    };
     tell_driver(&membership, Command::VoteEnded(outcome)).await;
 }
 

@@ -26,14 +26,9 @@ impl Membership {
             Control::Disk(state) => return answer(self.heard_disk(from, state).encode()),
             Control::AskOutage => return answer(self.outage_response().encode()),
             Control::Heartbeat => {
-                let unheard = self
-                    .glance()
-                    .nodes
-                    .iter()
-                    .filter(|node| !node.standing().is_heard())
-                    .map(|node| node.tag)
-                    .collect();
-                return answer(Control::Unheard(unheard).encode());
+                let view = self.view();
+                let unheard = view.nodes.iter().filter(|node| !node.standing().is_heard()).map(|node| node.tag);
+                return answer(Control::Unheard(unheard.collect()).encode());
             }
             // Bypass the queue, because a delay would distort the clock reading.
             Control::Clock => return answer(Control::ClockShows(wall_ms()).encode()),

@@ -247,7 +247,7 @@ impl Driver {
     /// The data that is lost with these nodes, and with those whose removal was requested earlier.
     fn loss(&self, state: &ClusterState, dead: &BTreeSet<NodeId>) -> Option<Loss> {
         let configuration = state.configuration();
-        Loss::of(&configuration, self.rings.as_ref()?.read(), &(dead | &state.desired_state.deaths(&configuration)))
+        Loss::of(&configuration, &self.rings.as_ref()?.read, &(dead | &state.desired_state.deaths(&configuration)))
     }
 
     /// Refuses to declare nodes dead if that needs `FORCE`, and says what forcing it would cost.

@@ -383,9 +383,13 @@ impl Driver {
             }
             Command::Flush { databases, done } => self.begin_flush(databases, done),
             Command::Collected { databases, collected, done } => {
-                self.apply_flush_vector(databases, collected, done).await
+                let saved = self.flush(databases, collected).await;
+                self.broadcast(saved, done);
             }
-            Command::Swap { pair, done } => self.swap(pair, done).await,
+            Command::Swap { pair, done } => {
+                let saved = self.swap(pair).await;
+                self.broadcast(saved, done);
+            }
             Command::Announce { announced_address, done } => {
                 // The caller may have stopped waiting.
                 drop(done.send(self.announce(announced_address).await.map_err(|refusal| refusal.to_string())));

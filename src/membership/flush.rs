@@ -57,22 +57,16 @@ impl Driver {
         spawn(collect(self.reachable(), databases, own, self.membership.clone(), done));
     }
 
-    /// Builds the flush line from the collected timestamps, and asks every node to save it.
-    pub(super) async fn apply_flush_vector(&mut self, databases: u16, collected: Collected, done: Done) {
-        let applied = match (collected, self.state.clone()) {
-            (Ok(answers), Some(mut state)) => {
-                let wanted = |database: u8| u32::from(databases) >> database.min(16) & 1 == 1;
-                for (node, reached) in answers {
-                    let own = (0..DATABASES).map(|database| (database, node, reached.own));
-                    let all = own.chain(reached.seen);
-                    state.flush(all.filter(|(database, ..)| wanted(*database)));
-                }
-                self.adopt(state).await.map_err(|refusal| refusal.to_string())
-            }
-            (Err(why), _) => Err(why),
-            (Ok(_), None) => Err(Refusal::NoClusterYet.to_string()),
-        };
-        self.broadcast(applied, done);
+    /// Builds the flush line from the collected timestamps, and saves it on this node.
+    pub(super) async fn flush(&mut self, databases: u16, collected: Collected) -> Result<(), String> {
+        let answers = collected?;
+        let mut state = self.state.clone().ok_or(Refusal::NoClusterYet.to_string())?;
+        let wanted = |database: u8| u32::from(databases) >> database.min(16) & 1 == 1;
+        for (node, reached) in answers {
+            let own = (0..DATABASES).map(|database| (database, node, reached.own));
+            state.flush(own.chain(reached.seen).filter(|(database, ..)| wanted(*database)));
+        }
+        self.adopt(state).await.map_err(|refusal| refusal.to_string())
     }
 }
 
@@ -86,28 +80,22 @@ async fn collect(
 ) {
     let mut tasks = JoinSet::new();
     for member in members {
-        tasks.spawn(boxed(async move { (member.id.tag(), ask_reach(member, databases).await) }));
+        tasks.spawn(boxed(ask_reach(member, databases)));
     }
-    let mut collected = Ok(vec![own]);
-    for (node, answer) in tasks.join_all().await {
-        match (&mut collected, answer) {
-            (Ok(answers), Ok(Some(reached))) => answers.push((node, reached)),
-            (Ok(_), Err(why)) => collected = Err(why),
-            _ => {}
-        }
-    }
+    let answers = tasks.join_all().await;
+    let collected: Collected = [Ok(own)].into_iter().chain(answers.into_iter().filter_map(Result::transpose)).collect();
     // If the node is stopping, the caller learns of that when `done` is dropped.
     tell_driver(&membership, Command::Collected { databases, collected, done }).await;
 }
 
 /// Asks a node for the latest write timestamps that it has seen. Returns `None` if it has become unreachable.
-async fn ask_reach(member: Peer, databases: u16) -> Result<Option<Reached>, String> {
+async fn ask_reach(member: Peer, databases: u16) -> Result<Option<(NodeTag, Reached)>, String> {
     let mut why = String::new();
     for _ in 0..LATE_MAX {
         match ask(&member.link, Control::Reach(databases), REACH_TIMEOUT).await {
             Ok(Control::Reached(reached)) => {
                 member.health.answered();
-                return Ok(Some(reached));
+                return Ok(Some((member.id.tag(), reached)));
             }
             Ok(Control::Refused(refusal)) => why = refusal.to_string(),
             Ok(_) => why = "unexpected response".to_owned(),

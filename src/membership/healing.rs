@@ -92,12 +92,8 @@ impl Membership {
 
     async fn forget_if_safe(&self, view: Arc<View>, down: &[NodeId], below_n: bool) -> Result<(), String> {
         let observed = join_all(view.nodes.iter().map(|node| self.outage_report_of(node))).await;
-        let reports: BTreeMap<NodeId, OutageReport> = observed
-            .iter()
-            .flatten()
-            .filter(|(_, of)| of.also_missing.as_ref() == down.get(1))
-            .map(|(id, of)| (*id, of.report))
-            .collect();
+        let agreeing = observed.iter().flatten().filter(|(_, of)| of.also_missing.as_ref() == down.get(1));
+        let reports: BTreeMap<NodeId, OutageReport> = agreeing.map(|(id, of)| (*id, of.report)).collect();
         let incomplete: BTreeSet<NodeId> =
             observed.iter().flatten().filter(|(_, of)| of.is_incomplete).map(|(id, _)| *id).collect();
         let (version, dead) = (view.version, down.iter().copied().collect());

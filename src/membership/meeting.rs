@@ -9,12 +9,11 @@ use super::driver::Driver;
 use super::seeds::SeedClient;
 use super::{Command, Done, Membership, NotDone, Responder};
 use crate::dynamo::gossip::bootstrap::SeedResponse;
-use crate::dynamo::gossip::state::address;
+use crate::dynamo::gossip::state::{ClusterState, address};
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
 use crate::peer::dial::{AskError, ask_address};
 use crate::runtime::env::spawn;
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// How long the invited node may take to respond, including its own join request to this node.
 const MEETING_TIMEOUT: Duration = Duration::from_secs(8);
@@ -22,16 +21,13 @@ const MEETING_TIMEOUT: Duration = Duration::from_secs(8);
 impl Membership {
     /// Forms one cluster with the node at `other` (host:cluster-port). Returns once both are members.
     pub async fn meet(&self, other: String) -> Result<(), NotDone> {
-        let (done, outcome) = oneshot::channel();
         let known = self.view();
-        self.commands.send(Command::Meet { other, done }).await.map_err(|_| NotDone::stopping())?;
-        match outcome.await {
+        match self.change_everywhere(|done| Command::Meet { other, done }, "the node is stopping").await {
             // This node has admitted the other node, which then failed to adopt the cluster state.
-            Ok(Err(NotDone::NothingChanged(why))) if self.view().nodes.len() > known.nodes.len() => {
+            Err(NotDone::NothingChanged(why)) if self.view().nodes.len() > known.nodes.len() => {
                 Err(NotDone::NotEverywhere(why))
             }
-            Ok(outcome) => outcome,
-            Err(_) => Err(NotDone::NotEverywhere("the node is stopping".to_owned())),
+            outcome => outcome,
         }
     }
 }
@@ -50,7 +46,7 @@ impl Driver {
 
     /// Whether this node is alone and empty, so that it can join another cluster.
     fn is_fresh(&self) -> bool {
-        let is_alone = |state: &crate::dynamo::gossip::state::ClusterState| {
+        let is_alone = |state: &ClusterState| {
             state.members.len() == 1 && state.configuration.as_ref().is_none_or(|known| known.removed.is_empty())
         };
         self.state.as_ref().is_none_or(is_alone) && !(self.hooks.holds_data)()

@@ -143,15 +143,9 @@ impl SharedRegisters {
         save: Save,
     ) -> Result<SharedRegisters, RegistersError> {
         let current = saved.map(SharedRegisters::decode).transpose()?.unwrap_or_default();
-        let (current, file) =
-            (ArcSwap::from_pointee(current), Mutex::new(File { save, saving: None, is_behind: false }));
-        Ok(SharedRegisters {
-            membership,
-            current,
-            file,
-            editing: Mutex::default(),
-            followers: parking_lot::Mutex::default(),
-        })
+        let file = Mutex::new(File { save, saving: None, is_behind: false });
+        let (editing, followers) = Default::default();
+        Ok(SharedRegisters { membership, current: ArcSwap::from_pointee(current), file, editing, followers })
     }
 
     /// Decodes the saved file into the id of its cluster and the registers.

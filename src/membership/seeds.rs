@@ -122,13 +122,8 @@ impl SeedClient {
         tell_driver(&self.membership, command).await;
     }
 
-    pub(super) async fn tell(
-        &self,
-        command: impl FnOnce(oneshot::Sender<Result<(), String>>) -> Command,
-    ) -> Option<Result<(), String>> {
-        let (done, outcome) = oneshot::channel();
-        self.membership.upgrade()?.commands.send(command(done)).await.ok()?;
-        outcome.await.ok()
+    pub(super) async fn tell<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
+        self.membership.upgrade()?.ask_driver(command).await
     }
 
     /// This node's join request, with its current address.

@@ -8,7 +8,7 @@
 //! - If a node cannot save the swap, it stays in effect on all the others.
 
 use super::driver::Driver;
-use super::{Command, Done, Membership, NotDone};
+use super::{Command, Membership, NotDone};
 use crate::domain::key::databases::Databases;
 use crate::dynamo::gossip::swaps::{Full, SWAPS_MAX};
 use crate::dynamo::message::control::Refusal;
@@ -30,13 +30,8 @@ impl Membership {
 }
 
 impl Driver {
-    /// Swaps two databases locally, and asks every node to save the swap.
-    pub(super) async fn swap(&mut self, pair: (u8, u8), done: Done) {
-        let swapped = self.swap_here(pair).await;
-        self.broadcast(swapped, done);
-    }
-
-    async fn swap_here(&mut self, pair: (u8, u8)) -> Result<(), String> {
+    /// Swaps two databases, and saves that on this node.
+    pub(super) async fn swap(&mut self, pair: (u8, u8)) -> Result<(), String> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet.to_string())?;
         state.swap(pair, (self.hooks.now_ms)(), self.me.id.tag()).map_err(|full| self.too_many(&full))?;
         self.adopt(state).await.map_err(|refusal| refusal.to_string())

@@ -323,7 +323,8 @@ pub(super) struct Rings {
     founded: Partitions,
     /// All members, and the dead nodes that still have a place, sorted by id.
     nodes: Vec<NodeId>,
-    read: Arc<Ring>,
+    /// The ring that serves reads.
+    pub(super) read: Arc<Ring>,
     other: Option<Arc<Ring>>,
 }
 
@@ -345,11 +346,6 @@ impl Rings {
         };
         let (read, other) = (ring(&configuration.ring), configuration.other.as_ref().map(ring));
         Some(Rings { configuration: Arc::new(configuration), founded, nodes, read, other })
-    }
-
-    /// The ring that serves reads.
-    pub(super) fn read(&self) -> &Ring {
-        &self.read
     }
 
     /// The ring that has already been computed for a list's positions, if any.
