@@ -22,7 +22,7 @@ use crate::config::{Config, TlsAuthClients, TlsCluster};
 use crate::runtime::env::net::TcpStream;
 use crate::runtime::env::{spawn_blocking, wall_ms};
 use arc_swap::ArcSwapOption;
-use credentials::{Timestamp, TlsError};
+use credentials::{Timestamp, TlsError, refused};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 use std::io;
@@ -259,9 +259,8 @@ fn load(config: &Config) -> Result<Loaded, TlsError> {
     let ca_certificates = if wants_ca { Some(Arc::new(credentials::ca_certificates(config)?)) } else { None };
     let verifier = |ca_certificates, is_optional| CaVerifier::new(ca_certificates, &provider, is_optional);
     let server = |verifier: Option<Arc<CaVerifier>>| {
-        let server = ServerConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(versions)
-            .map_err(|error| TlsError::Refused(error.to_string()))?;
+        let server =
+            ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(versions).map_err(refused)?;
         let server = match verifier {
             Some(verifier) => server.with_client_cert_verifier(verifier),
             None => server.with_no_client_auth(),
@@ -284,7 +283,7 @@ fn load(config: &Config) -> Result<Loaded, TlsError> {
             let shown = separate.clone().unwrap_or_else(|| own.clone());
             let client = ClientConfig::builder_with_provider(provider.clone())
                 .with_protocol_versions(versions)
-                .map_err(|error| TlsError::Refused(error.to_string()))?
+                .map_err(refused)?
                 .dangerous()
                 .with_custom_certificate_verifier(verifier.clone())
                 .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));

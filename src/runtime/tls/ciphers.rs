@@ -4,7 +4,7 @@
 //! forward secrecy) select nothing in a cipher list, and a list that selects nothing at all is an error. Naming an
 //! older protocol in `tls-protocols` is also an error.
 
-use super::credentials::TlsError;
+use super::credentials::{TlsError, unusable};
 use crate::config::Config;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::version::{TLS12, TLS13};
@@ -62,7 +62,7 @@ static NEW: [&SupportedProtocolVersion; 1] = [&TLS13];
 static BOTH: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
 
 fn versions(text: &str) -> Result<&'static [&'static SupportedProtocolVersion], TlsError> {
-    let refused = |why: &str| TlsError::List { setting: "tls-protocols", text: text.to_owned(), why: why.to_owned() };
+    let refused = |why: &str| unusable("tls-protocols", text, why);
     let (mut old, mut new) = (false, false);
     for word in text.split_whitespace() {
         match &*word.to_ascii_lowercase() {
@@ -86,7 +86,7 @@ fn chosen(setting: &'static str, text: &str, known: &[Cipher]) -> Result<Vec<Sup
     if suites.is_empty() {
         let names: Vec<&str> = known.iter().map(|(_, name, _)| *name).collect();
         let why = format!("it selects none of the supported ciphers: {}", names.join(", "));
-        return Err(TlsError::List { setting, text: text.to_owned(), why });
+        return Err(unusable(setting, text, why));
     }
     Ok(suites)
 }

@@ -4,9 +4,9 @@
 //! `redis-cli` and between nodes. The system's CAs sign certificates for anyone, so with those the name must match too.
 
 use super::ciphers::default_provider;
-use super::credentials::{CaCertificates, TlsError, certificates, key};
+use super::credentials::{CaCertificates, TlsError, certificates, key, refused};
 use super::verify::{AnyCertificate, CaVerifier};
-use rustls::{ClientConfig, Error, RootCertStore};
+use rustls::{ClientConfig, RootCertStore};
 use std::sync::Arc;
 
 /// The parts of a server's certificate that are verified.
@@ -26,7 +26,6 @@ pub fn config(
     identity: Option<(&str, &str)>,
     verified: Verified,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let refused = |error: Error| TlsError::Refused(error.to_string());
     let provider = Arc::new(default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().map_err(refused)?;

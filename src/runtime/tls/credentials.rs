@@ -8,6 +8,7 @@ use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+use std::fmt::Display;
 use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
@@ -22,54 +23,26 @@ const FILES_MAX: usize = 10_000;
 
 /// The reason why the TLS settings cannot be applied. The previous settings stay in use.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TlsError {
-    #[error("{missing} is not set, but {wanted_by} requires it")]
-    Missing {
-        missing: &'static str,
-        /// The setting that requires it.
-        wanted_by: &'static str,
-    },
-    /// A file cannot be read.
-    #[error("{setting} ({path}) cannot be read: {why}")]
-    Unreadable {
-        /// The setting that names the file.
-        setting: &'static str,
-        path: String,
-        /// The operating system's error.
-        why: String,
-    },
-    /// A file's content is invalid or unsupported.
-    #[error("{setting} ({path}) cannot be used: {why}")]
-    Unusable {
-        /// The setting that names the file.
-        setting: &'static str,
-        path: String,
-        /// What is wrong with the file.
-        why: String,
-    },
-    /// The key does not belong to the certificate.
-    #[error(
-        "the key in {prefix}-key-file ({key}) does not belong to the certificate in {prefix}-cert-file ({certificate})"
-    )]
-    Mismatch {
-        /// The common prefix of the two settings: `tls` or `tls-client`.
-        prefix: &'static str,
-        /// The key's file.
-        key: String,
-        /// The certificate's file.
-        certificate: String,
-    },
-    /// A list of ciphers or protocols is invalid or selects nothing.
-    #[error("{setting} ({text}) cannot be used: {why}")]
-    List {
-        setting: &'static str,
-        text: String,
-        /// What is wrong with the list.
-        why: String,
-    },
-    /// Any other error from rustls.
-    #[error("TLS cannot be used with these settings: {0}")]
-    Refused(String),
+#[error("{0}")]
+pub struct TlsError(String);
+
+fn missing(setting: &str, wanted_by: &str) -> TlsError {
+    TlsError(format!("{setting} is not set, but {wanted_by} requires it"))
+}
+
+fn unreadable(setting: &str, path: &str, why: &io::Error) -> TlsError {
+    // The setting may hold the key itself instead of its path.
+    TlsError(format!("{setting} ({}) cannot be read: {why}", redacted(path)))
+}
+
+/// The error for a file or a list whose content is invalid or unsupported. `value` is the setting's value.
+pub(super) fn unusable(setting: &str, value: &str, why: impl Display) -> TlsError {
+    TlsError(format!("{setting} ({value}) cannot be used: {why}"))
+}
+
+/// Any other error from rustls.
+pub(super) fn refused(error: impl Display) -> TlsError {
+    TlsError(format!("TLS cannot be used with these settings: {error}"))
 }
 
 /// The CA certificates that this node trusts.
@@ -89,10 +62,10 @@ pub(super) type Timestamp = (String, Option<(SystemTime, u64)>);
 
 /// Loads the certificate and key that this node presents on incoming connections.
 pub(super) fn own(config: &Config, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
-    for (missing, path) in [("tls-cert-file", &config.tls_cert_file), ("tls-key-file", &config.tls_key_file)] {
+    for (setting, path) in [("tls-cert-file", &config.tls_cert_file), ("tls-key-file", &config.tls_key_file)] {
         if path.is_empty() {
             let wanted_by = if config.tls_port != 0 { "tls-port" } else { "tls-cluster" };
-            return Err(TlsError::Missing { missing, wanted_by });
+            return Err(missing(setting, wanted_by));
         }
     }
     let (certificate, key) = (("tls-cert-file", &*config.tls_cert_file), ("tls-key-file", &*config.tls_key_file));
@@ -104,8 +77,8 @@ pub(super) fn as_client(config: &Config, provider: &CryptoProvider) -> Result<Op
     let (certificate, key_file) = (&config.tls_client_cert_file, &config.tls_client_key_file);
     match (certificate.is_empty(), key_file.is_empty()) {
         (true, true) => Ok(None),
-        (true, false) => Err(TlsError::Missing { missing: "tls-client-cert-file", wanted_by: "tls-client-key-file" }),
-        (false, true) => Err(TlsError::Missing { missing: "tls-client-key-file", wanted_by: "tls-client-cert-file" }),
+        (true, false) => Err(missing("tls-client-cert-file", "tls-client-key-file")),
+        (false, true) => Err(missing("tls-client-key-file", "tls-client-cert-file")),
         (false, false) => {
             let pass = ("tls-client-key-file-pass", config.tls_client_key_file_pass.as_str());
             let (certificate, key) = (("tls-client-cert-file", &**certificate), ("tls-client-key-file", &**key_file));
@@ -134,8 +107,9 @@ fn certified_key(
     let signer = provider.key_provider.load_private_key(key.clone_key());
     let signer = signer.map_err(|_| unusable(key_setting, key_path, explain::rejected_key(&key, leaf.public_key)))?;
     if signer.public_key().is_some_and(|public_key| *public_key != *leaf.public_key) {
-        let prefix = key_setting.trim_end_matches("-key-file");
-        return Err(TlsError::Mismatch { prefix, key: key_path.to_owned(), certificate: chain_path.to_owned() });
+        return Err(TlsError(format!(
+            "the key in {key_setting} ({key_path}) does not belong to the certificate in {chain_setting} ({chain_path})"
+        )));
     }
     Ok(Arc::new(CertifiedKey::new(chain, signer)))
 }
@@ -145,12 +119,12 @@ pub(super) fn ca_certificates(config: &Config) -> Result<CaCertificates, TlsErro
     let (file, dir) = (&config.tls_ca_cert_file, &config.tls_ca_cert_dir);
     if file.is_empty() && dir.is_empty() {
         let wanted_by = if config.tls_cluster != TlsCluster::No { "tls-cluster" } else { "tls-auth-clients" };
-        return Err(TlsError::Missing { missing: "tls-ca-cert-file or tls-ca-cert-dir", wanted_by });
+        return Err(missing("tls-ca-cert-file or tls-ca-cert-dir", wanted_by));
     }
     let (mut roots, mut trusted) = (RootCertStore::empty(), Vec::new());
     if !file.is_empty() {
         for certificate in certificates("tls-ca-cert-file", file)? {
-            roots.add(certificate.clone()).map_err(|error| unusable("tls-ca-cert-file", file, error.to_string()))?;
+            roots.add(certificate.clone()).map_err(|error| unusable("tls-ca-cert-file", file, error))?;
             trusted.push(certificate);
         }
     }
@@ -161,7 +135,7 @@ pub(super) fn ca_certificates(config: &Config) -> Result<CaCertificates, TlsErro
         trusted.extend(found.flatten().filter(|certificate| roots.add(certificate.clone()).is_ok()));
     }
     match roots.is_empty() {
-        true => Err(unusable("tls-ca-cert-dir", dir, "it contains no CA certificate".to_owned())),
+        true => Err(unusable("tls-ca-cert-dir", dir, "it contains no CA certificate")),
         false => Ok(CaCertificates { roots: Arc::new(roots), certificates: trusted }),
     }
 }
@@ -188,23 +162,10 @@ pub(super) fn timestamps(config: &Config) -> Vec<Timestamp> {
 
 fn files_of(dir: &str) -> io::Result<Vec<String>> {
     let entries = fs::read_dir(dir)?.take(FILES_MAX).collect::<io::Result<Vec<_>>>()?;
-    let mut files: Vec<String> =
-        entries.iter().map(|entry| entry.path()).filter(|path| path.is_file()).filter_map(text).collect();
+    let paths = entries.iter().map(|entry| entry.path()).filter(|path| path.is_file());
+    let mut files: Vec<String> = paths.filter_map(|path| path.into_os_string().into_string().ok()).collect();
     files.sort();
     Ok(files)
-}
-
-fn text(path: std::path::PathBuf) -> Option<String> {
-    path.into_os_string().into_string().ok()
-}
-
-fn unreadable(setting: &'static str, path: &str, why: &io::Error) -> TlsError {
-    // The setting may hold the key itself instead of its path.
-    TlsError::Unreadable { setting, path: redacted(path), why: why.to_string() }
-}
-
-pub(super) fn unusable(setting: &'static str, path: &str, why: String) -> TlsError {
-    TlsError::Unusable { setting, path: path.to_owned(), why }
 }
 
 fn read(setting: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
@@ -229,7 +190,7 @@ pub(super) fn certificates(setting: &'static str, path: &str) -> Result<Vec<Cert
             Err(unusable(setting, path, explain::not_pem(path, &file, "certificate", "x509")))
         }
         Some(found) => Ok(found),
-        None => Err(unusable(setting, path, "a certificate in it is damaged or incomplete".to_owned())),
+        None => Err(unusable(setting, path, "a certificate in it is damaged or incomplete")),
     }
 }
 

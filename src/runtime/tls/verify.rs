@@ -4,7 +4,7 @@
 //! As in OpenSSL, a trusted CA certificate may also be presented itself. That is how the self-signed certificates of
 //! `openssl req -x509` are used, and it grants nothing new: the holder of that key could sign any certificate.
 
-use super::credentials::{CaCertificates, TlsError};
+use super::credentials::{CaCertificates, TlsError, refused};
 use super::{explain, x509};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -38,7 +38,7 @@ impl CaVerifier {
         is_optional: bool,
     ) -> Result<Arc<CaVerifier>, TlsError> {
         let clients = WebPkiClientVerifier::builder_with_provider(ca_certificates.roots.clone(), provider.clone());
-        let clients = clients.build().map_err(|error| TlsError::Refused(error.to_string()))?;
+        let clients = clients.build().map_err(refused)?;
         let algorithms = provider.signature_verification_algorithms;
         Ok(Arc::new(CaVerifier { ca_certificates: ca_certificates.clone(), algorithms, clients, is_optional }))
     }
