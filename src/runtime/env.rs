@@ -60,6 +60,30 @@ impl<T> Drop for Joined<T> {
     }
 }
 
+/// A background thread. Dropping this tells the thread to stop, and waits for it.
+pub struct OwnedThread {
+    stop: Box<dyn Fn() + Send + Sync>,
+    _thread: Joined,
+}
+
+impl OwnedThread {
+    /// Starts a thread that runs `work`. `stop` has to make `work` return.
+    pub fn spawn(
+        name: &str,
+        work: impl FnOnce() + Send + 'static,
+        stop: impl Fn() + Send + Sync + 'static,
+    ) -> std::io::Result<OwnedThread> {
+        let thread = std::thread::Builder::new().name(name.into()).spawn(work)?;
+        Ok(OwnedThread { stop: Box::new(stop), _thread: Joined(Some(thread)) })
+    }
+}
+
+impl Drop for OwnedThread {
+    fn drop(&mut self) {
+        (self.stop)();
+    }
+}
+
 /// The wall clock, in Unix milliseconds.
 pub fn wall_ms() -> u64 {
     static BEHIND_MS: LazyLock<u64> =

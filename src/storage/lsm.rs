@@ -72,6 +72,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::domain::object::value::{BlobRef, BlobValue};
+use crate::runtime::env::OwnedThread;
 
 use super::damage::{HINTS_LOST_KEY, LogDamage, ReportLoss, TableCheck};
 use super::damage_log;
@@ -86,10 +87,9 @@ use blob_stubs::scan_entries;
 use blobs::Blobs;
 use derived_tables::DerivedTables;
 use disk_tables::{DiskTables, FLUSHED_KEY, OBJECTS_FOLDER};
-use read_ahead::Readers;
 pub use settings::DiskSettings;
 use settings::MIB;
-use state::{EngineState, Flusher, is_misplaced};
+use state::{EngineState, is_misplaced};
 use wal::{Unsynced, Wal};
 use wal_replay::{Found, Salvager};
 
@@ -105,8 +105,8 @@ const TIDY_ROUNDS: usize = 10;
 
 pub struct DiskEngine {
     /// Dropped first, because it uses the state.
-    _flusher: Flusher,
-    _readers: Readers,
+    _flusher: OwnedThread,
+    _readers: OwnedThread,
     state: Arc<EngineState>,
     log: Mutex<Wal>,
     blob_edits: BlobEdits,
@@ -173,8 +173,8 @@ impl DiskEngine {
         let reader = state.clone();
         let read = move |key: &[u8]| drop(reader.get_object(key, true));
         Ok(DiskEngine {
-            _flusher: Flusher::start(state.clone()).at(folder)?,
-            _readers: Readers::start(state.read_ahead.clone(), read).at(folder)?,
+            _flusher: state.start_flusher().at(folder)?,
+            _readers: state.read_ahead.clone().start_readers(read).at(folder)?,
             state,
             log: Mutex::new(log),
             blob_edits: BlobEdits::default(),

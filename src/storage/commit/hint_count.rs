@@ -2,7 +2,7 @@
 //! nothing has to wait.
 //!
 //! # Contract
-//! - The count covers the engine's contents at the time of [`HintCount::start`], so later additions and removals can be
+//! - The count covers the engine's contents at the time of [`start`], so later additions and removals can be
 //!   counted separately.
 //! - Until the count finishes, [`StoreStats::hints`](crate::storage::stats::StoreStats::hints) reports it as unknown.
 
@@ -14,39 +14,25 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use super::shared::Shared;
-use crate::runtime::env::Joined;
+use crate::runtime::env::OwnedThread;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 
 /// How long startup waits for the count, so that a small count is available immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Owns the thread that counts the hints, and stops it when dropped.
-pub(super) struct HintCount {
-    ended: Arc<AtomicBool>,
-    _thread: Joined,
-}
-
-impl HintCount {
-    /// Starts counting the hints. Call it before the first write to the store.
-    pub(super) fn start(shared: Arc<Shared>) -> io::Result<HintCount> {
-        let ended = Arc::new(AtomicBool::new(false));
-        let (begun, receiver) = sync_channel(1);
-        let stop = ended.clone();
-        let thread =
-            std::thread::Builder::new().name("hint-count".into()).spawn(move || run(&shared, &stop, &begun))?;
-        // The message means that the scan has taken its snapshot. The channel closes when the thread has finished.
-        if receiver.recv().is_ok() {
-            let _ = receiver.recv_timeout(RESPONSE_TIMEOUT);
-        }
-        Ok(HintCount { ended, _thread: Joined(Some(thread)) })
+/// Starts the thread that counts the hints. Call it before the first write to the store.
+pub(super) fn start(shared: Arc<Shared>) -> io::Result<OwnedThread> {
+    let ended = Arc::new(AtomicBool::new(false));
+    let (begun, receiver) = sync_channel(1);
+    let seen = ended.clone();
+    let stop = move || ended.store(true, Ordering::Relaxed);
+    let thread = OwnedThread::spawn("hint-count", move || run(&shared, &seen, &begun), stop)?;
+    // The message means that the scan has taken its snapshot. The channel closes when the thread has finished.
+    if receiver.recv().is_ok() {
+        let _ = receiver.recv_timeout(RESPONSE_TIMEOUT);
     }
-}
-
-impl Drop for HintCount {
-    fn drop(&mut self) {
-        self.ended.store(true, Ordering::Relaxed);
-    }
+    Ok(thread)
 }
 
 fn run(shared: &Shared, ended: &AtomicBool, begun: &SyncSender<()>) {

@@ -38,7 +38,7 @@ use crate::domain::object::value::BlobValue;
 use super::batch::{Batch, Edit};
 use super::committer::Committer;
 use super::exemptions::Exemption;
-use super::hint_count::HintCount;
+use super::hint_count;
 use super::io_worker::THREADS;
 use super::paged::catalog;
 use super::paged::delta_chain;
@@ -46,6 +46,7 @@ use super::paged::indexes::Skip;
 use super::recovery::OnReopened;
 pub use super::settings::{Committed, Done, Fsync, StoreSettings};
 use super::shared::{ROOM_BYTES_MIN, Shared};
+use crate::runtime::env::OwnedThread;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::derived::note;
@@ -66,7 +67,7 @@ pub struct Store {
     pub(super) shared: Arc<Shared>,
     pub(super) committer: Arc<Committer>,
     threads: Mutex<Option<Threads>>,
-    hint_count: Mutex<Option<HintCount>>,
+    hint_count: Mutex<Option<OwnedThread>>,
 }
 
 impl Store {
@@ -89,7 +90,7 @@ impl Store {
                 shared.counters.hints_are(count_hints(&*shared.engine).map_err(std::io::Error::other)?);
                 None
             }
-            false => Some(HintCount::start(shared.clone())?),
+            false => Some(hint_count::start(shared.clone())?),
         };
         let has_threads = !inline && !is_simulated();
         let committer = Arc::new(Committer::new(shared.clone(), last, dirty, has_threads));

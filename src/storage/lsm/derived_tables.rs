@@ -3,7 +3,8 @@
 //! The newest notes are in the log and in memory. Before a flush deletes a part of the log, the notes that have not been
 //! released are *spilled* into the tree, under a zero byte, their highest number and their checksum.
 
-use super::sstables::{Compactor, Settings, SsTables};
+use super::sstables::{Settings, SsTables};
+use crate::runtime::env::OwnedThread;
 use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{free_bytes_of, if_present, sync_dir};
 use crate::storage::derived::last_number;
@@ -32,7 +33,7 @@ pub(super) struct DerivedTables {
     /// The first write creates the tree.
     tree: ArcSwapOption<SsTables>,
     /// Locked during every change to the tree.
-    compactor: Mutex<Option<Compactor>>,
+    compactor: Mutex<Option<OwnedThread>>,
     unspilled: Mutex<Unspilled>,
 }
 
@@ -86,10 +87,9 @@ impl DerivedTables {
         opened.map(|()| derived).map_err(|error| OpenError::of_engine(&folder, error))
     }
 
-    fn install(&self, tree: SsTables, compactor: &mut Option<Compactor>) -> Result<Arc<SsTables>, StorageError> {
+    fn install(&self, tree: SsTables, compactor: &mut Option<OwnedThread>) -> Result<Arc<SsTables>, StorageError> {
         let tree = Arc::new(tree);
-        let free_bytes = Box::new(free_bytes_of(&self.engine_folder));
-        *compactor = Some(Compactor::start(tree.clone(), free_bytes).map_err(StorageError::write)?);
+        *compactor = Some(tree.start_compactor(free_bytes_of(&self.engine_folder)).map_err(StorageError::write)?);
         self.tree.store(Some(tree.clone()));
         Ok(tree)
     }

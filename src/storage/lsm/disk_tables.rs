@@ -35,8 +35,9 @@ use lsm_tree::SeqNo;
 use lsm_tree::table::filter::standard_bloom;
 use parking_lot::Mutex;
 
-use super::sstables::{Compactor, Settings, SsTables};
+use super::sstables::{Settings, SsTables};
 use super::{fjall_files, table_errors};
+use crate::runtime::env::OwnedThread;
 use crate::storage::damage::{HINTS_LOST_KEY, TableCheck};
 use crate::storage::data_dir::checksummed_file::{At, free_bytes_of};
 use crate::storage::data_dir::commit_id::COMMIT_ID_KEY;
@@ -71,7 +72,7 @@ pub(super) struct DiskTables {
     essential: Mutex<BTreeMap<Bytes, Bytes>>,
     /// Set when the tables of hints or metadata may be damaged.
     is_suspect: Arc<AtomicBool>,
-    _compactor: Compactor,
+    _compactor: OwnedThread,
 }
 
 /// A keyspace, and its tables as readers see them.
@@ -109,7 +110,7 @@ impl DiskTables {
             essential.extend(value.map(|value| (key, value)));
         }
         let objects = Arc::new(open_objects(&database, folder, settings, &meta)?);
-        let _compactor = Compactor::start(objects.clone(), Box::new(free_bytes_of(folder))).at(folder)?;
+        let _compactor = objects.start_compactor(free_bytes_of(folder)).at(folder)?;
         Ok(DiskTables {
             database,
             hints,

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
 
-use crate::runtime::env::Joined;
+use crate::runtime::env::OwnedThread;
 use crate::storage::engine::Pending;
 
 /// The most records that are read in parallel.
@@ -50,6 +50,16 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
+    /// Starts the first reader. It starts another one whenever all of them are busy, and joins them at the end. `read`
+    /// loads one record into memory.
+    pub(super) fn start_readers(
+        self: Arc<Self>,
+        read: impl Fn(&[u8]) + Send + Sync + 'static,
+    ) -> std::io::Result<OwnedThread> {
+        let pool = Pool { queue: self.clone(), read, threads: AtomicUsize::new(1), busy: AtomicUsize::new(0) };
+        OwnedThread::spawn("read", move || std::thread::scope(|scope| pool.run(scope)), move || self.close())
+    }
+
     /// Queues keys for the readers.
     pub(super) fn begin(&self, keys: Vec<Bytes>) -> Pending {
         let (done, pending) = oneshot::channel();
@@ -89,31 +99,6 @@ impl ReadAhead {
         queue.batches.clear();
         drop(queue);
         self.work_arrived.notify_all();
-    }
-}
-
-/// Owns the threads that read ahead, and stops them when dropped. Another one starts whenever all of them are busy.
-pub(super) struct Readers {
-    queue: Arc<ReadAhead>,
-    /// The first thread, which joins the others.
-    _thread: Joined,
-}
-
-impl Readers {
-    /// `read` loads one record into memory.
-    pub(super) fn start(
-        queue: Arc<ReadAhead>,
-        read: impl Fn(&[u8]) + Send + Sync + 'static,
-    ) -> std::io::Result<Readers> {
-        let pool = Pool { queue: queue.clone(), read, threads: AtomicUsize::new(1), busy: AtomicUsize::new(0) };
-        let thread = Builder::new().name("read".into()).spawn(move || std::thread::scope(|scope| pool.run(scope)))?;
-        Ok(Readers { queue, _thread: Joined(Some(thread)) })
-    }
-}
-
-impl Drop for Readers {
-    fn drop(&mut self) {
-        self.queue.close();
     }
 }
 

@@ -37,7 +37,6 @@ mod table;
 mod tree;
 mod version;
 
-pub(super) use compaction::Compactor;
 pub(super) use manifest::has_manifest;
 pub(super) use tree::{Settings, SsTables, TableSnapshot};
 

@@ -37,7 +37,6 @@ use crate::storage::derived::is_journal;
 use crate::storage::engine::{Keyspace, Pending, Visit, Write};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::{DIFFED_RECORD_BYTES_MIN, KeyValue};
-pub(super) use flush::Flusher;
 
 /// The allocator keeps megabytes for each thread that has read a record of this size.
 const LARGE_READ_BYTES: usize = 16 << 10;

@@ -16,7 +16,7 @@
 //!   not fit on the disk, and splits the partition only if the output turns out too large.
 //! - With nothing else to do, the thread [surveys](garbage) the changed partitions, and merges those with much garbage if
 //!   the disk has plenty of room for the output.
-//! - When the [`Compactor`] is dropped, a merge in progress is abandoned within one step.
+//! - When the thread is stopped, a merge in progress is abandoned within one step.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -33,7 +33,7 @@ use super::policy::{self, RunSize};
 use super::table::{Entries, Tier};
 use super::tree::{RunWriter, SsTables};
 use super::version::{Partition, Run, Version};
-use crate::runtime::env::Joined;
+use crate::runtime::env::OwnedThread;
 
 /// The initial and maximum delay before a failed merge is retried.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
@@ -73,32 +73,23 @@ const IDLE_AFTER: Duration = Duration::from_secs(60);
 const NAP: Duration = Duration::from_millis(20);
 
 /// Returns the free bytes on the tables' file system, or `None` if they are unknown.
-pub(in crate::storage) type FreeBytes = Box<dyn Fn() -> Option<u64> + Send>;
+type FreeBytes = Box<dyn Fn() -> Option<u64> + Send>;
 
-/// Owns the compaction thread, and stops it when dropped.
-pub(in crate::storage) struct Compactor {
-    tree: Arc<SsTables>,
-    _thread: Joined,
-}
-
-impl Compactor {
-    pub(in crate::storage) fn start(tree: Arc<SsTables>, free_bytes: FreeBytes) -> std::io::Result<Compactor> {
-        let mut worker = Worker {
-            tree: tree.clone(),
-            free_bytes,
-            failed: HashMap::new(),
-            open: Vec::new(),
-            survey_at: Instant::now(),
+impl SsTables {
+    /// Starts the compaction thread.
+    pub(in crate::storage) fn start_compactor(
+        self: &Arc<Self>,
+        free_bytes: impl Fn() -> Option<u64> + Send + 'static,
+    ) -> std::io::Result<OwnedThread> {
+        let (tree, stopped) = (self.clone(), self.clone());
+        let free_bytes: FreeBytes = Box::new(free_bytes);
+        let mut worker =
+            Worker { tree, free_bytes, failed: HashMap::new(), open: Vec::new(), survey_at: Instant::now() };
+        let stop = move || {
+            stopped.closing.store(true, Ordering::Release);
+            stopped.wake();
         };
-        let thread = std::thread::Builder::new().name("compact".into()).spawn(move || worker.run())?;
-        Ok(Compactor { tree, _thread: Joined(Some(thread)) })
-    }
-}
-
-impl Drop for Compactor {
-    fn drop(&mut self) {
-        self.tree.closing.store(true, Ordering::Release);
-        self.tree.wake();
+        OwnedThread::spawn("compact", move || worker.run(), stop)
     }
 }
 

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 
 use super::version::Partition;
-use super::{Compactor, Settings, SsTables};
+use super::{Settings, SsTables};
 use crate::domain::key::Slots;
 use crate::storage::damage::{Discard, slot_of};
 use crate::storage::engine::Background;
@@ -80,7 +80,7 @@ proptest! {
     ) {
         let folder = tempfile::tempdir().unwrap();
         let (mut tree, mut model) = (create(folder.path()), Model::new());
-        let mut compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+        let mut compactor = tree.start_compactor(|| None).unwrap();
         for (number, batch) in batches.iter().enumerate() {
             let entries = Vec::from_iter(batch);
             let parts = entries.chunks(15 + number).map(|part| part.iter().copied());
@@ -92,7 +92,7 @@ proptest! {
                 drop(compactor);
                 drop(tree);
                 tree = reopen(folder.path());
-                compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+                compactor = tree.start_compactor(|| None).unwrap();
             }
         }
         let whole: Vec<_> = model.clone().into_iter().collect();
@@ -146,7 +146,7 @@ fn large_runs_leave_memory_for_the_filters_of_small_ones() {
 fn obsolete_tables_are_deleted_after_their_last_reader() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    let _compactor = tree.start_compactor(|| None).unwrap();
     ingest(&tree, &mut model, &numbered(0, 1000, Some(100)));
     let before = tree.snapshot();
     ingest(&tree, &mut model, &numbered(0, 1000, None));
@@ -164,7 +164,7 @@ fn compaction_splits_partitions_when_disk_space_is_low() {
     let (tree, mut model) = (create(folder.path()), Model::new());
     let free = Arc::new(AtomicU64::new((32 << 20) + 12_000));
     let seen = free.clone();
-    let _compactor = Compactor::start(tree.clone(), Box::new(move || Some(seen.load(Ordering::Relaxed)))).unwrap();
+    let _compactor = tree.start_compactor(move || Some(seen.load(Ordering::Relaxed))).unwrap();
     for round in 0..40 {
         ingest(&tree, &mut model, &numbered(round % 3, 300, Some(50)));
     }
@@ -179,7 +179,7 @@ fn a_full_compaction_frees_a_disk_that_has_no_room_for_its_input() {
     let (tree, mut model) = (create(folder.path()), Model::new());
     ingest(&tree, &mut model, &numbered(0, 3000, Some(200)));
     ingest(&tree, &mut model, &numbered(0, 3000, Some(1)));
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| Some(20_000))).unwrap();
+    let _compactor = tree.start_compactor(|| Some(20_000)).unwrap();
     tree.compact_all();
     wait_until("the compaction ends", || !tree.background().is_compacting_all);
     assert_eq!(tree.background().runs_most, 1);
@@ -202,7 +202,7 @@ fn a_few_small_entries_that_hide_many_bytes_cause_a_merge() {
         ingest(&tree, &mut model, &batch.into_keys().step_by(20).map(|key| (key, replacement.clone())).collect());
         let full = tree.disk_bytes();
         tree.steer(true, 0);
-        let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+        let _compactor = tree.start_compactor(|| None).unwrap();
         wait_until("the garbage is estimated", || tree.background().reclaimable_bytes > 0);
         let percent = 100 * tree.background().reclaimable_bytes / full;
         assert!((35..65).contains(&percent), "{percent}%");
@@ -236,7 +236,7 @@ fn a_failed_merge_loses_nothing_and_is_retried() {
     // Block the next table's path with a file. Unlike permissions, this also stops root.
     let next = folder.path().join(format!("{}.sst", tree.folder.next_id()));
     std::fs::write(&next, "in the way").unwrap();
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    let _compactor = tree.start_compactor(|| None).unwrap();
     wait_until("a merge fails", || tree.background().compaction_failures > 0);
     assert_eq!(listing(&tree, &[], None), model.clone().into_iter().collect::<Vec<_>>());
     wait_until("the retry succeeds", || tree.background().compactions > 0 && tree.background().runs_most <= 20);
@@ -254,7 +254,7 @@ fn a_failed_split_is_retried_with_backoff() {
     std::fs::remove_file(&manifest).unwrap();
     std::fs::create_dir(&manifest).unwrap();
     let started = Instant::now();
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    let _compactor = tree.start_compactor(|| None).unwrap();
     wait_until("three splits fail", || tree.background().compaction_failures >= 3);
     assert!(started.elapsed() >= Duration::from_millis(250 + 500));
     std::fs::remove_dir(&manifest).unwrap();
@@ -266,7 +266,7 @@ fn paused_compaction_runs_only_urgent_merges() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
     tree.steer(true, 1 << 40);
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    let _compactor = tree.start_compactor(|| None).unwrap();
     let urgent = super::policy::RUNS_URGENT as u32;
     (0..urgent).for_each(|round| ingest(&tree, &mut model, &numbered(round, 50, Some(50))));
     let Background { compactions, runs_most, compaction_backlog_bytes, .. } = tree.background();
@@ -308,7 +308,7 @@ fn flushes_continue_at_a_steady_pace_during_a_long_merge() {
             None
         }
     };
-    let compactor = Compactor::start(tree.clone(), Box::new(flush_if_allowed)).unwrap();
+    let compactor = tree.start_compactor(flush_if_allowed).unwrap();
     wait_until("compaction catches up", || tree.background().compaction_backlog_bytes == 0);
     drop(compactor);
     let (model, _, flushes) = std::mem::take(&mut *state.lock());
@@ -334,7 +334,7 @@ fn with_damaged_table(folder: &Path) -> (Arc<SsTables>, Model) {
 fn a_damaged_block_does_not_stall_flushes() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = with_damaged_table(folder.path());
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    let _compactor = tree.start_compactor(|| None).unwrap();
     for round in 0..100 {
         ingest(&tree, &mut model, &numbered(100 + round, 3, Some(20)));
         wait_until("flushes do not wait for the failing merge", || !tree.is_behind());
@@ -393,7 +393,7 @@ fn a_flipped_bit_in_a_table_loses_only_reported_slots_and_exposes_no_old_values(
 fn a_damaged_table_stays_until_its_loss_is_recorded_and_then_compaction_continues() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = with_damaged_table(folder.path());
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    let _compactor = tree.start_compactor(|| None).unwrap();
     (0..25).for_each(|round| ingest(&tree, &mut model, &numbered(100 + round, 3, Some(20))));
     wait_until("compaction finds the damage", || tree.has_damage());
     assert_eq!(tree.repair(&mut |_, _| Err(StorageError::Poisoned)), Err(StorageError::Poisoned));
@@ -436,7 +436,7 @@ fn compressed_values_survive_a_restart_a_repair_and_a_merge() {
     let tree = Arc::new(SsTables::open(folder.path(), settings).unwrap().unwrap());
     tree.mark_damaged(2);
     tree.repair(&mut |_, _| panic!("nothing was lost")).unwrap();
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    let _compactor = tree.start_compactor(|| None).unwrap();
     ingest(&tree, &mut model, &numbered(0, 2_000, None));
     wait_until("all runs are merged", || tree.background().runs_most == 1);
     assert_eq!(tree.get(&8_000u32.to_be_bytes()).unwrap().unwrap(), document(8_000));

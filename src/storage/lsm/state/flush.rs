@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{EngineState, LoggedTable};
-use crate::runtime::env::Joined;
+use crate::runtime::env::OwnedThread;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use crate::storage::lsm::wal;
@@ -29,28 +29,6 @@ fn threads_for(bytes: u64) -> usize {
     (cores / 2).min((bytes / BYTES_PER_THREAD) as usize).clamp(1, THREADS_MAX)
 }
 
-/// Owns the thread that flushes memtables.
-pub struct Flusher {
-    state: Arc<EngineState>,
-    _thread: Joined,
-}
-
-impl Flusher {
-    pub fn start(state: Arc<EngineState>) -> std::io::Result<Flusher> {
-        let works_for = state.clone();
-        let thread = std::thread::Builder::new().name("flush".into()).spawn(move || run(&works_for))?;
-        Ok(Flusher { state, _thread: Joined(Some(thread)) })
-    }
-}
-
-impl Drop for Flusher {
-    /// Finishes the flush in progress. The other memtables remain in the log.
-    fn drop(&mut self) {
-        self.state.closing.store(true, Ordering::Release);
-        self.state.wake();
-    }
-}
-
 fn run(state: &EngineState) {
     loop {
         let deferred_closes = std::mem::take(&mut *state.deferred_closes.lock());
@@ -68,6 +46,17 @@ fn run(state: &EngineState) {
 }
 
 impl EngineState {
+    /// Starts the flush thread. When it is stopped, it finishes the flush in progress. The other memtables remain in
+    /// the log.
+    pub(in crate::storage::lsm) fn start_flusher(self: &Arc<Self>) -> std::io::Result<OwnedThread> {
+        let (state, stopped) = (self.clone(), self.clone());
+        let stop = move || {
+            stopped.closing.store(true, Ordering::Release);
+            stopped.wake();
+        };
+        OwnedThread::spawn("flush", move || run(&state), stop)
+    }
+
     /// Waits for the oldest full memtable. Returns `None` when the engine closes.
     fn next_full(&self) -> Option<Arc<LoggedTable>> {
         let mut waiting = self.waiting.lock();
