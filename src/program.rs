@@ -108,7 +108,7 @@ pub fn run(prepare_thread: fn(), leave_memory: fn(), set_freed_memory: fn(FreedM
     let ended = threads.block_on(async {
         ignore_hangups().map_err(|error| error.to_string())?;
         match loaded.dev_cluster {
-            Some(cluster) => dev_cluster::run(cluster, &loaded).await.map_err(|error| error.to_string()),
+            Some(cluster) => dev_cluster::run(cluster, &loaded).await,
             None => {
                 dev_cluster::follow_parent();
                 serve(*loaded, log).await

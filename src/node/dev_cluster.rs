@@ -46,38 +46,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the parent process checks the nodes and their logs.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Why the cluster did not start or did not become ready. Any running nodes have been stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum DevClusterError {
-    #[error("could not start the node on port {port}: {why}")]
-    Spawn {
-        /// The node's client port.
-        port: u16,
-        why: std::io::Error,
-    },
-    #[error("could not open the log file {}: {why}; choose a writable directory with --dir", path.display())]
-    Log { path: PathBuf, why: std::io::Error },
-    /// A node exited by itself.
-    #[error(
-        "the node on port {port} exited ({status}); its reason is printed above; the other nodes have been stopped"
-    )]
-    Ended {
-        /// The node's client port.
-        port: u16,
-        status: String,
-    },
-    #[error("the nodes did not find each other within {} s and have been stopped; see their log files", READY_TIMEOUT.as_secs())]
-    NotReady,
-    /// The cluster did not accept its regions.
-    #[error("could not name the regions, and the nodes have been stopped: {0}")]
-    Regions(std::io::Error),
-    /// The nodes' Sentinel ports would exceed 65535.
-    #[error("sentinel-port ({0}) leaves too few ports for the following nodes; choose a lower one")]
-    SentinelPort(u16),
-    #[error("could not install the signal handlers: {0}")]
-    Signals(std::io::Error),
-}
-
 struct DevNode {
     port: u16,
     admin_port: u16,
@@ -89,10 +57,11 @@ struct DevNode {
     restart_advice: Option<String>,
 }
 
-/// Starts the nodes, prints where they are, waits for Ctrl-C, and stops them.
-pub async fn run(cluster: DevCluster, loaded: &Loaded) -> Result<(), DevClusterError> {
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(DevClusterError::Signals)?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(DevClusterError::Signals)?;
+/// Starts the nodes, prints where they are, waits for Ctrl-C, and stops them. An error says why the cluster did not
+/// start or did not become ready. Any running nodes have been stopped by then.
+pub async fn run(cluster: DevCluster, loaded: &Loaded) -> Result<(), String> {
+    let listen = |kind| signal(kind).map_err(|why| format!("could not install the signal handlers: {why}"));
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let mut nodes = Vec::new();
     let result = tokio::select! {
         result = start_and_watch(cluster, loaded, &mut nodes) => result,
@@ -105,11 +74,7 @@ pub async fn run(cluster: DevCluster, loaded: &Loaded) -> Result<(), DevClusterE
     result
 }
 
-async fn start_and_watch(
-    cluster: DevCluster,
-    loaded: &Loaded,
-    nodes: &mut Vec<DevNode>,
-) -> Result<(), DevClusterError> {
+async fn start_and_watch(cluster: DevCluster, loaded: &Loaded, nodes: &mut Vec<DevNode>) -> Result<(), String> {
     let given = loaded.overrides.iter().find(|(name, _)| name == "dir").map(|(_, dir)| PathBuf::from(dir));
     let base = given.unwrap_or_else(|| PathBuf::from("dev-cluster"));
     // A node that was added by hand since the last run belongs to the cluster too.
@@ -124,14 +89,17 @@ async fn start_and_watch(
     while !is_cluster_ready(nodes, &loaded.config.requirepass).await {
         check_running(nodes)?;
         if Instant::now() > deadline {
-            return Err(DevClusterError::NotReady);
+            return Err(format!(
+                "the nodes did not find each other within {} s and have been stopped; see their log files",
+                READY_TIMEOUT.as_secs()
+            ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     while let Err(why) = name_regions(cluster, &loaded.config.requirepass).await {
         check_running(nodes)?;
         if Instant::now() > deadline {
-            return Err(DevClusterError::Regions(why));
+            return Err(format!("could not name the regions, and the nodes have been stopped: {why}"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -197,14 +165,14 @@ fn dir_of(base: &Path, index: u16) -> PathBuf {
     base.join(format!("node-{}", index + 1))
 }
 
-fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Result<DevNode, DevClusterError> {
+fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Result<DevNode, String> {
     let port = cluster.first_port + index;
     let dir = dir_of(base, index);
     let seeds: Vec<String> = (0..cluster.nodes)
         .map(|other| format!("127.0.0.1:{}", cluster.first_port + other + CLUSTER_PORT_OFFSET))
         .collect();
-    let program = std::env::current_exe().map_err(|why| DevClusterError::Spawn { port, why })?;
-    let mut command = Command::new(program);
+    let not_started = |why: std::io::Error| format!("could not start the node on port {port}: {why}");
+    let mut command = Command::new(std::env::current_exe().map_err(not_started)?);
     command.args(&loaded.file);
     let (secrets, flags): (Vec<_>, Vec<_>) = loaded
         .overrides
@@ -231,7 +199,9 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     command.args(["--admin-port", &admin_port.to_string()]);
     let sentinel_port = match loaded.config.sentinel_port {
         0 => None,
-        first => Some(first.checked_add(index).ok_or(DevClusterError::SentinelPort(first))?),
+        first => Some(first.checked_add(index).ok_or_else(|| {
+            format!("sentinel-port ({first}) leaves too few ports for the following nodes; choose a lower one")
+        })?),
     };
     command.args(["--sentinel-port", &sentinel_port.unwrap_or(0).to_string()]);
     command.args(["--io-threads", &loaded.config.io_threads.to_string()]);
@@ -245,8 +215,10 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     command.process_group(0);
     let path = log_of(&dir);
     let opened = std::fs::create_dir_all(base).and_then(|()| NodeLog::open(&path));
-    let (writer, log) = opened.map_err(|why| DevClusterError::Log { path, why })?;
-    let child = command.stderr(writer).spawn().map_err(|why| DevClusterError::Spawn { port, why })?;
+    let (writer, log) = opened.map_err(|why| {
+        format!("could not open the log file {}: {why}; choose a writable directory with --dir", path.display())
+    })?;
+    let child = command.stderr(writer).spawn().map_err(not_started)?;
     let restart_advice = Some(restart_advice(command.as_std(), &secrets));
     Ok(DevNode { port, admin_port, sentinel_port, dir, log, child, restart_advice })
 }
@@ -258,10 +230,13 @@ fn free_port(preferred: u16) -> u16 {
     bound(preferred).or_else(|_| bound(0)).map_or(0, |address| address.port())
 }
 
-fn check_running(nodes: &mut [DevNode]) -> Result<(), DevClusterError> {
+fn check_running(nodes: &mut [DevNode]) -> Result<(), String> {
     for node in nodes {
         if let Ok(Some(status)) = node.child.try_wait() {
-            return Err(DevClusterError::Ended { port: node.port, status: status.to_string() });
+            return Err(format!(
+                "the node on port {} exited ({status}); its reason is printed above; the other nodes have been stopped",
+                node.port
+            ));
         }
     }
     Ok(())

@@ -1,6 +1,5 @@
 //! The reasons why a node can fail to start.
 
-use super::listen::ListenError;
 use crate::runtime::tls::credentials::TlsError;
 use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::error::{OpenError, StorageError};
@@ -24,8 +23,8 @@ pub enum Exit {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A port cannot be bound.
-    #[error(transparent)]
-    Listen(#[from] ListenError),
+    #[error("{0}")]
+    Listen(String),
     /// The data directory cannot be used.
     #[error(transparent)]
     Open(#[from] OpenError),

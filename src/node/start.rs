@@ -2,7 +2,7 @@
 
 use super::cluster::{CLUSTER_FILE, peer_settings, shared_registers, start_membership};
 use super::error::{Exit, StartError};
-use super::listen::{ListenError, listen};
+use super::listen::listen;
 use super::logging::LogHandle;
 use super::lone_node::{self, LoneNode};
 use super::protection::{self, Protection, is_exposed};
@@ -516,7 +516,7 @@ async fn open_to_clients(
 }
 
 /// Opens the listening sockets for clients.
-async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
+async fn entrances(config: &Config) -> Result<Vec<Entrance>, StartError> {
     let wanted = [
         (config.has_plain_port().then_some(config.port), PortKind::Plain, false),
         (config.view_port(), PortKind::ClusterView, false),
@@ -531,8 +531,11 @@ async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
         }
     }
     if !config.unixsocket.is_empty() {
-        let socket = UnixSocket::listen(&config.unixsocket, config.unixsocket_mode().unwrap_or(0), config.tcp_backlog)
-            .map_err(|why| ListenError::Unix { path: config.unixsocket.clone(), why })?;
+        let (path, mode) = (&config.unixsocket, config.unixsocket_mode().unwrap_or(0));
+        let socket = UnixSocket::listen(path, mode, config.tcp_backlog).map_err(|why| {
+            let remedy = "choose an unused path in a directory that the node may write to";
+            StartError::Listen(format!("cannot listen on unixsocket {path}: {why}; {remedy}"))
+        })?;
         entrances.push(Entrance {
             listeners: Vec::new(),
             unix_socket: Some(socket),
@@ -545,7 +548,7 @@ async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
 
 /// Checks that the Sentinel port, if one is configured, is free, and returns its addresses. The port stays closed until
 /// the node serves clients.
-async fn sentinel_addresses(config: &Config) -> Result<Option<Vec<SocketAddr>>, ListenError> {
+async fn sentinel_addresses(config: &Config) -> Result<Option<Vec<SocketAddr>>, StartError> {
     if config.sentinel_port == 0 {
         return Ok(None);
     }
