@@ -8,7 +8,6 @@ use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::gossip::state::ClusterState;
 use crate::repair::flush_purge::PURGED_FILE;
-use crate::repair::stability::GC_WATERMARK_FILE;
 use crate::replica::Replica;
 use crate::replica::clock::{NodeClock, wall_ms};
 use crate::runtime::env::spawn_blocking;
@@ -29,7 +28,8 @@ const OBSOLETE_FILES: [&str; 2] = ["trees", "counts"];
 /// The file in which a clean shutdown saves each node's latest write, and the progress of purging flushed data.
 const FLUSHES_FILE: &str = "flushes";
 
-/// The file that stores the timestamp from which actor epochs are valid, as a little-endian `u64`.
+/// The file that stores the timestamp from which actor epochs are valid, as a little-endian `u64`. It keeps the actors
+/// that a crash invalidated invalid across later clean restarts.
 const ACTOR_EPOCHS_FILE: &str = "births";
 
 /// The file that stores each node's latest write, as of a checkpoint of the log.
@@ -116,7 +116,7 @@ pub(super) fn restore_clock(config: &Config, opened: &Opened) -> Result<(NodeClo
         tracing::error!("the storage has lost writes that were on disk (its log was truncated); check this disk");
     }
     let valid_from = match opened.clean && !opened.truncated {
-        true => actor_epochs_valid_from(&opened.data_dir)?,
+        true => saved_timestamp(&opened.data_dir, ACTOR_EPOCHS_FILE)?,
         // The lease is above every timestamp of the earlier incarnations, and below the first of this one.
         false => {
             opened.data_dir.write_checksummed(ACTOR_EPOCHS_FILE, &opened.lease.0.to_le_bytes())?;
@@ -133,31 +133,22 @@ pub(super) fn restore_clock(config: &Config, opened: &Opened) -> Result<(NodeClo
 /// Saves the timestamp from which actor epochs are valid, if it has risen since this node started.
 pub(super) fn save_retired_actors(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
     let valid_from = replica.actors_retired_before();
-    if valid_from > actor_epochs_valid_from(data_dir)? {
+    if valid_from > saved_timestamp(data_dir, ACTOR_EPOCHS_FILE)? {
         data_dir.write_checksummed(ACTOR_EPOCHS_FILE, &valid_from.0.to_le_bytes())?;
     }
     Ok(())
 }
 
-/// Reads the saved timestamp from which actor epochs are valid. It keeps the actors that a crash invalidated invalid
-/// across later clean restarts.
-fn actor_epochs_valid_from(data_dir: &DataDir) -> Result<Hlc, FileError> {
-    let saved = data_dir.read_checksummed(ACTOR_EPOCHS_FILE)?;
-    let saved = saved.and_then(|saved| saved.try_into().ok().map(u64::from_le_bytes));
-    Ok(Hlc(saved.unwrap_or_default()))
+/// Reads a file that holds one timestamp. The result is 0 if there is no such file.
+pub(super) fn saved_timestamp(data_dir: &DataDir, file: &'static str) -> Result<Hlc, FileError> {
+    let saved = data_dir.read_checksummed(file)?.and_then(|saved| saved.try_into().ok());
+    Ok(Hlc(saved.map_or(0, u64::from_le_bytes)))
 }
 
 /// Whether no other node can ever have written here. The member list keeps even the nodes that have left.
 fn has_always_been_alone(data_dir: &DataDir) -> Result<bool, FileError> {
     let saved = absent_if_damaged(data_dir.read_checksummed(CLUSTER_FILE))?;
     Ok(saved.and_then(|saved| ClusterState::decode(&saved).ok()).is_some_and(|state| state.members.len() == 1))
-}
-
-/// Restores the highest GC watermark that earlier incarnations saved.
-pub(super) fn take_gc_watermark(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
-    let saved = data_dir.read_checksummed(GC_WATERMARK_FILE)?.and_then(|saved| saved.try_into().ok());
-    replica.raise_gc_watermark(Hlc(saved.map_or(0, u64::from_le_bytes)));
-    Ok(())
 }
 
 /// Restores the summaries of the records. After a crash, each node's latest write is recomputed from the log, because a

@@ -6,7 +6,7 @@ use super::listen::listen;
 use super::logging::LogHandle;
 use super::lone_node::{self, LoneNode};
 use super::protection::{self, Protection, is_exposed};
-use super::recovery::{engine, open_storage, restore_clock, take_gc_watermark, take_sums};
+use super::recovery::{engine, open_storage, restore_clock, saved_timestamp, take_sums};
 use super::settings::{apply_settings, hint_limits};
 use super::{Node, disk_watch, dismissal, notify, roll_call, upgrade};
 use crate::command::admin::shared_settings;
@@ -233,7 +233,7 @@ async fn open_replica(config: &Config, opened: &Opened, checkpoint: &Checkpoint)
     }
     replica.report_log_damage()?;
     replica.watch_reopening();
-    take_gc_watermark(&replica, &opened.data_dir)?;
+    replica.raise_gc_watermark(saved_timestamp(&opened.data_dir, stability::GC_WATERMARK_FILE)?);
     take_sums(&replica, opened, checkpoint).await?;
     Ok(replica)
 }
@@ -587,19 +587,17 @@ async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
             _ = ticks.tick() => {}
             () = replica.clock.lease_wanted() => {}
         }
-        let lease = replica.clock.next_lease();
-        let data_dir = data_dir.clone();
-        match spawn_blocking(move || data_dir.write_lease(lease)).await {
-            Ok(Ok(())) => replica.clock.extend(lease),
-            Ok(Err(error)) => {
+        match persist_lease(&replica, &data_dir).await {
+            Ok(()) => {}
+            Err(StartError::Interrupted(error)) if error.is_panic() => {
+                tracing::error!("saving the clock lease panicked; will retry")
+            }
+            Err(StartError::Interrupted(_)) => return,
+            Err(error) => {
                 replica.clock.renewal_failed();
                 tracing::error!(%error, "could not renew the clock lease; if this continues, writes will be refused within seconds; check \
                      this node's disk")
             }
-            Err(error) if error.is_panic() => {
-                tracing::error!("saving the clock lease panicked; will retry")
-            }
-            Err(_) => return,
         }
     }
 }
