@@ -43,7 +43,8 @@ struct State {
     pushed: u64,
     /// The size of the queued items and of those being written, including their overhead.
     weight_bytes: usize,
-    timer: SoftLimitTimer,
+    /// Since when the queue has been at or above the soft limit.
+    soft_limit_since: Option<Instant>,
     closed: bool,
 }
 
@@ -54,15 +55,15 @@ impl PushQueue {
         if state.closed {
             return Pushed::Closed;
         }
-        if !state.timer.reaches_soft_limit(state.weight_bytes, limit) {
+        if !state.reaches_soft_limit(limit) {
             // The queue has drained below the soft limit, so its timer starts over.
-            state.timer = SoftLimitTimer::default();
+            state.soft_limit_since = None;
         }
         state.weight_bytes += item.len() + ITEM_WEIGHT_BYTES;
         state.pushed += 1;
         let first = state.items.is_empty();
         state.items.push_back(item);
-        if state.exceeds_limit(limit) {
+        if state.exceeds_limit(limit, Instant::now) {
             state.closed = true;
             state.items = VecDeque::new();
             return Pushed::TooMuch;
@@ -98,7 +99,7 @@ impl PushQueue {
 
     /// Checks the limit without pushing an item, because the soft limit can expire while the queue is idle.
     pub fn is_overdue(&self, limit: &OutputLimit) -> bool {
-        self.0.lock().exceeds_limit(limit)
+        self.0.lock().exceeds_limit(limit, Instant::now)
     }
 
     /// Returns the number of queued items, and their weight together with that of the items being written.
@@ -109,35 +110,21 @@ impl PushQueue {
 }
 
 impl State {
-    fn exceeds_limit(&mut self, limit: &OutputLimit) -> bool {
-        // The clock is read only when it matters.
-        let now = self.timer.reaches_soft_limit(self.weight_bytes, limit).then(Instant::now);
-        self.timer.exceeds_limit(self.weight_bytes, limit, now)
-    }
-}
-
-/// Tracks how long the queue has been at or above the soft limit, as Redis does. The caller supplies the time.
-#[derive(Debug, Default)]
-struct SoftLimitTimer {
-    since: Option<Instant>,
-}
-
-impl SoftLimitTimer {
-    fn reaches_soft_limit(&self, bytes: usize, limit: &OutputLimit) -> bool {
-        limit.soft_bytes > 0 && bytes as u64 >= limit.soft_bytes
+    fn reaches_soft_limit(&self, limit: &OutputLimit) -> bool {
+        limit.soft_bytes > 0 && self.weight_bytes as u64 >= limit.soft_bytes
     }
 
-    /// `now` must be `Some` exactly when `bytes` reaches the soft limit.
-    fn exceeds_limit(&mut self, bytes: usize, limit: &OutputLimit, now: Option<Instant>) -> bool {
-        if limit.hard_bytes > 0 && bytes as u64 >= limit.hard_bytes {
+    /// Applies the limits as Redis does. It reads the `clock` only at or above the soft limit.
+    fn exceeds_limit(&mut self, limit: &OutputLimit, clock: impl FnOnce() -> Instant) -> bool {
+        if limit.hard_bytes > 0 && self.weight_bytes as u64 >= limit.hard_bytes {
             return true;
         }
-        let Some(now) = now else {
-            self.since = None;
+        if !self.reaches_soft_limit(limit) {
+            self.soft_limit_since = None;
             return false;
-        };
-        let since = *self.since.get_or_insert(now);
-        now.duration_since(since) > Duration::from_secs(limit.soft_s)
+        }
+        let now = clock();
+        now.duration_since(*self.soft_limit_since.get_or_insert(now)) > Duration::from_secs(limit.soft_s)
     }
 }
 
@@ -203,10 +190,10 @@ mod tests {
     #[test]
     fn soft_limit_may_be_exceeded_briefly() {
         let limit = OutputLimit { hard_bytes: 1000, soft_bytes: 100, soft_s: 2 };
-        let (mut timer, start) = (SoftLimitTimer::default(), Instant::now());
+        let (mut state, start) = (State::default(), Instant::now());
         let mut at = |bytes: usize, seconds: u64| {
-            let now = timer.reaches_soft_limit(bytes, &limit).then_some(start + Duration::from_secs(seconds));
-            timer.exceeds_limit(bytes, &limit, now)
+            state.weight_bytes = bytes;
+            state.exceeds_limit(&limit, || start + Duration::from_secs(seconds))
         };
         assert!(!at(99, 0) && !at(100, 1) && !at(500, 3));
         assert!(!at(99, 4), "the timer is reset below the soft limit");

@@ -71,6 +71,12 @@ pub struct KeyAccess {
     pub writes: bool,
 }
 
+impl KeyPattern {
+    fn grants(&self, access: KeyAccess) -> bool {
+        (self.reads || !access.reads) && (self.writes || !access.writes)
+    }
+}
+
 /// One set of permissions. A single selector must allow a command together with all its keys and channels.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Selector {
@@ -106,18 +112,11 @@ impl Selector {
 
     pub fn allows_key(&self, key: &[u8], access: KeyAccess) -> bool {
         let Some(patterns) = &self.keys else { return true };
-        let allows = |pattern: &KeyPattern| {
-            (pattern.reads || !access.reads)
-                && (pattern.writes || !access.writes)
-                && glob::matches(pattern.pattern.as_bytes(), key, false)
-        };
-        patterns.iter().any(allows)
+        patterns.iter().any(|pattern| pattern.grants(access) && glob::matches(pattern.pattern.as_bytes(), key, false))
     }
 
     pub fn allows_all_keys(&self, access: KeyAccess) -> bool {
-        let allows = |pattern: &KeyPattern| {
-            (pattern.reads || !access.reads) && (pattern.writes || !access.writes) && pattern.pattern == "*"
-        };
+        let allows = |pattern: &KeyPattern| pattern.grants(access) && pattern.pattern == "*";
         self.keys.as_ref().is_none_or(|patterns| patterns.iter().any(allows))
     }
 
