@@ -3,40 +3,28 @@
 use super::behavior::AS_IN_REDIS;
 use super::decoders::{binary, expression, format, json_like};
 use super::support::{describe, interpreter, matches, run, script};
-use crate::resp::decode::decode;
+use crate::resp::decode::read_reply;
+use crate::resp::encode::array_of_bulks;
 use crate::resp::reply::Reply;
-use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use std::cell::RefCell;
-use std::io::{Read, Write};
+use std::io::{BufReader, Write};
 use std::net::TcpStream;
 
-struct Oracle(TcpStream);
+struct Oracle(BufReader<TcpStream>);
 
 impl Oracle {
     fn connect() -> Oracle {
         let address = std::env::var("COMPAT_ORACLE").expect("COMPAT_ORACLE must be the host:port of a Redis");
-        let mut oracle = Oracle(TcpStream::connect(address).unwrap());
+        let mut oracle = Oracle(BufReader::new(TcpStream::connect(address).unwrap()));
         oracle.call(&[b"HELLO", b"3"]);
         oracle
     }
 
     fn call(&mut self, arguments: &[&[u8]]) -> Reply {
-        let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
-        for argument in arguments {
-            request.extend([format!("${}\r\n", argument.len()).as_bytes(), argument, b"\r\n"].concat());
-        }
-        self.0.write_all(&request).unwrap();
-        let (mut received, mut buffer) = (Vec::new(), [0; 4096]);
-        loop {
-            let length = self.0.read(&mut buffer).unwrap();
-            assert!(length > 0, "Redis closed the connection");
-            received.extend_from_slice(&buffer[..length]);
-            if let Some(reply) = decode(&Bytes::copy_from_slice(&received)) {
-                return reply;
-            }
-        }
+        self.0.get_mut().write_all(&array_of_bulks(arguments)).unwrap();
+        read_reply(&mut self.0, &mut Vec::new()).unwrap()
     }
 
     fn run(&mut self, code: &str, arguments: &[&[u8]]) -> String {

@@ -76,24 +76,18 @@ fn doubles_as_redis_prints_them() {
 
 /// The RESP2 frame that `redis-protocol` should decode from a reply.
 fn frame2(reply: &Reply) -> Frame2 {
-    let all = |items: &[Reply]| Frame2::Array(items.iter().map(frame2).collect());
     match reply {
         Reply::Ok => Frame2::SimpleString("OK".into()),
         Reply::Simple(text) => Frame2::SimpleString((*text).into()),
-        Reply::Status(text) => Frame2::SimpleString(text.replace(['\r', '\n'], " ").into()),
         Reply::Error(text) => Frame2::Error(text.replace(['\r', '\n'], " ").into()),
         Reply::Integer(number) => Frame2::Integer(*number),
         Reply::Bulk(bytes) => Frame2::BulkString(bytes.clone()),
         Reply::Null | Reply::NullArray => Frame2::Null,
-        Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => all(items),
-        Reply::Several(_) => unreachable!("several replies do not form one frame"),
+        Reply::Array(items) | Reply::Set(items) => Frame2::Array(items.iter().map(frame2).collect()),
         Reply::Map(pairs) => Frame2::Array(pairs.iter().flat_map(|(k, v)| [frame2(k), frame2(v)]).collect()),
-        Reply::Boolean(truth) => Frame2::Integer((*truth).into()),
-        Reply::BigNumber(digits) => Frame2::BulkString(digits.clone().into()),
-        Reply::Attributed(_, reply) => frame2(reply),
         Reply::Double(number) => Frame2::BulkString(double(*number).into()),
         Reply::Verbatim(text) => Frame2::BulkString(text.clone().into()),
-        Reply::Encoded(_) | Reply::Listed(_) => unreachable!("the strategy does not generate this type"),
+        _ => unreachable!("the strategy does not generate this type"),
     }
 }
 
@@ -103,28 +97,21 @@ fn frame3(reply: &Reply) -> Frame3 {
     match reply {
         Reply::Ok => Frame3::SimpleString { data: "OK".into(), attributes },
         Reply::Simple(text) => Frame3::SimpleString { data: (*text).into(), attributes },
-        Reply::Status(text) => Frame3::SimpleString { data: text.replace(['\r', '\n'], " ").into(), attributes },
         Reply::Error(text) => Frame3::SimpleError { data: text.replace(['\r', '\n'], " ").into(), attributes },
         Reply::Integer(number) => Frame3::Number { data: *number, attributes },
         Reply::Bulk(bytes) => Frame3::BlobString { data: bytes.clone(), attributes },
         Reply::Null | Reply::NullArray => Frame3::Null,
         Reply::Array(items) => Frame3::Array { data: items.iter().map(frame3).collect(), attributes },
-        Reply::Push(items) => Frame3::Push { data: items.iter().map(frame3).collect(), attributes },
-        Reply::Several(_) => unreachable!("several replies do not form one frame"),
         Reply::Set(items) => Frame3::Set { data: items.iter().map(frame3).collect(), attributes },
         Reply::Map(pairs) => {
             Frame3::Map { data: pairs.iter().map(|(k, v)| (frame3(k), frame3(v))).collect(), attributes }
         }
-        Reply::Boolean(data) => Frame3::Boolean { data: *data, attributes },
-        Reply::BigNumber(digits) => Frame3::BigNumber { data: digits.clone().into(), attributes },
-        // `redis-protocol` decodes attributes only at the top level, so the table above tests them instead.
-        Reply::Attributed(_, reply) => frame3(reply),
         Reply::Double(number) => Frame3::Double { data: *number, attributes },
         Reply::Verbatim(text) => {
             let format = VerbatimStringFormat::Text;
             Frame3::VerbatimString { data: text.clone().into(), format, attributes }
         }
-        Reply::Encoded(_) | Reply::Listed(_) => unreachable!("the strategy does not generate this type"),
+        _ => unreachable!("the strategy does not generate this type"),
     }
 }
 

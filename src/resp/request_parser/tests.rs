@@ -2,6 +2,7 @@
 //! split.
 
 use super::*;
+use crate::resp::encode::array_of_bulks;
 use proptest::prelude::*;
 use redis_protocol::resp2::decode::decode_bytes;
 use redis_protocol::resp2::types::{BytesFrame, Resp2Frame};
@@ -52,13 +53,7 @@ fn refusal(parser: &mut RequestParser, stream: &[u8]) -> String {
 }
 
 fn encoded(arguments: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", arguments.len()).into_bytes();
-    for argument in arguments {
-        out.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
-        out.extend_from_slice(argument);
-        out.extend_from_slice(b"\r\n");
-    }
-    out
+    array_of_bulks(&Vec::from_iter(arguments.iter().map(Vec::as_slice))).to_vec()
 }
 
 #[test]
@@ -208,17 +203,8 @@ fn cut_stream() -> impl Strategy<Value = (Vec<u8>, Vec<usize>)> {
 }
 
 fn pieces<'a>(stream: &'a [u8], places: &[usize]) -> Vec<&'a [u8]> {
-    let mut rest = stream;
-    let mut done = 0;
-    let mut pieces = Vec::new();
-    for place in places {
-        let (piece, after) = rest.split_at(place - done);
-        pieces.push(piece);
-        rest = after;
-        done = *place;
-    }
-    pieces.push(rest);
-    pieces
+    let bounds = [&[0], places, &[stream.len()]].concat();
+    bounds.windows(2).map(|piece| &stream[piece[0]..piece[1]]).collect()
 }
 
 proptest! {
