@@ -64,8 +64,6 @@ pub struct Entry {
     pub name: String,
     /// The name in the form in which it is looked up.
     key: Key,
-    /// The half-open range of its subcommands' numbers.
-    subcommands: (u16, u16),
 }
 
 /// All commands, with an index by name.
@@ -149,7 +147,7 @@ impl Entry {
     }
 
     pub fn has_subcommands(&self) -> bool {
-        self.subcommands.0 < self.subcommands.1
+        !self.command.subcommands.is_empty()
     }
 }
 
@@ -159,19 +157,12 @@ impl Table {
         let mut containers = Vec::new();
         for command in GROUPS.iter().flat_map(|group| group.iter()) {
             let at = entries.len() as u16;
-            let first = at + 1;
-            let subcommands = (first, first + command.subcommands.len() as u16);
-            entries.push(Entry {
-                command,
-                number: at,
-                name: command.name.to_string(),
-                key: key(command.name.as_bytes()).expect("the name is short"),
-                subcommands,
-            });
+            let key = key(command.name.as_bytes()).expect("the name is short");
+            entries.push(Entry { command, number: at, name: command.name.to_string(), key });
             containers.push(at);
-            for (number, subcommand) in (first..).zip(command.subcommands) {
+            for (number, subcommand) in (at + 1..).zip(command.subcommands) {
                 let name = format!("{}|{}", command.name, subcommand.name);
-                entries.push(Entry { command: subcommand, number, name, key: Key::default(), subcommands: (0, 0) });
+                entries.push(Entry { command: subcommand, number, name, key: Key::default() });
             }
         }
         let mut places = vec![0; (containers.len() * 4).next_power_of_two()];
@@ -204,7 +195,7 @@ impl Table {
     }
 
     pub fn subcommands(&'static self, container: &Entry) -> &'static [Entry] {
-        &self.entries[usize::from(container.subcommands.0)..usize::from(container.subcommands.1)]
+        &self.entries[usize::from(container.number) + 1..][..container.command.subcommands.len()]
     }
 
     /// The command or subcommand with this full name: `get`, `client|id`.

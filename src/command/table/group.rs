@@ -21,11 +21,9 @@ pub enum Group {
     /// Keys of any type.
     Generic,
     Connection,
-    /// The server.
     Server,
     Cluster,
     Transactions,
-    /// Pub/sub.
     Pubsub,
     /// Lua scripts and functions.
     Scripting,
@@ -45,25 +43,7 @@ impl Group {
 
     /// The ACL categories of its commands, in addition to those that their flags imply.
     pub const fn categories(self) -> &'static [&'static str] {
-        match self {
-            Group::String => &["string"],
-            Group::Bitmap => &["bitmap"],
-            Group::Hyperloglog => &["hyperloglog"],
-            Group::Hash => &["hash"],
-            Group::Set => &["set"],
-            Group::SortedSet => &["sortedset"],
-            Group::Geo => &["geo"],
-            Group::List => &["list"],
-            Group::Stream => &["stream"],
-            Group::Json => &["json"],
-            Group::Bloom => &["bloom"],
-            Group::Generic => &["keyspace"],
-            Group::Connection => &["connection"],
-            Group::Transactions => &["transaction"],
-            Group::Pubsub => &["pubsub"],
-            Group::Scripting => &["scripting"],
-            Group::Server | Group::Cluster | Group::Dynamis => &[],
-        }
+        self.name_and_categories().1
     }
 
     /// The type of collection that its [evaluators](crate::command::types::Evaluate) work on.
@@ -79,26 +59,30 @@ impl Group {
 
     /// Its name in `COMMAND DOCS`.
     pub fn name(self) -> &'static str {
+        self.name_and_categories().0
+    }
+
+    const fn name_and_categories(self) -> (&'static str, &'static [&'static str]) {
         match self {
-            Group::String => "string",
-            Group::Bitmap => "bitmap",
-            Group::Hyperloglog => "hyperloglog",
-            Group::Hash => "hash",
-            Group::Set => "set",
-            Group::SortedSet => "sorted-set",
-            Group::Geo => "geo",
-            Group::List => "list",
-            Group::Stream => "stream",
-            Group::Json => "json",
-            Group::Bloom => "bf",
-            Group::Generic => "generic",
-            Group::Connection => "connection",
-            Group::Server => "server",
-            Group::Cluster => "cluster",
-            Group::Transactions => "transactions",
-            Group::Pubsub => "pubsub",
-            Group::Scripting => "scripting",
-            Group::Dynamis => "dynamis",
+            Group::String => ("string", &["string"]),
+            Group::Bitmap => ("bitmap", &["bitmap"]),
+            Group::Hyperloglog => ("hyperloglog", &["hyperloglog"]),
+            Group::Hash => ("hash", &["hash"]),
+            Group::Set => ("set", &["set"]),
+            Group::SortedSet => ("sorted-set", &["sortedset"]),
+            Group::Geo => ("geo", &["geo"]),
+            Group::List => ("list", &["list"]),
+            Group::Stream => ("stream", &["stream"]),
+            Group::Json => ("json", &["json"]),
+            Group::Bloom => ("bf", &["bloom"]),
+            Group::Generic => ("generic", &["keyspace"]),
+            Group::Connection => ("connection", &["connection"]),
+            Group::Server => ("server", &[]),
+            Group::Cluster => ("cluster", &[]),
+            Group::Transactions => ("transactions", &["transaction"]),
+            Group::Pubsub => ("pubsub", &["pubsub"]),
+            Group::Scripting => ("scripting", &["scripting"]),
+            Group::Dynamis => ("dynamis", &[]),
         }
     }
 }
