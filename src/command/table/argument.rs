@@ -2,15 +2,11 @@
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Any bytes.
     String,
-    /// A whole number.
     Integer,
-    /// A number with a fraction.
     Double,
     Key,
     Pattern,
-    /// A point in time.
     UnixTime,
     /// A keyword without a value.
     PureToken,
@@ -68,40 +64,33 @@ impl Argument {
         }
     }
 
-    pub const fn optional(mut self) -> Argument {
-        self.optional = true;
-        self
+    pub const fn optional(self) -> Argument {
+        Argument { optional: true, ..self }
     }
 
     /// Marks the argument as repeatable.
-    pub const fn multiple(mut self) -> Argument {
-        self.multiple = true;
-        self
+    pub const fn multiple(self) -> Argument {
+        Argument { multiple: true, ..self }
     }
 
     /// Marks the argument as repeatable, each time with its keyword.
-    pub const fn multiple_with_token(mut self) -> Argument {
-        self.multiple = true;
-        self.multiple_token = true;
-        self
+    pub const fn multiple_with_token(self) -> Argument {
+        Argument { multiple: true, multiple_token: true, ..self }
     }
 
     /// Assigns this key to the command's second key specification.
-    pub const fn of_second_keys(mut self) -> Argument {
-        self.specification = 1;
-        self
+    pub const fn of_second_keys(self) -> Argument {
+        Argument { specification: 1, ..self }
     }
 
     /// Assigns this key to the command's third key specification.
-    pub const fn of_third_keys(mut self) -> Argument {
-        self.specification = 2;
-        self
+    pub const fn of_third_keys(self) -> Argument {
+        Argument { specification: 2, ..self }
     }
 
     /// Sets the keyword that precedes the argument.
-    pub const fn after(mut self, token: &'static str) -> Argument {
-        self.token = Some(token);
-        self
+    pub const fn after(self, token: &'static str) -> Argument {
+        Argument { token: Some(token), ..self }
     }
 }
 

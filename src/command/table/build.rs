@@ -4,7 +4,7 @@ use super::argument::Argument;
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::lookups::{self, FindLookups};
-use super::place::{Find, Options};
+use super::place::Find;
 use super::row::RequestTest;
 use super::{Command, Group, Keys, flag};
 use crate::command::types::blocking::FindBlock;
@@ -64,95 +64,78 @@ pub const fn command(name: &'static str, arity: i8, flags: u16, group: Group) ->
 
 impl Command {
     /// Defines a collection command with this evaluator.
-    pub const fn evaluates(mut self, evaluate: Evaluate) -> Command {
-        self.evaluate = Some(evaluate);
-        self
+    pub const fn evaluates(self, evaluate: Evaluate) -> Command {
+        Command { evaluate: Some(evaluate), ..self }
     }
 
     /// Sets the evaluator that runs on the index of a large collection if the access pattern is `Lookups`.
-    pub const fn evaluates_index(mut self, evaluate: EvaluateIndex) -> Command {
-        self.evaluate_index = Some(evaluate);
-        self
+    pub const fn evaluates_index(self, evaluate: EvaluateIndex) -> Command {
+        Command { evaluate_index: Some(evaluate), ..self }
     }
 
     /// Defines an update command with this evaluator.
-    pub const fn updates(mut self, update: Updater) -> Command {
-        self.update = Some(update);
-        self
+    pub const fn updates(self, update: Updater) -> Command {
+        Command { update: Some(update), ..self }
     }
 
     /// Defines a stream command with this evaluator, which also reports its keyspace events.
-    pub const fn evaluates_stream(mut self, evaluate: EvaluateStream) -> Command {
-        self.evaluate_stream = Some(evaluate);
-        self.needs(|_| AccessPattern::Ordered)
+    pub const fn evaluates_stream(self, evaluate: EvaluateStream) -> Command {
+        Command { evaluate_stream: Some(evaluate), ..self }.needs(|_| AccessPattern::Ordered)
     }
 
     /// Sets which members of a large collection the evaluator needs.
-    pub const fn needs(mut self, needs: FindAccessPattern) -> Command {
-        self.needs = needs;
-        self
+    pub const fn needs(self, needs: FindAccessPattern) -> Command {
+        Command { needs, ..self }
     }
 
     /// Marks the reply as a count that must include the members that the evaluator did not receive.
-    pub const fn counts_omitted(mut self) -> Command {
-        self.counts_omitted = true;
-        self
+    pub const fn counts_omitted(self) -> Command {
+        Command { counts_omitted: true, ..self }
     }
 
     /// Declares that the evaluator also needs keys that no argument names.
-    pub const fn reads_further_keys(mut self, find: FurtherKeys) -> Command {
-        self.further_keys = Some(find);
-        self
+    pub const fn reads_further_keys(self, find: FurtherKeys) -> Command {
+        Command { further_keys: Some(find), ..self }
     }
 
     /// Sets how the command combines several keys.
-    pub const fn multi_key(mut self, multi_key: MultiKey) -> Command {
-        self.multi_key = multi_key;
-        self
+    pub const fn multi_key(self, multi_key: MultiKey) -> Command {
+        Command { multi_key, ..self }
     }
 
     /// Declares that the first key is a destination to overwrite, and that the others are sources.
-    pub const fn stores_in_first_key(mut self) -> Command {
-        self.without_members = 0..1;
-        self.lookups = lookups::all_but_first;
-        self
+    pub const fn stores_in_first_key(self) -> Command {
+        Command { without_members: 0..1, lookups: lookups::all_but_first, ..self }
     }
 
     /// Declares that the first key is the source, and that an option may name a destination to overwrite.
-    pub const fn stores_in_last_key(mut self) -> Command {
-        self.without_members = 1..usize::MAX;
-        self.lookups = lookups::first;
-        self
+    pub const fn stores_in_last_key(self) -> Command {
+        Command { without_members: 1..usize::MAX, lookups: lookups::first, ..self }
     }
 
     /// Declares that the evaluator works on strings, so it never needs the members of a collection.
-    pub const fn reads_strings(mut self) -> Command {
-        self.without_members = 0..usize::MAX;
-        self
+    pub const fn reads_strings(self) -> Command {
+        Command { without_members: 0..usize::MAX, ..self }
     }
 
     /// Lets the reply be streamed from a large collection. [`Shape::Scores`] applies only with `WITHSCORES`.
-    pub const fn streams(mut self, shape: Shape) -> Command {
-        self.streams = Some(shape);
-        self
+    pub const fn streams(self, shape: Shape) -> Command {
+        Command { streams: Some(shape), ..self }
     }
 
     /// Lets the reply be built directly from the pages of a large list.
-    pub const fn answers_in_place(mut self, answer: InPlace) -> Command {
-        self.in_place = Some(answer);
-        self
+    pub const fn answers_in_place(self, answer: InPlace) -> Command {
+        Command { in_place: Some(answer), ..self }
     }
 
     /// Makes the command block and retry if it finds nothing.
-    pub const fn blocks(mut self, find: FindBlock) -> Command {
-        self.blocks = Some(find);
-        self
+    pub const fn blocks(self, find: FindBlock) -> Command {
+        Command { blocks: Some(find), ..self }
     }
 
     /// Sets which keys the command reads for the client.
-    pub const fn looks_up(mut self, lookups: FindLookups) -> Command {
-        self.lookups = lookups;
-        self
+    pub const fn looks_up(self, lookups: FindLookups) -> Command {
+        Command { lookups, ..self }
     }
 
     /// Sets the event to publish for each key that the command changes.
@@ -166,21 +149,18 @@ impl Command {
     }
 
     /// Sets events that depend on the request or the key.
-    pub const fn emits_as(mut self, emits: Emits) -> Command {
-        self.emits = emits;
-        self
+    pub const fn emits_as(self, emits: Emits) -> Command {
+        Command { emits, ..self }
     }
 
     /// Makes the command publish its event for an existing key even if nothing changed.
-    pub const fn even_if_unchanged(mut self) -> Command {
-        self.emits_if_unchanged = true;
-        self
+    pub const fn even_if_unchanged(self) -> Command {
+        Command { emits_if_unchanged: true, ..self }
     }
 
     /// Refuses the requests that `is_new` recognizes until every node supports a protocol level.
-    pub const fn needs_level(mut self, level: Level, is_new: RequestTest) -> Command {
-        self.needs_level = Some((level, is_new));
-        self
+    pub const fn needs_level(self, level: Level, is_new: RequestTest) -> Command {
+        Command { needs_level: Some((level, is_new)), ..self }
     }
 
     /// Makes the command a transaction in a cluster, so that its condition stays exact through a failure.
@@ -189,9 +169,8 @@ impl Command {
     }
 
     /// Makes the requests that have a condition transactions in a cluster.
-    pub const fn conditional_if(mut self, has_condition: RequestTest) -> Command {
-        self.conditional = Some(has_condition);
-        self
+    pub const fn conditional_if(self, has_condition: RequestTest) -> Command {
+        Command { conditional: Some(has_condition), ..self }
     }
 
     /// Declares that the write [merges](Command::merges).
@@ -199,42 +178,34 @@ impl Command {
         self.blind_if(|_| true)
     }
 
-    pub const fn blind_if(mut self, test: RequestTest) -> Command {
-        self.blind = Some(test);
-        self
+    pub const fn blind_if(self, test: RequestTest) -> Command {
+        Command { blind: Some(test), ..self }
     }
 
-    pub const fn has_steps_if(mut self, test: RequestTest) -> Command {
-        self.has_steps = Some(test);
-        self
+    pub const fn has_steps_if(self, test: RequestTest) -> Command {
+        Command { has_steps: Some(test), ..self }
     }
 
-    pub const fn replaces_all_if(mut self, test: RequestTest) -> Command {
-        self.replaces_all = Some(test);
-        self
+    pub const fn replaces_all_if(self, test: RequestTest) -> Command {
+        Command { replaces_all: Some(test), ..self }
     }
 
-    pub const fn random(mut self) -> Command {
-        self.is_random = true;
-        self
+    pub const fn random(self) -> Command {
+        Command { is_random: true, ..self }
     }
 
-    pub const fn signals(mut self) -> Command {
-        self.is_signal = true;
-        self
+    pub const fn signals(self) -> Command {
+        Command { is_signal: true, ..self }
     }
 
     /// Sets the version that introduced the command, and its one-sentence summary.
-    pub const fn help(mut self, since: &'static str, summary: &'static str) -> Command {
-        self.since = since;
-        self.summary = summary;
-        self
+    pub const fn help(self, since: &'static str, summary: &'static str) -> Command {
+        Command { since, summary, ..self }
     }
 
     /// Sets the command's time complexity, which is O(1) by default.
-    pub const fn costs(mut self, complexity: &'static str) -> Command {
-        self.complexity = complexity;
-        self
+    pub const fn costs(self, complexity: &'static str) -> Command {
+        Command { complexity, ..self }
     }
 
     /// Declares a single key, which is the first argument.
@@ -249,95 +220,53 @@ impl Command {
 
     /// Every `step`th argument from `first` up to `last` is a key. A second call adds another key specification.
     pub const fn keys_from(self, first: i32, last: i32, step: i32, access: &'static [&'static str]) -> Command {
-        self.keys_found(Keys { first, find: Find::Range { last, step }, access, note: None })
+        self.keys_found(first, Find::Range { last, step }, access)
     }
 
     /// The argument at `place` is the number of keys that follow it.
     pub const fn counted_keys(self, place: i32, access: &'static [&'static str]) -> Command {
-        self.keys_found(Keys { first: place, find: Find::Counted { step: 1 }, access, note: None })
+        self.keys_found(place, Find::Counted { step: 1 }, access)
     }
 
-    /// The argument at `place` is the number of keys that follow it, each with a value.
-    pub const fn counted_pairs(self, place: i32, access: &'static [&'static str]) -> Command {
-        self.keys_found(Keys { first: place, find: Find::Counted { step: 2 }, access, note: None })
-    }
-
-    /// Declares that the keys follow `STREAMS`, which proxies look for from position `first` on.
-    pub const fn stream_keys(self, first: i32, access: &'static [&'static str]) -> Command {
-        self.keys_found(Keys { first, find: Find::Streams, access, note: None })
-    }
-
-    /// The argument of the option `keyword` is a key. The command's `options` begin at `first`.
-    pub const fn key_behind(
-        self,
-        keyword: &'static str,
-        options: Options,
-        first: i32,
-        access: &'static [&'static str],
-    ) -> Command {
-        self.keys_found(Keys { first, find: Find::Behind(keyword, options), access, note: None })
-    }
-
-    /// Declares that the command may use keys that it derives itself, and that are not among its arguments; `note` says
-    /// why.
-    pub const fn hidden_keys(self, access: &'static [&'static str], note: &'static str) -> Command {
-        self.keys_found(Keys { first: 0, find: Find::Hidden(None), access, note: Some(note) })
-    }
-
-    /// The argument after `keyword` is a key, but proxies are told that they cannot find it; `note` says why.
-    pub const fn hidden_key_behind(
-        self,
-        keyword: &'static str,
-        options: Options,
-        access: &'static [&'static str],
-        note: &'static str,
-    ) -> Command {
-        self.keys_found(Keys { first: 2, find: Find::Hidden(Some((keyword, options))), access, note: Some(note) })
-    }
-
-    const fn keys_found(mut self, keys: Keys) -> Command {
+    /// Adds a key specification, whose search starts at the position `first`.
+    pub const fn keys_found(mut self, first: i32, find: Find, access: &'static [&'static str]) -> Command {
         let mut place = 0;
         while self.keys[place].is_some() {
             place += 1;
         }
-        self.keys[place] = Some(keys);
+        self.keys[place] = Some(Keys { first, find, access, note: None });
         self
     }
 
-    /// Adds an explanatory note to its first key specification.
+    /// Adds an explanatory note to the latest key specification.
     pub const fn note(mut self, note: &'static str) -> Command {
-        if let Some(keys) = self.keys[0] {
-            self.keys[0] = Some(Keys { note: Some(note), ..keys });
+        if let [_, _, Some(keys)] | [_, Some(keys), None] | [Some(keys), None, None] = &mut self.keys {
+            keys.note = Some(note);
         }
         self
     }
 
     /// Marks the command as deprecated since this Redis version, in favour of `instead`.
-    pub const fn deprecated(mut self, since: &'static str, instead: &'static str) -> Command {
-        self.deprecated = Some((since, instead));
-        self
+    pub const fn deprecated(self, since: &'static str, instead: &'static str) -> Command {
+        Command { deprecated: Some((since, instead)), ..self }
     }
 
     /// Sets the command's ACL categories, overriding those of its group.
-    pub const fn categories(mut self, categories: &'static [&'static str]) -> Command {
-        self.categories = categories;
-        self
+    pub const fn categories(self, categories: &'static [&'static str]) -> Command {
+        Command { categories, ..self }
     }
 
     /// Hints for proxies and clients.
-    pub const fn tips(mut self, tips: &'static [&'static str]) -> Command {
-        self.tips = tips;
-        self
+    pub const fn tips(self, tips: &'static [&'static str]) -> Command {
+        Command { tips, ..self }
     }
 
     /// Sets the command's arguments for `COMMAND DOCS`.
-    pub const fn takes_arguments(mut self, arguments: &'static [Argument]) -> Command {
-        self.arguments = arguments;
-        self
+    pub const fn takes_arguments(self, arguments: &'static [Argument]) -> Command {
+        Command { arguments, ..self }
     }
 
-    pub const fn with_subcommands(mut self, subcommands: &'static [Command]) -> Command {
-        self.subcommands = subcommands;
-        self
+    pub const fn with_subcommands(self, subcommands: &'static [Command]) -> Command {
+        Command { subcommands, ..self }
     }
 }

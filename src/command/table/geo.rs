@@ -3,7 +3,7 @@
 use super::argument::{Argument, block, double, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, READONLY, WRITE};
-use super::place::Options;
+use super::place::{Find, Options};
 use super::{Command, Group, cost};
 use crate::command::types::geo::search::{Form, search};
 use crate::command::types::{Evaluate, geo, needs};
@@ -98,8 +98,8 @@ pub(super) const COMMANDS: &[Command] = &[
     searches("georadius", -6, WRITE | DENYOOM, |call, keys| search(call, keys, Form::Radius))
         .stores_in_last_key()
         .emits(b'z', "georadiusstore")
-        .key_behind("STORE", RADIUS_OPTIONS, 6, &["OW", "update"])
-        .key_behind("STOREDIST", RADIUS_OPTIONS, 6, &["OW", "update"])
+        .keys_found(6, Find::Behind("STORE", RADIUS_OPTIONS), &["OW", "update"])
+        .keys_found(6, Find::Behind("STOREDIST", RADIUS_OPTIONS), &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
         .help("3.2.0", "Returns or stores the members within a distance of a point.")
         .takes_arguments(&[
@@ -134,8 +134,8 @@ pub(super) const COMMANDS: &[Command] = &[
     searches("georadiusbymember", -5, WRITE | DENYOOM, |call, keys| search(call, keys, Form::Radius))
         .stores_in_last_key()
         .emits(b'z', "georadiusstore")
-        .key_behind("STORE", RADIUS_OPTIONS, 5, &["OW", "update"])
-        .key_behind("STOREDIST", RADIUS_OPTIONS, 5, &["OW", "update"])
+        .keys_found(5, Find::Behind("STORE", RADIUS_OPTIONS), &["OW", "update"])
+        .keys_found(5, Find::Behind("STOREDIST", RADIUS_OPTIONS), &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
         .help("3.2.0", "Returns or stores the members within a distance of another member.")
         .takes_arguments(&[

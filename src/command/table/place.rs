@@ -20,22 +20,15 @@ pub struct Keys {
 #[derive(Clone, Copy, Debug)]
 pub enum Find {
     /// Every `step`th argument from the start up to `last` is a key. A negative `last` counts from the end.
-    Range {
-        /// The last key's place.
-        last: i32,
-        /// The distance between two keys.
-        step: i32,
-    },
-    /// The argument at the start is the number of keys that follow it.
-    Counted {
-        /// The distance between two keys.
-        step: i32,
-    },
+    Range { last: i32, step: i32 },
+    /// The argument at the start is the number of keys that follow it. They are `step` positions apart.
+    Counted { step: i32 },
     /// The key is the argument of this option. If the option is repeated, the last one counts.
     Behind(&'static str, Options),
-    /// The keys are the first half of the arguments after `STREAMS`.
+    /// The keys are the first half of the arguments after `STREAMS`, which proxies look for from the start on.
     Streams,
-    /// Reported to proxies as unknown. The arguments contain either no key, or one as for [`Find::Behind`].
+    /// Reported to proxies as unknown. Either the command derives the keys itself, or the arguments contain one as for
+    /// [`Find::Behind`].
     Hidden(Option<(&'static str, Options)>),
 }
 

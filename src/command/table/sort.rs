@@ -4,7 +4,7 @@ use super::argument::{Argument, block, integer, key, one_of, pattern, token};
 use super::build::command;
 use super::event::{Emits, Event};
 use super::flag::{DENYOOM, READONLY, WRITE};
-use super::place::Options;
+use super::place::{Find, Options};
 use super::{Command, Group};
 use crate::command::types::sort;
 use bytes::Bytes;
@@ -33,8 +33,10 @@ pub(super) const COMMANDS: &[Command] = &[
         .stores_in_last_key()
         .emits_as(Emits::Chosen(sort_event))
         .one_key(&["RO", "access"])
-        .hidden_keys(&["RO", "access"], PATTERNS)
-        .hidden_key_behind("STORE", OPTIONS, &["OW", "update"], DESTINATION)
+        .keys_found(0, Find::Hidden(None), &["RO", "access"])
+        .note(PATTERNS)
+        .keys_found(2, Find::Hidden(Some(("STORE", OPTIONS))), &["OW", "update"])
+        .note(DESTINATION)
         .categories(&["set", "sortedset", "list", "dangerous"])
         .costs("O(N log N) in the number of elements")
         .help("1.0.0", "Sorts the elements of a list, set or sorted set, and returns or stores the result.")
@@ -51,7 +53,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .evaluates(sort::sort)
         .reads_further_keys(sort::further_keys)
         .one_key(&["RO", "access"])
-        .hidden_keys(&["RO", "access"], PATTERNS)
+        .keys_found(0, Find::Hidden(None), &["RO", "access"])
+        .note(PATTERNS)
         .categories(&["set", "sortedset", "list", "dangerous"])
         .costs("O(N log N) in the number of elements")
         .help("7.0.0", "Sorts the elements of a list, set or sorted set, and returns the result.")

@@ -3,6 +3,7 @@
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::{command, container};
 use super::flag::{DENYOOM, FAST, LOADING, READONLY, STALE, WRITE};
+use super::place::Find;
 use super::{Command, Group, cost};
 use crate::command::types::blocking;
 use crate::command::types::stream::layout::EvaluateStream;
@@ -92,14 +93,14 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("xread", -4, READONLY, Group::Stream)
         .evaluates_stream(read::xread)
-        .stream_keys(1, &["RO", "access"])
+        .keys_found(1, Find::Streams, &["RO", "access"])
         .blocks(blocking::stream)
         .costs(cost::RANGE)
         .help("5.0.0", "Returns the entries after an ID from each of several streams, and can wait for them.")
         .takes_arguments(&[COUNT, BLOCK, STREAMS]),
     command("xreadgroup", -7, WRITE, Group::Stream)
         .evaluates_stream(read::xreadgroup)
-        .stream_keys(4, &["RW", "access"])
+        .keys_found(4, Find::Streams, &["RW", "access"])
         .blocks(blocking::stream)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Delivers new or pending entries to a consumer of a group, and can wait for them.")

@@ -5,6 +5,7 @@ use super::build::command;
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
+use super::place::Find;
 use super::{Command, Group, lookups};
 use crate::command::arguments::has_option;
 use crate::command::types::string::comparison::Comparison;
@@ -131,7 +132,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .conditional_if(|arguments| SetOptions::of_msetex(arguments).is_ok_and(|(_, options)| options.depends_on_key()))
         .multi_key(MultiKey::OneRound)
         .emits(b'$', "set")
-        .counted_pairs(1, &["OW", "update"])
+        .keys_found(1, Find::Counted { step: 2 }, &["OW", "update"])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .costs("O(N) in the number of keys")
         .help("8.4.0", "Sets several keys with one expiry, optionally only if all or none of them exist.")
