@@ -55,17 +55,14 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
         // The scheduler does not order a local read by its key, so the read has to wait for all earlier commands.
         let (coordinator, key) = (context.server.coordinator.clone(), target.key().clone());
         let allowance = context.allowance();
-        return Ok(Step::Wait(Box::pin(async move {
-            let _claim = match allowance.claim(coordinator.replica().decoded_bytes(&key)) {
-                Ok(claim) => claim,
-                Err(refused) => return refused.into(),
-            };
-            let held = coordinator.local(&key).map_err(failure::reply_to_read);
-            reply_or_error(held.and_then(|held| match &options.field {
+        return Ok(Step::try_wait(async move {
+            let _claim = allowance.claim(coordinator.replica().decoded_bytes(&key))?;
+            let held = coordinator.local(&key).map_err(failure::reply_to_read)?;
+            match &options.field {
                 Some(name) => field::context_and_values(&held, name, coordinator.now_ms()),
                 None => Ok(context_and_values(&held, coordinator.now_ms())),
-            }))
-        })));
+            }
+        }));
     }
     target.r = options.r.or(target.r);
     Ok(match options.field {

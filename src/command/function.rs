@@ -218,12 +218,7 @@ fn appending(context: &CommandContext) -> Policy {
 
 /// Runs a change in its own task, so that a client that disconnects does not leave it half done.
 fn detached(work: impl Future<Output = Result<Reply, Reply>> + Send + 'static) -> Step {
-    Step::Wait(Box::pin(async move {
-        match spawn(work).await {
-            Ok(Ok(reply) | Err(reply)) => reply,
-            Err(_) => failure::out_of_step(),
-        }
-    }))
+    Step::try_wait(async move { spawn(work).await.unwrap_or_else(|_| Err(failure::out_of_step())) })
 }
 
 fn too_large() -> Reply {

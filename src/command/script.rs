@@ -195,20 +195,16 @@ async fn everywhere(server: &Server, request: ScriptRequest) -> bool {
 /// `SCRIPT LOAD script`
 pub fn load(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (server, source) = (context.server.clone(), arguments[2].clone());
-    Step::Wait(Box::pin(async move {
-        match compiled(&server, &source).await {
-            Ok(script) => {
-                // Some libraries load their scripts on every new connection. A node that has missed one fetches it.
-                let members = server.coordinator.view().membership_fingerprint;
-                if server.scripts.broadcast.get(&script.sha) != Some(members) {
-                    everywhere(&server, ScriptRequest::Load(source)).await;
-                    server.scripts.broadcast.insert(script.sha, members);
-                }
-                Reply::Bulk(Bytes::copy_from_slice(&script.sha))
-            }
-            Err(line) => Reply::Error(line),
+    Step::try_wait(async move {
+        let script = compiled(&server, &source).await.map_err(Reply::Error)?;
+        // Some libraries load their scripts on every new connection. A node that has missed one fetches it.
+        let members = server.coordinator.view().membership_fingerprint;
+        if server.scripts.broadcast.get(&script.sha) != Some(members) {
+            everywhere(&server, ScriptRequest::Load(source)).await;
+            server.scripts.broadcast.insert(script.sha, members);
         }
-    }))
+        Ok(Reply::Bulk(Bytes::copy_from_slice(&script.sha)))
+    })
 }
 
 /// `SCRIPT EXISTS sha1 [sha1 …]`
@@ -217,9 +213,8 @@ pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     Step::Wait(Box::pin(async move {
         let mut replies = Vec::with_capacity(digests.len());
         for digest in digests {
-            replies.push(Reply::Integer(
-                cache::find(&server.scripts, &server.coordinator, &digest).await.is_some().into(),
-            ));
+            let script = cache::find(&server.scripts, &server.coordinator, &digest).await;
+            replies.push(Reply::Integer(script.is_some().into()));
         }
         Reply::Array(replies)
     }))

@@ -32,10 +32,17 @@ pub enum Step {
 }
 
 impl Step {
+    /// A [`Step::Wait`] whose error becomes the reply.
+    pub fn try_wait(work: impl Future<Output = Result<Reply, Reply>> + Send + 'static) -> Step {
+        Step::Wait(Box::pin(async move { work.await.unwrap_or_else(|error| error) }))
+    }
+
     /// Makes the step keep a memory claim until its operations have run.
     pub fn holding(self, claim: Claim) -> Step {
         match self {
-            Step::Ask(operations, then) if !claim.is_empty() => Step::Ask(operations, then.holding(claim)),
+            Step::Ask(operations, then) if !claim.is_empty() => {
+                Step::Ask(operations, then.wrapped(move |_, _| drop(claim), |step| step))
+            }
             step => step,
         }
     }
@@ -43,11 +50,7 @@ impl Step {
     /// Declares that the step's continuation always replies, so that later writes of its key need not wait for it.
     pub fn into_last(self) -> Step {
         let Step::Ask(operations, Then::With(then)) = self else { return self };
-        let reply = move |outcomes: Outcomes, now_ms: u64| match then(outcomes, now_ms) {
-            Step::Reply(reply) => reply,
-            _ => unreachable!("the last step of a command replies"),
-        };
-        Step::Ask(operations, Then::Answer(Box::new(reply)))
+        Step::Ask(operations, Then::last(then))
     }
 
     /// Whether the command has to wait for memory and start again.
@@ -78,6 +81,16 @@ pub enum Then {
 }
 
 impl Then {
+    /// A [`Then::Answer`] whose error becomes the reply.
+    pub fn try_answer(then: impl FnOnce(Outcomes, u64) -> Result<Reply, Reply> + Send + 'static) -> Then {
+        Then::Answer(Box::new(move |outcomes, now_ms| then(outcomes, now_ms).unwrap_or_else(|error| error)))
+    }
+
+    /// A [`Then::With`] whose error becomes the reply.
+    pub fn try_with(then: impl FnOnce(Outcomes, u64) -> Result<Step, Reply> + Send + 'static) -> Then {
+        Then::With(Box::new(move |outcomes, now_ms| then(outcomes, now_ms).unwrap_or_else(Step::Reply)))
+    }
+
     /// Runs the continuation.
     pub fn run(self, outcomes: Outcomes, now_ms: u64) -> Step {
         match self {
@@ -87,19 +100,30 @@ impl Then {
         }
     }
 
-    fn holding(self, claim: Claim) -> Then {
-        fn keeping<T>(claim: Claim, then: impl FnOnce(Outcomes, u64) -> T) -> impl FnOnce(Outcomes, u64) -> T {
-            move |outcomes, now_ms| {
-                drop(claim);
-                then(outcomes, now_ms)
-            }
+    /// Calls `before` ahead of the continuation. If the continuation returns a step, `after` may replace that step.
+    pub fn wrapped(
+        self,
+        before: impl FnOnce(&mut Outcomes, u64) + Send + 'static,
+        after: impl FnOnce(Step) -> Step + Send + 'static,
+    ) -> Then {
+        let (answers, is_committed) = (self.answers(), matches!(self, Then::Committed(_)));
+        let run = move |mut outcomes: Outcomes, now_ms: u64| {
+            before(&mut outcomes, now_ms);
+            self.run(outcomes, now_ms)
+        };
+        if answers {
+            return Then::last(run);
         }
-        match self {
-            Then::Plain(then) => Then::Answer(Box::new(keeping(claim, then))),
-            Then::Answer(then) => Then::Answer(Box::new(keeping(claim, then))),
-            Then::With(then) => Then::With(Box::new(keeping(claim, then))),
-            Then::Committed(then) => Then::Committed(Box::new(keeping(claim, then))),
-        }
+        let run = Box::new(move |outcomes: Outcomes, now_ms: u64| after(run(outcomes, now_ms)));
+        if is_committed { Then::Committed(run) } else { Then::With(run) }
+    }
+
+    /// A continuation whose step is always a reply.
+    fn last(then: impl FnOnce(Outcomes, u64) -> Step + Send + 'static) -> Then {
+        Then::Answer(Box::new(move |outcomes, now_ms| match then(outcomes, now_ms) {
+            Step::Reply(reply) => reply,
+            _ => unreachable!("the last step of a command replies"),
+        }))
     }
 
     /// Whether the command is certain to reply after this step, unless a race restarts it.

@@ -6,7 +6,7 @@
 //! because they would report a key as absent whose home nodes are down. After `DYN.SNAPSHOT`, they read that
 //! [snapshot of the cluster](crate::coordinator::snapshot).
 
-use crate::command::arguments::target::{Target, got_one, reply_or_error};
+use crate::command::arguments::target::{Target, got_one};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::generic::scan::cover;
 use crate::command::rdb::record::Record;
@@ -94,13 +94,10 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     let mut scan = Scan::new(&server.coordinator, stored, Some(MAJORITY_OF_HOMES), slots, 0)
         .starting_at(from)
         .in_snapshot(snapshot.clone());
-    Ok(Step::Wait(Box::pin(async move {
+    Ok(Step::try_wait(async move {
         let mut keys = Vec::new();
         for _ in 0..STEPS_MAX {
-            match scan.list(count).await {
-                Ok(merged) => keys = merged.keys,
-                Err(failed) => return failure::reply_to_read(failed),
-            }
+            keys = scan.list(count).await.map_err(failure::reply_to_read)?.keys;
             if !keys.is_empty() || scan.is_over() {
                 break;
             }
@@ -110,12 +107,12 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
             [Reply::Bulk(Bytes::copy_from_slice(key.user_key())), digest]
         });
         let cursor = scan.position().map_or_else(|| "0".to_owned(), cursor_at);
-        Reply::Array(vec![
+        Ok(Reply::Array(vec![
             Reply::text(cursor),
             Reply::text(generation(&server, snapshot.as_deref(), stored)),
             Reply::Array(listed.collect()),
-        ])
-    })))
+        ]))
+    }))
 }
 
 /// `DYN.DUMP key [SMALL | CURSOR cursor]`: the key's digest and its [`Record`], from one read; or nil.
@@ -152,10 +149,8 @@ fn dump_whole(target: Target, read: OperationKind, only_if_small: bool) -> Step 
         record.encode(&mut encoded);
         Ok(Reply::Array(vec![digest_reply(object.digest(&key)), Reply::Bulk(claim.cover(encoded.into()))]))
     };
-    Step::Ask(
-        [target.operation(read)].into(),
-        Then::With(Box::new(move |outcomes, now_ms| done(reply_or_error(reply(outcomes, now_ms))))),
-    )
+    let then = Then::try_with(move |outcomes, now_ms| reply(outcomes, now_ms).map(done));
+    Step::Ask([target.operation(read)].into(), then)
 }
 
 /// Returns the digest, the next bytes of the record, and the next cursor, which is 0 at the end.

@@ -13,7 +13,7 @@
 use super::options::context_of;
 use crate::command::arguments::double::double;
 use crate::command::arguments::is;
-use crate::command::arguments::target::{Target, got_one, reply_or_error};
+use crate::command::arguments::target::{Target, got_one};
 use crate::command::failure;
 use crate::command::run::collection::excerpt;
 use crate::command::step::{Outcomes, Step, Then};
@@ -52,10 +52,8 @@ pub fn kind<V: Value>(object: &Object<V>, name: &[u8], now_ms: u64) -> Result<Op
 /// Reads a field's siblings from R replicas.
 pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
     let kind = read(coordinator, target.key(), Some(name.clone()));
-    let answer = move |outcomes: Outcomes, now_ms| {
-        reply_or_error(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
-    };
-    Step::Ask(smallvec![target.operation(kind)], Then::Answer(Box::new(answer)))
+    let answer = move |outcomes: Outcomes, now_ms| context_and_values(&object(outcomes)?, &name, now_ms);
+    Step::Ask(smallvec![target.operation(kind)], Then::try_answer(answer))
 }
 
 /// The read of one member's siblings. Without a name, it reads some of the members that have several.

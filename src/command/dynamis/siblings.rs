@@ -45,21 +45,16 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     let reader =
         Reader { coordinator: context.server.coordinator.clone(), caller: session.caller.clone(), r: session.r };
     let database = session.stored();
-    Ok(Step::Wait(Box::pin(async move {
-        let (cursor, names) = match scan_until_full(walk, from, &options).await {
-            Ok(found) => found,
-            Err(failed) => return failure::reply_to_read(failed),
-        };
+    Ok(Step::try_wait(async move {
+        let (cursor, names) = scan_until_full(walk, from, &options).await.map_err(failure::reply_to_read)?;
         let key =
             |name: &Reply| if let Reply::Bulk(name) = name { Some(StorageKey::any(database, name)) } else { None };
         let (keys, mut results): (Vec<StorageKey>, _) = (names.iter().filter_map(key).collect(), Vec::new());
         for keys in keys.chunks(KEYS_AT_ONCE) {
-            if let Err(reply) = reader.examine(keys, &mut results).await {
-                return reply;
-            }
+            reader.examine(keys, &mut results).await?;
         }
-        scan_reply(cursor, results)
-    })))
+        Ok(scan_reply(cursor, results))
+    }))
 }
 
 struct Reader {

@@ -14,7 +14,7 @@
 use super::options::WriteOptions;
 use super::{document, field};
 use crate::command::arguments::Lifetime;
-use crate::command::arguments::target::{Target, looked, or_reply, reply_or_error, written_one};
+use crate::command::arguments::target::{Target, looked, or_reply, written_one};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::causality::context::is_request;
@@ -74,15 +74,15 @@ impl Write {
         reads.extend(request.map(|request| self.on(archive_key(self.target.key(), request), OperationKind::Probe)));
         let then = move |outcomes: Outcomes, now_ms| {
             let mut outcomes = outcomes.into_iter().map(looked);
-            or_reply(match (outcomes.next(), outcomes.next().transpose()) {
+            match (outcomes.next(), outcomes.next().transpose()) {
                 (Some(Ok(found)), Ok(archive)) => self.after_read(found, archive, now_ms),
                 (Some(Ok(found)), Err(_)) if !needs_read => self.after_read(found, None, now_ms),
                 _ if !needs_read => self.kind(None, &Context::new(), now_ms).map(|kind| self.send(kind, None)),
                 (Some(Err(reply)), _) | (_, Err(reply)) => Err(reply),
                 (None, _) => Err(failure::out_of_step()),
-            })
+            }
         };
-        Step::Ask(reads, Then::With(Box::new(then)))
+        Step::Ask(reads, Then::try_with(then))
     }
 
     fn request(&self) -> Option<Actor> {
@@ -124,9 +124,9 @@ impl Write {
             // After a failure, the IDs stay in the key for a later write to move.
             let is_archived = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Written(_)));
             let cutoffs = if is_archived { cutoffs } else { Context::new() };
-            or_reply(self.kind(Some(&found), &cutoffs, now_ms).map(|kind| self.send(kind, None)))
+            self.kind(Some(&found), &cutoffs, now_ms).map(|kind| self.send(kind, None))
         };
-        Ok(Step::Ask(writes, Then::With(Box::new(then))))
+        Ok(Step::Ask(writes, Then::try_with(then)))
     }
 
     /// Handles a retry. `entry` records its first attempt, unless that has been archived.
@@ -199,16 +199,15 @@ impl Write {
     fn send(self, kind: OperationKind, first_attempt: Option<Option<Dot>>) -> Step {
         let operation = self.on(self.target.key().clone(), kind);
         let answer = move |outcomes: Outcomes, _| {
-            reply_or_error(written_one(outcomes).map(|context| {
-                let written = first_attempt.unwrap_or_else(|| match self.request() {
-                    // The coordinator may have found the ID too, and then the last write is another client's.
-                    Some(request) => request_ids::write_of(&context, request_ids::find(&context, request)?),
-                    None => request_ids::last_write(&context),
-                });
-                self.reply(&context, written)
-            }))
+            let context = written_one(outcomes)?;
+            let written = first_attempt.unwrap_or_else(|| match self.request() {
+                // The coordinator may have found the ID too, and then the last write is another client's.
+                Some(request) => request_ids::write_of(&context, request_ids::find(&context, request)?),
+                None => request_ids::last_write(&context),
+            });
+            Ok(self.reply(&context, written))
         };
-        Step::Ask(smallvec![operation], Then::Answer(Box::new(answer)))
+        Step::Ask(smallvec![operation], Then::try_answer(answer))
     }
 
     /// The token for the next write. `whole` is the object's context.

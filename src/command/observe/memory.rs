@@ -8,7 +8,7 @@
 //!   same figure is reported for the allocator, because there is no separate accounting.
 
 use super::process;
-use crate::command::arguments::target::{Target, got, reply_or_error};
+use crate::command::arguments::target::{Target, got};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
@@ -116,10 +116,10 @@ pub fn usage(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, 
     let key_bytes = target.key().as_bytes().len();
     let read = excerpt::sample(&context.server.coordinator, target, SAMPLES);
     let then = move |mut outcomes: Outcomes, now_ms| {
-        let bytes = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| bytes(outcome, now_ms));
-        reply_or_error(bytes.map(|bytes| bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64))))
+        let bytes = bytes(outcomes.pop().ok_or_else(failure::out_of_step)?, now_ms)?;
+        Ok(bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64)))
     };
-    Ok(Step::Ask(smallvec![read], Then::Answer(Box::new(then))))
+    Ok(Step::Ask(smallvec![read], Then::try_answer(then)))
 }
 
 /// The size of the object that was read, or `None` if the key does not exist.

@@ -11,7 +11,7 @@
 //! - A command with several keys reads only an [excerpt] of a large collection, if that is sufficient.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, got, or_reply, reply_or_error};
+use crate::command::arguments::target::{Target, got, reply_or_error};
 use crate::command::arguments::{has_option, is};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
@@ -451,14 +451,10 @@ fn read_all(many: Many, writes: bool, now_ms: u64) -> Result<Step, Reply> {
     if reads.is_empty() {
         return many.evaluate(Outcomes::new(), now_ms).map(|effect| Step::Reply(effect.reply));
     }
-    if !writes {
-        let answer = move |outcomes: Outcomes, now_ms| {
-            reply_or_error(many.evaluate(outcomes, now_ms).map(|effect| effect.reply))
-        };
-        return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
-    }
-    let then = move |outcomes: Outcomes, now_ms| {
-        or_reply(many.evaluate(outcomes, now_ms).map(|effect| Changing::begin(&many.targets, effect)))
+    let then = if writes {
+        Then::try_with(move |outcomes, now_ms| Ok(Changing::begin(&many.targets, many.evaluate(outcomes, now_ms)?)))
+    } else {
+        Then::try_answer(move |outcomes, now_ms| Ok(many.evaluate(outcomes, now_ms)?.reply))
     };
-    Ok(Step::Ask(reads, Then::With(Box::new(then))))
+    Ok(Step::Ask(reads, then))
 }

@@ -8,7 +8,7 @@
 
 use super::collection::{evaluate_request, request};
 use super::encoded_reply;
-use crate::command::arguments::target::{got, or_reply, reply_or_error};
+use crate::command::arguments::target::{got, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Entry, Found, find, flag};
 use crate::command::types::stream::idempotency::LIMITS_OPTION;
@@ -45,10 +45,8 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
         return Ok(Step::Ask(smallvec![write(context, entry, key, arguments)?], Then::Plain(answer)));
     }
     let (operation, request) = read(context, entry, key, arguments)?;
-    let answer = move |mut outcomes: Outcomes, now_ms| {
-        reply_or_error(was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded))
-    };
-    Ok(Step::Ask(smallvec![operation], Then::Answer(Box::new(answer))))
+    let answer = move |mut outcomes: Outcomes, now_ms| was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded);
+    Ok(Step::Ask(smallvec![operation], Then::try_answer(answer)))
 }
 
 fn write(context: &CommandContext, entry: &Entry, key: &Bytes, arguments: &[Bytes]) -> Result<Operation, Reply> {
@@ -126,26 +124,22 @@ fn read_streams(context: &CommandContext, entry: &Entry, parsed: &Read<'_>) -> R
             return read_or_block(context, (entry, parsed), waiter);
         }
         let (reads, replies) = read_each(context, (entry, parsed), &[])?;
-        let answer =
-            move |outcomes, now_ms| reply_or_error(replies(outcomes, now_ms).map(|all| combine(keys, all, protocol)));
-        return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
+        let answer = move |outcomes, now_ms| replies(outcomes, now_ms).map(|all| combine(keys, all, protocol));
+        return Ok(Step::Ask(reads, Then::try_answer(answer)));
     }
     let writes = keys.iter().enumerate().map(|(index, key)| write(context, entry, key, &parsed.for_stream(index, &[])));
     let writes = writes.collect::<Result<Operations, Reply>>()?;
     let answer = move |outcomes: Outcomes, _: u64| {
         let replies = outcomes.into_iter().map(Some).map(encoded_reply).collect::<Result<Vec<Bytes>, Reply>>();
-        reply_or_error(replies.map(|all| combine(keys, all, protocol)))
+        replies.map(|all| combine(keys, all, protocol))
     };
-    let deliver = Step::Ask(writes, Then::Answer(Box::new(answer)));
+    let deliver = Step::Ask(writes, Then::try_answer(answer));
     if parsed.keys.len() == 1 {
         return Ok(deliver);
     }
     // An error for one stream must not leave entries of the others delivered, so every stream is tried first.
     let (trials, replies) = read_each(context, (entry, parsed), &["COUNT", "1"])?;
-    Ok(Step::Ask(
-        trials,
-        Then::With(Box::new(move |outcomes, now_ms| or_reply(replies(outcomes, now_ms).map(|_| deliver)))),
-    ))
+    Ok(Step::Ask(trials, Then::try_with(move |outcomes, now_ms| replies(outcomes, now_ms).map(|_| deliver))))
 }
 
 /// One attempt of an `XREAD` that may block. The first attempt looks up the last entry of each stream whose ID is `$`.
@@ -185,7 +179,7 @@ fn read_or_block(
         last_ids.get_or_init(|| ids);
         Ok(combine(keys, replies, protocol))
     };
-    Ok(Step::Ask(operations, Then::Answer(Box::new(move |outcomes, now_ms| reply_or_error(answer(outcomes, now_ms))))))
+    Ok(Step::Ask(operations, Then::try_answer(answer)))
 }
 
 /// Builds the reply of `XREAD` or `XREADGROUP` from the replies for its streams.

@@ -421,25 +421,7 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
             trace.came(plan, outcome, now_ms);
         }
     };
-    let then = match then {
-        Then::Plain(then) => Then::Answer(Box::new(move |mut outcomes, now_ms| {
-            note(&mut outcomes, now_ms);
-            then(outcomes, now_ms)
-        })),
-        Then::Answer(then) => Then::Answer(Box::new(move |mut outcomes, now_ms| {
-            note(&mut outcomes, now_ms);
-            then(outcomes, now_ms)
-        })),
-        Then::With(then) => Then::With(Box::new(move |mut outcomes, now_ms| {
-            note(&mut outcomes, now_ms);
-            listen(then(outcomes, now_ms), &after, false)
-        })),
-        Then::Committed(then) => Then::Committed(Box::new(move |mut outcomes, now_ms| {
-            note(&mut outcomes, now_ms);
-            listen(then(outcomes, now_ms), &after, false)
-        })),
-    };
-    Step::Ask(operations, then)
+    Step::Ask(operations, then.wrapped(note, move |next| listen(next, &after, false)))
 }
 
 /// Whether an operation's own outcome shows how many members the key had.

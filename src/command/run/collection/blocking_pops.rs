@@ -7,7 +7,7 @@ use super::excerpt::{self, Excerpt};
 use super::many::{Changing, answer};
 use crate::command::CommandContext;
 use crate::command::arguments::double::double;
-use crate::command::arguments::target::{Target, or_reply, reply_or_error};
+use crate::command::arguments::target::Target;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::types::blocking::{BlockingPop, read_move};
 use crate::command::types::held::members;
@@ -65,12 +65,9 @@ pub fn pop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
             }
             Ok(reply)
         };
-        Ok(Step::Ask(
-            smallvec![operation],
-            Then::Answer(Box::new(|outcomes, now_ms| reply_or_error(reply(outcomes, now_ms)))),
-        ))
+        Ok(Step::Ask(smallvec![operation], Then::try_answer(reply)))
     };
-    Ok(Step::Ask(reads, Then::With(Box::new(|outcomes, now_ms| or_reply(choose(outcomes, now_ms))))))
+    Ok(Step::Ask(reads, Then::try_with(choose)))
 }
 
 /// The strings that an `LMPOP` or `ZMPOP` has returned after its key; each member is followed by its score.
@@ -121,7 +118,7 @@ pub fn transfer(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
         let call = Call { arguments: &arguments, now_ms, resp3: false, seed: 0, allowance: &allowance };
         Ok(Changing::begin(&targets, evaluate(&call, &held)?))
     };
-    Ok(Step::Ask(reads, Then::With(Box::new(move |outcomes, now_ms| or_reply(then(outcomes, now_ms))))))
+    Ok(Step::Ask(reads, Then::try_with(then)))
 }
 
 fn has_blocked(context: &CommandContext) -> bool {

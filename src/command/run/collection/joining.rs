@@ -10,7 +10,6 @@
 
 use super::excerpt::{self, Excerpt};
 use super::many::{Changing, Many};
-use crate::command::arguments::target::or_reply;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;
 use crate::command::types::sorted_set;
@@ -88,14 +87,11 @@ impl Joining {
         let operations = operations.collect();
         let then = move |outcomes: Outcomes, now_ms| {
             for (place, outcome) in places.into_iter().zip(outcomes) {
-                match Excerpt::of(outcome, now_ms) {
-                    Ok(excerpt) => self.read[place] = excerpt,
-                    Err(reply) => return Step::Reply(reply),
-                }
+                self.read[place] = Excerpt::of(outcome, now_ms)?;
             }
-            or_reply(next(self, now_ms))
+            next(self, now_ms)
         };
-        Step::Ask(operations, Then::With(Box::new(then)))
+        Step::Ask(operations, Then::try_with(then))
     }
 
     fn sources(&self) -> std::ops::Range<usize> {

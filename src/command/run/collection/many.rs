@@ -2,7 +2,7 @@
 //! that was evaluated on another node.
 
 use super::excerpt::{Excerpt, ask};
-use crate::command::arguments::target::{Target, or_reply, reply_or_error};
+use crate::command::arguments::target::{Target, reply_or_error};
 use crate::command::failure;
 use crate::command::run::encoded_reply;
 use crate::command::step::{Operations, Outcomes, Step, Then};
@@ -140,7 +140,7 @@ pub(super) fn store_search(many: Many) -> Step {
     let mut reads: Operations =
         many.targets.iter().map(|key| key.clone().operation(ask(AccessPattern::First(1), []))).collect();
     reads.push(many.targets[source].clone().operation(ask(AccessPattern::Named, many.request.arguments.clone())));
-    Step::Ask(reads, Then::With(Box::new(move |outcomes, now_ms| or_reply(read_cells(many, source, outcomes, now_ms)))))
+    Step::Ask(reads, Then::try_with(move |outcomes, now_ms| read_cells(many, source, outcomes, now_ms)))
 }
 
 fn read_cells(many: Many, source: usize, mut outcomes: Outcomes, now_ms: u64) -> Result<Step, Reply> {
@@ -163,10 +163,7 @@ fn read_cells(many: Many, source: usize, mut outcomes: Outcomes, now_ms: u64) ->
         extend(&mut held[source], outcomes, now_ms)?;
         Ok(Changing::begin(&many.targets, many.evaluate_held(&held, now_ms)?))
     };
-    match reads.is_empty() {
-        true => store(Outcomes::new(), now_ms),
-        false => Ok(Step::Ask(reads, Then::With(Box::new(move |outcomes, now_ms| or_reply(store(outcomes, now_ms)))))),
-    }
+    if reads.is_empty() { store(Outcomes::new(), now_ms) } else { Ok(Step::Ask(reads, Then::try_with(store))) }
 }
 
 /// Adds the members of excerpts, which may overlap.
@@ -185,12 +182,12 @@ fn extend(held: &mut Held, excerpts: impl IntoIterator<Item = Outcome>, now_ms: 
 pub(super) fn pop_first(many: Many) -> Step {
     let reads = many.reads();
     let then = move |outcomes: Outcomes, now_ms| {
-        or_reply(many.evaluate(outcomes, now_ms).map(|effect| match effect.writes.last() {
+        many.evaluate(outcomes, now_ms).map(|effect| match effect.writes.last() {
             Some((place, _)) => pop(many, *place),
             None => Step::Reply(effect.reply),
-        }))
+        })
     };
-    Step::Ask(reads, Then::With(Box::new(then)))
+    Step::Ask(reads, Then::try_with(then))
 }
 
 /// Pops from the key that was found, as if no other had been named.
