@@ -11,7 +11,7 @@
 //! - A command with several keys reads only an [excerpt] of a large collection, if that is sufficient.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, got, reply_or_error};
+use crate::command::arguments::target::{Target, got};
 use crate::command::arguments::{has_option, is};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
@@ -254,75 +254,66 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
     };
 
     let request = configured_request(context, entry, arguments, needs);
-    match (writes, &places[..]) {
-        (true, [place]) if !command.uses_further_keys(arguments) => {
-            let operation = context.operation(&arguments[*place], Edit::kind(Work::Run(vec![request])))?;
-            if !context.may_wait {
-                context.session.changed = Some(operation.key.clone());
-            }
-            Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
-        }
+    let is_one_edit = match places[..] {
+        [_] if writes => !command.uses_further_keys(arguments),
         // The read joins the transaction's edit, so that clients that each add a member and then count get different
         // numbers.
-        (false, [place]) if !context.may_wait && further_keys.is_none() && has_changed(context, &arguments[*place]) => {
-            let operation = context.operation(&arguments[*place], Edit::kind(Work::Run(vec![request])))?;
-            Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
-        }
-        (false, [place])
-            if !command.uses_further_keys(arguments)
-                && !command.combines_collections()
-                && is_queried(context, needs, &arguments[*place]) =>
-        {
-            let operation = context.operation(&arguments[*place], OperationKind::Query(Box::new(request.clone())))?;
-            let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
-            let many = Many { command, evaluate, request, targets: Vec::new() };
-            Ok(Step::Ask(
-                smallvec![operation],
-                Then::Answer(Box::new(move |outcomes, now_ms| many.queried(outcomes, now_ms))),
-            ))
-        }
+        [place] => !context.may_wait && further_keys.is_none() && has_changed(context, &arguments[place]),
         // The element moves within one list.
-        (true, [from, to]) if command.multi_key == MultiKey::MovesElement && arguments[*from] == arguments[*to] => {
-            let operation = context.operation(&arguments[*from], Edit::kind(Work::Run(vec![request])))?;
-            Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
+        [from, to] => writes && command.multi_key == MultiKey::MovesElement && arguments[from] == arguments[to],
+        _ => false,
+    };
+    if is_one_edit {
+        let operation = context.operation(&arguments[places[0]], Edit::kind(Work::Run(vec![request])))?;
+        if writes && places.len() == 1 && !context.may_wait {
+            context.session.changed = Some(operation.key.clone());
         }
-        _ => {
-            let targets = without_repeats(command, arguments, &places).map(|place| {
-                if writes {
-                    crate::command::storable(&arguments[*place])?;
-                }
-                Target::named(context, &arguments[*place])
-            });
-            let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
-            let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
-            let many = Many { command, evaluate, request, targets };
-            match further_keys.filter(|_| command.uses_further_keys(arguments)) {
-                Some(further) => {
-                    let read_budget = context.session.read_budget.clone();
-                    let others =
-                        Others { further, database: context.session.stored(), r: context.session.r, read_budget };
-                    let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
-                    Ok(Step::Wait(Box::pin(async move {
-                        others.run(many, &coordinator, &caller).await.unwrap_or_else(|error| error)
-                    })))
-                }
-                None if command.multi_key == MultiKey::PopsFirst => Ok(many::pop_first(many)),
-                // A join takes several rounds, so it needs locks. A key may have become paged since the batch decided
-                // to skip locking.
-                None if command.combines_collections()
-                    && many.targets.len() > 1
-                    && context.server.coordinator.is_single_node()
-                    && context.session.caller.transaction().is_none() =>
-                {
-                    read_all(many, writes, context.now_ms)
-                }
-                None if command.group == Group::Geo && places.len() > 1 => Ok(many::store_search(many)),
-                None => match Join::of(&many, &context.server.coordinator) {
-                    Some(join) => Ok(join.begin(many)),
-                    None => read_all(many, writes, context.now_ms),
-                },
-            }
+        return Ok(Step::Ask(smallvec![operation], Then::Plain(answer)));
+    }
+    if let (false, [place]) = (writes, &places[..])
+        && !command.uses_further_keys(arguments)
+        && !command.combines_collections()
+        && is_queried(context, needs, &arguments[*place])
+    {
+        let operation = context.operation(&arguments[*place], OperationKind::Query(Box::new(request.clone())))?;
+        let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
+        let many = Many { command, evaluate, request, targets: Vec::new() };
+        let then = Then::try_answer(move |outcomes, now_ms| many.queried(outcomes, now_ms));
+        return Ok(Step::Ask(smallvec![operation], then));
+    }
+    let targets = without_repeats(command, arguments, &places).map(|place| {
+        if writes {
+            crate::command::storable(&arguments[*place])?;
         }
+        Target::named(context, &arguments[*place])
+    });
+    let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
+    let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
+    let many = Many { command, evaluate, request, targets };
+    match further_keys.filter(|_| command.uses_further_keys(arguments)) {
+        Some(further) => {
+            let read_budget = context.session.read_budget.clone();
+            let others = Others { further, database: context.session.stored(), r: context.session.r, read_budget };
+            let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
+            Ok(Step::Wait(Box::pin(async move {
+                others.run(many, &coordinator, &caller).await.unwrap_or_else(|error| error)
+            })))
+        }
+        None if command.multi_key == MultiKey::PopsFirst => Ok(many::pop_first(many)),
+        // A join takes several rounds, so it needs locks. A key may have become paged since the batch decided
+        // to skip locking.
+        None if command.combines_collections()
+            && many.targets.len() > 1
+            && context.server.coordinator.is_single_node()
+            && context.session.caller.transaction().is_none() =>
+        {
+            read_all(many, writes, context.now_ms)
+        }
+        None if command.group == Group::Geo && places.len() > 1 => Ok(many::store_search(many)),
+        None => match Join::of(&many, &context.server.coordinator) {
+            Some(join) => Ok(join.begin(many)),
+            None => read_all(many, writes, context.now_ms),
+        },
     }
 }
 
@@ -423,13 +414,11 @@ fn is_queried(context: &CommandContext, needs: AccessPattern, key: &[u8]) -> boo
 
 impl Many {
     /// The reply to a query. If the node that has read the key returns its value instead, the command is evaluated here.
-    fn queried(&self, outcomes: Outcomes, now_ms: u64) -> Reply {
+    fn queried(&self, outcomes: Outcomes, now_ms: u64) -> Result<Reply, Reply> {
         match &outcomes[..] {
-            [Outcome::Edited(_)] => answer(outcomes, now_ms),
-            [Outcome::Listed(listing)] => {
-                reply_or_error(listed(self.command, &self.request.arguments, Listing::clone(listing)))
-            }
-            _ => reply_or_error(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
+            [Outcome::Edited(_)] => Ok(answer(outcomes, now_ms)),
+            [Outcome::Listed(listing)] => listed(self.command, &self.request.arguments, Listing::clone(listing)),
+            _ => self.evaluate(outcomes, now_ms).map(|effect| effect.reply),
         }
     }
 }
