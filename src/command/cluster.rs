@@ -30,9 +30,9 @@ use std::net::SocketAddr;
 /// `CLUSTER INFO`
 pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let cluster_map = context.server.cluster_map();
-    let view = cluster_map.view();
+    let view = &cluster_map.view;
     let slots = key::SLOTS;
-    let (state, ok, failed) = if cluster_map.is_cut_off() { ("fail", 0, slots) } else { ("ok", slots, 0) };
+    let (state, ok, failed) = if cluster_map.is_cut_off { ("fail", 0, slots) } else { ("ok", slots, 0) };
     done(Reply::Verbatim(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{failed}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n\
@@ -41,7 +41,7 @@ pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         view.nodes.len(),
         cluster_map.masters(),
         view.epoch,
-        cluster_map.own_epoch(),
+        cluster_map.own_epoch,
     )))
 }
 
@@ -129,7 +129,7 @@ pub fn count_failure_reports(context: &mut CommandContext, arguments: &[Bytes]) 
 }
 
 fn named<'a>(cluster_map: &'a ClusterMap, id: &[u8]) -> Result<&'a Node, Reply> {
-    let found = cluster_map.view().nodes.iter().find(|node| node.id.to_string().as_bytes() == id);
+    let found = cluster_map.view.nodes.iter().find(|node| node.id.to_string().as_bytes() == id);
     found.ok_or_else(|| Reply::Error(format!("ERR Unknown node {}", text(id))))
 }
 

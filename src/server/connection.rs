@@ -35,6 +35,7 @@ use crate::runtime::env::yield_to_io;
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, NoSpace, Share};
 use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
+use crate::session::client::Client;
 use crate::session::transaction::Transaction;
 use bytes::{BufMut, BytesMut};
 use std::future::poll_fn;
@@ -147,6 +148,14 @@ fn uses_peers(request: &Request) -> bool {
         || command.publishes()
 }
 
+/// Fails if the client was killed, or the node is closing its connections.
+fn check_open(client: &Client) -> Result<(), Ended> {
+    if client.is_killed() {
+        return Err(Ended::Asked);
+    }
+    if client.is_draining() { Err(Ended::Stopping) } else { Ok(()) }
+}
+
 struct Connection {
     /// Dropped before the stream, so that the client has left the client table by the time its socket closes.
     session: Session,
@@ -188,7 +197,9 @@ impl Connection {
 
     /// Runs one batch from the input buffer. Returns false if more input is needed.
     async fn step(&mut self) -> Result<bool, Ended> {
+        let unparsed = self.input.len();
         let gathered = self.gather();
+        self.request_bytes = unparsed - self.input.len();
         let more = matches!(gathered, Ok(true));
         if !self.requests.is_empty() {
             self.run_batch().await?;
@@ -219,13 +230,6 @@ impl Connection {
 
     /// Parses up to one batch of complete requests. Returns true if the input may hold more.
     fn gather(&mut self) -> Result<bool, Ended> {
-        let before = self.input.len();
-        let gathered = self.gather_from_input();
-        self.request_bytes = before - self.input.len();
-        gathered
-    }
-
-    fn gather_from_input(&mut self) -> Result<bool, Ended> {
         self.requests.clear();
         let is_logged_in = self.session.is_logged_in();
         self.parser.set_authenticated(is_logged_in);
@@ -390,11 +394,7 @@ impl Connection {
                         self.server.stats.bytes_in.add(read as u64);
                     }
                 },
-                () = client.called() => return match () {
-                    () if client.is_killed() => Err(Ended::Asked),
-                    () if client.is_draining() => Err(Ended::Stopping),
-                    () => Ok(()),
-                },
+                () = client.called() => return check_open(client),
                 () = self.progress.stalled(), if self.incoming.is_some() => return Err(Ended::InTheWay),
                 () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
                 () = tokio::time::sleep(POLL_INTERVAL), if is_full => {
@@ -476,13 +476,8 @@ impl Connection {
         self.parser.make_room(&mut self.input);
         // Subscribers and monitors are exempt from the idle timeout.
         let may_time_out = timeout_s > 0 && !self.session.is_listening();
-        if self.session.client.is_killed() {
-            return Err(Ended::Asked);
-        }
-        if self.session.client.is_draining() {
-            return Err(Ended::Stopping);
-        }
         let client = &self.session.client;
+        check_open(client)?;
         let mut input = (&mut self.input).limit(READ_BYTES_MAX);
         let (is_large, scope) = (self.incoming.is_some(), self.session.scope());
         let mut limits = (is_large || may_time_out || self.dismissal.is_watching()).then(|| {
@@ -503,12 +498,7 @@ impl Connection {
             Poll::Pending if pin!(client.called()).poll(context).is_ready() => Poll::Ready(Ok(None)),
             Poll::Pending => limits.as_mut().map_or(Poll::Pending, |limits| limits.as_mut().poll(context).map(Err)),
         });
-        let read = match read.await? {
-            Some(read) => read,
-            None if client.is_killed() => return Err(Ended::Asked),
-            None if client.is_draining() => return Err(Ended::Stopping),
-            None => return Ok(Event::Pushed),
-        };
+        let Some(read) = read.await? else { return check_open(client).map(|()| Event::Pushed) };
         if read == 0 {
             return Err(Ended::Closed);
         }

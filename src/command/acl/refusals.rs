@@ -9,5 +9,6 @@ use crate::session::Session;
 pub fn note(server: &Server, session: &Session, refused: Refused) {
     server.stats.denials[refused.reason as usize].add(1);
     let client = line::describe(&session.client).trim_end().to_owned();
-    server.users.refused(refused, client, server.coordinator.now_ms(), server.config.load().acllog_max_len);
+    let (now_ms, entries_max) = (server.coordinator.now_ms(), server.config.load().acllog_max_len);
+    server.users.log.lock().note(refused, now_ms, client, entries_max);
 }

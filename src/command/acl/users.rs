@@ -7,7 +7,7 @@
 //!   clients. As in Redis, a client is disconnected if its user is deleted, or if it subscribes to a channel that its
 //!   user may no longer access.
 
-use super::log::{AclLog, Refused};
+use super::log::AclLog;
 use super::rules::{self, ParseOptions, Unknown};
 use crate::config::{AclPubsubDefault, Config};
 use crate::dynamo::gossip::registers::Registers;
@@ -117,11 +117,6 @@ impl Users {
                 None => drop(all.insert(name.clone(), Arc::new(User::new(&name, rules)))),
             }
         }
-    }
-
-    /// Logs a denial, keeping at most `entries_max` entries. `client` is the client's `CLIENT LIST` line.
-    pub fn refused(&self, refused: Refused, client: String, at_ms: u64, entries_max: u64) {
-        self.log.lock().note(refused, at_ms, client, entries_max);
     }
 }
 

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::fmt::Write;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
@@ -44,14 +44,18 @@ type NodeStatuses = SmallVec<[NodeStatus; 8]>;
 
 /// The topology that cluster clients see, with its cached replies.
 pub struct ClusterMap {
-    view: Arc<View>,
+    /// The membership view from which the map was built.
+    pub(super) view: Arc<View>,
     statuses: NodeStatuses,
-    is_cut_off: bool,
+    /// Whether this node cannot reach a quorum.
+    pub(super) is_cut_off: bool,
     endpoints: EndpointType,
     slot_owners: SlotOwners,
     /// The slots that keyspace-wide commands cover on this node.
     own: SlotRanges,
-    own_epoch: u64,
+    /// A number that rises whenever those slots change. A client that finds it changed after a scan scans this node
+    /// again. It comes from the clock, so that a restart does not repeat it.
+    pub(super) own_epoch: u64,
     returned_slots: ReturnedSlots,
     /// The shared registers, which hold the nodes' TLS ports.
     registers: Arc<Registers>,
@@ -77,18 +81,10 @@ const TEXTS_KEPT: usize = 4;
 #[derive(Default)]
 pub struct ClusterMapCache {
     cluster_map: ArcSwapOption<ClusterMap>,
-    cluster_clients: Arc<AtomicUsize>,
+    /// Each connection of the cluster view holds a clone.
+    cluster_clients: Arc<()>,
     /// Whether a cluster client has ever connected. Until then, no client can hold an outdated slot map from this node.
     had_cluster_clients: AtomicBool,
-}
-
-/// A guard that counts one connection to the cluster view until it is dropped.
-pub struct ClusterClient(Arc<AtomicUsize>);
-
-impl Drop for ClusterClient {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
 }
 
 impl ClusterMapCache {
@@ -127,16 +123,15 @@ impl ClusterMapCache {
         cluster_map
     }
 
-    /// Counts one more connection of the cluster view.
-    pub fn count_client(&self) -> ClusterClient {
-        self.cluster_clients.fetch_add(1, Ordering::Relaxed);
+    /// Counts one more connection of the cluster view, until the result is dropped.
+    pub fn count_client(&self) -> Arc<()> {
         self.had_cluster_clients.store(true, Ordering::Relaxed);
-        ClusterClient(self.cluster_clients.clone())
+        self.cluster_clients.clone()
     }
 
     /// How many connections the cluster view has.
     pub fn cluster_clients(&self) -> usize {
-        self.cluster_clients.load(Ordering::Relaxed)
+        Arc::strong_count(&self.cluster_clients) - 1
     }
 }
 
@@ -209,25 +204,9 @@ impl ClusterMap {
         same_members && self.view.policies[0].n == view.policies[0].n && self.statuses == *statuses
     }
 
-    /// The membership view from which the map was built.
-    pub fn view(&self) -> &View {
-        &self.view
-    }
-
-    /// The nodes that serve each slot.
-    pub fn slot_owners(&self) -> &SlotOwners {
-        &self.slot_owners
-    }
-
     /// The slots for which this node is the master. Keyspace-wide commands in the cluster view cover only these.
     pub fn own(&self) -> &SlotRanges {
         &self.own
-    }
-
-    /// A number that rises whenever [those slots](ClusterMap::own) change. A client that finds it changed after a scan
-    /// scans this node again. It comes from the clock, so that a restart does not repeat it.
-    pub fn own_epoch(&self) -> u64 {
-        self.own_epoch
     }
 
     /// Whether this node still serves a slot because clients may not know its new master yet.
@@ -240,11 +219,6 @@ impl ClusterMap {
     /// The slots that this node has returned to their usual masters.
     pub fn returned_slots(&self) -> &ReturnedSlots {
         &self.returned_slots
-    }
-
-    /// Whether this node cannot reach a quorum.
-    pub fn is_cut_off(&self) -> bool {
-        self.is_cut_off
     }
 
     pub fn is_master(&self, slot: u16) -> bool {

@@ -64,7 +64,7 @@ fn refusal_of(
         return Some(Reply::error("CROSSSLOT Keys in request don't hash to the same slot"));
     }
     // A node that is cut off also gives up the slots that it has taken over, although their masters may still be down.
-    let is_returned = cluster_map.returned_slots().is_since(slot, session.since) && !cluster_map.is_cut_off();
+    let is_returned = cluster_map.returned_slots().is_since(slot, session.since) && !cluster_map.is_cut_off;
     let is_elsewhere = !cluster_map.is_own(slot) || is_returned;
     (is_elsewhere && !cluster_map.is_handing_back(slot)).then(|| cluster_map.moved(slot, session.is_tls))
 }

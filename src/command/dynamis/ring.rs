@@ -6,10 +6,10 @@
 //!   asynchronously, and `DYN.RING` shows its progress. A rejected request changes nothing.
 //! - `DYN.PLAN` is a dry run and changes nothing.
 
-use crate::command::CommandContext;
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::dynamis::policy;
 use crate::command::step::Step;
+use crate::command::{CommandContext, text};
 use crate::config::CLUSTER_PORT_OFFSET;
 use crate::domain::causality::NodeId;
 use crate::domain::key::{DATABASES, Partition, Partitions};
@@ -48,16 +48,11 @@ fn requested_change(context: &CommandContext, request: RingRequest) -> Step {
     }))
 }
 
-fn node_id(argument: &[u8]) -> Result<NodeId, Reply> {
-    let id = std::str::from_utf8(argument).ok().and_then(NodeId::parse);
-    id.ok_or_else(|| {
-        Reply::Error(format!("ERR Unknown node {}", String::from_utf8_lossy(argument).replace(char::is_control, " ")))
-    })
-}
-
 /// Parses the id of a node of this cluster.
 pub fn known_id(context: &CommandContext, argument: &[u8]) -> Result<NodeId, Reply> {
-    let id = node_id(argument)?;
+    let Some(id) = std::str::from_utf8(argument).ok().and_then(NodeId::parse) else {
+        return Err(Reply::Error(format!("ERR Unknown node {}", text(argument).replace(char::is_control, " "))));
+    };
     match context.server.coordinator.view().index_of(&id) {
         Some(_) => Ok(id),
         None => Err(Reply::Error(format!("ERR Unknown node {id}"))),

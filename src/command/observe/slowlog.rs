@@ -73,20 +73,15 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
     Ok(done(Reply::Array(log.newest().take(count).map(|(id, slow)| entry_reply(id, slow)).collect())))
 }
 
-/// Parses the number of entries to return, where -1 means all.
-fn parse_count(count: &[u8]) -> Result<usize, Reply> {
-    match parse_integer(count) {
-        Some(-1) => Ok(usize::MAX),
-        Some(count) if count >= 0 => Ok(count as usize),
-        _ => Err(Reply::error("ERR count should be greater than or equal to -1")),
-    }
-}
-
-/// The number of entries that the arguments of `SLOWLOG GET` or `DYN.SLOWLOG` ask for.
+/// The number of entries that the arguments of `SLOWLOG GET` or `DYN.SLOWLOG` ask for, where -1 means all.
 pub(super) fn count(arguments: &[Bytes]) -> Result<usize, Reply> {
     match arguments {
         [] => Ok(DEFAULT_COUNT),
-        [count] => parse_count(count),
+        [count] => match parse_integer(count) {
+            Some(-1) => Ok(usize::MAX),
+            Some(count) if count >= 0 => Ok(count as usize),
+            _ => Err(Reply::error("ERR count should be greater than or equal to -1")),
+        },
         _ => Err(syntax_error()),
     }
 }

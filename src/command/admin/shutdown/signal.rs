@@ -1,32 +1,25 @@
 //! The shutdown signal. `SHUTDOWN` sets it, and the task that stops the node waits for it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::sync::Notify;
+use tokio::sync::SetOnce;
 
 /// A flag that requests a shutdown and can be awaited.
 #[derive(Debug, Default)]
-pub struct Shutdown {
-    asked: AtomicBool,
-    wake: Notify,
-}
+pub struct Shutdown(SetOnce<()>);
 
 impl Shutdown {
     /// Asks the node to stop.
     pub fn ask(&self) {
-        self.asked.store(true, Ordering::Release);
-        self.wake.notify_one();
+        let _ = self.0.set(());
     }
 
     /// Whether a shutdown has been requested.
     pub fn is_asked(&self) -> bool {
-        self.asked.load(Ordering::Acquire)
+        self.0.initialized()
     }
 
-    /// Waits for a shutdown request, or returns immediately if there already was one. Only one task may wait at a time.
+    /// Waits for a shutdown request, or returns immediately if there already was one.
     pub async fn asked(&self) {
-        while !self.is_asked() {
-            self.wake.notified().await;
-        }
+        self.0.wait().await;
     }
 }
 

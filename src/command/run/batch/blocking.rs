@@ -46,13 +46,6 @@ pub fn is_pop(entry: &Entry) -> bool {
     matches!(entry.command.name, "blpop" | "brpop" | "blmpop" | "bzpopmin" | "bzpopmax" | "bzmpop")
 }
 
-/// How a request would wait if it started now.
-#[inline]
-pub fn wanted(session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Block> {
-    let may_wait = session.transaction.is_none() && !session.is_script;
-    may_wait.then(|| wanted_outside_multi(entry, arguments)).flatten()
-}
-
 /// How a request waits if it is neither queued nor called by a script.
 #[inline]
 pub fn wanted_outside_multi(entry: &Entry, arguments: &[Bytes]) -> Option<Block> {

@@ -142,9 +142,9 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
     /// How a command would wait if it found nothing.
     fn block(&self, next: usize) -> Option<(&'static Entry, Block)> {
         let position = *self.order.get(next)?;
-        let entry = self.pending[position].found.filter(|_| !self.pending[position].child)?;
-        let block = blocking::wanted(self.session, entry, &self.requests[position].arguments)?;
-        Some((entry, block))
+        let may_wait = !self.pending[position].child && self.session.transaction.is_none() && !self.session.is_script;
+        let entry = self.pending[position].found.filter(|_| may_wait)?;
+        Some((entry, blocking::wanted_outside_multi(entry, &self.requests[position].arguments)?))
     }
 
     fn is_script(&self, number: usize) -> bool {

@@ -109,10 +109,6 @@ impl PendingReply {
         answer
     }
 
-    pub fn answer(mut self) -> Option<ClientReply> {
-        self.take_answer()
-    }
-
     fn take_answer(&mut self) -> Option<ClientReply> {
         let reply = self.reply.take().filter(|_| !self.silent)?;
         Some(ClientReply { reply, protocol: self.protocol, after: self.after })
@@ -146,7 +142,8 @@ pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply>
     let mut answers = Vec::with_capacity(asked);
     for mut pending_reply in pending {
         if let Some((_, count)) = pending_reply.children {
-            let whole: Vec<ClientReply> = children.by_ref().take(count).filter_map(PendingReply::answer).collect();
+            let whole: Vec<ClientReply> =
+                children.by_ref().take(count).filter_map(|mut one| one.take_answer()).collect();
             // A queued command may have changed the protocol, so use that of the last one.
             pending_reply.protocol = whole.last().map_or(pending_reply.protocol, |last| last.protocol);
             pending_reply.after = whole.iter().map(|answer| answer.after).fold(pending_reply.after, u64::max);
@@ -158,7 +155,7 @@ pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply>
                 false => None,
             };
         }
-        answers.extend(pending_reply.answer());
+        answers.extend(pending_reply.take_answer());
     }
     answers
 }
