@@ -36,16 +36,12 @@ const BYTES_PER_S_MIN: u64 = 1 << 20;
 impl Paces {
     /// Samples every task. Call this once per second.
     pub fn sample(&mut self, server: &Server) {
-        let (at_ms, stats) =
-            (server.started.elapsed().as_millis() as u64, server.coordinator.replica().store().stats());
+        let replica = server.coordinator.replica();
+        let (at_ms, engine) = (server.started.elapsed().as_millis() as u64, replica.store().stats().background);
         for (task, pace) in Task::ALL.into_iter().zip(&mut self.0) {
-            let bytes = match task {
-                Task::Compaction => stats.background.compaction_bytes,
-                _ => server.coordinator.replica().throttle.task(task).bytes,
-            };
-            let backlog = match task {
-                Task::Compaction => Some(stats.background.compaction_backlog_bytes),
-                _ => backlog(server, task),
+            let (bytes, backlog) = match task {
+                Task::Compaction => (engine.compaction_bytes, Some(engine.compaction_backlog_bytes)),
+                _ => (replica.throttle.task(task).bytes, backlog(server, task)),
             };
             pace.add(Sample { at_ms, bytes, backlog });
         }

@@ -72,12 +72,8 @@ pub fn publish_expired(server: &Server, Expiry { key, what, .. }: &Expiry) {
 }
 
 pub fn publish_evicted(server: &Server, key: &StorageKey) {
-    publish(
-        &server.coordinator,
-        None,
-        server.keyspace_events.get(),
-        &Event { class: b'e', name: "evicted", key: key.clone() },
-    );
+    let event = Event { class: b'e', name: "evicted", key: key.clone() };
+    publish(&server.coordinator, None, server.keyspace_events.get(), &event);
 }
 
 /// The commands of a batch whose events are to be published.

@@ -239,10 +239,10 @@ fn write_databases(server: &Server, page: &mut Page) {
 
 /// The name and type of a counter family in OpenMetrics. If a gauge already uses the name without `_total`, the counter
 /// keeps its full name and has the type `unknown`. Samples thus have the same names in both formats.
-fn open_counter(name: &str) -> (&str, String) {
+fn open_counter(name: &str) -> (&str, &'static str) {
     match name.strip_suffix("_total") {
-        Some(short) if info::metrics().all(|other| other.name != short) => (short, Kind::Counter.to_string()),
-        _ => (name, "unknown".to_owned()),
+        Some(short) if info::metrics().all(|other| other.name != short) => (short, Kind::Counter.name()),
+        _ => (name, "unknown"),
     }
 }
 
@@ -257,7 +257,7 @@ impl Page {
     fn family(&mut self, name: &str, kind: Kind, help: &str) {
         let (name, kind) = match (self.format, kind) {
             (Format::OpenMetrics, Kind::Counter) => open_counter(name),
-            _ => (name, kind.to_string()),
+            _ => (name, kind.name()),
         };
         // Writing to a String cannot fail.
         let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
@@ -328,6 +328,6 @@ mod tests {
         let open = "# HELP dynamis_fsyncs Times.\n# TYPE dynamis_fsyncs counter\ndynamis_fsyncs_total 3\n";
         assert_eq!(family(Format::OpenMetrics), open);
         let clashing = "dynamis_members_down_total";
-        assert_eq!(open_counter(clashing), (clashing, "unknown".to_owned()), "there is a gauge dynamis_members_down");
+        assert_eq!(open_counter(clashing), (clashing, "unknown"), "there is a gauge dynamis_members_down");
     }
 }

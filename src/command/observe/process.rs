@@ -22,42 +22,26 @@ fn status_bytes(name: &str) -> u64 {
     line.and_then(|line| field(line, 0)).unwrap_or(0) * 1024
 }
 
-/// CPU times, in seconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Cpu {
-    /// The system time of this process.
-    pub system: f64,
-    /// The user time of this process.
+/// CPU time, in seconds.
+#[derive(Clone, Copy, Debug)]
+pub struct CpuTime {
     pub user: f64,
-    /// The system time of child processes.
-    pub children_system: f64,
-    /// The user time of child processes.
-    pub children_user: f64,
-    /// The system time of the main thread.
-    pub main_system: f64,
-    /// The user time of the main thread.
-    pub main_user: f64,
+    pub system: f64,
 }
 
-/// The CPU time used so far.
-pub fn cpu() -> Cpu {
+/// The CPU time used so far by this process, by its children, and by its main thread.
+pub fn cpu() -> [CpuTime; 3] {
     let process = read_to_string("/proc/self/stat").unwrap_or_default();
     let main = read_to_string(format!("/proc/self/task/{}/stat", std::process::id())).unwrap_or_default();
-    Cpu {
-        system: seconds(&process, 12),
-        user: seconds(&process, 11),
-        children_system: seconds(&process, 14),
-        children_user: seconds(&process, 13),
-        main_system: seconds(&main, 12),
-        main_user: seconds(&main, 11),
-    }
+    [cpu_time(&process, 11), cpu_time(&process, 13), cpu_time(&main, 11)]
 }
 
-/// A field of a stat file, in seconds.
-fn seconds(stat: &str, place: usize) -> f64 {
+/// Reads the user time at `place` in a stat file, and the system time that follows it.
+fn cpu_time(stat: &str, place: usize) -> CpuTime {
     // Skip the program name, which is in parentheses and may contain spaces.
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    field(after_name, place).unwrap_or(0) as f64 / TICKS_PER_SECOND
+    let seconds = |place: usize| field(after_name, place).unwrap_or(0) as f64 / TICKS_PER_SECOND;
+    CpuTime { user: seconds(place), system: seconds(place + 1) }
 }
 
 /// The operating system's name, release and architecture, as `uname` reports them.
@@ -89,10 +73,10 @@ mod tests {
         assert!(resident_bytes() > 1 << 20);
         assert!(resident_peak_bytes() <= machine_bytes());
         assert!(allowed::allowed_bytes() <= machine_bytes());
-        let before = cpu();
-        let after = cpu();
+        let [before, ..] = cpu();
+        let [after, _, main] = cpu();
         assert!(after.system >= before.system && after.user >= before.user);
-        assert!(after.main_user <= after.user + 0.1, "{after:?}");
+        assert!(main.user <= after.user + 0.1, "{main:?} {after:?}");
         assert!(system().starts_with("Linux ") && system().split(' ').count() == 3);
     }
 }

@@ -15,16 +15,8 @@ pub const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// The number of samples kept, which span two seconds.
 const SAMPLES: usize = 5;
 
-/// Amounts since the start, or per second.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Amounts {
-    /// Commands run.
-    pub commands: f64,
-    /// Bytes read from clients.
-    pub bytes_in: f64,
-    /// Bytes written to clients.
-    pub bytes_out: f64,
-}
+/// The commands run, the bytes read from clients and the bytes written to them: since the start, or per second.
+pub type Amounts = [f64; 3];
 
 /// The last samples.
 #[derive(Debug, Default)]
@@ -33,12 +25,8 @@ pub struct Rates(Mutex<VecDeque<(Instant, Amounts)>>);
 impl Rates {
     /// Takes a sample of the counters.
     pub fn sample(&self, stats: &Stats) {
-        let amounts = Amounts {
-            commands: stats.commands_run.sum() as f64,
-            bytes_in: stats.bytes_in.sum() as f64,
-            bytes_out: stats.bytes_out.sum() as f64,
-        };
-        self.take(Instant::now(), amounts);
+        let counters = [&stats.commands_run, &stats.bytes_in, &stats.bytes_out];
+        self.take(Instant::now(), counters.map(|counter| counter.sum() as f64));
     }
 
     fn take(&self, now: Instant, amounts: Amounts) {
@@ -61,12 +49,7 @@ impl Rates {
             return Amounts::default();
         };
         let seconds = to.duration_since(*from).as_secs_f64();
-        let rate = |before: f64, after: f64| if seconds > 0.0 { (after - before).max(0.0) / seconds } else { 0.0 };
-        Amounts {
-            commands: rate(before.commands, after.commands),
-            bytes_in: rate(before.bytes_in, after.bytes_in),
-            bytes_out: rate(before.bytes_out, after.bytes_out),
-        }
+        std::array::from_fn(|at| if seconds > 0.0 { (after[at] - before[at]).max(0.0) / seconds } else { 0.0 })
     }
 }
 
@@ -78,18 +61,16 @@ mod tests {
     fn a_rate_is_the_mean_of_the_last_two_seconds() {
         let (rates, start) = (Rates::default(), Instant::now());
         assert_eq!(rates.per_second(), Amounts::default());
-        let at = |number: u32, commands: f64| {
-            let amounts = Amounts { commands, bytes_in: commands * 10.0, bytes_out: 0.0 };
-            rates.take(start + SAMPLE_EVERY * number, amounts);
-        };
+        let at =
+            |number: u32, commands: f64| rates.take(start + SAMPLE_EVERY * number, [commands, commands * 10.0, 0.0]);
         at(0, 0.0);
         assert_eq!(rates.per_second(), Amounts::default());
         (1..=4).for_each(|number| at(number, f64::from(number) * 100.0));
-        assert_eq!(rates.per_second(), Amounts { commands: 200.0, bytes_in: 2000.0, bytes_out: 0.0 });
+        assert_eq!(rates.per_second(), [200.0, 2000.0, 0.0]);
         (5..=8).for_each(|number| at(number, 400.0));
         assert_eq!(rates.per_second(), Amounts::default(), "old samples are ignored");
         at(9, 0.0);
-        assert_eq!(rates.per_second().commands, 0.0, "a reset must not cause a negative rate");
+        assert_eq!(rates.per_second()[0], 0.0, "a reset must not cause a negative rate");
         rates.clear();
         assert_eq!(rates.per_second(), Amounts::default());
     }

@@ -12,7 +12,7 @@ section! {
         let stats = &server.stats;
         let subscriptions = KINDS.map(|kind| server.clients.subscriptions.read().count(kind));
         let denials = |reason: Reason| stats.denials[reason as usize].sum();
-        let rates = server.rates.per_second();
+        let [commands_per_s, bytes_in_per_s, bytes_out_per_s] = server.rates.per_second();
         let tracked = server.tracker.counts();
         let kilobytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     }
@@ -20,15 +20,15 @@ section! {
         => counter("dynamis_connections_received_total", "Connections accepted."),
     "total_commands_processed": stats.commands_run.sum()
         => counter("dynamis_commands_processed_total", "Commands run."),
-    "instantaneous_ops_per_sec": rates.commands.round(),
+    "instantaneous_ops_per_sec": commands_per_s.round(),
     "total_net_input_bytes": stats.bytes_in.sum()
         => counter("dynamis_net_input_bytes_total", "Bytes read from clients."),
     "total_net_output_bytes": stats.bytes_out.sum()
         => counter("dynamis_net_output_bytes_total", "Bytes written to clients."),
     "total_net_repl_input_bytes": 0,
     "total_net_repl_output_bytes": 0,
-    "instantaneous_input_kbps": kilobytes(rates.bytes_in),
-    "instantaneous_output_kbps": kilobytes(rates.bytes_out),
+    "instantaneous_input_kbps": kilobytes(bytes_in_per_s),
+    "instantaneous_output_kbps": kilobytes(bytes_out_per_s),
     "instantaneous_input_repl_kbps": "0.00",
     "instantaneous_output_repl_kbps": "0.00",
     "rejected_connections": stats.connections_refused.sum()

@@ -1,7 +1,5 @@
 //! Describes how a field of INFO is exported to Prometheus: its metric's name, type, unit and help text.
 
-use std::fmt::{Display, Formatter};
-
 /// A Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -13,13 +11,13 @@ pub enum Kind {
     Histogram,
 }
 
-impl Display for Kind {
-    fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
+impl Kind {
+    pub fn name(self) -> &'static str {
+        match self {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
             Kind::Histogram => "histogram",
-        })
+        }
     }
 }
 

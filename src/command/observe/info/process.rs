@@ -230,16 +230,16 @@ section! {
 
 section! {
     fn cpu() -> CPU {
-        let cpu = process::cpu();
+        let [own, children, main] = process::cpu();
     }
-    "used_cpu_sys": format_args!("{:.6}", cpu.system)
+    "used_cpu_sys": format_args!("{:.6}", own.system)
         => counter("dynamis_cpu_system_seconds_total", "System CPU time of the process."),
-    "used_cpu_user": format_args!("{:.6}", cpu.user)
+    "used_cpu_user": format_args!("{:.6}", own.user)
         => counter("dynamis_cpu_user_seconds_total", "User CPU time of the process."),
-    "used_cpu_sys_children": format_args!("{:.6}", cpu.children_system),
-    "used_cpu_user_children": format_args!("{:.6}", cpu.children_user),
-    "used_cpu_sys_main_thread": format_args!("{:.6}", cpu.main_system),
-    "used_cpu_user_main_thread": format_args!("{:.6}", cpu.main_user),
+    "used_cpu_sys_children": format_args!("{:.6}", children.system),
+    "used_cpu_user_children": format_args!("{:.6}", children.user),
+    "used_cpu_sys_main_thread": format_args!("{:.6}", main.system),
+    "used_cpu_user_main_thread": format_args!("{:.6}", main.user),
 }
 
 /// Counts only this node's copies, as in Redis Cluster. In contrast, `DBSIZE` counts the whole cluster.

@@ -14,7 +14,7 @@ use crate::command::run::collection::report::Report;
 use crate::command::run::update::Facts;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::event::Emits;
-use crate::command::table::{Found, find};
+use crate::command::table::{Entry, Found, find};
 use crate::command::types::stream::event::Events;
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
 use crate::domain::key::StorageKey;
@@ -352,13 +352,10 @@ impl TracedOperation {
 
 /// Adds commands that count the members before and after the only request.
 fn surround(requests: &mut Vec<Request>) -> What {
-    let [request] = &mut requests[..] else {
-        return What::Counts { counts: false, notification: Notification::Itself };
-    };
+    let unchanged = What::Counts { counts: false, notification: Notification::Itself };
+    let [request] = &mut requests[..] else { return unchanged };
     let arguments = request.arguments.clone();
-    let Found::Command(entry) = find(&arguments) else {
-        return What::Counts { counts: false, notification: Notification::Itself };
-    };
+    let Found::Command(entry) = find(&arguments) else { return unchanged };
     if entry.command.writes_stream() {
         Events::ask_for(&mut request.arguments);
         return What::Reports;
@@ -377,7 +374,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         Some(Kind::Set) => "scard",
         Some(Kind::SortedSet) => "zcard",
         Some(Kind::List) => "llen",
-        _ => return What::Counts { counts: false, notification: Notification::Itself },
+        _ => return unchanged,
     };
     let key = entry.command.keys_in(&arguments).next().cloned().unwrap_or_default();
     let asks = |arguments: Vec<Bytes>| {
@@ -428,25 +425,19 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
 fn is_counted(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Work::Run(requests) = &edit.work else { return matches!(edit.work, Work::Update(_)) };
-    let counted = |request: &Request| match find(&request.arguments) {
-        Found::Command(entry) => {
-            entry.command.group.kind().is_some()
-                || entry.command.group.module().is_some()
-                || entry.command.writes_stream()
-        }
-        _ => false,
+    let counted = |request: &Request| {
+        let Found::Command(Entry { command, .. }) = find(&request.arguments) else { return false };
+        command.group.kind().is_some() || command.group.module().is_some() || command.writes_stream()
     };
     requests.iter().all(counted)
 }
 
 /// Probes the keys of a step before running it.
 fn probe_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
-    let look = |operation: &Operation| Operation {
-        key: operation.key.clone(),
-        kind: OperationKind::Probe,
-        r: operation.r,
-        w: operation.w,
-        local: Default::default(),
+    let look = |Operation { key, r, w, .. }: &Operation| Operation {
+        r: *r,
+        w: *w,
+        ..Operation::new(key.clone(), OperationKind::Probe)
     };
     let looks: Operations = operations.iter().map(look).collect();
     let trace = trace.clone();

@@ -25,15 +25,10 @@ pub fn count(stats: &Stats, tracks: bool, pending: &[PendingReply], microseconds
     let each = microseconds / answered.max(1);
     for run in pending.chunk_by(|a, b| a.found.map(|entry| entry.number) == b.found.map(|entry| entry.number)) {
         let (mut calls, mut rejected, mut failed) = (0, 0, 0);
-        for pending_reply in run {
-            match &pending_reply.reply {
-                _ if !pending_reply.is_due() => continue,
-                None => {}
-                Some(Reply::Error(line)) => {
-                    stats.error(line);
-                    failed += u64::from(!pending_reply.rejected);
-                }
-                Some(_) => {}
+        for pending_reply in run.iter().filter(|pending_reply| pending_reply.is_due()) {
+            if let Some(Reply::Error(line)) = &pending_reply.reply {
+                stats.error(line);
+                failed += u64::from(!pending_reply.rejected);
             }
             rejected += u64::from(pending_reply.rejected);
             calls += u64::from(!pending_reply.rejected);
