@@ -235,19 +235,13 @@ pub fn dryrun(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if !entry.command.takes(command.len()) {
         return done(Reply::error(format!("ERR wrong number of arguments for '{}' command", entry.name)));
     }
-    let evaluated = check::check(&user.rules(), entry, command);
-    done(match evaluated {
-        Ok(()) => Reply::Ok,
-        Err(Denied::Command) => {
-            Reply::text(format!("This user has no permissions to run the '{}' command", entry.name))
-        }
-        Err(Denied::Key(place)) => {
-            Reply::text(format!("This user has no permissions to access the '{}' key", text(&command[place])))
-        }
-        Err(Denied::Channel(place)) => {
-            Reply::text(format!("This user has no permissions to access the '{}' channel", text(&command[place])))
-        }
-    })
+    let denied = match check::check(&user.rules(), entry, command) {
+        Ok(()) => return done(Reply::Ok),
+        Err(Denied::Command) => format!("run the '{}' command", entry.name),
+        Err(Denied::Key(place)) => format!("access the '{}' key", text(&command[place])),
+        Err(Denied::Channel(place)) => format!("access the '{}' channel", text(&command[place])),
+    };
+    done(Reply::text(format!("This user has no permissions to {denied}")))
 }
 
 /// The file that `aclfile` names.

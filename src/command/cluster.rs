@@ -184,11 +184,6 @@ fn read_local(
     }))
 }
 
-/// `CLUSTER SAVECONFIG`: does nothing, because the membership list is always saved before it is used.
-pub fn saveconfig(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Ok)
-}
-
 /// Rejects the subcommands that assign slots manually, change a node's role, or reset a node.
 pub fn refused(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(Reply::Error(format!(

@@ -11,9 +11,9 @@ pub mod transaction;
 use super::acl::log::{Reason, Refused};
 use super::acl::refusals;
 use super::acl::users::Users;
-use super::arguments::{database, integer, is, syntax_error, wrong_number_of_arguments};
+use super::arguments::{database, integer, is, parse_integer, syntax_error, wrong_number_of_arguments};
 use super::step::Step;
-use super::{CommandContext, REDIS_VERSION, done};
+use super::{CommandContext, REDIS_VERSION, done, text};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::session::user::DEFAULT_USER;
@@ -53,11 +53,6 @@ pub fn select(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step,
     }
     context.session.database = database(&arguments[1])?;
     Ok(done(Reply::Ok))
-}
-
-/// `ASKING`: has no effect, because slots are never migrated manually.
-pub fn asking(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Ok)
 }
 
 /// `READONLY`: any owner of a key may serve this connection's reads, even after the key's master has returned.
@@ -137,18 +132,16 @@ impl From<Reply> for Refusal {
 
 /// The reply to a refusal. A wrong password is also recorded in ACL LOG.
 fn refusal_reply(context: &CommandContext, command: &Bytes, refusal: Refusal) -> Reply {
-    let name = match refusal {
-        Refusal::Other(reply) => return reply,
-        Refusal::Password(name) => name,
-    };
-    let refused = Refused {
-        reason: Reason::Auth,
-        context: if context.session.transaction.is_some() { "multi" } else { "toplevel" },
-        object: command.to_vec(),
-        user: super::text(&name).into_owned(),
-    };
-    refusals::note(context.server, context.session, refused);
-    Reply::error(WRONG_PASSWORD)
+    if let Refusal::Password(name) = &refusal {
+        let refused = Refused {
+            reason: Reason::Auth,
+            context: if context.session.transaction.is_some() { "multi" } else { "toplevel" },
+            object: command.to_vec(),
+            user: text(name).into_owned(),
+        };
+        refusals::note(context.server, context.session, refused);
+    }
+    refusal.into_reply()
 }
 
 /// Logs in with `[username] password`.
@@ -159,66 +152,39 @@ fn log_in(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<(
         [name, password] => (name.clone(), password),
         _ => return Err(syntax_error().into()),
     };
-    match users.log_in(&name, password) {
-        Some(user) => {
-            session.become_user(user, true);
-            if !users.has(&session.user) {
-                // The user was deleted after the password check, and that deletion may have missed this connection.
-                session.client.kill();
-            }
-            Ok(())
-        }
-        None => Err(Refusal::Password(name)),
+    let Some(user) = users.log_in(&name, password) else { return Err(Refusal::Password(name)) };
+    session.become_user(user, true);
+    if !users.has(&session.user) {
+        // The user was deleted after the password check, and that deletion may have missed this connection.
+        session.client.kill();
     }
-}
-
-/// The parsed options of HELLO.
-#[derive(Default)]
-struct Handshake<'a> {
-    login: Option<&'a [Bytes]>,
-    name: Option<&'a Bytes>,
-}
-
-fn read_handshake(options: &[Bytes]) -> Result<Handshake<'_>, Reply> {
-    let mut handshake = Handshake::default();
-    let mut at = 0;
-    while let Some(option) = options.get(at) {
-        match &options[at + 1..] {
-            [_, _, ..] if is(option, "AUTH") => {
-                handshake.login = Some(&options[at + 1..at + 3]);
-                at += 3;
-            }
-            [name, ..] if is(option, "SETNAME") => {
-                if !is_printable(name) {
-                    return Err(Reply::error(BAD_NAME));
-                }
-                handshake.name = Some(name);
-                at += 2;
-            }
-            _ => return Err(Reply::error(format!("ERR Syntax error in HELLO option '{}'", super::text(option)))),
-        }
-    }
-    Ok(handshake)
+    Ok(())
 }
 
 fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<(), Refusal> {
-    let protocol = match arguments.first() {
+    let protocol = match arguments.first().map(|version| parse_integer(version)) {
         None => None,
-        Some(version) => Some(match super::arguments::parse_integer(version) {
-            None => return Err(Reply::error("ERR Protocol version is not an integer or out of range").into()),
-            Some(2) => Protocol::Resp2,
-            Some(3) => Protocol::Resp3,
-            Some(_) => return Err(Reply::error("NOPROTO unsupported protocol version").into()),
-        }),
+        Some(None) => return Err(Reply::error("ERR Protocol version is not an integer or out of range").into()),
+        Some(Some(2)) => Some(Protocol::Resp2),
+        Some(Some(3)) => Some(Protocol::Resp3),
+        Some(Some(_)) => return Err(Reply::error("NOPROTO unsupported protocol version").into()),
     };
-    let handshake = read_handshake(arguments.get(1..).unwrap_or_default())?;
-    if let Some(login) = handshake.login {
+    let (mut login, mut name, mut options) = (None, None, arguments.get(1..).unwrap_or_default());
+    while let [option, values @ ..] = options {
+        match values {
+            [_, _, rest @ ..] if is(option, "AUTH") => (login, options) = (Some(&values[..2]), rest),
+            [given, rest @ ..] if is(option, "SETNAME") && is_printable(given) => (name, options) = (Some(given), rest),
+            [_, ..] if is(option, "SETNAME") => return Err(Reply::error(BAD_NAME).into()),
+            _ => return Err(Reply::error(format!("ERR Syntax error in HELLO option '{}'", text(option))).into()),
+        }
+    }
+    if let Some(login) = login {
         log_in(session, login, users)?;
     }
     if !session.is_logged_in() {
         return Err(Reply::error(HELLO_UNAUTHENTICATED).into());
     }
-    if let Some(name) = handshake.name {
+    if let Some(name) = name {
         session.client.facts.lock().name = Bytes::copy_from_slice(name);
     }
     if let Some(protocol) = protocol {

@@ -16,6 +16,7 @@ use super::step::Step;
 use super::table::{Entry, table};
 use super::types::string::{bits, counters, lcs, strings, substrings};
 use super::{CommandContext, acl, cluster, connection, dynamis, function, help, script};
+use crate::resp::reply::Reply;
 use crate::session::subscriptions::Kind;
 use bytes::Bytes;
 use std::sync::LazyLock;
@@ -28,6 +29,10 @@ macro_rules! fallible {
     ($function:path) => {
         |context: &mut CommandContext<'_>, arguments: &[Bytes]| or_reply($function(context, arguments))
     };
+}
+
+fn no_effect(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    Step::Reply(Reply::Ok)
 }
 
 /// Commands with an evaluator are not listed, because [`collection::run`] and [`stream::run`] run them all.
@@ -109,7 +114,8 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("quit", connection::quit),
     ("reset", connection::reset),
     ("client|caching", connection::client::tracking::caching),
-    ("client|capa", connection::client::capa),
+    // Valkey acts only on `redirect`, which lets a replica send the client to its primary. Every node accepts writes here.
+    ("client|capa", no_effect),
     ("client|getname", connection::client::getname),
     ("client|getredir", connection::client::tracking::getredir),
     ("client|help", |_, _| help(connection::client::HELP)),
@@ -152,7 +158,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("config|help", |_, _| help(config::HELP)),
     ("config|resetstat", config::resetstat),
     ("config|rewrite", config::rewrite),
-    ("config|set", config::set),
+    ("config|set", fallible!(config::set)),
     ("command|count", command_info::count),
     ("command|docs", command_info::docs),
     ("command|getkeys", fallible!(command_info::getkeys)),
@@ -188,7 +194,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("memory|doctor", memory::doctor),
     ("memory|help", |_, _| help(memory::HELP)),
     ("memory|malloc-stats", memory::malloc_stats),
-    ("memory|purge", memory::purge),
+    ("memory|purge", no_effect), // The allocator releases unused memory automatically.
     ("memory|stats", memory::stats),
     ("memory|usage", fallible!(memory::usage)),
     ("module|help", |_, _| help(server::MODULE_HELP)),
@@ -240,7 +246,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("cluster|myshardid", cluster::myid),
     ("cluster|nodes", cluster::nodes),
     ("cluster|replicas", fallible!(cluster::replicas)),
-    ("cluster|saveconfig", cluster::saveconfig),
+    ("cluster|saveconfig", no_effect), // The membership list is always saved before it is used.
     ("cluster|shards", cluster::shards),
     ("cluster|slaves", fallible!(cluster::replicas)),
     ("cluster|slots", cluster::slots),
@@ -257,14 +263,14 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("cluster|reset", cluster::refused),
     ("cluster|set-config-epoch", cluster::refused),
     ("cluster|setslot", cluster::refused),
-    ("asking", connection::asking),
+    ("asking", no_effect), // Slots are never migrated manually.
     ("readonly", connection::readonly),
     ("readwrite", connection::readwrite),
     // transactions
     ("multi", connection::transaction::multi),
     ("exec", connection::transaction::exec),
     ("discard", connection::transaction::discard),
-    ("watch", connection::transaction::watch),
+    ("watch", fallible!(connection::transaction::watch)),
     ("unwatch", connection::transaction::unwatch),
     // dynamis
     ("dyn.get", fallible!(dynamis::get)),

@@ -45,6 +45,9 @@ const WRITE_WAIT: Duration = Duration::from_secs(60);
 const NO_SNAPSHOT_REMEDY: &str =
     "try again, or use 'dynamis-server backup create', which also works without a snapshot";
 
+const TOO_MANY_EXPORTS: &[u8] =
+    b"-ERR this node is already running two exports; try again later, or use another node\r\n";
+
 const PIECE_BYTES: usize = 1 << 20;
 
 /// The maximum number of keys that are read in one batch.
@@ -68,13 +71,7 @@ pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut Re
         Export { server, session, writer, file: FileWriter::default(), failing_since: None, modules: BTreeSet::new() };
     let result = match server.exports.try_acquire() {
         Ok(_permit) => export.send_file(slots).await,
-        Err(_) => {
-            export
-                .send(
-                    b"-ERR this node is already running two exports; try again later, or use another node\r\n".to_vec(),
-                )
-                .await
-        }
+        Err(_) => export.send(TOO_MANY_EXPORTS.to_vec()).await,
     };
     if let Some(snapshot) = session.caller.snapshot() {
         server.coordinator.snapshots.release(snapshot.id).await;
@@ -177,11 +174,8 @@ impl Export<'_> {
             return Err("the node is stopping, or the client was killed".to_owned());
         }
         let read = |key: &StorageKey| Operation {
-            key: key.clone(),
-            kind: large_record::read_if_small(coordinator, caller, key),
             r: Some(MAJORITY_OF_HOMES),
-            w: None,
-            local: Default::default(),
+            ..Operation::new(key.clone(), large_record::read_if_small(coordinator, caller, key))
         };
         let (outcomes, _) = coordinator.run_timed(keys.iter().map(read).collect(), caller, read_budget).await;
         let (now_ms, asked, mut again, mut failure) = (coordinator.now_ms(), keys.len(), Vec::new(), None);

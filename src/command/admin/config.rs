@@ -51,49 +51,38 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 /// `CONFIG SET name value …`
-pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let before = context.server.config.load_full();
-    match changed(&before, &arguments[2..]) {
-        Err(refusal) => done(refusal),
-        Ok(after)
-            if changes_placement(&before, &after) && AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) =>
-        {
-            done(failed("weight", "change the zone or weight and the announced address in separate commands"))
+pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
+    let before = server.config.load_full();
+    let after = changed(&before, &pairs)?;
+    if AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) {
+        if (&after.zone, after.weight) != (&before.zone, before.weight) {
+            return Err(failed("weight", "change the zone or weight and the announced address in separate commands"));
         }
-        Ok(after) if AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) => {
-            let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
-            Step::Wait(Box::pin(async move {
-                // A separate task finishes even if the client disconnects, so the announced address always matches the
-                // settings.
-                let task = spawn(async move { announce(&server, &pairs).await.err().unwrap_or(Reply::Ok) });
-                task.await
-                    .unwrap_or_else(|_| Reply::error("NOQUORUM the node is stopping; the change may have been saved"))
-            }))
-        }
-        // Apply even an unchanged value, because the ring may differ from the settings after a cancelled change.
-        Ok(after) if names(&arguments[2..], "zone") || names(&arguments[2..], "weight") => {
-            let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
-            let zone = Some(after.zone).filter(|_| names(&pairs, "zone"));
-            let weight = Some(after.weight).filter(|_| names(&pairs, "weight"));
-            let request = RingRequest::Weigh { zone, weight, force: false };
-            Step::Wait(Box::pin(async move {
-                if let Err(why) = server.coordinator.membership().requested_change(request).await {
-                    let names = pairs.iter().step_by(2).map(|name| text(name).to_lowercase());
-                    let name = names.into_iter().find(|name| name == "zone" || name == "weight").unwrap_or_default();
-                    return failed(&name, &why.replace(char::is_control, " "));
-                }
-                prepare(&server, &pairs, vec!["the zone or weight"]).await.err().unwrap_or(Reply::Ok)
-            }))
-        }
-        Ok(after) if is_slow(context.server, &before, &after, &arguments[2..]) => {
-            let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
-            Step::Wait(Box::pin(async move { prepare(&server, &pairs, Vec::new()).await.err().unwrap_or(Reply::Ok) }))
-        }
-        Ok(after) => {
-            take(context.server, after);
-            done(Reply::Ok)
-        }
+        return Ok(Step::try_wait(async move {
+            // A separate task finishes even if the client disconnects, so the announced address always matches the settings.
+            let task = spawn(async move { announce(&server, &pairs).await });
+            task.await.map_err(|_| Reply::error("NOQUORUM the node is stopping; the change may have been saved"))?
+        }));
     }
+    // Apply even an unchanged value, because the ring may differ from the settings after a cancelled change.
+    if names(&pairs, "zone") || names(&pairs, "weight") {
+        let zone = Some(after.zone).filter(|_| names(&pairs, "zone"));
+        let weight = Some(after.weight).filter(|_| names(&pairs, "weight"));
+        let request = RingRequest::Weigh { zone, weight, force: false };
+        return Ok(Step::try_wait(async move {
+            if let Err(why) = server.coordinator.membership().requested_change(request).await {
+                let name = first_name(&pairs, |name| is(name, "zone") || is(name, "weight"));
+                return Err(failed(&name.to_lowercase(), &why.replace(char::is_control, " ")));
+            }
+            prepare(&server, &pairs, vec!["the zone or weight"]).await
+        }));
+    }
+    if is_slow(&server, &before, &after, &pairs) {
+        return Ok(Step::try_wait(async move { prepare(&server, &pairs, Vec::new()).await }));
+    }
+    take(&server, after);
+    Ok(done(Reply::Ok))
 }
 
 /// Whether a setting is among the pairs.
@@ -101,9 +90,9 @@ fn names(pairs: &[Bytes], name: &str) -> bool {
     pairs.chunks(2).any(|pair| is(&pair[0], name))
 }
 
-/// Whether the new settings change this node's share of the data.
-fn changes_placement(before: &Config, after: &Config) -> bool {
-    (&after.zone, after.weight) != (&before.zone, before.weight)
+/// The first setting among the pairs to which an error applies, as the client has spelled it.
+fn first_name(pairs: &[Bytes], applies: fn(&[u8]) -> bool) -> String {
+    pairs.iter().step_by(2).find(|name| applies(name)).map(|name| text(name).into_owned()).unwrap_or_default()
 }
 
 fn take(server: &Server, after: Config) {
@@ -131,8 +120,8 @@ fn knows_default_user(server: &Server) -> bool {
 }
 
 /// Runs the slow steps of a change. `applied` lists the parts that have taken effect, so that an error can report them.
-async fn prepare(server: &Arc<Server>, pairs: &[Bytes], mut applied: Vec<&'static str>) -> Result<(), Reply> {
-    apply_steps(server, pairs, &mut applied).await.map_err(|reply| match reply {
+async fn prepare(server: &Arc<Server>, pairs: &[Bytes], mut applied: Vec<&'static str>) -> Result<Reply, Reply> {
+    apply_steps(server, pairs, &mut applied).await.map(|()| Reply::Ok).map_err(|reply| match reply {
         Reply::Error(line) if !applied.is_empty() => {
             failure::of_half_done(&format!("CONFIG SET changed {}, and then failed", applied.join(" and ")), &line)
         }
@@ -149,8 +138,8 @@ async fn apply_steps(server: &Arc<Server>, pairs: &[Bytes], applied: &mut Vec<&'
             Ok(Ok(())) => applied.push("the TLS configuration"),
             Ok(Err(why)) => {
                 tracing::warn!("CONFIG SET: {why}");
-                let name = pairs.iter().step_by(2).map(|name| text(name)).find(|name| name.starts_with("tls-"));
-                return Err(failed(&name.unwrap_or_default(), &format!("Unable to update TLS configuration: {why}")));
+                let name = first_name(pairs, |name| name.starts_with(b"tls-"));
+                return Err(failed(&name, &format!("Unable to update TLS configuration: {why}")));
             }
             Err(_) => return Err(Reply::error("ERR the node is stopping")),
         }
@@ -181,20 +170,16 @@ async fn apply_steps(server: &Arc<Server>, pairs: &[Bytes], applied: &mut Vec<&'
 }
 
 /// Applies a change that includes this node's announced address. The membership list is updated first.
-async fn announce(server: &Arc<Server>, pairs: &[Bytes]) -> Result<(), Reply> {
+async fn announce(server: &Arc<Server>, pairs: &[Bytes]) -> Result<Reply, Reply> {
     // Two concurrent changes would each announce an address without the other's update.
     let _guard = server.announcing.lock().await;
     let announced_address = AnnouncedAddress::of(&changed(&server.config.load(), pairs)?);
     if let Err(why) = server.coordinator.membership().announce(announced_address).await {
-        let name = pairs.iter().step_by(2).map(|name| text(name)).find(|name| is_announced(name)).unwrap_or_default();
+        let name = first_name(pairs, |name| name.to_ascii_lowercase().starts_with(b"cluster-announce-"));
         return Err(failed(&name, &why));
     }
     // Other settings may have changed meanwhile.
     prepare(server, pairs, vec!["the announced address"]).await
-}
-
-fn is_announced(name: &str) -> bool {
-    name.to_ascii_lowercase().starts_with("cluster-announce-")
 }
 
 fn failed(name: &str, why: &str) -> Reply {

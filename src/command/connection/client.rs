@@ -71,12 +71,6 @@ pub fn no_evict(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
     Ok(done(Reply::Ok))
 }
 
-/// Valkey's `CLIENT CAPA capability [capability …]`. Valkey ignores all but `redirect`, which lets a replica send the
-/// client to its primary. Every node accepts writes here, so that one has no effect either.
-pub fn capa(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Ok)
-}
-
 /// `CLIENT NO-TOUCH ON|OFF`
 pub fn no_touch(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     context.session.client.no_touch.store(on_or_off(&arguments[2]).ok_or_else(syntax_error)?, Relaxed);

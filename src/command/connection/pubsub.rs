@@ -31,18 +31,7 @@ use std::collections::BTreeSet;
 
 /// Whether a RESP2 client with subscriptions may run this command.
 pub fn is_for_subscribers(name: &str) -> bool {
-    const NAMES: [&str; 9] = [
-        "ping",
-        "subscribe",
-        "unsubscribe",
-        "psubscribe",
-        "punsubscribe",
-        "ssubscribe",
-        "sunsubscribe",
-        "quit",
-        "reset",
-    ];
-    NAMES.contains(&name)
+    matches!(name, "ping" | "quit" | "reset") || name.ends_with("subscribe")
 }
 
 /// The error for a command that a RESP2 client with subscriptions may not run.

@@ -73,29 +73,21 @@ pub fn unwatch(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 }
 
 /// `WATCH key [key …]`
-pub fn watch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn watch(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     if context.session.transaction.is_some() {
-        return done(Reply::error("ERR WATCH inside MULTI is not allowed"));
+        return Err(Reply::error("ERR WATCH inside MULTI is not allowed"));
     }
     let limit = context.server.config.load().client_query_buffer_limit;
     if context.session.watches.bytes() as u64 > limit {
-        return done(Reply::error("ERR too many watched keys (client-query-buffer-limit); no keys were added"));
+        return Err(Reply::error("ERR too many watched keys (client-query-buffer-limit); no keys were added"));
     }
     let look = WatchedState::of(context);
     let looks: Result<Vec<Operation>, Reply> = arguments[1..]
         .iter()
         .map(|key| context.operation(key, OperationKind::Get).map(|get| look.by_version(get)))
         .collect();
-    match looks {
-        Err(reply) => {
-            context.session.watches.fail();
-            done(reply)
-        }
-        Ok(looks) => {
-            let index = context.session.database;
-            Step::Wait(Box::pin(async move { look.remember(looks, index).await }))
-        }
-    }
+    let (looks, index) = (looks.inspect_err(|_| context.session.watches.fail())?, context.session.database);
+    Ok(Step::try_wait(look.remember(looks, index)))
 }
 
 /// `EXEC`: returns [`GO`], or a reply that explains why the queued commands do not run.
@@ -167,20 +159,15 @@ impl WatchedState {
     }
 
     /// Reads the keys and records their versions.
-    async fn remember(self, looks: Vec<Operation>, index: u8) -> Reply {
+    async fn remember(self, looks: Vec<Operation>, index: u8) -> Result<Reply, Reply> {
         let outcomes = self.coordinator.run(looks.clone(), &self.caller).await;
         // Use an upper bound on the GC watermarks. The home node that was just read may have garbage-collected beyond
         // this node's watermark, and the home node that `EXEC` reads may have collected less.
         let gc_watermark = self.coordinator.replica().gc_watermark_max();
         let now_ms = self.coordinator.now_ms();
-        match marks(looks, outcomes, (index, self.places.of(index)), now_ms, gc_watermark) {
-            Ok(watched) => self.watches.add(watched),
-            Err(reply) => {
-                self.watches.fail();
-                return reply;
-            }
-        }
-        Reply::Ok
+        let watched = marks(looks, outcomes, (index, self.places.of(index)), now_ms, gc_watermark);
+        self.watches.add(watched.inspect_err(|_| self.watches.fail())?);
+        Ok(Reply::Ok)
     }
 
     /// Returns [`GO`] if none of the keys has changed.

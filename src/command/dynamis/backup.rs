@@ -217,7 +217,7 @@ pub fn restored_from(context: &mut CommandContext, arguments: &[Bytes]) -> Step 
     }
 }
 
-fn set_register(context: &CommandContext, name: &'static str, value: String, noun: &'static str) -> Step {
+pub(super) fn set_register(context: &CommandContext, name: &'static str, value: String, noun: &'static str) -> Step {
     let (coordinator, now_ms) = (context.server.coordinator.clone(), context.now_ms);
     let by = coordinator.view().own().tag;
     Step::Wait(Box::pin(async move {

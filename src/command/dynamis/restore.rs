@@ -1,5 +1,6 @@
 //! The commands that `restore` and `import` need in addition to Redis's own.
 
+use super::backup::set_register;
 use crate::command::arguments::target::Target;
 use crate::command::arguments::{integer, invalid_expire_time, is, syntax_error};
 use crate::command::rdb::payload;
@@ -7,7 +8,7 @@ use crate::command::step::Step;
 use crate::command::types::field_options::DEADLINE_MS_MAX;
 use crate::command::types::stream::layout::is_record;
 use crate::command::types::string::substrings::value_bytes_max;
-use crate::command::{CommandContext, done, failure};
+use crate::command::{CommandContext, done, failure, text};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
 use crate::dynamo::message::operation::{Edit, Work};
 use crate::resp::reply::Reply;
@@ -85,15 +86,11 @@ fn restore_sibling(context: &mut CommandContext, key: &Bytes, field: Member, dea
 
 /// `DYN.RESTORING [backup-id]`: returns or sets the ID of an unfinished restore. An empty ID means that there is none.
 pub fn restoring(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let (coordinator, now_ms) = (context.server.coordinator.clone(), context.now_ms);
-    let id = match &arguments[1..] {
-        [] => return done(Reply::text(coordinator.registers.get().get(RESTORING).unwrap_or_default().to_owned())),
-        [id] if id.len() <= ID_BYTES_MAX => String::from_utf8_lossy(id).into_owned(),
-        _ => return done(syntax_error()),
-    };
-    Step::Wait(Box::pin(async move {
-        let by = coordinator.view().own().tag;
-        let changed = coordinator.registers.change(|registers| registers.set(RESTORING, Some(id), now_ms, by));
-        failure::of_all_nodes(changed.await, "state of the restore", "recorded")
-    }))
+    match &arguments[1..] {
+        [] => done(Reply::text(context.server.coordinator.registers.get().get(RESTORING).unwrap_or_default())),
+        [id] if id.len() <= ID_BYTES_MAX => {
+            set_register(context, RESTORING, text(id).into_owned(), "state of the restore")
+        }
+        _ => done(syntax_error()),
+    }
 }

@@ -218,11 +218,6 @@ pub fn doctor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `MEMORY PURGE`: does nothing, because the allocator releases unused memory automatically.
-pub fn purge(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Ok)
-}
-
 /// `MEMORY MALLOC-STATS`
 pub fn malloc_stats(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Verbatim("Stats not supported for the current allocator".to_owned()))

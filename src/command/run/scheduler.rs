@@ -66,7 +66,6 @@ use crate::resp::reply::Reply;
 use foldhash::{HashMap, HashMapExt, HashSet};
 use sequences::Sequences;
 use std::collections::VecDeque;
-use std::collections::hash_map::Entry;
 use std::num::NonZeroU32;
 use task::{Access, Declared, Place, Share, Task};
 
@@ -557,11 +556,8 @@ impl LockMode {
 
     /// Adds this lock to those that earlier tasks hold on a key.
     fn lay(self, locks: &mut HashMap<Place, LockMode>, place: Place) {
-        match locks.entry(place) {
-            Entry::Vacant(free) => drop(free.insert(self)),
-            Entry::Occupied(other) if *other.get() == self => {}
-            Entry::Occupied(mut other) => drop(other.insert(LockMode::All)),
-        }
+        let held = locks.entry(place).or_insert(self);
+        *held = if *held == self { self } else { LockMode::All };
     }
 
     /// Whether a task's operation on the key has to wait.

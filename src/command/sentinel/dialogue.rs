@@ -74,9 +74,11 @@ impl Dialogue {
             Err(refusal) => return refusal,
         };
         let subscriptions = session.subscriptions.iter().sum::<u32>() as usize;
+        let (server, now_ms) = (&self.server, self.server.coordinator.now_ms());
+        let context = &mut CommandContext { session, server, now_ms, may_wait: false };
         match found.map_or("", |entry| &entry.name) {
-            "auth" => connection::sentinel_auth(session, arguments, &self.users),
-            "hello" => connection::sentinel_hello(session, arguments, &self.users),
+            "auth" => connection::sentinel_auth(context.session, arguments, &self.users),
+            "hello" => connection::sentinel_hello(context.session, arguments, &self.users),
             "info" => topology.info(&arguments[1..]),
             "role" => topology.role(),
             // This port has no keys, and must not learn the names of the node's keys, so nothing is tracked.
@@ -86,22 +88,12 @@ impl Dialogue {
                     "ERR a Sentinel client may have at most {SUBSCRIPTIONS_MAX} subscriptions; nothing was changed"
                 ))
             }
-            name @ ("subscribe" | "psubscribe") => {
-                let (server, now_ms) = (&self.server, self.server.coordinator.now_ms());
-                let kind = if name == "subscribe" { Kind::Channel } else { Kind::Pattern };
-                pubsub::subscribe_here(
-                    &mut CommandContext { session, server, now_ms, may_wait: false },
-                    arguments,
-                    kind,
-                )
-            }
-            name if SESSION_COMMANDS.contains(&name) => {
-                let (server, now_ms) = (&self.server, self.server.coordinator.now_ms());
-                match handler(&mut CommandContext { session, server, now_ms, may_wait: false }, arguments) {
-                    Step::Reply(reply) => reply,
-                    _ => failure::out_of_step(),
-                }
-            }
+            "subscribe" => pubsub::subscribe_here(context, arguments, Kind::Channel),
+            "psubscribe" => pubsub::subscribe_here(context, arguments, Kind::Pattern),
+            name if SESSION_COMMANDS.contains(&name) => match handler(context, arguments) {
+                Step::Reply(reply) => reply,
+                _ => failure::out_of_step(),
+            },
             _ => Reply::error(format!(
                 "ERR unknown command '{}' on the Sentinel port; nothing was changed; send it to the address that \
                  SENTINEL GET-MASTER-ADDR-BY-NAME returns",
