@@ -33,7 +33,6 @@
 //! - A large frame waits 60 s for memory and 5 s for each chunk. Its sender keeps 4 to 128 chunks of 256 KiB
 //!   unacknowledged, depending on the bandwidth and delay, and small frames overtake it.
 
-mod stats;
 pub mod frame;
 pub mod chunks;
 pub mod inbound_connections;

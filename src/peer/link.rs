@@ -256,10 +256,8 @@ impl Link {
         let outbox = state.outbox.as_ref()?;
         let fits = frame.body.len() < self.settings.limits.frame_bytes_max - HEAD_BYTES;
         let pushed = if fits { outbox.push(frame) } else { Err(NotQueued::Full) };
-        match pushed {
-            Ok(_) => PeerStats::add(&self.settings.stats.frames_out, 1),
-            Err(NotQueued::Full) => PeerStats::add(&self.settings.stats.sends_refused, 1),
-            Err(NotQueued::Closed) => {}
+        if pushed == Err(NotQueued::Full) {
+            PeerStats::add(&self.settings.stats.sends_refused, 1);
         }
         pushed.ok()
     }

@@ -95,14 +95,11 @@ impl Responder {
     pub fn send(self, body: impl Into<Body>) {
         // Responses carry the id of their call, so their order does not matter.
         let body = body.into().unordered();
-        let stats = &self.settings.stats;
         let fits = body.len() < self.settings.limits.frame_bytes_max - HEAD_BYTES;
         let frame = || OutgoingFrame::new(Kind::Answer, self.id, body).counted(&self.settings.memory);
         let pushed = if fits { self.outbox.push(frame()) } else { Err(NotQueued::Full) };
-        match pushed {
-            Ok(_) => PeerStats::add(&stats.frames_out, 1),
-            Err(NotQueued::Full) => PeerStats::add(&stats.answers_dropped, 1),
-            Err(NotQueued::Closed) => {}
+        if pushed == Err(NotQueued::Full) {
+            PeerStats::add(&self.settings.stats.answers_dropped, 1);
         }
     }
 
@@ -203,15 +200,13 @@ impl ListenerState {
         let outbox = Arc::new(Outbox::new(limits.load_bytes_max, limits.queue_bytes_max + limits.frame_bytes_max));
         let _registered = self.register(number, &line.hello, &outbox);
         self.service.greeted(&line.hello);
-        let (read, write) = (line.reader, line.writer);
         let mut writer = JoinSet::new();
-        let (settings, sent) = (self.settings.clone(), outbox.clone());
-        writer.spawn(async move { sent.write_out(write, &settings.stats).await });
+        writer.spawn(outbox.clone().write_out(line.writer));
         tokio::select! {
             biased;
             () = outbox.closed() => {}
             _ = writer.join_next() => {}
-            () = self.read(&line.hello, read, line.buffer, &outbox) => {}
+            () = self.read(&line.hello, line.reader, line.buffer, &outbox) => {}
         }
     }
 
@@ -252,7 +247,7 @@ impl ListenerState {
                 false => read.await,
             };
             match read {
-                Ok(bytes @ 1..) => PeerStats::add(&self.settings.stats.bytes_in, bytes),
+                Ok(1..) => {}
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                     PeerStats::add(&self.settings.stats.frames_corrupt, 1);
                     tracing::warn!(peer = %from, "closing the peer's link: {error}");

@@ -16,7 +16,6 @@
 
 use super::chunks::{Chunker, Window};
 use super::frame::{HEAD_BYTES, Kind, head};
-use super::stats::PeerStats;
 use super::stream::Writer;
 use crate::runtime::env::yield_to_ready;
 use crate::runtime::memory_budget::policy::Lane;
@@ -279,13 +278,13 @@ impl Outbox {
     }
 
     /// Writes batches to `stream` until a write fails or the outbox closes. At most one chunk follows each batch.
-    pub async fn write_out(&self, mut stream: Writer, stats: &PeerStats) -> io::Result<()> {
+    pub async fn write_out(self: Arc<Outbox>, mut stream: Writer) -> io::Result<()> {
         let (mut batch, mut slow) = (QueuedFrames::default(), VecDeque::new());
         while let Some(may_send_chunk) = self.take(&mut batch, !slow.is_empty()).await {
             slow.append(&mut batch.slow);
-            self.write_batch(&mut batch, &mut stream, stats).await?;
+            self.write_batch(&mut batch, &mut stream).await?;
             if let Some(frame) = slow.front_mut().filter(|_| may_send_chunk)
-                && self.write_chunk(frame, &mut stream, stats).await?
+                && self.write_chunk(frame, &mut stream).await?
             {
                 slow.pop_front();
             }
@@ -293,19 +292,17 @@ impl Outbox {
         Ok(())
     }
 
-    async fn write_batch(&self, batch: &mut QueuedFrames, stream: &mut Writer, stats: &PeerStats) -> io::Result<()> {
+    async fn write_batch(&self, batch: &mut QueuedFrames, stream: &mut Writer) -> io::Result<()> {
         let mut written = 0;
         for (offset, body) in batch.large_parts.drain(..) {
             stream.write_all(&batch.flat[written..offset]).await?;
             stream.write_all(&body).await?;
-            PeerStats::add(&stats.bytes_out, offset - written + body.len());
             self.sent(offset - written + body.len());
             written = offset;
         }
         let rest = batch.flat.len() - written;
         if rest > 0 {
             stream.write_all(&batch.flat[written..]).await?;
-            PeerStats::add(&stats.bytes_out, rest);
             self.sent(rest);
         }
         batch.flat.clear();
@@ -316,13 +313,12 @@ impl Outbox {
     }
 
     /// Writes the next chunk, and returns whether it was the last.
-    async fn write_chunk(&self, frame: &mut Chunker, stream: &mut Writer, stats: &PeerStats) -> io::Result<bool> {
+    async fn write_chunk(&self, frame: &mut Chunker, stream: &mut Writer) -> io::Result<bool> {
         let (before, chunk, is_last) = frame.next_chunk();
         // Count the chunk first, because its acknowledgement may arrive before the write returns.
         self.state.lock().window.sent(frame.id, is_last, Instant::now());
         stream.write_all(&before).await?;
         stream.write_all(&chunk).await?;
-        PeerStats::add(&stats.bytes_out, before.len() + chunk.len());
         self.state.lock().slow -= usize::from(is_last && frame.keeps_order);
         self.reduce_load(&self.slow_load, chunk.len() + if is_last { HEAD_BYTES } else { 0 });
         Ok(is_last)

@@ -5,7 +5,7 @@ use super::{CallError, Done, IDLE_SWEEP, Link, end};
 use crate::peer::dial::{Connection, DialError, dial};
 use crate::peer::frame::{BULK_MARK, FrameError, FrameReader, Kind, PROGRESS_INTERVAL};
 use crate::peer::outbox::{Outbox, OutgoingFrame};
-use crate::peer::settings::{Limits, PeerStats};
+use crate::peer::settings::PeerStats;
 use crate::peer::stream::{Reader, Writer};
 use crate::runtime::env::catch_panic;
 use crate::runtime::ticks;
@@ -40,7 +40,8 @@ impl Link {
     }
 
     async fn dial_in_a_loop(self: &Arc<Link>, up: &mut bool) {
-        let mut pause = Pause::new(&self.settings.limits);
+        let (pause_min, pause_max) = self.settings.limits.pause;
+        let mut pause = pause_min;
         let mut trouble = String::new();
         let mut was_up = false;
         loop {
@@ -53,7 +54,7 @@ impl Link {
                     PeerStats::add(&self.settings.stats.reconnects, usize::from(was_up));
                     was_up = true;
                     if self.serve_connection(line, up).await >= self.settings.limits.steady {
-                        pause = Pause::new(&self.settings.limits);
+                        pause = pause_min;
                         continue;
                     }
                 }
@@ -62,8 +63,8 @@ impl Link {
             self.mark_dialed();
             tokio::select! {
                 biased;
-                () = self.retry.notified() => pause = Pause::new(&self.settings.limits),
-                () = sleep(pause.next(self.settings.jitter())) => {}
+                () = self.retry.notified() => pause = pause_min,
+                () = sleep(pause.mul_f64(self.settings.jitter())) => pause = (pause * 2).min(pause_max),
             }
         }
     }
@@ -138,8 +139,7 @@ impl Link {
         outbox: Arc<Outbox>,
     ) -> Result<Infallible, Ending> {
         let mut writer = JoinSet::new();
-        let (settings, sent) = (self.settings.clone(), outbox.clone());
-        writer.spawn(async move { sent.write_out(write, &settings.stats).await });
+        writer.spawn(outbox.clone().write_out(write));
         tokio::select! {
             // Check for overdue calls first. Otherwise a peer that sends continuously would keep them from timing out.
             biased;
@@ -187,7 +187,6 @@ impl Link {
             if bytes == 0 {
                 return Err(Ending::Closed);
             }
-            PeerStats::add(&self.settings.stats.bytes_in, bytes);
             self.state.lock().unheard_since = None;
         }
     }
@@ -271,22 +270,4 @@ enum Ending {
     Frame(FrameError),
     #[error("the peer has sent nothing for too long while calls were pending")]
     Silent,
-}
-
-/// The reconnect delay, with exponential backoff and jitter.
-struct Pause {
-    next: Duration,
-    max: Duration,
-}
-
-impl Pause {
-    fn new(limits: &Limits) -> Pause {
-        Pause { next: limits.pause.0, max: limits.pause.1 }
-    }
-
-    fn next(&mut self, jitter: f64) -> Duration {
-        let pause = self.next.mul_f64(jitter);
-        self.next = (self.next * 2).min(self.max);
-        pause
-    }
 }
