@@ -164,10 +164,8 @@ async fn accept_untimed(settings: &PeerSettings, stream: TcpStream) -> Result<Co
     let (acceptor, welcome) = match Acceptor::start(&settings.identity, settings.nonce(), &greeting) {
         Ok(started) => started,
         Err(error) => {
-            settings
-                .witness
-                .has_met_own_id
-                .fetch_or(error == HandshakeError::Ours(Refusal::SameNode), Ordering::Relaxed);
+            let is_own_id = error == HandshakeError::Ours(Refusal::SameNode);
+            settings.witness.has_met_own_id.fetch_or(is_own_id, Ordering::Relaxed);
             return Err(handshaker.refuse(error).await);
         }
     };
@@ -206,31 +204,21 @@ pub async fn ask_address(
     body: Vec<u8>,
     limit: Duration,
 ) -> Result<(Hello, Bytes), AskError> {
-    let connection = dial(settings, address, None).await?;
-    let Connection { reader, writer, buffer, hello } = connection;
-    let answer = timeout(limit, ask_once((reader, writer), buffer, settings.limits.frame_bytes_max, body)).await;
-    match answer {
-        Ok(Some(answer)) => Ok((hello, answer)),
-        Ok(None) => Err(AskError::Lost),
-        Err(_) => Err(AskError::Late),
-    }
+    let mut connection = dial(settings, address, None).await?;
+    let answer = timeout(limit, ask_once(&mut connection, settings.limits.frame_bytes_max, body)).await;
+    Ok((connection.hello, answer.map_err(|_| AskError::Late)?.ok_or(AskError::Lost)?))
 }
 
-async fn ask_once(
-    (mut read, mut write): (Reader, Writer),
-    mut buffer: BytesMut,
-    bytes_max: usize,
-    body: Vec<u8>,
-) -> Option<Bytes> {
+async fn ask_once(connection: &mut Connection, bytes_max: usize, body: Vec<u8>) -> Option<Bytes> {
     let mut call = BytesMut::new();
     encode_into(&mut call, Kind::Call, 1, &body);
-    write.write_all(&call).await.ok()?;
-    let mut reader = FrameReader::new(bytes_max);
+    connection.writer.write_all(&call).await.ok()?;
+    let mut frames = FrameReader::new(bytes_max);
     loop {
-        if let Some(frame) = reader.next(&mut buffer).ok()? {
+        if let Some(frame) = frames.next(&mut connection.buffer).ok()? {
             return (frame.kind == Kind::Answer && frame.id == 1).then_some(frame.payload);
         }
-        if read.read_buf(&reader, &mut buffer).await.ok()? == 0 {
+        if connection.reader.read_buf(&frames, &mut connection.buffer).await.ok()? == 0 {
             return None;
         }
     }

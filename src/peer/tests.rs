@@ -305,21 +305,15 @@ async fn unanswered_call_times_out_and_a_late_response_is_counted() {
 }
 
 #[tokio::test]
-async fn silent_link_reconnects() {
-    let limits = Limits { silence: Duration::from_millis(50), ..Limits::default() };
-    let (_test_node, link, mut changes) = pair(limited(identity(1), limits)).await;
-    assert_eq!(link.ask(b"!".to_vec(), Duration::from_millis(80)).await, Err(CallError::Late));
-    assert_eq!(change(&mut changes).await, (NodeId([2; 20]), false));
-    assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
-}
-
-#[tokio::test]
 async fn silent_link_reconnects_without_further_calls() {
-    let limits = Limits { silence: Duration::from_millis(500), ..Limits::default() };
-    let (_node, link, mut changes) = pair(limited(identity(1), limits)).await;
-    assert_eq!(link.ask(b"!".to_vec(), Duration::from_millis(10)).await, Err(CallError::Late));
-    assert_eq!(change(&mut changes).await, (NodeId([2; 20]), false));
-    assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
+    // The call times out after the limit on silence has passed, or long before.
+    for milliseconds in [[50, 80], [500, 10]] {
+        let [silence, timeout] = milliseconds.map(Duration::from_millis);
+        let (_node, link, mut changes) = pair(limited(identity(1), Limits { silence, ..Limits::default() })).await;
+        assert_eq!(link.ask(b"!".to_vec(), timeout).await, Err(CallError::Late));
+        assert_eq!(change(&mut changes).await, (NodeId([2; 20]), false));
+        assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
+    }
 }
 
 #[tokio::test]
@@ -380,11 +374,7 @@ async fn peer_that_never_reads_causes_backpressure_with_a_bounded_queue() {
     }
     assert!(link.queued_bytes() <= (4 << 20) + 200_000, "{}", link.queued_bytes());
     assert!(PeerStats::read(&ours.stats.sends_refused) > 100);
-    let unsent = tokio::spawn({
-        let link = link.clone();
-        async move { link.ask(vec![1], SOON).await }
-    });
-    assert_eq!(unsent.await.unwrap(), Err(CallError::NotSent));
+    assert_eq!(link.ask(vec![1], SOON).await, Err(CallError::NotSent));
     drop(stream);
     timeout(SOON, link.writable(Size::Short)).await.expect("a broken link wakes its senders");
 }
