@@ -287,14 +287,8 @@ async fn send_missed_to(
             repairs.push(async {
                 for same in keys.chunk_by(|one, other| one.database() == other.database()) {
                     let (database, conflict) = (same[0].database(), view.policy_of(&same[0]).conflict);
-                    let peer = Peer {
-                        link,
-                        replica,
-                        database,
-                        conflict,
-                        direction: Direction::Both,
-                        urgency: Urgency::Missed,
-                    };
+                    let (direction, urgency) = (Direction::Both, Urgency::Missed);
+                    let peer = Peer { link, replica, database, conflict, direction, urgency };
                     replica.stats.keys_repaired.fetch_add(repair_keys(&peer, same.to_vec()).await?, Ordering::Relaxed);
                 }
                 Ok(())

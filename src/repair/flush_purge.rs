@@ -11,7 +11,6 @@
 
 use super::on_disk;
 use crate::replica::Replica;
-use crate::replica::flush::Purge;
 use crate::runtime::env::Instant;
 use crate::runtime::throttle::task::Task;
 use crate::storage::commit::batch::Batch;
@@ -53,8 +52,16 @@ async fn purge(replica: &Arc<Replica>) -> Result<(), StorageError> {
     loop {
         let begun = Instant::now();
         replica.writable().await;
-        let (purged, bytes) = page(replica, purge).await?;
+        let purging = on_disk(replica, move |replica| {
+            let mut batch = Batch::freeing_space();
+            let bytes = replica.purge_page(&mut purge, &mut batch)?;
+            Ok((purge, batch, bytes))
+        });
+        let (purged, batch, bytes) = purging.await?;
         purge = purged;
+        if !batch.is_empty() {
+            replica.commit(batch, false).await?;
+        }
         let Some(bytes) = bytes else { break };
         replica.throttle.take_time(Task::Flush, bytes as u64, begun.elapsed()).await;
     }
@@ -71,18 +78,4 @@ async fn record_purge(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Result
         Ok(())
     });
     noted.await
-}
-
-/// Purges and commits one page. Returns its size in bytes, or `None` if it was the last page.
-async fn page(replica: &Arc<Replica>, mut purge: Purge) -> Result<(Purge, Option<usize>), StorageError> {
-    let purging = on_disk(replica, move |replica| {
-        let mut batch = Batch::freeing_space();
-        let bytes = replica.purge_page(&mut purge, &mut batch)?;
-        Ok((purge, batch, bytes))
-    });
-    let (purge, batch, bytes) = purging.await?;
-    if !batch.is_empty() {
-        replica.commit(batch, false).await?;
-    }
-    Ok((purge, bytes))
 }

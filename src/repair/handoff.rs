@@ -93,10 +93,7 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
                 poll_count = poll_count.wrapping_add(1);
             }
             Some(ended) = pages.join_next_with_id() => {
-                let (id, end) = match ended {
-                    Ok((id, end)) => (id, end),
-                    Err(error) => (error.id(), End::BrokeOff),
-                };
+                let (id, end) = ended.unwrap_or_else(|error| (error.id(), End::BrokeOff));
                 if let Some(home) = homes.remove(&id) {
                     machine.page_ended(home, end, now_ms());
                     if !machine.has_hints(home) && started.remove(&home) {

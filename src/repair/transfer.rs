@@ -104,18 +104,13 @@ impl Ctx {
 
     /// Returns once every member knows this version.
     async fn all_know(&self) {
+        if is_broken(Mutation::CopyBeforeAllKnow) {
+            return;
+        }
         let mut news = self.membership.change_news();
-        loop {
-            let change = news.borrow_and_update().clone();
-            if is_broken(Mutation::CopyBeforeAllKnow) {
-                return;
-            }
-            if change.version == self.version && change.all_know {
-                return;
-            }
-            if news.changed().await.is_err() {
-                pending::<()>().await;
-            }
+        let is_closed = news.wait_for(|change| change.version == self.version && change.all_know).await.is_err();
+        if is_closed {
+            pending::<()>().await;
         }
     }
 }
@@ -124,23 +119,16 @@ impl Ctx {
 pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, replica: Arc<Replica>) {
     let mut versions = membership.versions();
     let (was_complete, copied) = (Arc::default(), Arc::default());
+    let mut ctx = Ctx { membership, stability, replica, version: 0, was_complete, copied };
     loop {
         versions.borrow_and_update();
-        let version = membership.view().version;
-        let ctx = Ctx {
-            membership: membership.clone(),
-            stability: stability.clone(),
-            replica: replica.clone(),
-            version,
-            was_complete: Arc::clone(&was_complete),
-            copied: Arc::clone(&copied),
-        };
+        ctx.version = ctx.view().version;
         tokio::select! {
             biased;
             // The sender lives as long as this task holds the membership.
             _ = versions.changed() => {}
-            () = more_lost(&replica) => {}
-            () = take_part(ctx) => {}
+            () = more_lost(&ctx.replica) => {}
+            () = take_part(ctx.clone()) => {}
         }
     }
 }
@@ -342,10 +330,7 @@ fn estimate(progress: &mut Progress, transfer: &Transfer, bytes: u64, took: Dura
 /// Whether this node's GC watermark is at least as high as every other node's. This is false until all nodes have
 /// learned of this version.
 fn has_adopted(ctx: &Ctx) -> bool {
-    if is_broken(Mutation::CopyBeforeAllKnow) {
-        return true;
-    }
-    ctx.stability.has_adopted()
+    is_broken(Mutation::CopyBeforeAllKnow) || ctx.stability.has_adopted()
 }
 
 /// Fsyncs everything received so far, and returns whether that succeeded.

@@ -132,14 +132,8 @@ pub(in crate::repair) async fn give_one(
     key: StorageKey,
     conflict: Conflict,
 ) -> Result<(), Broken> {
-    let peer = Peer {
-        link,
-        replica,
-        database: key.database(),
-        conflict,
-        direction: Direction::Give,
-        urgency: Urgency::Wanted,
-    };
+    let (direction, urgency) = (Direction::Give, Urgency::Wanted);
+    let peer = Peer { link, replica, database: key.database(), conflict, direction, urgency };
     repair_keys::give_keys(&peer, vec![key]).await.map(drop)
 }
 
@@ -275,17 +269,11 @@ impl Comparison<'_> {
     /// Fetches the sums of both nodes. In the `second` comparison of leaves, a postponed difference counts as none.
     async fn compare(&self, bits: u8, indexes: &[u32], second: bool) -> Result<Event, Broken> {
         let runs: Vec<Run> = indexes.iter().filter_map(|index| Run::new(bits, *index)).collect();
-        let mut theirs = ask_sums(
-            self.peer.link,
-            self.peer.replica,
-            self.peer.database,
-            self.peer.asker(self.is_repairing()),
-            &runs,
-        )
-        .await?;
-        let mine = self.peer.replica.trees.sums(self.peer.database, &runs);
+        let Peer { link, replica, database, .. } = self.peer;
+        let mut theirs = ask_sums(link, replica, database, self.peer.asker(self.is_repairing()), &runs).await?;
+        let mine = replica.trees.sums(database, &runs);
         for ((index, mine), theirs) in indexes.iter().zip(&mine).zip(&mut theirs.sums).filter(|_| second) {
-            let leaf = Subject::Leaf { database: self.peer.database, index: *index };
+            let leaf = Subject::Leaf { database, index: *index };
             let is_costly = mine != theirs && mine.count.min(theirs.count) >= COSTLY_KEYS_MIN;
             if is_costly && !self.peer.has_lasted(leaf, mine.hash().wrapping_sub(theirs.hash())) {
                 *theirs = *mine;
