@@ -213,12 +213,6 @@ fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool
     !write.frees_space() && object.shown(now_ms).is_some_and(|shown| shown.kind() != Some(*kind))
 }
 
-/// The limit that an edit would exceed.
-enum Full {
-    Collection,
-    Position,
-}
-
 impl RecordEdit<'_> {
     /// Does the work, and returns the replies of its commands.
     fn apply(&mut self, work: &Work) -> Result<Vec<EncodedReply>, NotStored> {
@@ -237,12 +231,11 @@ impl RecordEdit<'_> {
                 return Err(Failure::WrongType.into());
             }
             Work::Write { .. } if work.deletes() && self.replica.may_be_revived(self.object, self.now_ms) => {
-                self.write(&Work::tombstone(), None)?.map_err(Full::failure)?
+                self.write(&Work::tombstone(), None)?
             }
             Work::Write { writes, expiry, .. } => {
                 let united = self.united(writes);
                 self.write(united.as_ref().map_or(&writes[..], std::slice::from_ref), *expiry)?
-                    .map_err(Full::failure)?
             }
             Work::Resolve { kind, member, seen, settlement } => {
                 self.replica.check_settlement(&self.object.context, (seen, settlement), self.now_ms)?;
@@ -250,8 +243,7 @@ impl RecordEdit<'_> {
                 let (bytes, limits) = (member.name.len() + member.value.len(), self.replica.sibling_limits());
                 self.change(bytes, true, |object, editor| {
                     object.settle_member((*kind, member), (seen, settlement), limits, editor)
-                })?
-                .map_err(Full::failure)?;
+                })?;
                 self.replica.check_context(&before, &self.object.context)?;
             }
             Work::Expire(expiry) => self.expire(*expiry)?,
@@ -313,11 +305,11 @@ impl RecordEdit<'_> {
             writes.extend(self.replica.expired_removals(self.object, request, self.now_ms));
         }
         self.replica.make_mergeable(self.key.database(), request, &mut writes);
-        Ok(match self.write(&writes, None)? {
-            Ok(()) => reply,
-            Err(Full::Collection) => Err(TOO_LONG.to_owned()),
-            Err(Full::Position) => Err(TOO_DEEP.to_owned()),
-        })
+        match self.write(&writes, None) {
+            Err(Failure::CollectionFull { .. }) => Ok(Err(TOO_LONG.to_owned())),
+            Err(Failure::PositionFull) => Ok(Err(TOO_DEEP.to_owned())),
+            written => written.map(|()| reply),
+        }
     }
 
     fn expire(&mut self, expiry: NewExpiry) -> Result<(), NotStored> {
@@ -334,9 +326,9 @@ impl RecordEdit<'_> {
     }
 
     /// Applies all of a command's writes, or none.
-    fn write(&mut self, writes: &[Write], expiry: Option<u64>) -> Result<Result<(), Full>, Failure> {
+    fn write(&mut self, writes: &[Write], expiry: Option<u64>) -> Result<(), Failure> {
         if writes.is_empty() {
-            return Ok(Ok(()));
+            return Ok(());
         }
         self.rest.iter_mut().for_each(|rest| rest.prepare(self.object, writes, self.now_ms));
         self.change(writes.iter().map(Write::bytes).sum(), inserts(writes), |object, editor| {
@@ -351,7 +343,7 @@ impl RecordEdit<'_> {
         added: usize,
         may_fail: bool,
         change: impl FnOnce(&mut Object<Held>, &mut Editor<'_, Held>) -> Result<Edited, NotEdited>,
-    ) -> Result<Result<(), Full>, Failure> {
+    ) -> Result<(), Failure> {
         // A part belongs to a small collection, which is far below the limits.
         let before = if self.rest.is_some() { Size::default() } else { Size::of(self.object) };
         let may_exceed = !before.has_room(added);
@@ -378,27 +370,18 @@ impl RecordEdit<'_> {
         let full = match changed {
             Err(NotEdited::ClockSpent) => return Err(Failure::ClockSpent),
             Err(NotEdited::SiblingsFull(count)) => return Err(Failure::SiblingsFull { count }),
-            Err(NotEdited::PositionFull) => Full::Position,
+            Err(NotEdited::PositionFull) => Failure::PositionFull,
             Ok(edited) => {
                 if !may_exceed || !self.object.has_members() || !Size::of(self.object).outgrows(before) {
                     self.is_changed |= edited.is_changed;
                     self.entry = edited.entry.or(self.entry);
-                    return Ok(Ok(()));
+                    return Ok(());
                 }
-                Full::Collection
+                Failure::CollectionFull { limit: COLLECTION_BYTES_MAX as u32 }
             }
         };
         *self.object = old.unwrap_or_default();
-        Ok(Err(full))
-    }
-}
-
-impl Full {
-    fn failure(self) -> Failure {
-        match self {
-            Full::Collection => Failure::CollectionFull { limit: COLLECTION_BYTES_MAX as u32 },
-            Full::Position => Failure::PositionFull,
-        }
+        Err(full)
     }
 }
 
