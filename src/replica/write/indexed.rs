@@ -66,18 +66,15 @@ struct IndexEdit<'a> {
     database: u8,
     indexed: &'a mut Indexed,
     now_ms: u64,
-    /// The first timestamp that the edit has used.
-    first: Option<Hlc>,
-    deltas: Vec<Delta>,
-    /// The changes after `deltas` that have not been turned into a delta yet.
+    done: IndexChanges,
+    /// The changes after the last delta that have not been turned into a delta yet.
     unlogged: Unlogged,
     /// Whether the last write may be [planned](Indexed::plan) instead of applied.
     may_plan: bool,
-    planned: Option<Delta>,
-    entry: Option<Entry>,
 }
 
 /// What an edit has done to an index.
+#[derive(Default)]
 pub(super) struct IndexChanges {
     /// The replies of the edit's commands.
     pub(super) replies: Vec<EncodedReply>,
@@ -88,17 +85,6 @@ pub(super) struct IndexChanges {
     first: Option<Hlc>,
     /// The counter entry that the edit added to last.
     pub(super) entry: Option<Entry>,
-}
-
-/// The result of an edit's commands.
-struct Made {
-    replies: Vec<EncodedReply>,
-    context: Context,
-    first: Option<Hlc>,
-    entry: Option<Entry>,
-    /// The newest timestamp, and the changes to send unless the whole collection is sent; `None` if nothing was
-    /// changed.
-    changed: Option<(Hlc, Option<Bytes>)>,
 }
 
 impl Replica {
@@ -136,17 +122,16 @@ impl Replica {
             let (before, share) = (indexed.summary(key), Share::of_index(key, indexed));
             let IndexChanges { replies, deltas, first, entry, .. } =
                 self.edit_index((key, indexed), &edit.work, false, now_ms).map_err(|why| stop = why).ok()?;
-            let changed = deltas.last().map(|delta| {
-                let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
-                let changes = is_replicated.then(|| encode_for_replicas(&before, sent));
-                // If nearly all members were removed, the remaining collection is smaller than the changes.
-                (
-                    delta.written.newest(),
-                    changes.filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min())),
-                )
-            });
             self.note_changes(key, (&share, indexed), &deltas)?;
-            Some((Made { replies, context: indexed.context().clone(), first, entry, changed }, deltas))
+            let (result, context) = (edit.work.result(replies, !deltas.is_empty()), indexed.context().clone());
+            let edited = Box::new(Edited { result, context: context.clone(), entry });
+            let Some(last) = deltas.last() else { return Some((Err(NotStored::Unchanged(edited)), deltas)) };
+            let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(last) } else { &deltas };
+            let changes = is_replicated.then(|| encode_for_replicas(&before, sent));
+            // If nearly all members were removed, the remaining collection is smaller than the changes.
+            let changes = changes.filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min()));
+            let (newest, first) = (last.written.newest(), first.unwrap_or_default());
+            Some((Ok(Stored { changes, newest, context, edited: Some(edited), first, ..Stored::default() }), deltas))
         });
         self.drop_flushed_since(flushed, batch, key);
         Some(match edited {
@@ -156,17 +141,7 @@ impl Replica {
                 Stop::Raced => Err(NotStored::Raced),
                 Stop::NeedsAll | Stop::Full => return None,
             },
-            Ok(Some(Made { replies, context, first, entry, changed })) => {
-                let result = edit.work.result(replies, changed.is_some());
-                let edited = Box::new(Edited { result, context: context.clone(), entry });
-                match changed {
-                    None => Err(NotStored::Unchanged(edited)),
-                    Some((newest, changes)) => {
-                        let first = first.unwrap_or_default();
-                        Ok(Stored { changes, newest, context, edited: Some(edited), first, ..Stored::default() })
-                    }
-                }
-            }
+            Ok(Some(stored)) => stored,
         })
     }
 
@@ -184,18 +159,8 @@ impl Replica {
         let commands = if let Work::Run(requests) = work { requests.len() } else { 1 };
         let may_plan = may_plan && commands == 1;
         let unlogged = if may_plan { Unlogged::default() } else { Unlogged::with_capacity(commands) };
-        let mut editing = IndexEdit {
-            replica: self,
-            database: key.database(),
-            indexed,
-            now_ms,
-            first: None,
-            deltas: Vec::new(),
-            unlogged,
-            may_plan,
-            planned: None,
-            entry: None,
-        };
+        let (database, done) = (key.database(), IndexChanges::default());
+        let mut editing = IndexEdit { replica: self, database, indexed, now_ms, done, unlogged, may_plan };
         let replies: Result<Vec<EncodedReply>, Stop> = match work {
             Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
             Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
@@ -205,9 +170,9 @@ impl Replica {
                 editing.settle((*kind, member), (seen, settlement)).map(|()| Vec::new())
             }
         };
-        let IndexEdit { indexed, first, mut deltas, unlogged, planned, entry, .. } = editing;
-        deltas.extend(indexed.delta_of(unlogged));
-        Ok(IndexChanges { replies: replies?, deltas, planned, first, entry })
+        let IndexEdit { indexed, mut done, unlogged, .. } = editing;
+        done.deltas.extend(indexed.delta_of(unlogged));
+        Ok(IndexChanges { replies: replies?, ..done })
     }
 
     /// Like [`Replica::merge_put`], but takes deltas instead of an object. [`Refusal::Lacks`] means that this node
@@ -360,8 +325,8 @@ impl IndexEdit<'_> {
         let at = expiry.at();
         let dot = Dot { actor: self.actor()?, hlc: self.timestamp()? };
         let is_slow = is_slow_to_expire(self.indexed, at, self.now_ms);
-        self.deltas = offload::run_if(is_slow, || self.indexed.expire(dot, at)).ok_or(Stop::NeedsAll)?;
-        self.first = Some(dot.hlc);
+        self.done.deltas = offload::run_if(is_slow, || self.indexed.expire(dot, at)).ok_or(Stop::NeedsAll)?;
+        self.done.first = Some(dot.hlc);
         Ok(())
     }
 
@@ -380,8 +345,8 @@ impl IndexEdit<'_> {
         if !after.has_members() {
             return Err(Stop::NeedsAll);
         }
-        self.first = Some(after.newest());
-        self.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
+        self.done.first = Some(after.newest());
+        self.done.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
         Ok(())
     }
 
@@ -421,11 +386,11 @@ impl IndexEdit<'_> {
         let (replica, actor, now_ms) = (self.replica, self.actor()?, self.now_ms);
         let mut timestamp = |above: Hlc| replica.timestamp(now_ms, above).ok();
         let mut editor = replica.editor(self.database, actor, now_ms, &mut timestamp);
-        self.planned = self.indexed.plan(write, &mut editor);
-        if self.planned.is_some() {
+        self.done.planned = self.indexed.plan(write, &mut editor);
+        if self.done.planned.is_some() {
             self.indexed.set_actor_epoch(Some(actor.actor_epoch));
         }
-        Ok(self.planned.is_some())
+        Ok(self.done.planned.is_some())
     }
 
     /// Whether changes have the same effect in pieces: none depends on another, and the collection never becomes empty.
@@ -439,10 +404,10 @@ impl IndexEdit<'_> {
 
     fn write_piece(&mut self, writes: &[Write]) -> Result<(), Stop> {
         if self.unlogged.siblings() >= DELTA_MEMBERS {
-            self.deltas.extend(self.indexed.delta_of(std::mem::take(&mut self.unlogged)));
+            self.done.deltas.extend(self.indexed.delta_of(std::mem::take(&mut self.unlogged)));
         }
         let (actor, highest, size) = (self.actor()?, self.indexed.highest(), self.size());
-        let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
+        let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.done.first);
         let mut timestamp = |above: Hlc| {
             let timestamp = replica.timestamp(now_ms, above.max(highest)).ok()?;
             first.get_or_insert(timestamp);
@@ -455,7 +420,7 @@ impl IndexEdit<'_> {
         {
             return Ok(());
         }
-        self.deltas.extend(self.indexed.delta_of(std::mem::take(&mut self.unlogged)));
+        self.done.deltas.extend(self.indexed.delta_of(std::mem::take(&mut self.unlogged)));
         let before = self.indexed.part(writes).ok_or(Stop::NeedsAll)?;
         let mut after: Object<Held> = before.clone();
         let edited = after.edit_all(writes, None, &mut editor)?;
@@ -472,9 +437,9 @@ impl IndexEdit<'_> {
         if size_after.outgrows(size) && !writes.iter().all(Write::frees_space) {
             return Err(Stop::Full);
         }
-        self.entry = edited.entry.or(self.entry);
+        self.done.entry = edited.entry.or(self.done.entry);
         if edited.is_changed {
-            self.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
+            self.done.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
         }
         Ok(())
     }
