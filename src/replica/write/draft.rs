@@ -29,7 +29,7 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::domain::policy::Conflict;
-use crate::domain::update::{self, Evaluated};
+use crate::domain::update::{self, Content, Evaluated, KeyState};
 use crate::dynamo::message::operation::{Edit, EditResult, Edited, Failure, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::NewState;
 use crate::replica::Replica;
@@ -88,15 +88,8 @@ impl Draft {
     ) -> Option<(Draft, Digest)> {
         let (indexed, pages_read) = (replica.snapshot_indexed(key)?, replica.store.pages_read());
         let before = indexed.summary(key);
-        let digest = before.digest;
-        let paged = Paged {
-            indexed,
-            edits: Some((before, Default::default())),
-            may_plan: is_replicated,
-            planned: None,
-            deltas_size: Size::default(),
-            pages_read,
-        };
+        let (digest, edits) = (before.digest, Some((before, Default::default())));
+        let paged = Paged { edits, may_plan: is_replicated, pages_read, ..Paged::whole(indexed) };
         Some((Draft { form: Form::Paged(Box::new(paged)), conflict, epoch: None, is_changed: false }, digest))
     }
 
@@ -395,7 +388,8 @@ impl Draft {
     ) -> Result<Outcome, NotStored> {
         let Evaluated { replies, update } = match &self.form {
             Form::Paged(paged) if !paged.indexed.is_over(now_ms) => {
-                replica.evaluate_on_paged(paged.indexed.expiry(), requests, now_ms)
+                let state = KeyState { content: Content::Collection, expiry: paged.indexed.expiry() };
+                replica.evaluate_on(state, requests, now_ms)
             }
             Form::Decoded(Record { object, .. })
                 if object.apart().next().is_some() && requests.iter().any(|request| request.needs_value) =>
@@ -444,14 +438,7 @@ impl Draft {
             && object.has_members()
             && object.encoded_bytes() >= paged_bytes_min()
         {
-            self.form = Form::Paged(Box::new(Paged {
-                indexed: Indexed::of_object(object, *actor_epoch)?,
-                edits: None,
-                may_plan: false,
-                planned: None,
-                pages_read: 0,
-                deltas_size: Size::default(),
-            }));
+            self.form = Form::Paged(Box::new(Paged::whole(Indexed::of_object(object, *actor_epoch)?)));
         }
         if let Form::Paged(paged) = &mut self.form { Some(paged) } else { None }
     }

@@ -107,14 +107,7 @@ impl Replica {
                 first.get_or_insert(timestamp);
                 Some(timestamp)
             };
-            let mut editor = Editor {
-                actor,
-                writer: self.tag,
-                now_ms,
-                timestamp: &mut timestamp,
-                doubtful: &|_| false,
-                tracks: false,
-            };
+            let mut editor = Editor { tracks: false, ..self.editor(key.database(), actor, now_ms, &mut timestamp) };
             object.edit(writes.first()?, *expiry, &mut editor).ok()?;
             let before = Size { bytes: indexed.bytes(), members: indexed.len() };
             let has_room = !object.has_members() || !Size::of(&object).outgrows(before);

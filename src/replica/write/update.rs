@@ -90,16 +90,6 @@ impl Replica {
         self.evaluate_on(KeyState { content, expiry: object.expiry(shown_ms) }, requests, now_ms)
     }
 
-    /// Evaluates commands on a paged collection that has this expiry.
-    pub(super) fn evaluate_on_paged(
-        &self,
-        expiry: Option<u64>,
-        requests: &[Request],
-        now_ms: u64,
-    ) -> Result<Evaluated, Failure> {
-        self.evaluate_on(KeyState { content: Content::Collection, expiry }, requests, now_ms)
-    }
-
     pub(super) fn evaluate_on(&self, state: KeyState, requests: &[Request], now_ms: u64) -> Result<Evaluated, Failure> {
         let evaluator = self.evaluator.get().ok_or(Failure::NotHome)?;
         let run_patch: RunPatch = |bytes, patch| offload::run_if(bytes >= SLOW_COPY_BYTES, patch);
@@ -121,10 +111,10 @@ impl Replica {
         // lock.
         let _only_update =
             crate::runtime::offload::lock(&self.paged_updates[key.token().0 as usize % self.paged_updates.len()]);
-        let expiry = self.probe_indexed(key)?.expiry(now_ms);
+        let state = KeyState { content: Content::Collection, expiry: self.probe_indexed(key)?.expiry(now_ms) };
         // Read the clock again. With an earlier time, a repeated `EXPIRE` could shorten the expiry, which rewrites
         // every member.
-        let Evaluated { replies, update } = match self.evaluate_on_paged(expiry, requests, self.clock.now_ms()) {
+        let Evaluated { replies, update } = match self.evaluate_on(state, requests, self.clock.now_ms()) {
             Ok(evaluated) => evaluated,
             Err(failure) => return Some(Err(failure.into())),
         };

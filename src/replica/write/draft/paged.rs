@@ -34,6 +34,11 @@ pub(super) struct Paged {
 }
 
 impl Paged {
+    /// A draft whose whole collection is to be stored.
+    pub(super) fn whole(indexed: Indexed) -> Paged {
+        Paged { indexed, edits: None, may_plan: false, planned: None, deltas_size: Size::default(), pages_read: 0 }
+    }
+
     /// Applies the planned delta. This must precede every use of the index's members.
     pub(super) fn catch_up(&mut self) {
         if let (Some(delta), Some((_, earlier))) = (self.planned.take(), &mut self.edits) {
