@@ -84,7 +84,7 @@ impl Replica {
         if self.store.get_other(Keyspace::Meta, &HINTS_LOST_KEY)?.is_none() {
             return Ok(());
         }
-        self.seek_unhinted(ALL_HOMES)?;
+        self.mark_orphans(ALL_HOMES, true)?;
         self.store.recount_hints()?;
         let mut batch = Batch::freeing_space();
         self.store.put_meta(&mut batch, Keyspace::Meta, HINTS_LOST_KEY, None);

@@ -179,12 +179,12 @@ impl Replica {
 
     /// The limits on the age and size of hints.
     pub fn hint_limits(&self) -> HintLimits {
-        self.hints.bounds()
+        *self.hints.limits.lock()
     }
 
     /// Sets `hint-ttl-ms` and `hint-bytes-max`.
-    pub fn set_hint_limits(&self, bounds: HintLimits) {
-        self.hints.set_bounds(bounds);
+    pub fn set_hint_limits(&self, limits: HintLimits) {
+        *self.hints.limits.lock() = limits;
     }
 
     /// Returns a page of the copies held for `home`, starting after the hint named `after`. The page ends at `keys_max`
@@ -361,10 +361,7 @@ impl Replica {
 }
 
 fn name(home: NodeTag, key: &StorageKey) -> Bytes {
-    let mut name = Vec::with_capacity(TAG_BYTES + key.as_bytes().len());
-    name.extend_from_slice(&home.0.to_be_bytes());
-    name.extend_from_slice(key.as_bytes());
-    Bytes::from(name)
+    Bytes::from([&home.0.to_be_bytes()[..], key.as_bytes()].concat())
 }
 
 fn home_of(name: &[u8]) -> NodeTag {

@@ -52,7 +52,7 @@ impl Replica {
     /// Counts a home node's hints. If they exceed the size or age limit, marks the node as having orphans and drops
     /// hints. Returns how many were dropped.
     pub fn trim(self: &Arc<Self>, home: NodeTag, now_ms: u64) -> Result<u64, StorageError> {
-        let bounds = self.hints.bounds();
+        let bounds = self.hint_limits();
         let is_old = |meta: &HintMeta| now_ms.saturating_sub(meta.noted_ms) > bounds.ttl_ms;
         let (mut bytes, old) = self.count_hints(home, now_ms, is_old)?;
         let over = bytes > bounds.bytes_max;
@@ -114,13 +114,12 @@ impl Replica {
         Ok((bytes, old_count))
     }
 
-    /// Records durably that copies for `home` may have no hint, which schedules a search for them.
-    pub(in crate::replica) fn seek_unhinted(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
-        let mut batch = Batch::freeing_space();
-        self.store.put_meta(&mut batch, Keyspace::Meta, orphans_name(home), Some(Bytes::new()));
+    /// Records durably whether copies for `home` may have no hint. The mark schedules a search for them.
+    pub(in crate::replica) fn mark_orphans(self: &Arc<Self>, home: NodeTag, is_set: bool) -> Result<(), StorageError> {
+        let (mut batch, name) = (Batch::freeing_space(), [ORPHANS_PREFIX, &home.0.to_be_bytes()].concat());
+        self.store.put_meta(&mut batch, Keyspace::Meta, Bytes::from(name), is_set.then(Bytes::new));
         self.commit_now(batch, true)?;
-        self.hints.set_orphans(home, true);
-        self.hints.add(home);
+        self.hints.set_orphans(home, is_set);
         Ok(())
     }
 
@@ -128,7 +127,7 @@ impl Replica {
         if self.hints.has_orphans(home) {
             return Ok(());
         }
-        self.seek_unhinted(home)?;
+        self.mark_orphans(home, true)?;
         tracing::warn!(
             home = format!("{:016x}", home.0),
             "dropping hints for this home node because they exceed the size or age limit; the copies are kept and \
@@ -139,11 +138,7 @@ impl Replica {
 
     /// Clears a home node's orphan mark, once every copy that it needs has a hint again.
     pub fn clear_orphans(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
-        let mut batch = Batch::freeing_space();
-        self.store.put_meta(&mut batch, Keyspace::Meta, orphans_name(home), None);
-        self.commit_now(batch, true)?;
-        self.hints.set_orphans(home, false);
-        Ok(())
+        self.mark_orphans(home, false)
     }
 
     /// Resumes storing hints for this home node. Call it before searching for orphans.
@@ -169,7 +164,7 @@ impl Replica {
             if keys.len() < PAGE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
         let mut last = keys.last().filter(|_| keys.len() == PAGE).cloned();
-        let bytes_max = self.hints.bounds().bytes_trimmed();
+        let bytes_max = self.hint_limits().bytes_trimmed();
         for name in keys {
             let Some(key) = StorageKey::from_bytes(name.clone()) else { continue };
             let (home, always) = match wanted(&key) {
@@ -212,12 +207,9 @@ impl Replica {
             let Some(tag) = name.strip_prefix(ORPHANS_PREFIX).and_then(|tag| tag.try_into().ok()) else {
                 return ControlFlow::Break(());
             };
-            let home = NodeTag(u64::from_be_bytes(tag));
-            self.hints.set_orphans(home, true);
+            self.hints.set_orphans(NodeTag(u64::from_be_bytes(tag)), true);
             ControlFlow::Continue(())
-        })?;
-        self.hints.with_orphans().into_iter().for_each(|home| self.hints.add(home));
-        Ok(())
+        })
     }
 
     /// The home nodes that may need copies that have no hint.
@@ -228,10 +220,6 @@ impl Replica {
     pub(in crate::replica) fn commit_now(self: &Arc<Self>, batch: Batch, sync: bool) -> Result<(), StorageError> {
         self.store.wait_for_commit(|done| self.submit(batch, sync, done))
     }
-}
-
-fn orphans_name(home: NodeTag) -> Bytes {
-    Bytes::from([ORPHANS_PREFIX, &home.0.to_be_bytes()].concat())
 }
 
 #[cfg(test)]

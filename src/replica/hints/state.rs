@@ -19,7 +19,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::handoff::hint_limits::HintLimits;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -52,6 +52,8 @@ impl HintMeta {
 pub(super) struct Usage {
     bytes: AtomicU64,
     full: AtomicBool,
+    /// Whether copies for this home node may have no hint.
+    has_orphans: AtomicBool,
 }
 
 /// The locks for adding and deleting hints, and the hint usage of all home nodes.
@@ -64,9 +66,7 @@ pub(in crate::replica) struct Hints {
     /// The home nodes for which this incarnation has found or added hints. It has at most one entry for each node that
     /// has ever been a member.
     by_home: RwLock<BTreeMap<NodeTag, Arc<Usage>>>,
-    orphans: RwLock<BTreeSet<NodeTag>>,
-    ttl_ms: AtomicU64,
-    bytes_max: AtomicU64,
+    pub(super) limits: Mutex<HintLimits>,
 }
 
 impl Default for Hints {
@@ -77,9 +77,7 @@ impl Default for Hints {
             closed: AtomicBool::new(false),
             found: AtomicBool::new(false),
             by_home: RwLock::default(),
-            orphans: RwLock::default(),
-            ttl_ms: AtomicU64::new(u64::MAX),
-            bytes_max: AtomicU64::new(u64::MAX),
+            limits: Mutex::new(HintLimits { ttl_ms: u64::MAX, bytes_max: u64::MAX }),
         }
     }
 }
@@ -138,35 +136,17 @@ impl Hints {
         self.by_home.read().keys().copied().collect()
     }
 
-    /// Registers a home node that may have hints or orphans.
-    pub fn add(&self, home: NodeTag) {
-        drop(self.home(home));
-    }
-
-    pub fn set_orphans(&self, home: NodeTag, orphans: bool) {
-        let mut all = self.orphans.write();
-        if orphans {
-            all.insert(home)
-        } else {
-            all.remove(&home)
-        };
+    pub fn set_orphans(&self, home: NodeTag, has_orphans: bool) {
+        self.home(home).has_orphans.store(has_orphans, Ordering::Release);
     }
 
     pub fn has_orphans(&self, home: NodeTag) -> bool {
-        self.orphans.read().contains(&home)
+        self.by_home.read().get(&home).is_some_and(|home| home.has_orphans.load(Ordering::Acquire))
     }
 
     pub fn with_orphans(&self) -> Vec<NodeTag> {
-        self.orphans.read().iter().copied().collect()
-    }
-
-    pub fn set_bounds(&self, bounds: HintLimits) {
-        self.ttl_ms.store(bounds.ttl_ms, Ordering::Relaxed);
-        self.bytes_max.store(bounds.bytes_max, Ordering::Relaxed);
-    }
-
-    pub fn bounds(&self) -> HintLimits {
-        HintLimits { ttl_ms: self.ttl_ms.load(Ordering::Relaxed), bytes_max: self.bytes_max.load(Ordering::Relaxed) }
+        let by_home = self.by_home.read();
+        by_home.iter().filter(|(_, usage)| usage.has_orphans.load(Ordering::Acquire)).map(|(home, _)| *home).collect()
     }
 
     fn home(&self, home: NodeTag) -> Arc<Usage> {
