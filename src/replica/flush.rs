@@ -37,7 +37,6 @@ use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use crate::util::codec::{Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
-use highest_seen::HighestSeen;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -147,7 +146,7 @@ impl Replica {
 
     /// The number of slots that the purge has yet to scan.
     pub fn slots_to_purge(&self) -> u16 {
-        if self.is_purging() { self.flushes.slots_left.load(Ordering::Relaxed) } else { 0 }
+        if self.is_purging() { SLOTS - self.flushes.slots_scanned.load(Ordering::Relaxed) } else { 0 }
     }
 
     /// Waits until the given databases are purged of everything that was flushed before this call.
@@ -185,7 +184,7 @@ impl Replica {
     /// Begins a purge of everything that was flushed until now.
     pub fn begin_purge(&self) -> Purge {
         let (version, databases) = (self.flushes.version(), *self.flushes.pending.borrow());
-        self.flushes.slots_left.store(SLOTS, Ordering::Relaxed);
+        self.flushes.slots_scanned.store(0, Ordering::Relaxed);
         let next_leaves = std::array::from_fn(|database| (databases >> database & 1 == 1).then_some(0));
         Purge { version, databases, next_leaves, uncommitted: self.store.uncommitted_keys(), from: Some(Bytes::new()) }
     }
@@ -236,12 +235,8 @@ impl Replica {
         found.iter().try_for_each(|key| self.drop_flushed_in(batch, key))?;
         purge.from = last;
         // A key begins with its slot.
-        let slot = purge
-            .from
-            .as_ref()
-            .and_then(|from| from.first_chunk())
-            .map_or(SLOTS, |head| u16::from_be_bytes(*head) >> 2);
-        self.flushes.slots_left.store(SLOTS - slot, Ordering::Relaxed);
+        let head = purge.from.as_ref().and_then(|from| from.first_chunk());
+        self.flushes.slots_scanned.store(head.map_or(SLOTS, |head| u16::from_be_bytes(*head) >> 2), Ordering::Relaxed);
         Ok(purge.from.is_some().then_some(bytes))
     }
 
@@ -367,9 +362,7 @@ impl Replica {
         for digest in &mut purged {
             *digest = reader.u64()?;
         }
-        let seen = HighestSeen::read(&mut reader)?;
-        reader.finish()?;
-        seen.into_iter().for_each(|(database, writer, hlc)| self.flushes.seen.raise(database, writer, hlc));
+        self.flushes.seen.restore_entries(reader)?;
         *self.flushes.purged.lock() = purged;
         Ok(())
     }

@@ -11,6 +11,7 @@
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;
+use crate::domain::key::slot_set::databases_in;
 use crate::domain::object::Object;
 use crate::util::codec::{Damaged, Reader, put_count, put_u8, put_u64};
 use arc_swap::ArcSwap;
@@ -59,16 +60,13 @@ impl HighestSeen {
 
     /// Lists the database, writer and highest timestamp of each entry in the given databases (bit 0 is database 0).
     pub(super) fn list(&self, databases: u16) -> Vec<(u8, NodeTag, Hlc)> {
-        let wanted = self.0.iter().enumerate().filter(|(database, _)| databases >> database & 1 == 1);
-        let listed = |(database, writers): (usize, &ArcSwap<Writers>)| {
-            let writers = writers.load_full();
-            let entries: Vec<_> = writers
-                .iter()
-                .map(|(writer, highest)| (database as u8, *writer, Hlc(highest.load(Ordering::Relaxed))))
-                .collect();
-            entries
-        };
-        wanted.flat_map(listed).collect()
+        let mut entries = Vec::new();
+        for database in databases_in(databases) {
+            for (writer, highest) in self.0[usize::from(database)].load().iter() {
+                entries.push((database, *writer, Hlc(highest.load(Ordering::Relaxed))));
+            }
+        }
+        entries
     }
 
     /// Encodes the number of entries (u32), then each entry's database (u8), writer (u64) and highest timestamp (u64).
@@ -82,10 +80,15 @@ impl HighestSeen {
         }
     }
 
-    /// Decodes the output of [`HighestSeen::encode`].
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Vec<(u8, NodeTag, Hlc)>, Damaged> {
-        let count = reader.count(ENTRY_BYTES)?;
-        (0..count).map(|_| Ok((reader.u8()?, NodeTag(reader.u64()?), Hlc(reader.u64()?)))).collect()
+    /// Restores the output of [`HighestSeen::encode`], which must end the input. On error, nothing is restored.
+    pub(super) fn restore_entries(&self, mut reader: Reader<'_>) -> Result<(), Damaged> {
+        let mut entries = Vec::new();
+        for _ in 0..reader.count(ENTRY_BYTES)? {
+            entries.push((reader.u8()?, NodeTag(reader.u64()?), Hlc(reader.u64()?)));
+        }
+        reader.finish()?;
+        entries.into_iter().for_each(|(database, writer, hlc)| self.raise(database, writer, hlc));
+        Ok(())
     }
 
     /// Encodes a checkpoint: a version byte, the number of the last log record that it covers (u64), and the entries.
@@ -103,9 +106,6 @@ impl HighestSeen {
         if reader.u8()? != VERSION || reader.u64()? < flushed {
             return Err(Damaged::Malformed("version or log position of a checkpoint"));
         }
-        let all = HighestSeen::read(&mut reader)?;
-        reader.finish()?;
-        all.into_iter().for_each(|(database, writer, hlc)| self.raise(database, writer, hlc));
-        Ok(())
+        self.restore_entries(reader)
     }
 }

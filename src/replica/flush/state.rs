@@ -2,7 +2,7 @@
 
 use super::highest_seen::HighestSeen;
 use crate::domain::causality::Hlc;
-use crate::domain::key::{DATABASES, SLOTS};
+use crate::domain::key::DATABASES;
 use crate::domain::object::Object;
 use crate::domain::object::flush::{FlushVector, FlushVectors};
 use crate::domain::object::value::Value;
@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use tokio::sync::watch;
 
 /// The flush vectors in effect, and the progress of purging them.
+#[derive(Default)]
 pub(in crate::replica) struct Flushes {
     /// The highest timestamp in each database's flush vector, or zero if it has none.
     pub(super) highest: [AtomicU64; DATABASES as usize],
@@ -25,24 +26,9 @@ pub(in crate::replica) struct Flushes {
     pub(super) purged: Mutex<[u64; DATABASES as usize]>,
     /// The databases whose records may hold flushed siblings (bit 0 is database 0).
     pub(super) pending: watch::Sender<u16>,
-    /// The number of slots that the running purge has yet to scan.
-    pub(super) slots_left: AtomicU16,
+    /// The number of slots that the running purge has scanned.
+    pub(super) slots_scanned: AtomicU16,
     pub(in crate::replica) seen: Arc<HighestSeen>,
-}
-
-impl Default for Flushes {
-    fn default() -> Flushes {
-        Flushes {
-            highest: Default::default(),
-            own: AtomicU64::new(0),
-            lines: ArcSwap::default(),
-            version: AtomicU64::new(0),
-            purged: Mutex::default(),
-            pending: watch::Sender::new(0),
-            slots_left: AtomicU16::new(SLOTS),
-            seen: Arc::default(),
-        }
-    }
 }
 
 impl Flushes {

@@ -102,7 +102,7 @@ impl Replica {
             return None;
         }
         let slots = || cover.runs().iter().flat_map(|run| run.first..=run.last);
-        let keys = |slot: u16| self.counts.slot_counter(slot, database).map_or(0, SlotCounter::keys);
+        let keys = |slot: u16| self.counts.slot_counters(database).get(usize::from(slot)).map_or(0, SlotCounter::keys);
         let mut left = dice.checked_rem(slots().map(keys).sum())?;
         slots().find(|slot| {
             let here = keys(*slot);

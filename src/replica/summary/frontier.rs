@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 /// The maximum number of changed keys that are tracked while a page is read.
 const CHANGED_MAX: usize = 16 << 10;
 
-/// The position of the scan. The module documentation gives the contract.
-#[derive(Debug)]
+/// The position of the scan. It starts as if a scan had completed. The module documentation gives the contract.
+#[derive(Debug, Default)]
 pub(super) struct Frontier<T> {
     /// Increases each time the scan restarts.
     pass: u64,
@@ -46,13 +46,6 @@ pub(super) struct Read<T> {
     pub next: Option<Bytes>,
     /// The contribution of each key in the page.
     pub found: Vec<(Bytes, T)>,
-}
-
-impl<T> Default for Frontier<T> {
-    /// Starts as if a scan had completed.
-    fn default() -> Frontier<T> {
-        Frontier { pass: 0, next: None, page: None }
-    }
 }
 
 impl<T> Frontier<T> {

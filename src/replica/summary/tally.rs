@@ -143,11 +143,6 @@ pub struct SlotCounters {
 }
 
 impl SlotCounters {
-    /// Returns a slot's counter, or `None` if its database has never been written to.
-    pub(super) fn slot_counter(&self, slot: u16, database: u8) -> Option<&SlotCounter> {
-        self.slot_counters(database).get(usize::from(slot))
-    }
-
     /// Returns a database's counters by slot. The slice is empty if the database has never been written to.
     pub(super) fn slot_counters(&self, database: u8) -> &[SlotCounter] {
         self.databases.get(usize::from(database)).and_then(OnceLock::get).map_or(&[], Vec::as_slice)

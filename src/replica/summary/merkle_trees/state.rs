@@ -1,5 +1,6 @@
 //! The in-memory Merkle tree of each database, and the leaves that must be recomputed.
 
+use crate::domain::key::slot_set::databases_in;
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::merkle::sum::Sum;
 use crate::dynamo::merkle::tree::{Run, SLOT_LEAVES, Tree};
@@ -56,7 +57,9 @@ impl Trees {
     pub fn take_dirty(&self) -> Vec<DirtyLeaf> {
         let mut dirty = std::mem::take(&mut *self.dirty.lock());
         if self.all_dirty.swap(false, Ordering::AcqRel) {
-            dirty.extend(self.leaves_held());
+            for database in databases_in(self.held()) {
+                dirty.extend(self.tree(database).leaves_held().into_iter().map(|leaf| (database, leaf)));
+            }
         }
         let leaf = |(database, leaf)| DirtyLeaf { database, leaf, changes: self.tree(database).changes(leaf) };
         dirty.into_iter().map(leaf).collect()
@@ -88,14 +91,6 @@ impl Trees {
     /// The first leaf at or after `from` in which a database holds something.
     pub(in crate::replica) fn next_held(&self, database: u8, from: u32) -> Option<u32> {
         self.databases[usize::from(database)].get()?.next_held(from)
-    }
-
-    /// The leaves that hold something, with their databases.
-    fn leaves_held(&self) -> Vec<(u8, u32)> {
-        let trees = self.databases.iter().enumerate().filter_map(|(database, tree)| Some((database, tree.get()?)));
-        let leaves =
-            |(database, tree): (usize, &Tree)| tree.leaves_held().into_iter().map(move |leaf| (database as u8, leaf));
-        trees.flat_map(leaves).collect()
     }
 
     pub(in crate::replica::summary) fn clear(&self) {
