@@ -303,14 +303,14 @@ impl Replica {
         self.cluster_watermark.fetch_max(cluster_watermark.0, Ordering::AcqRel);
     }
 
-    /// Data at or below this timestamp may be garbage-collected at any time, so [`Replica::merge_put`] refuses new
-    /// writes that are so old.
+    /// Data at or below this timestamp may be garbage-collected at any time, so [`Replica::merge_encoded`] refuses
+    /// new writes that are so old.
     pub fn collectable_up_to(&self) -> Hlc {
         Hlc(self.cluster_watermark.load(Ordering::Acquire)).max(self.gc_watermark())
     }
 
     /// Advances the clock past a timestamp that some node considers causally stable, because that node would refuse
-    /// older writes ([`Replica::merge_put`]).
+    /// older writes ([`Replica::merge_encoded`]).
     pub fn pass(&self, settled: Hlc) {
         if accepts_stable_timestamps() {
             return;

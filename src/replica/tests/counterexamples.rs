@@ -321,8 +321,8 @@ fn a_write_below_the_watermark_is_refused_and_gets_a_new_timestamp() {
     let mut batch = Batch::new();
     let first = x.put(&mut batch, &key(), &value("v", Basis::Local), Conflict::Siblings, None, 0).unwrap();
     let send = |to: &Arc<Replica>, written: &Stored, hinted_copies| {
-        let (mut batch, object) = (Batch::new(), Object::decode(written.object.as_ref().unwrap()).unwrap());
-        to.merge_put(&mut batch, &key(), object, Hlc(0), Conflict::Siblings, hinted_copies)
+        let object = written.object.as_ref().unwrap();
+        to.merge_encoded(&mut Batch::new(), &key(), object, (Hlc(0), true), Conflict::Siblings, hinted_copies)
     };
     assert_eq!(send(&home, &first, None), Err(Refusal::Behind));
     assert_eq!(send(&fallback, &first, Some(C)), Err(Refusal::Behind), "the home node would ignore the hinted copy");

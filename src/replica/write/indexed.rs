@@ -175,8 +175,8 @@ impl Replica {
         Ok(IndexChanges { replies: replies?, ..done })
     }
 
-    /// Like [`Replica::merge_put`], but takes deltas instead of an object. [`Refusal::Lacks`] means that this node
-    /// lacks part of their base state, and nothing was changed.
+    /// Like [`Replica::merge_encoded`] for a put, but takes deltas instead of an object. [`Refusal::Lacks`] means that
+    /// this node lacks part of their base state, and nothing was changed.
     pub fn merge_changes(
         &self,
         batch: &mut Batch,

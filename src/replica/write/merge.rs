@@ -78,24 +78,13 @@ impl Replica {
         self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: false, conflict, home })
     }
 
-    /// Like [`Replica::merge`], for a copy that a coordinator has just written. A new write must be above every
-    /// watermark. Otherwise a node could mistake it for garbage-collected data, or could garbage-collect a later write
-    /// that supersedes it before all replicas have that later write. Home and fallback nodes refuse a write that is too
-    /// old with [`Refusal::Behind`], and change nothing.
-    pub fn merge_put(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        object: Object,
-        gc_watermark: Hlc,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-    ) -> Result<(), Refusal> {
-        self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: true, conflict, home })
-    }
-
-    /// Like [`Replica::merge`] or [`Replica::merge_put`], for a copy that is still encoded. This takes much less memory
-    /// for a large collection. Fails with [`Refusal::Malformed`] if the copy cannot be decoded.
+    /// Like [`Replica::merge`], for a copy that is still encoded. This takes much less memory for a large collection.
+    /// Fails with [`Refusal::Malformed`] if the copy cannot be decoded.
+    ///
+    /// `is_put` means that a coordinator has just written the copy. A new write must be above every watermark.
+    /// Otherwise a node could mistake it for garbage-collected data, or could garbage-collect a later write that
+    /// supersedes it before all replicas have that later write. Home and fallback nodes refuse a write that is too old
+    /// with [`Refusal::Behind`], and change nothing.
     pub fn merge_encoded(
         &self,
         batch: &mut Batch,
@@ -108,8 +97,8 @@ impl Replica {
         self.merge_bytes(batch, key, object, Terms { gc_watermark, is_put, conflict, home })
     }
 
-    /// Like [`Replica::merge`] or [`Replica::merge_put`], for a copy without its values. Fails with [`Refusal::Lacks`],
-    /// and changes nothing, if this node lacks one of them.
+    /// Like [`Replica::merge_encoded`], for a copy without its values. Fails with [`Refusal::Lacks`], and changes
+    /// nothing, if this node lacks one of them.
     pub fn merge_metadata(
         &self,
         batch: &mut Batch,

@@ -318,7 +318,8 @@ impl Replica {
             .then(|| held.answer(record, request, self.evaluator.get()?, at_ms))?
     }
 
-    /// Like [`Replica::merge_put`], for a copy that has seen all of a home node's own. Returns whether it has stored it.
+    /// Like [`Replica::merge_encoded`], for a put that has seen all of a home node's copy. Returns whether it has
+    /// stored it.
     pub(in crate::replica) fn merge_packed(
         &self,
         batch: &mut Batch,

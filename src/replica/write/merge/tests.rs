@@ -42,6 +42,11 @@ fn merge_locked(replica: &Arc<Replica>, copy: &Object, home: Option<NodeTag>) {
     committed(replica, |batch| replica.merge_locked(batch, &key(), copy, terms(home))).unwrap();
 }
 
+/// Merges a put without the shortcuts for encoded copies.
+pub(in crate::replica::write) fn merge_put(replica: &Replica, key: &StorageKey, copy: Object) {
+    replica.merge_whole(&mut Batch::new(), key, copy, Terms { is_put: true, ..terms(None) }).unwrap();
+}
+
 pub(in crate::replica::write) fn holding(object: &Object) -> Arc<Replica> {
     let replica = replica();
     merge_locked(&replica, object, None);

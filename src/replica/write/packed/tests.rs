@@ -15,6 +15,7 @@ use crate::dynamo::message::operation::{NewExpiry, OperationKind};
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{replica_behind, value};
 use crate::replica::write::keyed;
+use crate::replica::write::merge::tests::merge_put;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -232,6 +233,14 @@ impl Twins {
         Some(fast.1.and_then(|new| new.shared_value()))
     }
 
+    /// Merges the put that was stored without decoding, if any, into the other replica, and compares the records.
+    fn assert_same_after_merge(&self, key: &StorageKey, stored: Option<Object>) {
+        if let Some(copy) = stored {
+            merge_put(&self.general, key, copy);
+        }
+        assert_eq!(self.record(key), self.general.store.get(key.as_bytes()).unwrap());
+    }
+
     fn record(&self, key: &StorageKey) -> Option<Bytes> {
         self.fast.store.get(key.as_bytes()).unwrap()
     }
@@ -263,12 +272,6 @@ fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
         prop_assert_eq!(sums(&twins.fast), sums(&twins.general));
     });
     assert!(taken.get() > 200, "the record stayed packed only {} times", taken.get());
-}
-
-fn encoded(object: &Object) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    object.encode(&mut bytes);
-    bytes
 }
 
 #[test]
@@ -404,11 +407,8 @@ fn a_copy_is_stored_as_received_only_if_a_merge_has_the_same_result() {
     on_histories(|twins, states| {
         let compare = |(held, copy): (_, &Object)| {
             let key = twins.holding(held);
-            let is_taken = twins.fast.merge_packed(&mut Batch::new(), &key, (&encoded(copy), Hlc(1)), wall_ms());
-            if is_taken {
-                twins.general.merge_put(&mut Batch::new(), &key, copy.clone(), Hlc(1), Siblings, None).unwrap();
-            }
-            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            let is_taken = twins.fast.merge_packed(&mut Batch::new(), &key, (&copy.to_bytes()[..], Hlc(1)), wall_ms());
+            twins.assert_same_after_merge(&key, is_taken.then(|| copy.clone()));
             usize::from(is_taken)
         };
         states.iter().flat_map(|held| states.iter().map(move |copy| (held, copy))).map(compare).sum()
@@ -459,11 +459,7 @@ fn the_draft_of_a_counter_is_accepted_with_the_result_of_a_merge() {
             let new = writer.write_packed((&key, old.as_ref()), &kinds[at], context, |_, _| ())?.0.ok()?.object?;
             let (batch, base) = (&mut Batch::new(), state.digest(&key));
             twins.fast.accept_packed(batch, &key, (&new, Hlc(1)), base, now_ms, &|| true).then_some(())?;
-            twins
-                .general
-                .merge_put(&mut Batch::new(), &key, Object::decode(&new).unwrap(), Hlc(1), Siblings, None)
-                .unwrap();
-            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            twins.assert_same_after_merge(&key, Some(Object::decode(&new).unwrap()));
             counted.borrow_mut().extend(is_counter(state).then_some(at));
             Some(())
         };
@@ -498,9 +494,7 @@ fn the_delta_of_a_transaction_is_made_and_merged_without_decoding() {
             let merge = |base| twins.fast.merge_delta(&mut Batch::new(), &key, (base, &deltas[0]), now_ms);
             assert!(!merge(Digest(1)), "the base differs");
             merge(base.digest).then_some(())?;
-            let whole = Record::decode_whole(&new).unwrap();
-            twins.general.merge_put(&mut Batch::new(), &key, whole, Hlc(1), Siblings, None).unwrap();
-            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            twins.assert_same_after_merge(&key, Some(Record::decode_whole(&new).unwrap()));
             Some(())
         };
         let lines = ["set k a 2", "setex k b 3 c 4", "expire k a -", "del k a -", "incr k b -", "incr k a - c -"];
@@ -519,11 +513,8 @@ fn a_tombstone_is_stored_as_received_only_if_a_merge_has_the_same_result() {
         };
         let compare = |(held, copy): (_, Object)| {
             let (key, decoded) = (twins.holding(held), copy.clone().into_held());
-            let is_taken = twins.fast.merge_deletion(&mut Batch::new(), &key, (&decoded, &encoded(&copy)), Hlc(1));
-            if is_taken {
-                twins.general.merge_put(&mut Batch::new(), &key, copy, Hlc(1), Siblings, None).unwrap();
-            }
-            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            let is_taken = twins.fast.merge_deletion(&mut Batch::new(), &key, (&decoded, &copy.to_bytes()[..]), Hlc(1));
+            twins.assert_same_after_merge(&key, is_taken.then_some(copy));
             usize::from(is_taken)
         };
         states.iter().flat_map(|held| states.iter().map(move |state| (held, deleted(state)))).map(compare).sum()
@@ -533,8 +524,8 @@ fn a_tombstone_is_stored_as_received_only_if_a_merge_has_the_same_result() {
 proptest! {
     #[test]
     fn a_derived_sum_equals_the_sum_of_all_digests(states in states()) {
-        for (old, new) in states.iter().flat_map(|old| states.iter().map(move |new| (encoded(old), new))) {
-            let bytes = encoded(new);
+        for (old, new) in states.iter().flat_map(|old| states.iter().map(move |new| (old.to_bytes(), new))) {
+            let bytes = new.to_bytes();
             let (Some(old), Some(packed)) = (Packed::of(&old), Packed::of(&bytes)) else { continue };
             packed.derive_sum(&old);
             prop_assert_eq!(packed.sum(), new.has_members().then(|| new.digests()));
@@ -546,7 +537,7 @@ proptest! {
     fn bytes_accepted_as_packed_can_be_decoded(states in states(), flips in vec((0..200usize, 0..8u8), 8)) {
         let key = crate::replica::tests::key();
         for (state, (at, bit)) in states.iter().flat_map(|state| flips.iter().map(move |flip| (state, flip))) {
-            let mut bytes = encoded(state);
+            let mut bytes = state.to_bytes().to_vec();
             bytes.get_mut(*at).into_iter().for_each(|byte| *byte ^= 1 << bit);
             let Some(packed) = Packed::of(&bytes) else { continue };
             let (object, totals) = (Object::<Bytes>::decode(&bytes.clone().into()).unwrap(), packed.totals(&key));
