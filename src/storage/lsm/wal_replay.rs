@@ -4,7 +4,7 @@
 //! - [`replay`] yields records without gaps. It stops at the first damaged or missing record, unless the log continues
 //!   with the very next sequence number (a torn tail that a later incarnation appended to). Everything after a gap is
 //!   deleted, so that a later incarnation cannot mistake it for its own records.
-//! - A damaged record that was fsynced does not end the log if its keys can be [recovered](salvage). Neither
+//! - A damaged record that was fsynced does not end the log if its keys can be [recovered](Salvager::salvage). Neither
 //!   does a damaged segment header, or a damaged blob that an fsynced record refers to.
 //! - An I/O error is neither damage nor a gap: [`replay`] fails, and deletes nothing because of it.
 
@@ -88,19 +88,13 @@ pub(super) fn replay(
             remove(number)?;
             break;
         }
-        let mut bytes_elsewhere = 0;
-        let mut elsewhere = |value_ref: ValueRef, bytes: usize| {
-            bytes_elsewhere += bytes as u64;
-            value_files::read(folder, value_ref, bytes)
-        };
         if records.has_damaged_header {
             damage_log::record(&records.path, "its header is unreadable, but its records are intact");
             salvager.has_found_damage = true;
         }
-        let later = numbers.as_slice();
-        let mut checks = Checks { whole, base, salvager, next_segment: &|| first_sequence_of(folder, later) };
-        let (bytes, values) = read(&mut records, first, &mut found.next_sequence, &mut checks, &mut elsewhere, take)?;
-        let bytes = bytes + bytes_elsewhere;
+        let mut checks = Checks { folder, later: numbers.as_slice(), whole, base, salvager, value_bytes: 0 };
+        let (bytes, values) = read(&mut records, first, &mut found.next_sequence, &mut checks, take)?;
+        let bytes = bytes + checks.value_bytes;
         let reopened = reopened(folder, number).at(&records.path)?;
         take(Found::Segment(Segment { number, bytes, values, reopened }))?;
     }
@@ -155,11 +149,14 @@ fn header(segment: &[u8]) -> Option<(u8, u64)> {
 
 /// The checks that decide whether a record is replayed.
 struct Checks<'a> {
+    folder: &'a Path,
+    /// The segments after the one that is being read.
+    later: &'a [u64],
     whole: &'a dyn Fn(&Write) -> Result<bool, FileError>,
     base: &'a dyn Fn(&[u8]) -> Option<Bytes>,
     salvager: &'a mut Salvager,
-    /// The sequence number at which the next segment begins.
-    next_segment: &'a dyn Fn() -> Result<Option<u64>, FileError>,
+    /// The size of the value files that the segment's records have referred to.
+    value_bytes: u64,
 }
 
 impl Checks<'_> {
@@ -167,7 +164,7 @@ impl Checks<'_> {
     /// start found this record torn and continued without it.
     fn was_synced(&self, sequence: u64) -> Result<bool, FileError> {
         let is_synced = self.salvager.replayed < self.salvager.synced.number;
-        Ok(is_synced && (self.next_segment)()?.is_none_or(|first| first > sequence))
+        Ok(is_synced && first_sequence_of(self.folder, self.later)?.is_none_or(|first| first > sequence))
     }
 }
 
@@ -178,7 +175,6 @@ fn read(
     first: u64,
     next_sequence: &mut u64,
     checks: &mut Checks<'_>,
-    elsewhere: &mut dyn FnMut(ValueRef, usize) -> Result<Option<Bytes>, FileError>,
     take: &mut dyn FnMut(Found) -> Result<(), FileError>,
 ) -> Result<(u64, Vec<u64>), FileError> {
     let (mut at, mut sequence, mut values) = (HEADER_BYTES as u64, first, Vec::new());
@@ -188,7 +184,7 @@ fn read(
             Some(record) if sequence != *next_sequence => (record.len(), None),
             Some(record) => {
                 let bytes = record.len();
-                let Some((writes, numbers)) = writes_of(record, checks, elsewhere)? else { break };
+                let Some((writes, numbers)) = writes_of(record, checks)? else { break };
                 if !has_blobs(&writes, sequence, &records.path, checks)? {
                     break;
                 }
@@ -221,14 +217,11 @@ fn read(
 }
 
 /// The writes of a record and the numbers of its value files; `None` if one of those files is missing or damaged.
-fn writes_of(
-    record: &[u8],
-    checks: &mut Checks<'_>,
-    elsewhere: &mut dyn FnMut(ValueRef, usize) -> Result<Option<Bytes>, FileError>,
-) -> Result<Option<Writes>, FileError> {
+fn writes_of(record: &[u8], checks: &mut Checks<'_>) -> Result<Option<Writes>, FileError> {
     let mut failure = None;
-    let mut read = |value_ref, bytes| {
-        elsewhere(value_ref, bytes).unwrap_or_else(|error| {
+    let mut read = |value_ref: ValueRef, bytes: usize| {
+        checks.value_bytes += bytes as u64;
+        value_files::read(checks.folder, value_ref, bytes).unwrap_or_else(|error| {
             failure = Some(error);
             None
         })
@@ -387,57 +380,40 @@ impl Salvager {
         }
     }
 
-    /// The writes to replay instead of a damaged record; `None` if its keys are unknown.
+    /// Finds out which keys a damaged record changed, so that the replay loses only their slots instead of the rest of
+    /// the log. The record's checksum has failed, so no value in it is trusted. Its keys can be checked on their own,
+    /// because a storage key starts with the hash of the user's key.
+    ///
+    /// Returns the writes to replay instead: removals of the record's objects, so that their older versions stay hidden.
+    /// Returns `None` if the damage has hit the record's structure, so that its keys are unknown.
     fn salvage(&mut self, record: &[u8]) -> Option<Vec<Write>> {
-        let Salvaged { writes, lost } = salvage(record, &self.synced.encode())?;
+        let (found, _) =
+            wal_record::writes(record, &mut |_, _| None, &mut |_, _| None).filter(|(found, _)| !found.is_empty())?;
+        let (mut writes, mut lost) = (vec![Write::put(Keyspace::Meta, HINTS_LOST_KEY, [])], Vec::new());
+        let mut damaged_keys = 0;
+        for write in found {
+            let key = StorageKey::from_bytes(Bytes::copy_from_slice(write.key()));
+            let tokens = key.map(|key| (key.token(), Token::of(key.user_key())));
+            match (write.space, tokens) {
+                // A key whose token matches its hash belongs to an object, regardless of the keyspace byte.
+                (_, Some((stored, computed))) if stored == computed => {
+                    writes.push(Write::remove(Keyspace::Objects, write.key()));
+                    lost.push(only(stored));
+                }
+                // Either the stored token or the user's key is damaged. Unless both are, one of the two tokens gives the
+                // right slot.
+                (Keyspace::Objects, Some((stored, computed))) if damaged_keys == 0 => {
+                    damaged_keys += 1;
+                    lost.extend([only(stored), only(computed)]);
+                }
+                (Keyspace::Objects, _) => return None,
+                (Keyspace::Meta, _) if write == self.synced.write() => writes.push(write),
+                (Keyspace::Meta | Keyspace::Hints, _) => {}
+            }
+        }
         self.damage.lost.extend(lost);
         Some(writes)
     }
-}
-
-/// What replaces a damaged record.
-#[derive(Debug, PartialEq, Eq)]
-struct Salvaged {
-    /// Removals of the record's objects, so that their older versions stay hidden.
-    writes: Vec<Write>,
-    /// The slots of those objects.
-    lost: Vec<Slots>,
-}
-
-/// Finds out which keys a damaged record changed, so that the replay loses only their slots instead of the rest of the
-/// log. The record's checksum has failed, so no value in it is trusted. Its keys can be checked on their own, because a
-/// storage key starts with the hash of the user's key.
-///
-/// Returns `None` if the damage has hit the record's structure, so that its keys are unknown. `synced_id` is the
-/// encoded id of the last commit that is known to be fsynced.
-fn salvage(record: &[u8], synced_id: &[u8]) -> Option<Salvaged> {
-    let (found, _) =
-        wal_record::writes(record, &mut |_, _| None, &mut |_, _| None).filter(|(found, _)| !found.is_empty())?;
-    let mut salvaged = Salvaged { writes: vec![Write::put(Keyspace::Meta, HINTS_LOST_KEY, [])], lost: Vec::new() };
-    let mut damaged_keys = 0;
-    for write in found {
-        let key = StorageKey::from_bytes(Bytes::copy_from_slice(write.key()));
-        let tokens = key.map(|key| (key.token(), Token::of(key.user_key())));
-        match (write.space, tokens) {
-            // A key whose token matches its hash belongs to an object, regardless of the keyspace byte.
-            (_, Some((stored, computed))) if stored == computed => {
-                salvaged.writes.push(Write::remove(Keyspace::Objects, write.key()));
-                salvaged.lost.push(only(stored));
-            }
-            // Either the stored token or the user's key is damaged. Unless both are, one of the two tokens gives the
-            // right slot.
-            (Keyspace::Objects, Some((stored, computed))) if damaged_keys == 0 => {
-                damaged_keys += 1;
-                salvaged.lost.extend([only(stored), only(computed)]);
-            }
-            (Keyspace::Objects, _) => return None,
-            (Keyspace::Meta, _) if write.key() == COMMIT_ID_KEY && write.value() == Some(synced_id) => {
-                salvaged.writes.push(write);
-            }
-            (Keyspace::Meta | Keyspace::Hints, _) => {}
-        }
-    }
-    Some(salvaged)
 }
 
 fn only(token: Token) -> Slots {
@@ -458,8 +434,9 @@ mod tests {
         for bit in 0..record.len() * 8 {
             let mut damaged = record.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            let Some(Salvaged { writes, lost }) = salvage(&damaged, &[]) else { continue };
-            assert!(keys.iter().all(|key| lost.contains(&only(key.token()))), "bit {bit}");
+            let mut salvager = Salvager::default();
+            let Some(writes) = salvager.salvage(&damaged) else { continue };
+            assert!(keys.iter().all(|key| salvager.damage.lost.contains(&only(key.token()))), "bit {bit}");
             assert!(writes.iter().all(|write| write.space != Keyspace::Objects || write.value().is_none()));
             salvaged += 1;
         }
