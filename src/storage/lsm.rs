@@ -254,7 +254,7 @@ impl DiskEngine {
 
     /// Checks the records of the log that are not flushed yet. Returns the number of bytes read.
     fn check_log(&self) -> Result<u64, StorageError> {
-        let folder = self.state.log_folder();
+        let folder = &self.state.log_folder;
         let needed_from = self.state.needed_from();
         let flushed = self.state.tables.get(Keyspace::Meta, &FLUSHED_KEY)?;
         let flushed = flushed.and_then(|bytes| bytes[..].try_into().ok()).map_or(0, u64::from_be_bytes);
@@ -311,7 +311,7 @@ impl Reading<'_> {
             Found::Commit(writes) => {
                 self.last += 1;
                 // The log of an older release may contain large values.
-                let apart = self.state.blobs.put_blob(&writes).at(self.state.blobs.folder())?;
+                let apart = self.state.blobs.put_blob(&writes).at(&self.state.blobs.folder)?;
                 self.state.apply(apart.as_ref().map_or(&writes, |(writes, _)| writes));
                 return Ok(());
             }
@@ -319,7 +319,7 @@ impl Reading<'_> {
         self.bytes += segment.bytes;
         self.state.begin_segment(segment.number);
         self.state.values.found(segment.number, segment.values);
-        let values = self.state.values.reopened(&[segment.number]).at(self.state.log_folder())?;
+        let values = self.state.values.reopened(&[segment.number]).at(&self.state.log_folder)?;
         self.unsynced.extend(values.into_iter().map(|value| (segment.number, value)));
         self.unsynced.push(segment.reopened);
         if self.state.is_full(self.bytes) {
@@ -388,16 +388,16 @@ impl Engine for DiskEngine {
     }
 
     fn steer_compaction(&self, is_paused: bool, bytes_per_s: u64) {
-        self.state.tables.objects().steer(is_paused, bytes_per_s);
+        self.state.tables.objects.steer(is_paused, bytes_per_s);
     }
 
     fn compact_all(&self) {
-        self.state.tables.objects().compact_all();
+        self.state.tables.objects.compact_all();
         self.state.derived.compact_all();
     }
 
     fn background(&self) -> Background {
-        Background { record_bytes: self.state.memtable.bytes(), ..self.state.tables.objects().background() }
+        Background { record_bytes: self.state.memtable.bytes(), ..self.state.tables.objects.background() }
     }
 
     fn sync(&self) -> Result<(), StorageError> {
@@ -504,13 +504,13 @@ impl Engine for DiskEngine {
 
     fn has_damage(&self) -> bool {
         let tables = &self.state.tables;
-        tables.objects().has_damage() || tables.is_suspect() || self.is_log_damaged.load(Ordering::Relaxed)
+        tables.objects.has_damage() || tables.is_suspect() || self.is_log_damaged.load(Ordering::Relaxed)
     }
 
     fn repair(&self, report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
         let tables = &self.state.tables;
         let objects = tables
-            .objects()
+            .objects
             .repair(&mut |slots, discard| report(slots, &mut || discard().inspect(|()| self.state.forget_cached())));
         if tables.is_suspect() {
             tables.set_suspect(false);
@@ -524,19 +524,19 @@ impl Engine for DiskEngine {
     }
 
     fn table_ids(&self) -> Vec<u64> {
-        self.state.tables.objects().ids()
+        self.state.tables.objects.ids()
     }
 
     fn check_table(&self, id: u64) -> Result<Option<TableCheck>, StorageError> {
-        self.state.tables.objects().check(id).map_err(StorageError::read)
+        self.state.tables.objects.check(id).map_err(StorageError::read)
     }
 
     fn mark_table_damaged(&self, id: u64) {
-        self.state.tables.objects().mark_damaged(id);
+        self.state.tables.objects.mark_damaged(id);
     }
 
     fn check_log_and_metadata(&self) -> Result<u64, StorageError> {
-        let (tables, log_folder) = (&self.state.tables, self.state.log_folder());
+        let (tables, log_folder) = (&self.state.tables, &self.state.log_folder);
         if tables.damaged_table(Keyspace::Hints)?.or(tables.damaged_table(Keyspace::Meta)?).is_some() {
             tables.set_suspect(true);
         }
@@ -564,7 +564,7 @@ impl Engine for DiskEngine {
     }
 
     fn retained_bytes(&self) -> u64 {
-        self.state.tables.objects().obsolete_bytes() + self.state.blobs.postponed_bytes()
+        self.state.tables.objects.obsolete_bytes() + self.state.blobs.postponed_bytes()
     }
 }
 

@@ -121,7 +121,7 @@ struct Postponed {
 
 /// The blob files of an engine.
 pub(super) struct Blobs {
-    folder: PathBuf,
+    pub(super) folder: PathBuf,
     next: AtomicU64,
     slow_reads: SlowReads,
     active: Mutex<Option<ActiveFile>>,
@@ -185,10 +185,6 @@ impl Blobs {
         let pin = Arc::new(BlobPin { files_below: self.next.load(Ordering::Relaxed) });
         self.pins.lock().push((Arc::downgrade(&pin), Postponed::default()));
         pin
-    }
-
-    pub(super) fn folder(&self) -> &Path {
-        &self.folder
     }
 
     /// Returns the disk space that the files use.

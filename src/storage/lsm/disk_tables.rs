@@ -66,7 +66,7 @@ pub(super) struct DiskTables {
     database: Database,
     hints: Views,
     meta: Views,
-    objects: Arc<SsTables>,
+    pub(super) objects: Arc<SsTables>,
     /// A copy of the entries under [`ESSENTIAL_KEYS`], for [`DiskTables::reset`]. Locked while hints or metadata are
     /// ingested.
     essential: Mutex<BTreeMap<Bytes, Bytes>>,
@@ -163,10 +163,6 @@ impl DiskTables {
         views.keyspace.tree.drop_range::<Vec<u8>, _>(..=last).map_err(StorageError::write)?;
         views.renew();
         Ok(())
-    }
-
-    pub(super) fn objects(&self) -> &SsTables {
-        &self.objects
     }
 
     /// The tables of hints or metadata, or `None` for objects.
@@ -426,7 +422,7 @@ mod tests {
         drop((objects, meta, database));
         for _ in 0..2 {
             let tables = DiskTables::open(folder.path(), SETTINGS).unwrap();
-            assert_eq!(pairs(tables.objects().snapshot().range(&[], None)), there);
+            assert_eq!(pairs(tables.objects.snapshot().range(&[], None)), there);
             assert!(!tables.database.keyspace_exists(Keyspace::Objects.name()));
         }
         std::fs::remove_file(folder.path().join(OBJECTS_FOLDER).join("manifest")).unwrap();

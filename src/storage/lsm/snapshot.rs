@@ -29,7 +29,7 @@ impl DiskSnapshot {
     pub(super) fn of(state: &Arc<EngineState>) -> DiskSnapshot {
         let unflushed = state.memtable.snapshot();
         // The tables come second, so that they include any record that has just been flushed.
-        let tables = state.tables.objects().snapshot();
+        let tables = state.tables.objects.snapshot();
         DiskSnapshot { state: Arc::downgrade(state), unflushed, tables, _blobs: state.blobs.pin() }
     }
 

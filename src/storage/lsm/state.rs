@@ -4,7 +4,7 @@
 mod flush;
 
 use std::collections::{BTreeSet, VecDeque};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -51,7 +51,7 @@ const MISPLACED_MAX: usize = 1024;
 pub(super) struct EngineState {
     pub(super) tables: DiskTables,
     pub(super) derived: DerivedTables,
-    log_folder: PathBuf,
+    pub(super) log_folder: PathBuf,
     memtable_bytes: u64,
     /// The memtable for objects.
     pub(super) memtable: Memtable,
@@ -126,7 +126,7 @@ impl EngineState {
         settings: &DiskSettings,
     ) -> EngineState {
         let memtable = Memtable::new(settings.record_bytes, settings.memtable_bytes);
-        memtable.lend(tables.objects().borrowed_bytes());
+        memtable.lend(tables.objects.borrowed_bytes());
         let state = EngineState {
             tables,
             derived,
@@ -219,10 +219,6 @@ impl EngineState {
         self.memtable.forget_clean();
     }
 
-    pub(super) fn log_folder(&self) -> &Path {
-        &self.log_folder
-    }
-
     /// Iterates over the unflushed objects in key order.
     pub(super) fn unflushed(&self) -> impl Iterator<Item = KeyValue> {
         self.memtable.of_table(u32::MAX, 1).flatten()
@@ -259,7 +255,7 @@ impl EngineState {
             let page = self.memtable.page(&from, to, u32::MAX);
             let entries = page.entries.iter().map(|entry| (entry.key(), entry.value()));
             // Take this snapshot after reading the memtable, so that it includes any entry flushed in the meantime.
-            let tables = self.tables.objects().snapshot();
+            let tables = self.tables.objects.snapshot();
             let tables = tables.range(&from, page.next.as_deref().or(to));
             let mut see = |key: &[u8], record: &[u8]| {
                 if is_misplaced(record) {

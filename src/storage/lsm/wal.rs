@@ -69,7 +69,7 @@ pub(super) type Unsynced = (u64, Arc<File>);
 
 /// An empty segment whose directory entry is already durable.
 pub(super) struct PreallocatedSegment {
-    number: u64,
+    pub(super) number: u64,
     file: File,
 }
 
@@ -81,28 +81,18 @@ impl PreallocatedSegment {
 
     /// Creates `count` segments with ascending numbers, using one fsync.
     fn make(folder: &Path, mut number: u64, count: usize) -> io::Result<Vec<PreallocatedSegment>> {
-        if count == 0 {
-            return Ok(Vec::new());
-        }
-        let made = (0..count).map(|_| PreallocatedSegment::create(folder, &mut number)).collect::<io::Result<_>>()?;
-        File::open(folder)?.sync_all()?;
-        Ok(made)
-    }
-
-    pub(super) fn number(&self) -> u64 {
-        self.number
-    }
-
-    /// Creates the file, and advances `number` past it.
-    fn create(folder: &Path, number: &mut u64) -> io::Result<PreallocatedSegment> {
-        loop {
-            let own = *number;
-            *number += 1;
-            match File::options().create_new(true).write(true).open(path(folder, own)) {
+        let mut made = Vec::new();
+        while made.len() < count {
+            match File::options().create_new(true).write(true).open(path(folder, number)) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                made => return Ok(PreallocatedSegment { number: own, file: made? }),
+                file => made.push(PreallocatedSegment { number, file: file? }),
             }
+            number += 1;
         }
+        if count > 0 {
+            checksummed_file::sync_dir(folder)?;
+        }
+        Ok(made)
     }
 }
 
@@ -134,7 +124,7 @@ impl PreallocatedSegments {
         let missing = AHEAD.saturating_sub(self.ready.lock().len());
         // An error can be ignored, because `take` then creates a segment itself and reports any failure.
         if let Ok(made) = PreallocatedSegment::make(&self.folder, *newest + 1, missing) {
-            *newest = made.last().map_or(*newest, PreallocatedSegment::number);
+            *newest = made.last().map_or(*newest, |spare| spare.number);
             self.ready.lock().extend(made);
         }
     }
@@ -150,7 +140,7 @@ impl PreallocatedSegments {
             return Ok(spare);
         }
         let spare = PreallocatedSegment::make_one(&self.folder, *newest + 1)?;
-        *newest = spare.number();
+        *newest = spare.number;
         Ok(spare)
     }
 }
@@ -521,7 +511,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let preallocated = PreallocatedSegments::new(folder.path().to_owned());
         preallocated.continue_after(7);
-        let take = |count: usize| (0..count).map(|_| preallocated.take().unwrap().number()).collect::<Vec<_>>();
+        let take = |count: usize| (0..count).map(|_| preallocated.take().unwrap().number).collect::<Vec<_>>();
         assert_eq!(take(2), [8, 9]);
         preallocated.fill();
         preallocated.fill();

@@ -20,12 +20,12 @@ const RECORD_BYTES: usize = 1 << 20;
 pub(super) fn rewrite(log: &mut Wal, state: &EngineState) -> io::Result<()> {
     let outdated = log.skip();
     let mut rewriting = Rewriting { log, state, segments: Vec::new(), writes: Vec::new(), bytes: 0 };
-    let written = rewriting.run().and_then(|()| wal::outdate(state.log_folder(), outdated));
+    let written = rewriting.run().and_then(|()| wal::outdate(&state.log_folder, outdated));
     let segments = rewriting.segments;
     match written {
         Ok(()) => segments.into_iter().for_each(|segment| state.begin_segment(segment)),
         // Delete the partial output, so that retries do not fill the disk further.
-        Err(_) => segments.iter().for_each(|segment| drop(wal::delete(state.log_folder(), &[*segment]))),
+        Err(_) => segments.iter().for_each(|segment| drop(wal::delete(&state.log_folder, &[*segment]))),
     }
     written
 }
@@ -69,7 +69,7 @@ impl Rewriting<'_> {
 
     fn begin_segment(&mut self) -> io::Result<()> {
         let spare = self.state.preallocated.take()?;
-        self.segments.push(spare.number());
+        self.segments.push(spare.number);
         self.log.rotate(spare, 0).map(|dropped| self.state.defer_close(dropped))
     }
 

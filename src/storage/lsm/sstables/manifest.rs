@@ -38,13 +38,13 @@ pub(in crate::storage) fn has_manifest(folder: &Path) -> Result<bool, FileError>
 
 /// Makes a version durable.
 pub(super) fn write(folder: &TableFolder, version: &Version) -> Result<(), FileError> {
-    checksummed_file::write(folder.path(), NAME, &encode(version, folder))
+    checksummed_file::write(&folder.path, NAME, &encode(version, folder))
 }
 
 /// Reads the version that was written last and opens its tables; `None` if there is no manifest.
 pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, OpenError> {
-    let path = folder.path().join(NAME);
-    let bytes = match checksummed_file::read(folder.path(), NAME) {
+    let path = folder.path.join(NAME);
+    let bytes = match checksummed_file::read(&folder.path, NAME) {
         Ok(Some(bytes)) => bytes,
         Ok(None) => return Ok(None),
         Err(FileError::Damaged { .. }) => return Err(OpenError::corrupt(&path, "its checksum is wrong")),
@@ -71,7 +71,7 @@ pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, OpenError> {
     reader.finish().map_err(malformed)?;
     let version = Version { partitions };
     // A table that had to be copied has a new id, and the damaged file is about to be removed.
-    if tables.iter().any(|(id, table)| *id != table.facts().id) {
+    if tables.iter().any(|(id, table)| *id != table.facts.id) {
         write(folder, &version)?;
     }
     Ok(Some(version))
@@ -89,7 +89,7 @@ fn encode(version: &Version, folder: &TableFolder) -> Vec<u8> {
     put_u64(&mut out, folder.next_id());
     let tables = version.tables();
     put_count(&mut out, tables.len());
-    for Facts { id, checksum, sequence_base } in tables.values().map(|table| table.facts()) {
+    for Facts { id, checksum, sequence_base } in tables.values().map(|table| table.facts) {
         [id, checksum as u64, (checksum >> 64) as u64, sequence_base].iter().for_each(|part| put_u64(&mut out, *part));
     }
     put_count(&mut out, version.partitions.len());
@@ -99,7 +99,7 @@ fn encode(version: &Version, folder: &TableFolder) -> Vec<u8> {
         for Run { tables, size } in &partition.runs {
             [size.bytes, size.entries, size.removed].iter().for_each(|part| put_u64(&mut out, *part));
             put_count(&mut out, tables.len());
-            tables.iter().for_each(|table| put_u64(&mut out, table.facts().id));
+            tables.iter().for_each(|table| put_u64(&mut out, table.facts.id));
         }
     }
     out

@@ -25,7 +25,7 @@ use crate::storage::lsm::table_errors::{is_corruption, read_error};
 impl SsTables {
     /// Returns whether a table is waiting for [`SsTables::repair`].
     pub(in crate::storage) fn has_damage(&self) -> bool {
-        !self.folder.damaged().ids().is_empty()
+        !self.folder.damaged.ids().is_empty()
     }
 
     /// Schedules the repair of a table that failed its [`TableCheck`].
@@ -49,13 +49,13 @@ impl SsTables {
     /// each table is replaced.
     pub(in crate::storage) fn repair(&self, report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
         let mut result = Ok(());
-        for id in self.folder.damaged().ids() {
+        for id in self.folder.damaged.ids() {
             self.is_repair_waiting.store(true, Ordering::Relaxed);
             let _no_merge = self.merging.lock();
             self.is_repair_waiting.store(false, Ordering::Relaxed);
             // A failure may come from damage in an older table, which is then repaired first.
             match self.replace(id, report) {
-                Ok(()) => self.folder.damaged().remove(id),
+                Ok(()) => self.folder.damaged.remove(id),
                 Err(error) => result = Err(error),
             }
         }

@@ -61,9 +61,16 @@ impl Tier {
 pub(in crate::storage) struct SsTable {
     table: Table,
     path: PathBuf,
-    facts: Facts,
+    pub(super) facts: Facts,
     damaged: DamagedTables,
-    _filter: FilterMemory,
+    /// The memory of all Bloom filters, which includes this table's for as long as it is open.
+    filter_bytes: Arc<AtomicU64>,
+}
+
+impl Drop for SsTable {
+    fn drop(&mut self) {
+        self.filter_bytes.fetch_sub(self.table.pinned_filter_size() as u64, Ordering::Relaxed);
+    }
 }
 
 /// The ids of the tables that have failed a checksum and wait to be replaced.
@@ -93,25 +100,6 @@ impl DamagedTables {
     }
 }
 
-/// A guard that adds the memory of one table's Bloom filter to the total for as long as the table is open.
-struct FilterMemory {
-    bytes: u64,
-    all: Arc<AtomicU64>,
-}
-
-impl FilterMemory {
-    fn count(bytes: u64, all: &Arc<AtomicU64>) -> FilterMemory {
-        all.fetch_add(bytes, Ordering::Relaxed);
-        FilterMemory { bytes, all: all.clone() }
-    }
-}
-
-impl Drop for FilterMemory {
-    fn drop(&mut self) {
-        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
 /// A table's entry in the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Facts {
@@ -123,7 +111,7 @@ pub(super) struct Facts {
 
 /// The directory of the tables, and their shared caches.
 pub(super) struct TableFolder {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     cache: Arc<Cache>,
     merge_cache: Arc<Cache>,
     descriptors: Arc<DescriptorTable>,
@@ -131,7 +119,7 @@ pub(super) struct TableFolder {
     filter_bytes: Arc<AtomicU64>,
     filter_bytes_max: u64,
     pub(super) dictionaries: Arc<Dictionaries>,
-    damaged: DamagedTables,
+    pub(super) damaged: DamagedTables,
 }
 
 impl TableFolder {
@@ -149,14 +137,6 @@ impl TableFolder {
             dictionaries: Arc::default(),
             damaged: DamagedTables::default(),
         }
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    pub(super) fn damaged(&self) -> &DamagedTables {
-        &self.damaged
     }
 
     /// Ensures that new tables get ids greater than `id`.
@@ -182,8 +162,8 @@ impl TableFolder {
         let path = self.table_path(facts.id);
         let descriptors = Some(self.descriptors.clone());
         let table = recover(&path, facts, self.cache.clone(), descriptors, true)?;
-        let filter = FilterMemory::count(table.pinned_filter_size() as u64, &self.filter_bytes);
-        Ok(SsTable { table, path, facts, damaged: self.damaged.clone(), _filter: filter })
+        self.filter_bytes.fetch_add(table.pinned_filter_size() as u64, Ordering::Relaxed);
+        Ok(SsTable { table, path, facts, damaged: self.damaged.clone(), filter_bytes: self.filter_bytes.clone() })
     }
 
     /// Opens a table like [`TableFolder::open`], and distinguishes a corrupted file from an I/O error.
@@ -312,10 +292,6 @@ fn entry(item: Result<InternalValue, lsm_tree::Error>) -> Result<Entry, lsm_tree
 }
 
 impl SsTable {
-    pub(super) fn facts(&self) -> Facts {
-        self.facts
-    }
-
     /// The smallest key.
     pub(super) fn first(&self) -> &[u8] {
         self.table.metadata.key_range.min()

@@ -96,7 +96,7 @@ impl SsTables {
             TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.filter_bytes, settings.open_files);
         let Some(version) = manifest::read(&folder)? else { return Ok(None) };
         let tables = version.tables();
-        folder.remove_others(|id| tables.contains_key(&id)).at(folder.path())?;
+        folder.remove_others(|id| tables.contains_key(&id)).at(&folder.path)?;
         Ok(Some(SsTables::new(folder, settings, version)))
     }
 
@@ -110,7 +110,7 @@ impl SsTables {
         let folder =
             TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.filter_bytes, settings.open_files);
         // An interrupted attempt may have left tables behind.
-        folder.remove_others(|_| false).at(folder.path())?;
+        folder.remove_others(|_| false).at(&folder.path)?;
         let mut partition = Partition { from: Bytes::new(), runs: Vec::new() };
         for run in runs {
             let tables: Vec<Arc<SsTable>> =

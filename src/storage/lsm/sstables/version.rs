@@ -126,14 +126,14 @@ impl Version {
     /// All tables, each once.
     pub(super) fn tables(&self) -> HashMap<u64, Arc<SsTable>> {
         let runs = self.partitions.iter().flat_map(|partition| &partition.runs);
-        runs.flat_map(|run| run.tables.iter()).map(|table| (table.facts().id, table.clone())).collect()
+        runs.flat_map(|run| run.tables.iter()).map(|table| (table.facts.id, table.clone())).collect()
     }
 
     /// Estimates the bytes that partitions have merged away, but whose table stays because another partition lists it.
     pub(super) fn pinned_bytes(&self) -> u64 {
         let mut listed = HashMap::<u64, (&SsTable, usize)>::new();
         for table in self.partitions.iter().flat_map(|partition| &partition.runs).flat_map(|run| run.tables.iter()) {
-            listed.entry(table.facts().id).or_insert((table, 0)).1 += 1;
+            listed.entry(table.facts.id).or_insert((table, 0)).1 += 1;
         }
         let pinned = |(table, lists): (&SsTable, usize)| {
             let spans = self.partition_of(table.last()) - self.partition_of(table.first()) + 1;
@@ -180,7 +180,7 @@ impl Version {
     pub(super) fn with_replaced(&self, id: u64, copy: &[Arc<SsTable>]) -> Version {
         let replace = |(at, partition): (usize, &Arc<Partition>)| {
             let runs = partition.runs.iter().filter_map(|run| {
-                let Some(damaged) = run.tables.iter().position(|table| table.facts().id == id) else {
+                let Some(damaged) = run.tables.iter().position(|table| table.facts.id == id) else {
                     return Some(run.clone());
                 };
                 let tables = [&run.tables[..damaged], copy, &run.tables[damaged + 1..]].concat();

@@ -64,7 +64,7 @@ impl EngineState {
             if self.closing.load(Ordering::Acquire) {
                 return None;
             }
-            let deferred = self.tables.objects().is_behind();
+            let deferred = self.tables.objects.is_behind();
             let oldest = self.memory.read().full.front().cloned();
             if oldest.is_some() {
                 // Waiting for compaction counts towards the duration of the flush.
@@ -141,7 +141,7 @@ impl EngineState {
                 self.memtable.of_table(full.number, threads_for(self.memtable.bytes().min(self.memtable_bytes)));
             // Compression takes two thirds of a flush, so one that has fallen behind leaves it to compaction.
             let compresses = self.memory.read().full.len() == 1;
-            self.tables.objects().ingest_in_parallel(parts, |entry| (entry.key(), entry.value()), compresses)
+            self.tables.objects.ingest_in_parallel(parts, |entry| (entry.key(), entry.value()), compresses)
         };
         if !self.save_checkpoint(full)
             || !self.keep_trying(|| self.derived.spill(&notes))
@@ -158,7 +158,7 @@ impl EngineState {
         }
         let forgotten = self.memory.write().full.pop_front();
         drop(forgotten);
-        self.memtable.lend(self.tables.objects().borrowed_bytes());
+        self.memtable.lend(self.tables.objects.borrowed_bytes());
         self.memtable.mark_flushed(full.number);
         self.wake();
         wal::delete(&self.log_folder, &full.segments).map_err(|error| error.to_string())?;
