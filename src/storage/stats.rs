@@ -18,8 +18,6 @@ pub struct StoreStats {
     pub submissions: u64,
     /// Engine commits.
     pub commits: u64,
-    /// Keys written by all commits.
-    pub writes: u64,
     /// Keys in the last commit.
     pub commit_keys_last: u64,
     /// Keys in the largest commit.
@@ -74,7 +72,6 @@ pub(super) struct Counters {
     pub sync_failures: AtomicU64,
     pub durable_number: AtomicU64,
     commits: AtomicU64,
-    writes: AtomicU64,
     commit_keys_last: AtomicU64,
     commit_keys_most: AtomicU64,
     syncs: AtomicU64,
@@ -82,11 +79,11 @@ pub(super) struct Counters {
     /// The duration of the longest fsync since this value was last taken.
     pub sync_most_us: AtomicU64,
     number: AtomicU64,
-    disk_bytes: AtomicU64,
+    pub disk_bytes: AtomicU64,
     /// The net change in hints since the store was opened, plus the initial count once it is known.
     hints: AtomicU64,
     hints_found: Mutex<bool>,
-    recoveries: AtomicU64,
+    pub recoveries: AtomicU64,
 }
 
 impl Counters {
@@ -107,7 +104,6 @@ impl Counters {
             queued_bytes: read(&self.queued_bytes),
             submissions: read(&self.submissions),
             commits: read(&self.commits),
-            writes: read(&self.writes),
             commit_keys_last: read(&self.commit_keys_last),
             commit_keys_most: read(&self.commit_keys_most),
             failures: read(&self.failures),
@@ -121,10 +117,6 @@ impl Counters {
             recoveries: read(&self.recoveries),
             ..StoreStats::default()
         }
-    }
-
-    pub(super) fn note_disk_bytes(&self, bytes: u64) {
-        self.disk_bytes.store(bytes, Ordering::Release);
     }
 
     /// Updates the hint count in one step, so that readers see no intermediate value.
@@ -147,14 +139,9 @@ impl Counters {
         }
     }
 
-    pub(super) fn recovered(&self) {
-        self.recoveries.fetch_add(1, Ordering::Relaxed);
-    }
-
     pub(super) fn committed(&self, number: u64, keys: u64) {
         self.number.store(number, Ordering::Release);
         self.commits.fetch_add(1, Ordering::Relaxed);
-        self.writes.fetch_add(keys, Ordering::Relaxed);
         self.commit_keys_last.store(keys, Ordering::Relaxed);
         self.commit_keys_most.fetch_max(keys, Ordering::Relaxed);
     }

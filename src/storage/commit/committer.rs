@@ -93,7 +93,7 @@ impl Committer {
     fn may_commit_inline(&self, group_commit: &GroupCommit, fsync: Fsync) -> bool {
         group_commit.is_undisturbed()
             && self.shared.engine.can_commit_inline()
-            && (fsync != Fsync::Always || self.io_worker.has_threads())
+            && (fsync != Fsync::Always || self.io_worker.has_threads)
     }
 
     /// Accepts a batch. `done` is called with its outcome.

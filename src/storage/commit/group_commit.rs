@@ -151,7 +151,7 @@ impl GroupCommit {
         for Submission { parts, done, .. } in group.extract_if(.., waits) {
             shared.meta.end(&parts.meta);
             let since = *now.get_or_insert_with(Instant::now);
-            let least_ms = parts.fsync_delay_ms.filter(|_| self.io_worker.has_threads());
+            let least_ms = parts.fsync_delay_ms.filter(|_| self.io_worker.has_threads);
             let due = least_ms.map_or(since, |ms| since + self.sync_delay.max(Duration::from_millis(ms.into())));
             self.waiters.0.push_back(Waiter { number: committed.number, bytes: parts.bytes, since, due, done });
         }
@@ -286,7 +286,7 @@ impl GroupCommit {
     /// Starts an fsync of all commits. None may be running. Its failure is reported to the waiting batches.
     fn start_fsync(&mut self, shared: &Shared, starter: Starter) {
         // With `always`, the commit thread has nothing else to do, and saves two thread switches.
-        if !self.io_worker.has_threads() || (starter == Starter::CommitThread && shared.fsync() == Fsync::Always) {
+        if !self.io_worker.has_threads || (starter == Starter::CommitThread && shared.fsync() == Fsync::Always) {
             let _ = self.fsync_here(shared, starter);
         } else if let Ok(task) = self.prepare_fsync(shared, starter) {
             self.running = Some(task);

@@ -97,7 +97,8 @@ pub(super) enum Next {
 /// The work queue of the I/O threads.
 #[derive(Default)]
 pub(super) struct IoWorker {
-    has_threads: bool,
+    /// Whether tasks run on background threads instead of the caller's.
+    pub has_threads: bool,
     /// The number of submissions that the worker holds. Submitters check it before they take the lock.
     waiting: AtomicUsize,
     /// How many of those change metadata.
@@ -133,11 +134,6 @@ impl IoWorker {
     /// Creates a worker. With `has_threads`, [`THREADS`] threads must run jobs until [`IoWorker::next`] returns `None`.
     pub(super) fn new(has_threads: bool) -> IoWorker {
         IoWorker { has_threads, ..IoWorker::default() }
-    }
-
-    /// Whether tasks run on background threads instead of the caller's.
-    pub(super) fn has_threads(&self) -> bool {
-        self.has_threads
     }
 
     /// Hands an fsync to the threads. The previous one's result must have been taken.

@@ -274,10 +274,8 @@ impl PendingWrites {
     /// Removes an entry unless it has a newer version. Versions are unique within a stripe.
     pub(super) fn remove(&self, version: Version) {
         let mut entries = self.stripe(version.hash).entries.lock();
-        let removed = match entries.entries.find_entry(version.hash, |entry| entry.version == version.version) {
-            Ok(entry) => Some(entry.remove().0),
-            Err(_) => None,
-        };
+        let found = entries.entries.find_entry(version.hash, |entry| entry.version == version.version);
+        let removed = found.ok().map(|entry| entry.remove().0);
         // Free the entry outside the lock.
         drop(entries);
         drop(removed);

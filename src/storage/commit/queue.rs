@@ -64,14 +64,14 @@ impl Parts {
     }
 
     /// Adds an object. `bytes` is the size of its key and value.
-    pub(super) fn touch(&mut self, entry_id: EntryId, bytes: usize) {
+    pub(super) fn touch(&mut self, bytes: usize, entry_id: EntryId) {
         self.bytes += OVERHEAD_BYTES + bytes as u64;
         self.largest_bytes = self.largest_bytes.max(bytes);
         self.touched.push(entry_id);
     }
 
     /// Makes the batch wait until another batch's object, of size `bytes`, is committed.
-    pub(super) fn wait_for(&mut self, entry_id: EntryId, bytes: usize) {
+    pub(super) fn wait_for(&mut self, bytes: usize, entry_id: EntryId) {
         self.bytes += bytes as u64;
         self.touched.push(entry_id);
     }

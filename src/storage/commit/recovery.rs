@@ -128,7 +128,7 @@ impl Recovery {
         self.due = None;
         self.failed.clear();
         shared.broken.store(false, Ordering::Release);
-        shared.counters.recovered();
+        shared.counters.recoveries.fetch_add(1, Ordering::Relaxed);
         tracing::warn!("the storage engine was reopened and accepts writes again");
     }
 

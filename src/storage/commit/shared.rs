@@ -160,7 +160,7 @@ impl Shared {
 
     /// Records the engine's size and the free disk space, and updates `disk_full`.
     pub(super) fn check_disk(&self) {
-        self.counters.note_disk_bytes(self.engine.disk_bytes());
+        self.counters.disk_bytes.store(self.engine.disk_bytes(), Ordering::Release);
         let Some(free) = self.data_dir.as_ref().and_then(|data_dir| data_dir.free_bytes()) else { return };
         self.free_bytes.store(free, Ordering::Relaxed);
         let floor = self.free_bytes_min.load(Ordering::Relaxed);

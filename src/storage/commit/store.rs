@@ -200,7 +200,7 @@ impl Store {
         let (answer, edit) = change(old);
         let keyed = match edit {
             Edit::Keep => {
-                uncommitted.into_iter().for_each(|entry_id| batch.parts.touch(entry_id, key.len()));
+                uncommitted.into_iter().for_each(|entry_id| batch.parts.touch(key.len(), entry_id));
                 if let Some(stored) = &stored {
                     shared.wait_for(batch, stored.blocks(key));
                     shared.wait_for_pages(batch, key, &stored.chain.layout);
@@ -219,10 +219,9 @@ impl Store {
         if let Some(stored) = &stored {
             self.leave_layout(batch, key, (&stored.chain.layout, None), &gone);
         }
-        let bytes = keyed.bytes();
         batch.parts.unchanged_bytes += keyed.unchanged_bytes() as u64;
         shared.indexes.changed(key, keyed.value().filter(|value| record::is_large_collection(value)).map(<[u8]>::len));
-        batch.parts.touch(changing.put_with(keyed, gone), bytes);
+        batch.parts.touch(keyed.bytes(), changing.put_with(keyed, gone));
         Ok(answer)
     }
 

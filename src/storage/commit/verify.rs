@@ -81,7 +81,7 @@ impl Store {
             if shared.newest(&key)?.is_none() {
                 let parts = shared.search_behind(&key)?;
                 shared.indexes.changed(&key, None);
-                batch.parts.touch(changing.put_with(KeyValue::removed(&key), parts), key.len());
+                batch.parts.touch(key.len(), changing.put_with(KeyValue::removed(&key), parts));
             }
             from = key_after(&key);
         }

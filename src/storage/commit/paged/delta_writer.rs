@@ -348,10 +348,11 @@ impl Open {
         let next_page = self.pages.next.load(Relaxed);
         let mut layout = Layout { first_block: self.number, before: self.block.before(), next_page, ..self.layout };
         let size = self.indexed.dirty();
-        let shadow = self.indexed.write_back(&mut layout);
+        let Shadow { pages, root, freed } = self.indexed.write_back(&mut layout);
         self.pages.next.store(layout.next_page, Relaxed);
         (self.logged_bytes, self.patch_cost, self.dirty_bytes) = (0, 0, 0);
-        WriteBack::new(key, layout, size, shadow)
+        let (root, memory_bytes) = (KeyValue::copied(key, root), pages.iter().map(|page| page.size.memory_bytes).sum());
+        WriteBack { root, layout, freed, size, pages: pages.into(), memory_bytes, owed_bytes: 0 }
     }
 }
 
@@ -375,19 +376,6 @@ struct WriteBack {
 }
 
 impl WriteBack {
-    fn new(key: &[u8], layout: Layout, size: Size, Shadow { pages, root, freed }: Shadow) -> WriteBack {
-        let memory_bytes = pages.iter().map(|page| page.size.memory_bytes).sum();
-        WriteBack {
-            root: KeyValue::copied(key, root),
-            layout,
-            freed,
-            size,
-            pages: pages.into(),
-            memory_bytes,
-            owed_bytes: 0,
-        }
-    }
-
     /// Returns the number of the first page that has not been written yet.
     fn written(&self) -> u64 {
         self.layout.next_page - self.pages.len() as u64

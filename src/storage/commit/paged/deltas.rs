@@ -100,7 +100,7 @@ impl Shared {
     /// committed key: all the keys after it are committed too.
     pub fn wait_for(&self, batch: &mut Batch, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
         let uncommitted = keys.into_iter().map_while(|key| self.pending_writes.entry_of(key.as_ref()));
-        uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
+        uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(bytes, entry_id));
     }
 
     /// Makes a batch wait for the uncommitted pages of a root. Only the root of a [new collection](Store::put_paged)
@@ -266,16 +266,14 @@ impl Store {
         stored();
         shared.pages.written.fetch_add(pages.len() as u64, Ordering::Relaxed);
         for page in pages {
-            let bytes = page.bytes();
-            batch.parts.touch(shared.pending_writes.put_behind(page), bytes);
+            batch.parts.touch(page.bytes(), shared.pending_writes.put_behind(page));
         }
         if let Some((name, value)) = catalog::change(key, None, Some(&layout)) {
             self.put_meta(batch, Keyspace::Meta, name, value);
         }
         shared.indexes.changed(key, Some(layout.bytes));
         let root = KeyValue::copied(key, root);
-        let bytes = root.bytes();
-        batch.parts.touch(changing.put_with(root, Vec::new()), bytes);
+        batch.parts.touch(root.bytes(), changing.put_with(root, Vec::new()));
         Ok(true)
     }
 
@@ -334,17 +332,14 @@ impl Store {
             shared.pages.keep_for_readers(key, &removed);
         }
         if let Some(block) = block {
-            let bytes = block.bytes();
-            batch.parts.touch(shared.pending_writes.put_block(changing, block), bytes);
+            batch.parts.touch(block.bytes(), shared.pending_writes.put_block(changing, block));
         }
         for keyed in note.into_iter().chain(pages).chain(removed.iter().map(KeyValue::removed)) {
-            let bytes = keyed.bytes();
-            batch.parts.touch(shared.pending_writes.put_behind(keyed), bytes);
+            batch.parts.touch(keyed.bytes(), shared.pending_writes.put_behind(keyed));
         }
         if let Some((root, gone)) = root {
             self.leave_layout(batch, key, (before, Some(&open.layout)), &gone);
-            let bytes = root.bytes();
-            batch.parts.touch(changing.put_with(root, gone), bytes);
+            batch.parts.touch(root.bytes(), changing.put_with(root, gone));
         }
     }
 
@@ -418,12 +413,12 @@ impl Store {
     }
 
     fn replace_open(&self, batch: &mut Batch, changing: &KeyLock<'_>, open: Box<Open>, keyed: KeyValue) {
-        let (shared, key, bytes) = (&*self.shared, keyed.shared_key(), keyed.bytes());
+        let (shared, key) = (&*self.shared, keyed.shared_key());
         // Keys that cannot be listed stay on disk, but no record refers to them any more.
         let gone = open.keys(&key).or_else(|| shared.search_behind(&key).ok()).unwrap_or_default();
         self.leave_layout(batch, &key, (&open.layout, None), &gone);
         shared.indexes.changed(&key, keyed.value().filter(|value| is_large_collection(value)).map(<[u8]>::len));
-        batch.parts.touch(changing.put_with(keyed, gone), bytes);
+        batch.parts.touch(keyed.bytes(), changing.put_with(keyed, gone));
         open.discard();
     }
 }

@@ -92,7 +92,7 @@ impl Staging {
         let page = KeyValue::new(page.sealed_behind(&key).into(), key.len());
         let bytes = page.bytes();
         // No other writer knows this name, so the key's lock is not needed.
-        self.batch.parts.touch(self.store.shared.pending_writes.put_behind(page), bytes);
+        self.batch.parts.touch(bytes, self.store.shared.pending_writes.put_behind(page));
         self.store.shared.pages.written.fetch_add(1, Ordering::Relaxed);
         self.bytes += bytes;
         if self.bytes >= whole_bytes_max() / 2 { self.commit() } else { Ok(()) }
@@ -150,8 +150,7 @@ impl Staging {
         }
         store.put_meta(batch, Keyspace::Meta, marker(key, self.name), None);
         shared.indexes.changed(key, Some(built.layout.bytes));
-        let bytes = root.bytes();
-        batch.parts.touch(changing.put_with(root, gone), bytes);
+        batch.parts.touch(root.bytes(), changing.put_with(root, gone));
         Ok(true)
     }
 }
@@ -173,14 +172,11 @@ impl Store {
 
     /// Removes the pages of the staged copies that were never installed. Blocks on the disk.
     pub fn remove_abandoned_pages(&self) -> Result<(), StorageError> {
-        let (has_abandoned, mut markers) = (&self.shared.pages.has_abandoned, Vec::new());
+        let (has_abandoned, mut markers) = (&self.shared.pages.has_abandoned, Vec::<(Vec<u8>, u64)>::new());
         has_abandoned.store(false, Ordering::Release);
-        let listed = self.scan(Keyspace::Meta, PREFIX, None, &mut |marker, _| {
-            let Some((key, name)) = marker.strip_prefix(PREFIX).and_then(<[u8]>::split_last_chunk) else {
-                return ControlFlow::Break(());
-            };
-            markers.push((key.to_vec(), u64::from_be_bytes(*name)));
-            ControlFlow::Continue(())
+        let listed = self.scan_meta(PREFIX, |marker, _| {
+            let parts = marker[PREFIX.len()..].split_last_chunk::<8>();
+            markers.extend(parts.map(|(key, name)| (key.to_vec(), u64::from_be_bytes(*name))));
         });
         markers.retain(|(_, name)| !self.shared.pages.staged.lock().contains(name));
         let removed = listed.and_then(|()| markers.iter().try_for_each(|(key, name)| self.remove_staged(key, *name)));
@@ -212,7 +208,7 @@ impl Store {
             let Some(last) = pages.last() else { return Ok(()) };
             self.begin_edit(&mut batch, key)?;
             for page in &pages {
-                batch.parts.touch(self.shared.pending_writes.put_behind(KeyValue::removed(page)), page.len());
+                batch.parts.touch(page.len(), self.shared.pending_writes.put_behind(KeyValue::removed(page)));
             }
             self.wait(batch, false)?;
             from = last.clone();
