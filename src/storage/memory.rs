@@ -166,11 +166,7 @@ impl Engine for MemoryEngine {
         }
         let bounds = (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded));
         let state = self.state.read();
-        for (key, value) in state.spaces[space.index()].range::<[u8], _>(bounds) {
-            if visit(key, value).is_break() {
-                break;
-            }
-        }
+        let _ = state.spaces[space.index()].range::<[u8], _>(bounds).try_for_each(|(key, value)| visit(key, value));
         Ok(())
     }
 

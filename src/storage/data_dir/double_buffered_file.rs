@@ -109,14 +109,8 @@ fn open_file(path: &Path) -> std::io::Result<Arc<File>> {
 }
 
 fn encode<const N: usize>(name: &str, counter: u64, body: [u8; N]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(BODY_AT + N + 4);
-    bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&FORMAT.to_be_bytes());
-    bytes.extend_from_slice(&counter.to_be_bytes());
-    bytes.extend_from_slice(&body);
-    let seal = checksum(name, &bytes);
-    bytes.extend_from_slice(&seal);
-    bytes
+    let content = [&MAGIC[..], &FORMAT.to_be_bytes(), &counter.to_be_bytes(), &body].concat();
+    [&content[..], &checksum(name, &content)].concat()
 }
 
 /// A slot's counter and body. Returns `None` if it is torn or was never written.
