@@ -80,13 +80,12 @@ pub struct Handoff {
     settings: Settings,
     homes: BTreeMap<NodeTag, Home>,
     last_served: NodeTag,
-    in_flight: usize,
 }
 
 impl Handoff {
     /// Creates an idle scheduler.
     pub fn new(settings: Settings) -> Handoff {
-        Handoff { settings, homes: BTreeMap::new(), last_served: ALL_HOMES, in_flight: 0 }
+        Handoff { settings, homes: BTreeMap::new(), last_served: ALL_HOMES }
     }
 
     /// Records that these home nodes may have hints. A delivery that is in progress keeps its position.
@@ -107,11 +106,10 @@ impl Handoff {
             home.reachable = is_reachable;
         }
         let mut pages = Vec::new();
-        while self.in_flight < self.settings.pages_max {
+        while self.homes.values().filter(|home| home.in_flight).count() < self.settings.pages_max {
             let Some(tag) = self.ready_after(self.last_served, now_ms) else { break };
             let Some(home) = self.homes.get_mut(&tag) else { break };
             home.in_flight = true;
-            self.in_flight += 1;
             self.last_served = tag;
             pages.push(Page { home: tag, after: home.after.clone() });
         }
@@ -121,7 +119,6 @@ impl Handoff {
     /// Records the result of delivering a page.
     pub fn page_ended(&mut self, tag: NodeTag, end: End, now_ms: u64) {
         let Some(home) = self.homes.get_mut(&tag).filter(|home| home.in_flight) else { return };
-        self.in_flight -= 1;
         home.in_flight = false;
         match end {
             End::BrokeOff => {

@@ -160,16 +160,9 @@ impl StabilityTracker {
 
     /// Records another node's report. Its watermarks never decrease, while its stage is replaced by each report.
     pub fn heard(&mut self, from: NodeTag, report: Report) {
-        let watermark = self.reports.get(&from).map_or(Hlc(0), |known| known.watermark);
-        let gc_watermark = self.reports.get(&from).map_or(Hlc(0), |known| known.gc_watermark);
-        self.reports.insert(
-            from,
-            Report {
-                watermark: watermark.max(report.watermark),
-                gc_watermark: gc_watermark.max(report.gc_watermark),
-                ..report
-            },
-        );
+        let known = self.reports.entry(from).or_insert(report);
+        let watermark = known.watermark.max(report.watermark);
+        *known = Report { watermark, gc_watermark: known.gc_watermark.max(report.gc_watermark), ..report };
     }
 
     /// Advances the machine if the inputs allow it. Call this after every event, and periodically.

@@ -136,14 +136,13 @@ pub struct Transfer {
     comparing: Option<NodeTag>,
     /// The sources that failed, and when each may be retried.
     retry_at: BTreeMap<NodeTag, u64>,
-    done: usize,
 }
 
 impl Transfer {
     pub fn new(settings: Settings, shares: Arc<[Share]>) -> Transfer {
         let state = |share: &Share| if share.is_new { State::Waiting(None) } else { State::Comparing(Nodes::new()) };
         let states = shares.iter().map(state).collect();
-        Transfer { settings, shares, states, comparing: None, retry_at: BTreeMap::new(), done: 0 }
+        Transfer { settings, shares, states, comparing: None, retry_at: BTreeMap::new() }
     }
 
     /// Makes a new transfer start with the comparisons, because the shares have just been copied.
@@ -156,11 +155,6 @@ impl Transfer {
         &self.shares
     }
 
-    /// How many shares are complete.
-    pub fn done(&self) -> usize {
-        self.done
-    }
-
     /// The number of shares that need no more streaming.
     pub fn streams_done(&self) -> usize {
         self.states.iter().filter(|state| matches!(state, State::Comparing(_) | State::Done)).count()
@@ -168,7 +162,7 @@ impl Transfer {
 
     /// Whether every share has been copied.
     pub fn is_complete(&self) -> bool {
-        self.done == self.shares.len()
+        self.states.iter().all(|state| *state == State::Done)
     }
 
     /// Returns the effects to start now. `reachable` returns whether a node appears to be up, and `is_near` whether it is
@@ -258,7 +252,6 @@ impl Transfer {
             }
             if with.len() >= self.shares[*at].needed {
                 self.states[*at] = State::Done;
-                self.done += 1;
             }
         }
     }

@@ -223,10 +223,6 @@ impl Detector {
         self.refused
     }
 
-    pub fn up(&self) -> &BTreeSet<NodeId> {
-        &self.up
-    }
-
     fn announce(&mut self, id: NodeId) {
         // An announcement may name any incarnation of its receiver, so the lowest will do.
         let contacted = Incarnation { id, bump: 0 };

@@ -48,7 +48,9 @@ impl Acceptor {
         if request.version > known.version + 1 || request.before != known.digest() {
             return VoteResponse::Behind;
         }
-        self.turn_to(request.version);
+        if self.version != request.version {
+            *self = Acceptor { version: request.version, ..Acceptor::default() };
+        }
         match self.votes.vote(request.ballot, request.proposal.clone()) {
             Err(promised) => VoteResponse::Outbid(promised),
             Ok(()) if request.proposal.is_some() => VoteResponse::Accepted,
@@ -70,12 +72,6 @@ impl Acceptor {
     pub fn next_ballot(&self, known: &Configuration, outbid: Ballot, by: NodeTag) -> Ballot {
         let promised = if self.has_promised(known) { self.votes.promised } else { Ballot::default() };
         Ballot { round: promised.max(outbid).round + 1, by }
-    }
-
-    fn turn_to(&mut self, version: u64) {
-        if self.version != version {
-            *self = Acceptor { version, ..Acceptor::default() };
-        }
     }
 }
 

@@ -338,11 +338,8 @@ pub enum Refusal {
     /// The responding node is overloaded or stopping.
     #[error("this node cannot handle the message now; nothing changed; retry later")]
     Busy,
-    /// Only release 0.2 sends this: it refuses its first ring change until it has connected to these nodes.
-    #[error(
-        "the ring cannot change yet, because a node of release 0.2 has not connected to {0}; nothing changed; retry when \
-         those nodes are up"
-    )]
+    /// Only release 0.2 sent this. It keeps the positions of the later variants.
+    #[error("a node of release 0.2 has not connected to {0}; nothing changed")]
     OlderRelease(String),
     /// The cluster has split into two.
     #[error(

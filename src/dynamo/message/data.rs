@@ -276,9 +276,7 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
             READ_SMALL => Request::ReadSmall { key, known: Digest(u128::from_le_bytes(reader.array()?)) },
             WRITE => {
                 let object = reader.shared()?;
-                let sync = reader.flag()?;
-                let home = reader.u64()?;
-                let gc_watermark = Hlc(reader.u64()?);
+                let (sync, home, gc_watermark) = (reader.flag()?, reader.u64()?, Hlc(reader.u64()?));
                 Request::Write { key, object, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
             }
             WRITE_METADATA => {
@@ -308,6 +306,12 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
 
 pub(super) fn read_key(reader: &mut Reader<'_>) -> Result<StorageKey, Damaged> {
     StorageKey::from_bytes(reader.shared()?).ok_or(Damaged::Malformed("storage key"))
+}
+
+/// Takes a key, or the empty piece that stands for none.
+pub(super) fn read_optional_key(reader: &mut Reader<'_>) -> Result<Option<StorageKey>, Damaged> {
+    let bytes = Some(reader.shared()?).filter(|bytes| !bytes.is_empty());
+    bytes.map(|bytes| StorageKey::from_bytes(bytes).ok_or(Damaged::Malformed("storage key"))).transpose()
 }
 
 /// A replica's response to one request.

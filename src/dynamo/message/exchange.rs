@@ -9,7 +9,7 @@
 //! keys      flag more, list of: key piece, digest (16), u32 size of its object in bytes
 //! ```
 
-use super::data::read_key;
+use super::data::{read_key, read_optional_key};
 use super::data_plane::{DATA, RequestKind};
 use super::keys::read_database;
 use crate::domain::key::StorageKey;
@@ -100,11 +100,7 @@ impl ExchangeRequest {
                 Asked::Sums(read_runs(&mut reader, bits, SUMS_MAX)?)
             }
             KEYS => {
-                let after = reader.shared()?;
-                let after = match after.is_empty() {
-                    true => None,
-                    false => Some(StorageKey::from_bytes(after).ok_or(Damaged::Malformed("storage key"))?),
-                };
+                let after = read_optional_key(&mut reader)?;
                 let leaves = read_runs(&mut reader, LEAF_BITS, LEAVES_MAX)?;
                 Asked::Keys { leaves: leaves.into_iter().map(|leaf| leaf.index).collect(), after }
             }

@@ -226,8 +226,9 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
         OperationKind::Probe => put_u8(out, 8),
         OperationKind::GetMetadata => put_u8(out, 4),
         OperationKind::Put(put) => {
-            put_u8(out, 1);
-            put_put(out, put);
+            out.extend([1, flags(put)]);
+            put.value.iter().for_each(|value| put_bytes(out, value));
+            put_after_value(out, put);
         }
         OperationKind::Increment(amounts) => {
             put_u8(out, 3);
@@ -326,12 +327,6 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
 fn flags(put: &Put) -> u8 {
     let flag = |bit: u8, on: bool| if on { bit } else { 0 };
     flag(VALUE, put.value.is_some()) | flag(EXPIRY, put.expiry.is_some()) | flag(ID, put.id.is_some())
-}
-
-fn put_put(out: &mut Vec<u8>, put: &Put) {
-    put_u8(out, flags(put));
-    put.value.iter().for_each(|value| put_bytes(out, value));
-    put_after_value(out, put);
 }
 
 fn put_after_value(out: &mut Vec<u8>, put: &Put) {

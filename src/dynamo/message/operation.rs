@@ -295,13 +295,7 @@ impl OperationKind {
         match self {
             OperationKind::Put(put) => put.value.is_none(),
             OperationKind::Edit(edit) => edit.frees_space(),
-            OperationKind::Get
-            | OperationKind::GetString
-            | OperationKind::Query(_)
-            | OperationKind::GetMetadata
-            | OperationKind::Probe
-            | OperationKind::Sequence(_)
-            | OperationKind::Increment(_) => false,
+            _ => false,
         }
     }
 
@@ -393,14 +387,8 @@ impl OperationKind {
 
     /// Whether the operation changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(
-            self,
-            OperationKind::Get
-                | OperationKind::GetString
-                | OperationKind::Query(_)
-                | OperationKind::GetMetadata
-                | OperationKind::Probe
-        )
+        use OperationKind::{Get, GetMetadata, GetString, Probe, Query};
+        matches!(self, Get | GetString | Query(_) | GetMetadata | Probe)
     }
 }
 

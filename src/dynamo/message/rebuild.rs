@@ -5,7 +5,7 @@
 //! response  flag filling, flag more, GC watermark u64, then until the end: key piece, object piece
 //! ```
 
-use super::data::read_key;
+use super::data::{read_key, read_optional_key};
 use super::data_plane::{DATA, RequestKind};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
@@ -39,12 +39,8 @@ impl RebuildRequest {
     pub fn read(body: &Bytes) -> Result<RebuildRequest, Damaged> {
         let mut reader = Reader::over(body);
         let partition = reader.u16()?;
-        let after = reader.shared()?;
+        let after = read_optional_key(&mut reader)?;
         reader.finish()?;
-        let after = match after.is_empty() {
-            true => None,
-            false => Some(StorageKey::from_bytes(after).ok_or(Damaged::Malformed("storage key"))?),
-        };
         Ok(RebuildRequest { partition, after })
     }
 }

@@ -4,8 +4,7 @@
 
 use super::change::Ballot;
 use super::data_plane::{DATA, RequestKind};
-use crate::domain::causality::Dot;
-use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::causality::{Dot, Hlc, NodeTag};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;

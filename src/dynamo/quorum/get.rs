@@ -260,10 +260,7 @@ impl<V: Value> Get<V> {
 
     /// The home nodes that are never asked.
     pub fn unreachable_homes(&self) -> impl Iterator<Item = u16> {
-        self.candidates
-            .iter()
-            .filter(|candidate| candidate.home && !candidate.reachable)
-            .map(|candidate| candidate.node)
+        self.candidates.iter().filter(|one| one.home && !one.reachable).map(|one| one.node)
     }
 
     /// Whether [`Get::hedge`] would ask another node.

@@ -268,10 +268,13 @@ impl Put {
 
     /// Whether another node could still be asked in the place of one that is late.
     pub fn has_spare(&self) -> bool {
-        let spare = |(candidate, state): (&Candidate, &State)| {
-            !candidate.is_home() && candidate.reachable && *state == State::Idle
-        };
-        self.wanted.sloppy && self.candidates.iter().zip(&self.states).any(spare)
+        self.wanted.sloppy && self.unused_fallback().is_some()
+    }
+
+    /// The position of the first reachable fallback node that has not been sent the write.
+    fn unused_fallback(&self) -> Option<usize> {
+        let mut nodes = self.candidates.iter().zip(&self.states);
+        nodes.position(|(node, state)| !node.is_home() && node.reachable && *state == State::Idle)
     }
 
     fn durable(&self, ring: Ring) -> u8 {
@@ -360,11 +363,7 @@ impl Put {
     /// Sends the copy of each failed home node to the next unused, reachable fallback node.
     fn place_orphans(&mut self, sends: &mut Sends, fsync: &mut impl FnMut() -> bool) {
         for home in self.orphans() {
-            let fallback = (0..self.candidates.len()).find(|at| {
-                let candidate = self.candidates[*at];
-                !candidate.is_home() && candidate.reachable && self.states[*at] == State::Idle
-            });
-            let Some(at) = fallback else { return };
+            let Some(at) = self.unused_fallback() else { return };
             self.send(at, Some(home), fsync(), sends);
         }
     }
@@ -392,9 +391,7 @@ impl Put {
 impl Wanted {
     /// The thresholds that the write must reach in each ring.
     fn rings(&self) -> impl Iterator<Item = (Ring, Thresholds)> + use<> {
-        [(Ring::Read, Some(self.needs)), (Ring::Other, self.other)]
-            .into_iter()
-            .filter_map(|(ring, needs)| Some((ring, needs?)))
+        std::iter::once((Ring::Read, self.needs)).chain(self.other.map(|needs| (Ring::Other, needs)))
     }
 
     /// Marks the nodes whose link `is_full` as unreachable, if the other home nodes are enough for this write.

@@ -49,15 +49,7 @@ impl SlotRanges {
 
     /// The covered slot at index `place`.
     pub fn nth(&self, place: u32) -> Option<u16> {
-        let mut left = place;
-        for run in &self.0 {
-            let slots = u32::from(run.last - run.first) + 1;
-            if left < slots {
-                return Some(run.first + left as u16);
-            }
-            left -= slots;
-        }
-        None
+        self.0.iter().flat_map(|run| run.first..run.last + 1).nth(place as usize)
     }
 
     /// The remaining partition ranges in order, starting at the beginning of the slot that contains `from`.
