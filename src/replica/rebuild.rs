@@ -243,8 +243,7 @@ impl Drop for Discarding<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::Hlc;
-    use crate::replica::tests::replica_over;
+    use crate::replica::tests::replica;
     use crate::storage::commit::store::StoreSettings;
     use crate::storage::memory::MemoryEngine;
     use crate::storage::open::{self, EngineChoice, Settings};
@@ -261,10 +260,6 @@ mod tests {
 
     fn refused(replica: &Replica) -> [bool; 2] {
         keys().map(|key| replica.read_as_home(&key) == Err(Refusal::Rebuilding))
-    }
-
-    fn replica() -> Arc<Replica> {
-        replica_over(Arc::new(MemoryEngine::new()), Hlc(0))
     }
 
     /// A replica that records its losses in `dir`.

@@ -12,7 +12,7 @@ mod ring_change;
 
 use super::Replica;
 use super::clock::{NodeClock, wall_ms};
-use super::serve::Terms;
+use super::serve::{OldCopy, Terms};
 use super::write::apply::OtherCopies;
 use super::write::increment::Reading;
 use super::write::{NotStored, Stored};
@@ -21,6 +21,7 @@ use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::Record;
+use crate::domain::object::test_support::actor;
 use crate::domain::object::value::Metadata;
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::{
@@ -33,7 +34,7 @@ use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
 use bytes::Bytes;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, mpsc};
 
 const ME: NodeTag = NodeTag(7);
 
@@ -50,6 +51,13 @@ fn replica_from(engine: Arc<MemoryEngine>, valid_from: Hlc, start: Hlc) -> Arc<R
 
 pub(crate) fn replica() -> Arc<Replica> {
     replica_over(Arc::new(MemoryEngine::new()), Hlc(0))
+}
+
+/// Creates a replica whose store commits on its own threads, so that many writes are in flight at any moment.
+pub(super) fn busy_replica(engine: Arc<dyn Engine>, siblings_max: u32) -> Arc<Replica> {
+    let store = Store::new(engine, StoreSettings::default(), None, CommitId::default()).unwrap();
+    let clock = NodeClock::new(Hlc::from_ms(wall_ms()), Hlc(u64::MAX), 500);
+    Arc::new(Replica::new(Arc::new(store), ME, clock, Hlc(0), siblings_max))
 }
 
 /// Also returns the engine, so that a test can damage it or start another replica on it.
@@ -96,6 +104,16 @@ pub(super) fn put_for(replica: &Arc<Replica>, key: &StorageKey, home: NodeTag) {
 
 fn take_in(replica: &Arc<Replica>, key: &StorageKey, object: Object, conflict: Conflict) {
     committed(replica, |batch| replica.merge(batch, key, object, Hlc(0), conflict, None)).unwrap();
+}
+
+/// The replica's copy of the test key.
+fn held(replica: &Replica) -> Object {
+    replica.read(&key()).unwrap()
+}
+
+/// Whether the replica has a record of the test key.
+pub(super) fn is_stored(replica: &Replica) -> bool {
+    replica.store().get(key().as_bytes()).unwrap().is_some()
 }
 
 fn values(object: &Object) -> Vec<Bytes> {
@@ -161,10 +179,7 @@ fn actors_are_invalidated_before_any_write_can_follow_a_failed_commit() {
 #[test]
 fn forged_contexts_cannot_grow_a_key_without_limit() {
     let replica = replica();
-    let made_up = |from: u64| -> Context {
-        let actor = |n| crate::domain::causality::Actor { node: NodeTag(n), actor_epoch: Hlc(1) };
-        (from..from + 4_000).map(|n| (actor(n), Hlc(1))).collect()
-    };
+    let made_up = |from: u64| -> Context { (from..from + 4_000).map(|node| (actor(node), Hlc(1))).collect() };
     put(&replica, &value("a", Basis::given(made_up(0)))).unwrap();
     let refused = put(&replica, &value("b", Basis::given(made_up(10_000))));
     assert_eq!(refused, Err(NotStored::Failed(Failure::ContextFull { limit: 4096 })));
@@ -187,8 +202,7 @@ fn siblings_are_bounded_and_a_context_from_the_far_future_is_refused() {
     }
     let refused = put(&replica, &value("d", Basis::Nothing));
     assert_eq!(refused, Err(NotStored::Failed(Failure::SiblingsFull { count: 3 })));
-    let actor = crate::domain::causality::Actor { node: ME, actor_epoch: Hlc(1) };
-    let future: Context = [(actor, Hlc::from_ms(wall_ms() + 25 * 3_600_000))].into_iter().collect();
+    let future: Context = [(actor(ME.0), Hlc::from_ms(wall_ms() + 25 * 3_600_000))].into_iter().collect();
     let refused = put(&replica, &value("e", Basis::given(future)));
     assert_eq!(refused, Err(NotStored::Failed(Failure::ContextFromFuture)));
     assert_eq!(replica.read(&key()).unwrap().siblings.len(), 3);
@@ -241,14 +255,15 @@ fn serve(replica: &Arc<Replica>, requests: Vec<Request>) -> Vec<Response> {
 
 fn serve_by(replica: &Arc<Replica>, requests: Vec<Request>, terms: Terms<'_>) -> Vec<Response> {
     let count = requests.len();
-    let heard = Arc::new(Mutex::new(None));
-    let recorded = heard.clone();
-    replica.serve(requests, false, terms, move |answers, old| {
-        assert!(old.is_empty());
-        *recorded.lock().unwrap() = Some(responses_body(&answers));
-    });
-    let reply = heard.lock().unwrap().take().unwrap();
-    read_responses(&Bytes::from(reply), count).unwrap()
+    let (answers, old) = serve_frame(replica, requests, terms);
+    assert!(old.is_empty());
+    read_responses(&Bytes::from(responses_body(&answers)), count).unwrap()
+}
+
+fn serve_frame(replica: &Arc<Replica>, requests: Vec<Request>, terms: Terms<'_>) -> (Vec<Response>, Vec<OldCopy>) {
+    let (sender, receiver) = mpsc::channel();
+    replica.serve(requests, false, terms, move |answers, old| sender.send((answers, old)).unwrap());
+    receiver.try_recv().unwrap()
 }
 
 #[test]
@@ -256,13 +271,8 @@ fn a_frame_is_served_in_order_and_reads_see_the_writes_before_them() {
     let (source, target) = (replica(), replica());
     put(&source, &value("a", Basis::Local)).unwrap();
     let object = source.read(&key()).unwrap();
-    let write = Request::Write {
-        key: key(),
-        object: object.to_bytes(),
-        sync: true,
-        home: Some(NodeTag(9)),
-        gc_watermark: Hlc(0),
-    };
+    let home = Some(NodeTag(9));
+    let write = Request::Write { key: key(), object: object.to_bytes(), sync: true, home, gc_watermark: Hlc(0) };
     let read = |known: Digest| Request::Read { key: key(), known };
     let answers = serve(&target, vec![read(Digest(1)), write, read(Digest(1)), read(object.digest(&key()))]);
     let empty = Response::Object(Object::default());
@@ -299,13 +309,8 @@ fn metadata_reads_and_writes_carry_no_values() {
     let answers = serve(&source, vec![look(Digest(0)), look(object.digest(&key()))]);
     assert_eq!(answers, [Response::Metadata(Box::new(head.clone())), Response::Same]);
     let write = |head: &Metadata| {
-        vec![Request::WriteMetadata {
-            key: key(),
-            head: Box::new(head.clone()),
-            sync: false,
-            home: None,
-            gc_watermark: Hlc(0),
-        }]
+        let head = Box::new(head.clone());
+        vec![Request::WriteMetadata { key: key(), head, sync: false, home: None, gc_watermark: Hlc(0) }]
     };
     assert_eq!(serve(&target, write(&head)), [Response::Refused(Refusal::Lacks)]);
     assert_eq!(target.read(&key()).unwrap(), Object::default(), "nothing was changed");

@@ -1,25 +1,15 @@
 //! Tests when hints and their copies are stored, found and deleted.
 
-use super::HintedCopy;
-use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
-use crate::domain::object::record::Record;
+use super::*;
+use crate::domain::causality::Hlc;
 use crate::domain::policy::Conflict;
-use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::operation::Basis;
-use crate::replica::Replica;
-use crate::replica::clock::{NodeClock, wall_ms};
-use crate::replica::tests::{engine_and_replica, key, put, replica, replica_over, value};
-use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::{Store, StoreSettings};
-use crate::storage::data_dir::commit_id::CommitId;
-use crate::storage::engine::{Engine, Keyspace, Write};
-use crate::storage::error::StorageError;
+use crate::replica::clock::wall_ms;
+use crate::replica::tests::{busy_replica, engine_and_replica, is_stored, key, put, replica, replica_over, value};
+use crate::storage::engine::{Engine, Write};
 use crate::storage::memory::MemoryEngine;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 const A: NodeTag = NodeTag(9);
@@ -46,10 +36,6 @@ fn hints(replica: &Replica) -> u64 {
     replica.store().stats().hints.unwrap()
 }
 
-fn holds(replica: &Replica) -> bool {
-    replica.store().get(key().as_bytes()).unwrap().is_some()
-}
-
 #[test]
 fn delivery_deletes_the_hint_the_record_and_the_actor() {
     let replica = replica();
@@ -60,7 +46,7 @@ fn delivery_deletes_the_hint_the_record_and_the_actor() {
     let page = kept(&replica, A);
     assert_eq!(page.len(), 1);
     assert!(ack_hint(&replica, &page[0], false));
-    assert_eq!((hints(&replica), replica.keyspace(0), holds(&replica)), (0, (0, 0), false));
+    assert_eq!((hints(&replica), replica.keyspace(0), is_stored(&replica)), (0, (0, 0), false));
     // If the actor outlived the record, the next version would supersede the values that were handed off.
     keep(&replica, &key(), "three", A);
     let after = replica.read(&key()).unwrap();
@@ -74,7 +60,7 @@ fn a_home_node_deletes_the_hint_but_keeps_the_object() {
     let replica = replica();
     keep(&replica, &key(), "one", A);
     assert!(ack_hint(&replica, &kept(&replica, A)[0], true));
-    assert_eq!((hints(&replica), holds(&replica)), (0, true));
+    assert_eq!((hints(&replica), is_stored(&replica)), (0, true));
 }
 
 #[test]
@@ -84,9 +70,9 @@ fn a_copy_that_changed_during_delivery_keeps_its_hint() {
     let page = kept(&replica, A);
     put(&replica, &value("two", Basis::Local)).unwrap();
     assert!(!ack_hint(&replica, &page[0], false));
-    assert_eq!((hints(&replica), holds(&replica)), (1, true));
+    assert_eq!((hints(&replica), is_stored(&replica)), (1, true));
     assert!(ack_hint(&replica, &kept(&replica, A)[0], false));
-    assert!(!holds(&replica));
+    assert!(!is_stored(&replica));
 }
 
 #[test]
@@ -97,7 +83,7 @@ fn the_record_is_deleted_only_with_its_last_hint() {
     keep(&replica, &key(), "three", ALL_HOMES);
     for (home, left) in [(A, 2), (ALL_HOMES, 1), (B, 0)] {
         assert!(ack_hint(&replica, &kept(&replica, home)[0], false));
-        assert_eq!((hints(&replica), holds(&replica)), (left, left > 0));
+        assert_eq!((hints(&replica), is_stored(&replica)), (left, left > 0));
     }
 }
 
@@ -110,7 +96,7 @@ fn an_uncommitted_hint_keeps_the_record() {
     let mut batch = Batch::new();
     replica.merge(&mut batch, &key(), object, Hlc(0), Conflict::Siblings, Some(B)).unwrap();
     assert!(ack_hint(&replica, &kept(&replica, A)[0], false));
-    assert!(holds(&replica));
+    assert!(is_stored(&replica));
     replica.submit(batch, false, |_| {});
     assert_eq!((hints(&replica), kept(&replica, B).len()), (1, 1));
 }
@@ -128,7 +114,7 @@ fn deleting_the_last_two_hints_concurrently_still_deletes_the_record() {
     assert!(!ack_hint(&replica, &b, false), "B's hint is not yet known to be the last one");
     replica.submit(batch, false, |_| {});
     assert!(ack_hint(&replica, &b, false));
-    assert_eq!((hints(&replica), holds(&replica)), (0, false), "a copy without a hint would leak");
+    assert_eq!((hints(&replica), is_stored(&replica)), (0, false), "a copy without a hint would leak");
     assert!(!ack_hint(&replica, &a, false), "the copy that was read for A is gone");
 }
 
@@ -139,7 +125,7 @@ fn no_hint_is_deleted_after_shutdown_begins() {
     let page = kept(&replica, A);
     replica.stop_acking_hints();
     assert_eq!(replica.ack_hint(&page[0], |_| false, Box::new(drop)), Err(StorageError::Stopped));
-    assert_eq!((hints(&replica), holds(&replica)), (1, true));
+    assert_eq!((hints(&replica), is_stored(&replica)), (1, true));
 }
 
 #[test]
@@ -221,9 +207,7 @@ fn a_write_with_a_hint_and_a_delivery_wait_for_each_other() {
 fn concurrent_deliveries_and_writes_lose_nothing() {
     const KEYS: usize = 3;
     const WRITES: usize = 300;
-    let store = Store::new(Arc::new(MemoryEngine::new()), StoreSettings::default(), None, CommitId::default()).unwrap();
-    let clock = NodeClock::new(Hlc::from_ms(wall_ms()), Hlc(u64::MAX), 500);
-    let replica = Arc::new(Replica::new(Arc::new(store), NodeTag(7), clock, Hlc(0), 10_000));
+    let replica = busy_replica(Arc::new(MemoryEngine::new()), 10_000);
     let keys: Vec<StorageKey> = (0..KEYS).map(|at| StorageKey::new(0, &[at as u8]).unwrap()).collect();
     let stop = AtomicBool::new(false);
     let mut home: BTreeMap<StorageKey, Object> = BTreeMap::new();

@@ -2,38 +2,20 @@
 //! meantime.
 
 use super::flush::minted;
-use super::{ME, engine_and_replica, put_at, replica, replica_over, take_in, value};
-use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::key::{DATABASES, Slots, StorageKey};
-use crate::domain::policy::Conflict;
+use super::*;
+use crate::domain::key::DATABASES;
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::operation::{Basis, Put};
 use crate::dynamo::scan::slot_ranges::SlotRanges;
-use crate::replica::Replica;
-use crate::replica::clock::{NodeClock, wall_ms};
 use crate::storage::checkpoint::Checkpoint;
-use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::{Store, StoreSettings};
-use crate::storage::data_dir::commit_id::CommitId;
-use crate::storage::engine::Engine;
 use crate::storage::lsm::{DiskEngine, DiskSettings};
-use crate::storage::memory::MemoryEngine;
 use parking_lot::Mutex;
 use rand::RngExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 fn key(number: u32) -> StorageKey {
     StorageKey::new((number % 2) as u8, format!("key {number}").as_bytes()).unwrap()
-}
-
-/// Creates a replica whose store commits on its own threads, so that many writes are in flight at any moment.
-fn busy_replica(engine: Arc<dyn Engine>) -> Arc<Replica> {
-    let store = Store::new(engine, StoreSettings::default(), None, CommitId::default()).unwrap();
-    let clock = NodeClock::new(Hlc::from_ms(wall_ms()), Hlc(u64::MAX), 500);
-    Arc::new(Replica::new(Arc::new(store), ME, clock, Hlc(0), 3))
 }
 
 fn change(replica: &Arc<Replica>, key: &StorageKey, kind: u32) {
@@ -56,7 +38,7 @@ fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
 fn records_that_change_while_they_are_counted_are_counted_once() {
     const KEYS: u32 = 30_000;
     let engine = Arc::new(MemoryEngine::new());
-    let replica = busy_replica(engine.clone());
+    let replica = busy_replica(engine.clone(), 3);
     (0..KEYS).for_each(|number| change(&replica, &key(number), number % 5));
     let ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -158,7 +140,7 @@ fn open(folder: &Path) -> (Arc<Replica>, Checkpoint) {
     let checkpoint = Checkpoint::default();
     let settings =
         DiskSettings { memtable_bytes: 40_000, checkpoint: Some(checkpoint.clone()), ..DiskSettings::default() };
-    (busy_replica(Arc::new(DiskEngine::open(folder, &settings).unwrap())), checkpoint)
+    (busy_replica(Arc::new(DiskEngine::open(folder, &settings).unwrap()), 3), checkpoint)
 }
 
 /// A flush needs these timestamps to cover an unreachable node's writes. They must be available right after a restart,

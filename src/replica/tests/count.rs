@@ -1,19 +1,10 @@
 //! Tests that key counts are always correct, and that neither counting nor a restart reads the records.
 
-use super::{engine_and_replica, put_at, replica, replica_over, value};
-use crate::domain::causality::Hlc;
-use crate::domain::key::{Slots, StorageKey};
-use crate::domain::policy::Conflict;
-use crate::dynamo::message::operation::{Basis, Put};
-use crate::replica::Replica;
-use crate::replica::clock::wall_ms;
-use crate::storage::commit::batch::Batch;
-use crate::storage::engine::{DerivedRequest, Engine, Keyspace, Write};
+use super::*;
+use crate::storage::engine::DerivedRequest;
 use crate::storage::key_value::KeyValue;
-use crate::storage::memory::MemoryEngine;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// Uses only a few hash tags, so that several keys share a slot.
 fn key(number: u8) -> StorageKey {

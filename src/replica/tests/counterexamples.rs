@@ -2,30 +2,15 @@
 //! "The object" or "Causal stability" in docs/design.md, with a history that fails without that rule.
 
 use super::stability::{gc_bounds, merge, reap, sibling, with_gc_watermark, written};
-use super::{key, put, replica, replica_behind, replica_over, value, values};
-use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
-use crate::domain::policy::Conflict;
-use crate::dynamo::message::data::Refusal;
-use crate::dynamo::message::operation::{Basis, Put};
+use super::*;
+use crate::domain::causality::{Actor, Dot};
 use crate::dynamo::message::stability::{Report, Stage};
 use crate::dynamo::stability::{Action, Inputs, StabilityTracker};
-use crate::replica::Replica;
-use crate::replica::clock::wall_ms;
-use crate::replica::write::Stored;
-use crate::storage::commit::batch::Batch;
-use crate::storage::memory::MemoryEngine;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 const A: NodeTag = NodeTag(1);
 const B: NodeTag = NodeTag(3);
 const C: NodeTag = NodeTag(5);
-
-fn held(replica: &Replica) -> Object {
-    replica.read(&key()).unwrap()
-}
 
 fn inputs(tag: u64) -> Inputs {
     Inputs { tag, others: BTreeSet::from([B, C]), closed: true, drained: true, due: true, ..Inputs::default() }
@@ -183,10 +168,7 @@ fn a_new_timestamp_exceeds_every_timestamp_in_the_object() {
     let home = replica();
     let ahead = Hlc::from_ms(wall_ms() + 200);
     let mut object = written([sibling(2, 5, Some("x"))]);
-    object.context =
-        [(Actor { node: A, actor_epoch: Hlc(1) }, ahead), (Actor { node: NodeTag(2), actor_epoch: Hlc(1) }, Hlc(5))]
-            .into_iter()
-            .collect::<Context>();
+    object.context = [(actor(A.0), ahead), (actor(2), Hlc(5))].into_iter().collect::<Context>();
     merge(&home, &object, Hlc(1), None).unwrap();
     put(&home, &value("y", Basis::Local)).unwrap();
     let after = held(&home);
@@ -211,7 +193,7 @@ fn a_put_keeps_the_siblings_that_its_context_does_not_cover() {
     // The home node holds A:5, and a client writes with a context that does not include it.
     let home = replica();
     merge(&home, &written([sibling(1, 5, Some("unseen"))]), Hlc(1), None).unwrap();
-    let seen = Basis::given([(Actor { node: C, actor_epoch: Hlc(1) }, Hlc(3))].into_iter().collect());
+    let seen = Basis::given([(actor(C.0), Hlc(3))].into_iter().collect());
     put(&home, &value("new", seen)).unwrap();
     assert_eq!(values(&held(&home)), ["unseen", "new"]);
 }
@@ -343,5 +325,5 @@ fn a_write_is_acknowledged_only_if_it_is_stored_or_superseded() {
     let covered = written([sibling(2, 150, Some("y"))]);
     merge(&home, &covered, Hlc(0), None).unwrap();
     assert_eq!(merge(&home, &late, Hlc(0), None), Ok(()), "a superseded write is acknowledged");
-    assert!(held(&home).context.covers(&Dot { actor: Actor { node: NodeTag(2), actor_epoch: Hlc(1) }, hlc: Hlc(50) }));
+    assert!(held(&home).context.covers(&Dot { actor: actor(2), hlc: Hlc(50) }));
 }

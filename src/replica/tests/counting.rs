@@ -1,12 +1,14 @@
 //! Tests that increments on this node are never lost, even if the node loses its own state.
 
+use super::stability::{sibling, written};
 use super::*;
-use crate::domain::causality::{Actor, Dot};
+use crate::domain::causality::Dot;
 use crate::domain::collection::Kind;
 use crate::domain::object::changes::encode_changes;
 use crate::domain::object::delta::{Delta, Removed};
 use crate::domain::object::sum::Sum;
 use crate::domain::object::summary::Summary;
+use crate::domain::object::test_support::dot;
 use crate::domain::object::{Name, Sibling};
 use crate::dynamo::message::operation::Counted;
 use crate::dynamo::message::transaction::{self, NewState};
@@ -32,10 +34,6 @@ fn shown(object: &Object) -> Bytes {
     object.shown_value(wall_ms()).unwrap()
 }
 
-fn read(replica: &Arc<Replica>) -> Object {
-    replica.read(&key()).unwrap()
-}
-
 /// Returns a read result that came from complete home nodes.
 fn shown_by_homes(object: &Object) -> Reading {
     Reading { object: object.clone(), record: None, gc_watermark: Hlc(1), of_home: true }
@@ -45,7 +43,7 @@ fn shown_by_homes(object: &Object) -> Reading {
 fn increments_of_one_incarnation_share_one_entry() {
     let replica = replica();
     assert_eq!([add(&replica, 3), add(&replica, 4)], [3, 7]);
-    let object = read(&replica);
+    let object = held(&replica);
     assert_eq!((object.siblings.len(), object.siblings[0].increments.len()), (1, 1));
     assert_eq!(shown(&object), "7");
 }
@@ -57,10 +55,10 @@ fn increments_lost_in_a_crash_still_count_on_other_replicas() {
     add(&first, 1);
     let forgotten = engine_state(&engine);
     add(&first, 1);
-    let acknowledged_elsewhere = read(&first);
+    let acknowledged_elsewhere = held(&first);
     let unclean = replica_over(forgotten, first.clock.last());
     add(&unclean, 5);
-    let whole = read(&unclean).merge(acknowledged_elsewhere, Conflict::Siblings);
+    let whole = held(&unclean).merge(acknowledged_elsewhere, Conflict::Siblings);
     assert_eq!(shown(&whole), "7");
 }
 
@@ -80,57 +78,51 @@ fn increments_that_were_handed_off_still_count() {
     let fallback = replica();
     let home = NodeTag(42);
     try_add(&fallback, &[3], Reading::default(), Some(home)).unwrap();
-    let handed_off = read(&fallback);
+    let handed_off = held(&fallback);
     fallback.store().commit_barrier().unwrap();
     for kept in fallback.hinted_copies(home, None, 10, 1 << 20).unwrap().kept {
         assert!(fallback.ack_hint(&kept, |_| false, Box::new(|result| assert!(result.is_ok()))).unwrap());
     }
-    assert!(read(&fallback).is_empty());
+    assert!(held(&fallback).is_empty());
     try_add(&fallback, &[1], shown_by_homes(&handed_off), Some(home)).unwrap();
-    assert_eq!(shown(&handed_off.merge(read(&fallback), Conflict::Siblings)), "4");
+    assert_eq!(shown(&handed_off.merge(held(&fallback), Conflict::Siblings)), "4");
 }
 
 #[test]
 fn an_increment_builds_on_the_value_read_from_other_replicas() {
     let (here, there) = (replica(), replica());
     put(&there, &value("40", Basis::Local)).unwrap();
-    let counted = try_add(&here, &[2], shown_by_homes(&read(&there)), None).unwrap();
+    let counted = try_add(&here, &[2], shown_by_homes(&held(&there)), None).unwrap();
     assert_eq!(counted.numbers.as_slice(), [Some(42)]);
-    assert_eq!(read(&here).siblings.len(), 1, "the increment adds an entry to the existing sibling");
-    assert!(read(&here).has_entry(&counted.entry) && !read(&there).has_entry(&counted.entry));
+    assert_eq!(held(&here).siblings.len(), 1, "the increment adds an entry to the existing sibling");
+    assert!(held(&here).has_entry(&counted.entry) && !held(&there).has_entry(&counted.entry));
 }
 
 #[test]
 fn increment_rejects_a_non_numeric_value() {
     let replica = replica();
     put(&replica, &value("v", Basis::Local)).unwrap();
-    let before = read(&replica);
+    let before = held(&replica);
     let refused = try_add(&replica, &[1], Reading::default(), None);
     assert_eq!(refused, Err(NotStored::Failed(Failure::NotInteger)));
-    assert_eq!(read(&replica), before);
+    assert_eq!(held(&replica), before);
 }
 
 #[test]
 fn an_actor_whose_sum_would_overflow_is_replaced() {
     let replica = replica();
     add(&replica, i64::MAX);
-    let other = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
-    let mut theirs = read(&replica);
+    let mut theirs = held(&replica);
     let later = Hlc(theirs.highest().0 + 1);
-    theirs.siblings[0].increments.push((other, later, (-i64::MAX).into()));
+    theirs.siblings[0].increments.push((actor(9), later, (-i64::MAX).into()));
     assert_eq!(try_add(&replica, &[5], shown_by_homes(&theirs), None).unwrap().numbers[0], Some(5));
     assert_eq!(add(&replica, 1), 6);
-    assert_eq!(read(&replica).siblings[0].increments.len(), 3);
+    assert_eq!(held(&replica).siblings[0].increments.len(), 3);
 }
 
 fn settled_counter(hlc: u64) -> Object {
-    let actor = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
-    let mut counter = Sibling::new(Dot { hlc: Hlc(hlc), actor }, NodeTag(9), Some(Bytes::from_static(b"0")), None);
-    counter.counter = true;
-    counter.increments.push((actor, Hlc(hlc), 3.into()));
-    let mut object = Object::default();
-    object.overwrite(counter);
-    object
+    let increments = vec![(actor(9), Hlc(hlc), 3.into())];
+    written([Sibling { counter: true, increments, ..sibling(9, hlc, Some("0")) }])
 }
 
 /// An increment of a garbage-collected sibling would be acknowledged, and then dropped along with that sibling.
@@ -156,7 +148,7 @@ fn an_increment_must_reread_if_the_gc_watermark_has_risen() {
     home.raise_gc_watermark(Hlc(100));
     let refused = try_add(&home, &[1], shown_by_homes(&settled_counter(5)), None);
     assert_eq!(refused, Err(NotStored::Raced));
-    assert!(read(&home).is_empty());
+    assert!(held(&home).is_empty());
     let now = Reading { gc_watermark: Hlc(100), ..shown_by_homes(&settled_counter(5)) };
     assert_eq!(try_add(&home, &[1], now, None).unwrap().numbers[0], Some(4));
 }
@@ -181,8 +173,7 @@ fn a_locally_collected_tombstone_does_not_block_an_increment() {
     let home = replica();
     home.raise_gc_watermark(Hlc(100));
     let mut deleted = settled_counter(4);
-    let actor = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
-    deleted.overwrite(Sibling::new(Dot { hlc: Hlc(5), actor }, NodeTag(9), None, None));
+    deleted.overwrite(sibling(9, 5, None));
     assert_eq!(try_add(&home, &[1], shown_by_homes(&deleted), None).unwrap().numbers[0], Some(1));
 }
 
@@ -192,10 +183,10 @@ fn an_increment_ignores_a_flushed_value() {
     add(&replica, 3);
     let line = [(ME, replica.clock.last())].into_iter().collect();
     let lines = [(0, line)].into_iter().collect();
-    let before = read(&replica);
+    let before = held(&replica);
     replica.apply_flush(&lines);
     assert_eq!(try_add(&replica, &[1], shown_by_homes(&before), None).unwrap().numbers[0], Some(1));
-    assert_eq!(shown(&read(&replica)), "1");
+    assert_eq!(shown(&held(&replica)), "1");
     let fresh = super::replica();
     fresh.apply_flush(&lines);
     assert_eq!(
@@ -208,7 +199,6 @@ fn an_increment_ignores_a_flushed_value() {
 /// A catch-up can bring the result of a committed transaction before its changes arrive.
 #[test]
 fn a_copy_that_has_overwritten_an_increment_accepts_the_committed_changes_that_did_so() {
-    let dot = |node, hlc| Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } };
     let hash = |dot: Dot, increments| {
         let name = Some(Name { kind: Kind::Hash, name: Bytes::from_static(b"field") });
         let field = Sibling { name, increments, ..Sibling::new(dot, NodeTag(1), Some(Bytes::from_static(b"1")), None) };
@@ -225,5 +215,5 @@ fn a_copy_that_has_overwritten_an_increment_accepts_the_committed_changes_that_d
     replica.merge(&mut batch, &key(), result.clone(), Hlc(1), Conflict::Siblings, None).unwrap();
     assert_eq!(replica.force_committed(&mut batch, &write, Conflict::Siblings), Ok(()));
     replica.submit(batch, false, |result| assert!(result.is_ok()));
-    assert_eq!(read(&replica), result);
+    assert_eq!(held(&replica), result);
 }

@@ -1,27 +1,17 @@
 //! Tests that flushed data is never read or counted and is eventually purged, however and whenever it reached this
 //! node.
 
-use super::{ME, committed, engine_and_replica, key, put, put_at, replica, replica_over, take_in, value, values};
-use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::domain::key::{Slots, StorageKey};
+use super::stability::{sibling, written};
+use super::*;
+use crate::domain::object::Sibling;
 use crate::domain::object::flush::{FlushVector, FlushVectors};
-use crate::domain::object::{Object, Sibling};
-use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::operation::Basis;
-use crate::replica::Replica;
-use crate::replica::clock::wall_ms;
-use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
-use bytes::Bytes;
 use proptest::prelude::*;
-use std::sync::{Arc, Barrier};
+use std::sync::Barrier;
 
 pub(super) fn minted(node: u64, hlc: u64) -> Object {
-    let dot = Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } };
-    let mut object = Object::default();
-    object.overwrite(Sibling::new(dot, NodeTag(node), Some(Bytes::from(format!("{node}:{hlc}"))), None));
-    object
+    written([Sibling { value: Some(format!("{node}:{hlc}").into()), ..sibling(node, hlc, None) }])
 }
 
 fn lines(database: u8, entries: &[(u64, u64)]) -> FlushVectors {

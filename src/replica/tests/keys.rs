@@ -1,15 +1,9 @@
 //! Tests key listing: the state reported for each key, where a page ends, and when a node refuses to list.
 
-use super::{engine_and_replica, put_at, replica, value};
-use crate::domain::key::{Slots, StorageKey};
+use super::*;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest, State};
-use crate::dynamo::message::operation::{Basis, Put};
 use crate::dynamo::scan::Position;
 use crate::dynamo::scan::slot_ranges::SlotRanges;
-use crate::replica::Replica;
-use crate::replica::clock::wall_ms;
-use crate::storage::engine::{Engine, Keyspace, Write};
-use std::sync::Arc;
 
 fn put_in(replica: &Arc<Replica>, database: u8, name: &str, put: &Put) -> StorageKey {
     let key = StorageKey::new(database, name.as_bytes()).unwrap();

@@ -1,17 +1,9 @@
 //! Tests that the Merkle trees match the records after any history, after a restart, and after damage.
 
-use super::{engine_and_replica, key, put, put_at, replica, replica_over, take_in, value};
-use crate::domain::causality::Hlc;
-use crate::domain::key::{Slots, StorageKey};
-use crate::domain::policy::Conflict;
+use super::*;
 use crate::dynamo::merkle::exchange::LISTED_KEYS_MAX;
 use crate::dynamo::merkle::sum::Sum;
 use crate::dynamo::merkle::tree::{LEAF_BITS, Run};
-use crate::dynamo::message::operation::{Basis, Put};
-use crate::replica::Replica;
-use crate::replica::clock::wall_ms;
-use crate::storage::commit::batch::Batch;
-use crate::storage::engine::{Engine, Keyspace, Write};
 
 const WHOLE: Run = Run { bits: 0, index: 0 };
 

@@ -1,14 +1,6 @@
 //! Tests each rule that a replica follows during a ring change.
 
-use super::{key, put, put_for, replica, serve_by, value, values};
-use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::key::StorageKey;
-use crate::domain::object::digest::Digest;
-use crate::domain::policy::Policy;
-use crate::dynamo::message::data::{Refusal, Request, Response};
-use crate::dynamo::message::operation::Basis;
-use crate::replica::serve::Terms;
-use bytes::Bytes;
+use super::*;
 
 const POLICIES: [Policy; 16] =
     [Policy { n: 3, r: 2, w: 2, dw: 0, sloppy: true, conflict: crate::domain::policy::Conflict::Siblings }; 16];

@@ -1,35 +1,21 @@
 //! Tests garbage collection, and the handling of incoming copies that are older than the GC watermark (docs/design.md,
 //! "Causal stability").
 
-use super::{committed, engine_and_replica, key, put, replica, replica_over, value, values};
-use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use super::*;
 use crate::domain::collection;
-use crate::domain::key::{Slots, StorageKey};
+use crate::domain::object::Sibling;
 use crate::domain::object::disposal::DisposalBounds;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::test_support::{self, Home};
-use crate::domain::object::{Object, Sibling};
-use crate::domain::policy::{Conflict, Policy};
-use crate::dynamo::message::data::{Refusal, Request, Response};
-use crate::dynamo::message::operation::{Basis, Edit, Put, Work};
-use crate::replica::Replica;
-use crate::replica::clock::wall_ms;
+use crate::dynamo::message::operation::Work;
 use crate::replica::gc::candidates::Reaped;
-use crate::replica::serve::{OldCopy, Terms};
 use crate::replica::summary::due_index::Consumer;
-use crate::replica::write::increment::Reading;
-use crate::storage::commit::batch::Batch;
-use crate::storage::engine::{Engine, Keyspace, Write};
-use crate::storage::memory::MemoryEngine;
-use bytes::Bytes;
-use std::sync::{Arc, Mutex};
 
 const WATERMARK: Hlc = Hlc(100);
 const HOME: NodeTag = NodeTag(5);
 
 pub(super) fn sibling(node: u64, hlc: u64, text: Option<&'static str>) -> Sibling {
-    let dot = Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } };
-    Sibling::new(dot, NodeTag(node), text.map(|text| Bytes::from_static(text.as_bytes())), None)
+    Sibling::new(test_support::dot(node, hlc), NodeTag(node), text.map(Bytes::from), None)
 }
 
 pub(super) fn written(siblings: impl IntoIterator<Item = Sibling>) -> Object {
@@ -53,10 +39,6 @@ pub(super) fn with_gc_watermark() -> Arc<Replica> {
     replica
 }
 
-fn is_stored(replica: &Replica) -> bool {
-    replica.store().get(key().as_bytes()).unwrap().is_some()
-}
-
 fn delete(replica: &Arc<Replica>) {
     put(replica, &Put { value: None, ..value("", Basis::Local) }).unwrap();
 }
@@ -70,10 +52,6 @@ pub(super) fn reap(replica: &Arc<Replica>, gc_watermark: Hlc, may: bool) -> Reap
     let (batch, reaped) = replica.reap(&gc_bounds(gc_watermark), &|_| may).unwrap();
     replica.submit(batch, false, |result| assert!(result.is_ok()));
     reaped
-}
-
-fn marked(replica: &Replica) -> bool {
-    replica.may_have_garbage()
 }
 
 fn sums(replica: &Replica) -> (u64, (u64, u64), i64) {
@@ -216,10 +194,10 @@ fn reaping_a_record_discards_its_actor() {
     let replica = replica();
     let before = put(&replica, &value("a", Basis::Local)).unwrap();
     delete(&replica);
-    assert_eq!((sums(&replica), marked(&replica)), ((0, (0, 0), 1), true));
+    assert_eq!((sums(&replica), replica.may_have_garbage()), ((0, (0, 0), 1), true));
     let gc_watermark = replica.read(&key()).unwrap().highest();
     assert_eq!(reap(&replica, gc_watermark, true).records, 1);
-    assert!(!is_stored(&replica) && !marked(&replica));
+    assert!(!is_stored(&replica) && !replica.may_have_garbage());
     assert_eq!(sums(&replica), (0, (0, 0), 0));
     assert_eq!(replica.stats.tombstones_reaped.load(std::sync::atomic::Ordering::Relaxed), 1);
     let after = put(&replica, &value("b", Basis::Local)).unwrap();
@@ -234,9 +212,9 @@ fn a_tombstone_stays_marked_until_it_is_stable_and_this_node_may_reap_it() {
     delete(&replica);
     let highest = replica.read(&key()).unwrap().highest();
     assert_eq!(reap(&replica, Hlc(highest.0 - 1), true).records, 0);
-    assert!(is_stored(&replica) && marked(&replica));
+    assert!(is_stored(&replica) && replica.may_have_garbage());
     assert_eq!(reap(&replica, highest, false).records, 0);
-    assert!(is_stored(&replica) && marked(&replica));
+    assert!(is_stored(&replica) && replica.may_have_garbage());
     assert_eq!(sums(&replica).2, 1);
     assert_eq!(reap(&replica, Hlc::from_ms(highest.ms() + 60_000), true).records, 1);
     assert!(!is_stored(&replica));
@@ -248,9 +226,9 @@ fn an_expired_value_is_reaped_once_the_watermark_passes_its_expiry_plus_the_drif
     let at = wall_ms() + 60_000;
     put(&replica, &Put { expiry: Some(at), ..value("a", Basis::Local) }).unwrap();
     assert_eq!(reap(&replica, Hlc::from_ms(at + 500), true).records, 0);
-    assert!(is_stored(&replica) && marked(&replica));
+    assert!(is_stored(&replica) && replica.may_have_garbage());
     assert_eq!(reap(&replica, Hlc::from_ms(at + 501), true).records, 1);
-    assert!(!is_stored(&replica) && !marked(&replica));
+    assert!(!is_stored(&replica) && !replica.may_have_garbage());
 }
 
 #[test]
@@ -304,13 +282,8 @@ fn serving_a_frame_returns_the_old_copies_that_need_checking() {
         let object = object.to_bytes();
         Request::Write { key: key.clone(), object, sync, home: None, gc_watermark: Hlc(0) }
     };
-    let heard = Arc::new(Mutex::new(None));
-    let recorded = heard.clone();
     let requests = vec![write(&other, &new, false), write(&key(), &old, true)];
-    replica.serve(requests, false, Terms::of(&[Policy::default(); 16]), move |answers, old| {
-        *recorded.lock().unwrap() = Some((answers, old))
-    });
-    let (answers, copies) = heard.lock().unwrap().take().unwrap();
+    let (answers, copies) = serve_frame(&replica, requests, Terms::of(&[Policy::default(); 16]));
     assert!(matches!(answers[..], [Response::Applied { .. }, Response::Refused(Refusal::Old)]));
     assert_eq!(copies, [OldCopy { at: 1, key: key(), object: old, sync: true, is_put: false }]);
     assert!(!is_stored(&replica));

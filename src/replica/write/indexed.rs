@@ -446,4 +446,4 @@ impl IndexEdit<'_> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

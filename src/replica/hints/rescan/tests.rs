@@ -1,15 +1,11 @@
 //! Tests that dropping hints keeps their copies, and that a rescan finds those copies again.
 
-use super::HintFor;
-use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::key::StorageKey;
+use super::*;
+use crate::domain::causality::Hlc;
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::handoff::hint_limits::HintLimits;
-use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{engine_and_replica, key, put_for, replica, replica_over};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 const A: NodeTag = NodeTag(9);
 const B: NodeTag = NodeTag(10);

@@ -2,18 +2,15 @@
 
 use super::*;
 use crate::domain::collection::AccessPattern;
-use crate::domain::collection::{Change, Kind};
 use crate::domain::object::flush::{FlushVector, FlushVectors};
 use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::sum::Sum;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Response;
 use crate::dynamo::message::operation::{Operation, OperationKind};
-use crate::replica::clock::wall_ms;
 use crate::replica::tests::{committed, key, replica};
 use crate::replica::write::increment::Reading;
 use crate::replica::write::offer::{Budget, Offer, Offered};
-use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -36,7 +33,7 @@ fn evaluate(request: &Request, selection: &crate::domain::collection::Selection,
     Evaluation { reply: Ok(reply), writes }
 }
 
-const EVALUATOR: Evaluator = Evaluator {
+pub(in crate::replica::write) const EVALUATOR: Evaluator = Evaluator {
     sets_deadline: |_| false,
     update: |_, _, _| unreachable!(),
     evaluate_stream: |_, _, _| unreachable!(),

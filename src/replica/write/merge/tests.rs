@@ -1,11 +1,9 @@
 //! Compares merges of large collections without the key's lock with the same merges under the lock.
 
 use super::*;
-use crate::domain::causality::Actor;
-use crate::domain::collection::{Change, Kind, Member, Write};
-use crate::domain::object::edit::Editor;
+use crate::domain::collection::{Change, Kind, Member};
 use crate::replica::tests::{committed, key, replica};
-use crate::replica::write::overwrite::tests::held;
+use crate::replica::write::overwrite::tests::{edit_as, held};
 use crate::storage::commit::paged::deltas::IndexState;
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -21,14 +19,10 @@ fn terms(home: Option<NodeTag>) -> Terms {
 
 /// Returns the object after `node` has written or removed these fields.
 pub(in crate::replica::write) fn edited(mut object: Object, node: u64, fields: &[(usize, bool)]) -> Object {
-    let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
-    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor =
-        Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
     for (field, is_written) in fields {
         let (name, value) = (field.to_string().into(), Bytes::from_static(&[b'v'; 1000]));
         let change = if *is_written { Change::Put(Member { name, value }) } else { Change::Remove(name) };
-        object.edit(&Write::Change(Kind::Hash, vec![change]), None, &mut editor).unwrap();
+        edit_as(node, &mut object, Kind::Hash, vec![change]);
     }
     object
 }

@@ -1,24 +1,21 @@
 //! Compares overwriting a collection through its index with overwriting the whole collection.
 
 use super::*;
-use crate::domain::causality::NodeTag;
-use crate::domain::collection::{self, AccessPattern, Change, Collection, Evaluator, Kind, Member, Write};
-use crate::domain::object::edit::Editor;
+use crate::domain::collection::{self, Change, Collection, Evaluator, Kind, Member, Write};
+use crate::domain::object::test_support::{actor, editor_of};
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::operation::{Edit, Work};
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{committed, key, replica};
+use crate::replica::write::indexed::tests::EVALUATOR;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;
 
 /// Applies changes to a collection as another node does, with timestamps from the wall clock.
 pub(in crate::replica::write) fn edit_as(node: u64, object: &mut Object, kind: Kind, changes: Vec<Change>) {
-    let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
+    let now_ms = wall_ms();
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor =
-        Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
-    object.edit(&Write::Change(kind, changes), None, &mut editor).unwrap();
+    object.edit(&Write::Change(kind, changes), None, &mut editor_of(actor(node), now_ms, &mut timestamp)).unwrap();
 }
 
 fn edit(object: &mut Object, changes: impl Iterator<Item = Change>) {
@@ -44,14 +41,7 @@ fn history(expires: bool, added: usize, removes: bool) -> (Object, Object) {
 /// Creates a home node that stores this object and has loaded its index.
 fn holding(object: &Object) -> Arc<Replica> {
     let replica = replica();
-    replica.set_evaluator(Evaluator {
-        sets_deadline: |_| false,
-        update: |_, _, _| unreachable!(),
-        evaluate_stream: |_, _, _| unreachable!(),
-        evaluate: |_, _, _| panic!("no command is run"),
-        reply_in_place: |_, _| None,
-        needs: |_| AccessPattern::All,
-    });
+    replica.set_evaluator(Evaluator { evaluate: |_, _, _| panic!("no command is run"), ..EVALUATOR });
     committed(&replica, |batch| replica.merge(batch, &key(), object.clone(), Hlc(1), Conflict::Siblings, None))
         .unwrap();
     assert!(replica.summary_indexed(&key(), wall_ms()).is_some());
@@ -117,8 +107,7 @@ proptest! {
         let register = Some(stored.first).filter(|first| *first != copy.siblings[0].dot.hlc);
         let mut timestamps = register.into_iter().chain(copy.siblings.iter().map(|sibling| sibling.dot.hlc));
         let mut timestamp = |_| timestamps.next();
-        let mut editor = Editor { actor, writer: actor.node, now_ms: wall_ms(), timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
-        whole.edit(&write, expiry, &mut editor).unwrap();
+        whole.edit(&write, expiry, &mut editor_of(actor, wall_ms(), &mut timestamp)).unwrap();
         prop_assert_eq!((&held(&writer), &copy), (&whole, &whole));
 
         let is_taken = committed(&other, |batch| other.merge_over_index(batch, &key(), &copy.clone().into_held(), Conflict::Siblings));
