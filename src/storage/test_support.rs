@@ -6,7 +6,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
+use super::commit::batch::Batch;
+use super::commit::store::Store;
 use super::engine::{Engine, Keyspace};
+use super::key_value::KeyValue;
+
+/// Writes a record in a new batch, which is not submitted yet.
+pub(super) fn batch_with(store: &Store, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Batch {
+    let (mut batch, keyed) = (Batch::new(), KeyValue::copied(&key, value));
+    store.update(&mut batch, key.as_ref(), |_| ((), Some(keyed))).unwrap();
+    batch
+}
 
 /// Lists the keys and values of a keyspace.
 pub(super) fn entries(engine: &dyn Engine, space: Keyspace) -> Vec<(Bytes, Bytes)> {

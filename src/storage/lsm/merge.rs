@@ -84,14 +84,10 @@ mod tests {
             let wanted: Vec<(Bytes, Bytes)> =
                 model.into_iter().filter_map(|(key, value)| Some((key, value?))).take(seen_at_most).collect();
 
-            let boxed = |layer| -> Layer<'_> {
-                let layer: &BTreeMap<Bytes, Option<Bytes>> = layer;
-                let entries = layer.iter().map(|(key, value)| (&key[..], value.as_deref()));
-                (Box::new(entries) as Box<dyn Iterator<Item = _>>).peekable()
-            };
+            let layers = layers.iter().map(|entries| layer(entries.iter().map(|(key, value)| (&key[..], value.as_deref()))));
             let mut seen = Vec::new();
             let tables = oldest.iter().map(|(key, value)| Ok((bytes(*key), bytes(*value))));
-            let flow = visit(layers.iter().map(boxed).collect(), tables, &mut |key, value| {
+            let flow = visit(layers.collect(), tables, &mut |key, value| {
                 seen.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
                 if seen.len() == seen_at_most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             }).unwrap();

@@ -15,6 +15,13 @@ fn small() -> DiskSettings {
     DiskSettings { cache_bytes: 1 << 20, record_bytes: 5_000, value_bytes: 0, ..settings }
 }
 
+/// Opens an engine in a new directory.
+pub(super) fn fresh(settings: &DiskSettings) -> (tempfile::TempDir, DiskEngine) {
+    let folder = tempfile::tempdir().unwrap();
+    let engine = DiskEngine::open(folder.path(), settings).unwrap();
+    (folder, engine)
+}
+
 fn write(space: Keyspace, key: u8, value: Option<u8>) -> Write {
     Write::new(space, [key, key], value.map(|value| vec![value; 50 * usize::from(value) + 1]))
 }
@@ -68,8 +75,7 @@ proptest! {
 
     #[test]
     fn the_keyspaces_behave_like_sorted_maps_across_restarts(steps in proptest::collection::vec(step(), 1..60)) {
-        let folder = tempfile::tempdir().unwrap();
-        let mut engine = DiskEngine::open(folder.path(), &small()).unwrap();
+        let (folder, mut engine) = fresh(&small());
         let mut model: [BTreeMap<Bytes, Bytes>; 3] = Default::default();
         for step in steps {
             match step {
@@ -116,8 +122,7 @@ proptest! {
 
 #[test]
 fn a_kill_at_any_moment_loses_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &small()).unwrap();
+    let (folder, engine) = fresh(&small());
     for round in 0..40u8 {
         engine
             .commit(&[write(Keyspace::Objects, round, Some(8)), write(Keyspace::Hints, 1, Some(round % 9))], false)
@@ -204,8 +209,7 @@ fn replaced_value_files_do_not_accumulate_across_restarts() {
 #[test]
 fn replay_stops_at_a_missing_or_corrupted_value_file() {
     for is_gone in [true, false] {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+        let (folder, engine) = fresh(&DiskSettings::default());
         for write in [large(1, 1), large(2, 2), large(3, 3)] {
             engine.write_blobs_ahead(&write.keyed, false);
             engine.commit(&[write], false).unwrap();
@@ -228,8 +232,7 @@ fn replay_stops_at_a_missing_or_corrupted_value_file() {
 
 #[test]
 fn a_scan_sees_a_snapshot_of_its_range() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &small()).unwrap();
+    let (_folder, engine) = fresh(&small());
     let put = |keys: std::ops::Range<u8>, value| {
         let writes: Vec<Write> = keys.map(|key| write(Keyspace::Hints, key, value)).collect();
         engine.commit(&writes, false).unwrap();
@@ -254,8 +257,7 @@ fn a_scan_sees_a_snapshot_of_its_range() {
 
 #[test]
 fn a_flush_deletes_its_log_segments() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &small()).unwrap();
+    let (folder, engine) = fresh(&small());
     for round in 0..60u8 {
         engine.commit(&[write(Keyspace::Objects, round, Some(8))], false).unwrap();
     }
@@ -273,8 +275,7 @@ fn a_flush_deletes_its_log_segments() {
 
 #[test]
 fn a_failed_flush_blocks_writes_until_the_engine_is_reopened() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &small()).unwrap();
+    let (folder, engine) = fresh(&small());
     engine.commit(&[write(Keyspace::Objects, 0, Some(8))], true).unwrap();
     engine.state.fail(&"the disk is full");
     assert_eq!(engine.commit(&[write(Keyspace::Objects, 1, Some(1))], false), Err(StorageError::Poisoned));
@@ -342,8 +343,7 @@ fn a_failed_fsync_is_remembered_across_restarts() {
 
 #[test]
 fn after_the_log_is_rewritten_losing_the_old_segments_loses_no_data() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+    let (folder, engine) = fresh(&DiskSettings::default());
     (0..20).for_each(|key| engine.commit(&[write(Keyspace::Objects, key, Some(8))], false).unwrap());
     engine.state.doubt.raise();
     drop(engine);
@@ -385,8 +385,7 @@ fn staggering_changes_the_memtable_size_by_at_most_a_quarter() {
 
 #[test]
 fn an_invalid_key_fails_the_whole_commit() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &small()).unwrap();
+    let (_folder, engine) = fresh(&small());
     let empty = Write::put(Keyspace::Objects, "", "2");
     assert_eq!(
         engine.commit(&[write(Keyspace::Objects, 1, Some(1)), empty], false),

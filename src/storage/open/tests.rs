@@ -7,7 +7,7 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Fsync;
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
-use crate::storage::test_support::copy;
+use crate::storage::test_support::{batch_with, copy};
 
 fn settings(dir: &Path) -> Settings {
     let disk = DiskSettings { cache_bytes: 1 << 20, ..DiskSettings::default() };
@@ -21,9 +21,7 @@ fn settings(dir: &Path) -> Settings {
 }
 
 fn put(store: &Store, key: &str, value: &str) {
-    let mut batch = Batch::new();
-    store.update(&mut batch, key.as_bytes(), |_| ((), Some(KeyValue::copied(key, value)))).unwrap();
-    store.submit(batch, false, Box::new(|result| assert!(result.unwrap().durable)));
+    store.submit(batch_with(store, key, value), false, Box::new(|result| assert!(result.unwrap().durable)));
     store.commit_barrier().unwrap();
 }
 
@@ -60,8 +58,7 @@ fn a_stop_with_an_unsubmitted_batch_is_not_clean() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(settings(dir.path())).unwrap();
     put(&first.store, "a", "1");
-    let mut batch = Batch::new();
-    first.store.update(&mut batch, b"a", |_| ((), Some(KeyValue::copied("a", "2")))).unwrap();
+    let batch = batch_with(&first.store, "a", "2");
     first.store.stop();
     first.store.submit(batch, false, Box::new(|result| assert_eq!(result, Err(StorageError::Stopped))));
     drop(first);
@@ -119,8 +116,7 @@ fn a_wiped_engine_counts_as_lost_but_a_kill_before_the_first_fsync_does_not() {
     let settings_at =
         |dir: &Path| Settings { store: StoreSettings { fsync: Fsync::No, ..settings(dir).store }, ..settings(dir) };
     let opened = open(settings_at(dir.path())).unwrap();
-    let mut batch = Batch::new();
-    opened.store.update(&mut batch, b"a", |_| ((), Some(KeyValue::copied("a", "1")))).unwrap();
+    let batch = batch_with(&opened.store, "a", "1");
     opened.store.submit(batch, false, Box::new(|result| assert!(result.is_ok())));
     opened.store.commit_barrier().unwrap();
     copy(dir.path(), killed.path());
@@ -215,9 +211,7 @@ fn a_lost_page_in_the_middle_of_the_log_is_always_detected() {
     let store = StoreSettings { fsync: Fsync::No, ..StoreSettings::default() };
     let opened = open(Settings { store, ..settings(dir.path()) }).unwrap();
     for n in 0..300 {
-        let mut batch = Batch::new();
-        let key = format!("key-{n}");
-        opened.store.update(&mut batch, key.as_bytes(), |_| ((), Some(KeyValue::copied(&key, [b'v'; 100])))).unwrap();
+        let batch = batch_with(&opened.store, format!("key-{n}"), [b'v'; 100]);
         opened.store.submit(batch, false, Box::new(|result| assert!(result.is_ok())));
         if n % 10 == 0 {
             opened.store.commit_barrier().unwrap();
@@ -279,8 +273,7 @@ fn an_injected_engine_keeps_synced_writes_after_a_crash() {
     let opened = open(given(Fsync::Always)).unwrap();
     put(&opened.store, "a", "1");
     opened.store.set_fsync(Fsync::No);
-    let mut batch = Batch::new();
-    opened.store.update(&mut batch, b"b", |_| ((), Some(KeyValue::copied("b", "2")))).unwrap();
+    let batch = batch_with(&opened.store, "b", "2");
     opened.store.submit(batch, false, Box::new(|result| assert!(!result.unwrap().durable)));
     drop(opened);
     assert_eq!(engine.crash(0), 1);

@@ -6,15 +6,15 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::tests::{GatedEngine, outcome_of, put, spawn_inline_committer, store, submit};
+use crate::storage::commit::store::tests::{GatedEngine, gated, outcome_of, spawn_inline_committer, store, submit};
 use crate::storage::commit::store::{Fsync, Store};
 use crate::storage::engine::Keyspace;
+use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
+use crate::storage::test_support::batch_with;
 
 fn one(store: &Store) -> Batch {
-    let mut batch = Batch::new();
-    put(store, &mut batch, "a", "1");
-    batch
+    batch_with(store, "a", "1")
 }
 
 /// The name of the thread that commits a batch.
@@ -35,8 +35,7 @@ fn wait_for_inline_committer(engine: &GatedEngine, store: &Store) -> Duration {
 
 /// Creates a store whose inline committer runs until the returned runtime is dropped.
 fn running(fsync: Fsync) -> (Arc<GatedEngine>, Store, tokio::runtime::Runtime) {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), fsync, false);
+    let (engine, store) = gated(fsync);
     let runtime = spawn_inline_committer(&store);
     wait_for_inline_committer(&engine, &store);
     (engine, store, runtime)
@@ -53,8 +52,7 @@ fn until_committed(engine: &GatedEngine, count: usize) {
 
 #[test]
 fn only_light_work_is_committed_inline() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
+    let (engine, store) = gated(Fsync::No);
     assert_eq!(committed_by(&engine, &store, one(&store), false), "commit", "no inline committer is running");
     let inline_committer = spawn_inline_committer(&store);
     wait_for_inline_committer(&engine, &store);
@@ -67,13 +65,8 @@ fn only_light_work_is_committed_inline() {
 
     let mut batch = Batch::new();
     for at in 0..1100 {
-        let value = vec![0; 1000];
         let key = format!("{at}");
-        store
-            .update(&mut batch, key.as_bytes(), |_| {
-                ((), Some(crate::storage::key_value::KeyValue::copied(&key, value)))
-            })
-            .unwrap();
+        store.update(&mut batch, key.as_bytes(), |_| ((), Some(KeyValue::copied(&key, [0; 1000])))).unwrap();
     }
     assert_eq!(by(batch, false), "commit", "the batch is larger than 1 MiB");
 
@@ -88,10 +81,8 @@ fn only_light_work_is_committed_inline() {
 
 #[test]
 fn batches_from_ready_tasks_share_one_commit_and_complete_in_order() {
-    let engine = GatedEngine::new();
-    let store = Arc::new(store(engine.clone(), Fsync::No, false));
-    let runtime = spawn_inline_committer(&store);
-    wait_for_inline_committer(&engine, &store);
+    let (engine, store, runtime) = running(Fsync::No);
+    let store = Arc::new(store);
     let before = engine.threads.lock().len();
     let (deliver, results) = std::sync::mpsc::channel();
     let submitted = Arc::new(parking_lot::Mutex::new(Vec::new()));

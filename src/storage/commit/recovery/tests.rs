@@ -57,6 +57,15 @@ fn put(store: &Store, key: &'static str) -> Result<(), StorageError> {
     outcome_of(&submit(store, batch, false)).map(drop)
 }
 
+impl Bench {
+    /// Lets the disk fail during one call, and checks that the call fails.
+    fn fail(&self, call: impl FnOnce(&Store) -> Result<(), StorageError>) {
+        self.disk.refuse_writes(true);
+        call(&self.store).unwrap_err();
+        self.disk.refuse_writes(false);
+    }
+}
+
 #[test]
 fn a_disk_error_makes_the_store_read_only_until_it_reopens() {
     let bench = bench(Fsync::Always, false, None);
@@ -84,9 +93,7 @@ fn reopening_detects_and_records_a_lost_acknowledged_write() {
     let data_dir = Arc::new(DataDir::open(dir.path(), "c", None).unwrap());
     let bench = bench(Fsync::No, true, Some(data_dir.clone()));
     put(&bench.store, "a").unwrap();
-    bench.disk.refuse_writes(true);
-    put(&bench.store, "failed").unwrap_err();
-    bench.disk.refuse_writes(false);
+    bench.fail(|store| put(store, "failed"));
     wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.notifications.lock().as_slice(), [Reopened { lost: true }]);
     assert!(data_dir.loss_found().unwrap());
@@ -97,9 +104,7 @@ fn reopening_detects_and_records_a_lost_acknowledged_write() {
 fn data_from_a_failed_fsync_is_durable_before_writes_resume() {
     let bench = bench(Fsync::No, false, None);
     put(&bench.store, "acknowledged").unwrap();
-    bench.disk.refuse_writes(true);
-    bench.store.sync().unwrap_err();
-    bench.disk.refuse_writes(false);
+    bench.fail(Store::sync);
     wait_until("the store accepts writes again", || bench.store.is_writable());
     assert_eq!(bench.disk.crash(0), 0, "every write was reported as durable");
     assert_eq!(bench.disk.get(Keyspace::Objects, b"acknowledged").unwrap(), Some("v".into()));
@@ -109,9 +114,7 @@ fn data_from_a_failed_fsync_is_durable_before_writes_resume() {
 fn stopping_a_failed_store_makes_its_commits_durable() {
     let bench = bench(Fsync::No, false, None);
     put(&bench.store, "acknowledged").unwrap();
-    bench.disk.refuse_writes(true);
-    bench.store.sync().unwrap_err();
-    bench.disk.refuse_writes(false);
+    bench.fail(Store::sync);
     bench.store.stop();
     assert_eq!((bench.opened.load(Ordering::Relaxed), bench.disk.crash(0)), (0, 0));
     assert_eq!(bench.disk.get(Keyspace::Objects, b"acknowledged").unwrap(), Some("v".into()));
@@ -121,9 +124,7 @@ fn stopping_a_failed_store_makes_its_commits_durable() {
 fn reopening_detects_an_outdated_commit_id() {
     let bench = bench(Fsync::Always, false, None);
     put(&bench.store, "a").unwrap();
-    bench.disk.refuse_writes(true);
-    put(&bench.store, "b").unwrap_err();
-    bench.disk.refuse_writes(false);
+    bench.fail(|store| put(store, "b"));
     // Keep the record, but replace the engine's commit id with an older one.
     let older = CommitId { number: 0, checksum: 7 }.write();
     bench.disk.commit(&[older], true).unwrap();
@@ -137,9 +138,7 @@ fn reads_fail_immediately_until_the_engine_reopens() {
     let bench = bench(Fsync::Always, false, None);
     put(&bench.store, "a").unwrap();
     bench.refuses_to_open.store(true, Ordering::Relaxed);
-    bench.disk.refuse_writes(true);
-    put(&bench.store, "b").unwrap_err();
-    bench.disk.refuse_writes(false);
+    bench.fail(|store| put(store, "b"));
     wait_until("the engine is closed", || bench.store.get(b"a") == Err(StorageError::Closed));
     bench.refuses_to_open.store(false, Ordering::Relaxed);
     wait_until("the store accepts writes again", || bench.store.is_writable());

@@ -13,12 +13,15 @@ use parking_lot::{Condvar, Mutex};
 
 use super::{Committed, Fsync, Store, StoreSettings};
 use crate::storage::commit::batch::Batch;
-use crate::storage::data_dir::commit_id::COMMIT_ID_KEY;
-use crate::storage::data_dir::commit_id::CommitId;
+use crate::storage::data_dir::commit_id::{COMMIT_ID_KEY, CommitId};
 use crate::storage::engine::{Engine, Keyspace, Visit, Write};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
+use crate::storage::test_support::batch_with;
+
+/// Receives the outcome of a batch.
+type Awaited = Receiver<Result<Committed, StorageError>>;
 
 /// A memory engine whose commits wait while the gate is shut, so that tests decide what falls into one group.
 #[derive(Default)]
@@ -99,7 +102,13 @@ pub(in crate::storage) fn store(engine: Arc<dyn Engine>, fsync: Fsync, inline: b
     Store::new(engine, settings, None, CommitId::default()).unwrap()
 }
 
-pub(in crate::storage) fn put(store: &Store, batch: &mut Batch, key: &'static str, value: &'static str) {
+/// Creates a store with threads on a [`GatedEngine`].
+pub(in crate::storage) fn gated(fsync: Fsync) -> (Arc<GatedEngine>, Store) {
+    let engine = GatedEngine::new();
+    (engine.clone(), store(engine, fsync, false))
+}
+
+fn put(store: &Store, batch: &mut Batch, key: &'static str, value: &'static str) {
     store.update(batch, key.as_bytes(), |_| ((), Some(KeyValue::copied(key, value)))).unwrap();
 }
 
@@ -107,27 +116,23 @@ fn keep(store: &Store, batch: &mut Batch, key: &'static str) -> Option<Bytes> {
     store.update(batch, key.as_bytes(), |old| (old, None)).unwrap()
 }
 
-pub(in crate::storage) fn submit(store: &Store, batch: Batch, sync: bool) -> Receiver<Result<Committed, StorageError>> {
+pub(in crate::storage) fn submit(store: &Store, batch: Batch, sync: bool) -> Awaited {
     let (sender, receiver) = channel();
     store.submit(batch, sync, Box::new(move |result| drop(sender.send(result))));
     receiver
 }
 
-pub(in crate::storage) fn outcome_of(
-    receiver: &Receiver<Result<Committed, StorageError>>,
-) -> Result<Committed, StorageError> {
+pub(in crate::storage) fn outcome_of(receiver: &Awaited) -> Result<Committed, StorageError> {
     receiver.recv_timeout(Duration::from_secs(5)).unwrap()
 }
 
 /// Submits a batch with one write.
-fn submit_put(store: &Store, key: &'static str, value: &'static str) -> Receiver<Result<Committed, StorageError>> {
-    let mut batch = Batch::new();
-    put(store, &mut batch, key, value);
-    submit(store, batch, false)
+fn submit_put(store: &Store, key: &'static str, value: &'static str) -> Awaited {
+    submit(store, batch_with(store, key, value), false)
 }
 
 /// Whether a batch is durable, and the number of its commit.
-fn progress_of(receiver: &Receiver<Result<Committed, StorageError>>) -> Result<(bool, u64), StorageError> {
+fn progress_of(receiver: &Awaited) -> Result<(bool, u64), StorageError> {
     outcome_of(receiver).map(|committed| (committed.durable, committed.number))
 }
 
@@ -136,7 +141,7 @@ fn is_ready(future: impl Future<Output = ()>) -> bool {
 }
 
 /// Shuts the gate and waits until the commit thread blocks on it.
-fn stand_at_gate(engine: &GatedEngine, store: &Store) -> Receiver<Result<Committed, StorageError>> {
+fn stand_at_gate(engine: &GatedEngine, store: &Store) -> Awaited {
     engine.shut(true);
     let before = engine.commits.lock().len();
     let receiver = submit_put(store, "gate", "shut");
@@ -148,8 +153,7 @@ fn stand_at_gate(engine: &GatedEngine, store: &Store) -> Receiver<Result<Committ
 
 #[test]
 fn changes_are_visible_at_once_and_a_group_writes_each_key_once() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::Always, false);
+    let (engine, store) = gated(Fsync::Always);
     let gate = stand_at_gate(&engine, &store);
     let mut receivers = Vec::new();
     for value in ["1", "2", "3"] {
@@ -186,10 +190,8 @@ fn changes_are_visible_at_once_and_a_group_writes_each_key_once() {
 
 #[test]
 fn a_batch_that_reads_an_unsubmitted_value_commits_it() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
-    let (mut writer, mut looker) = (Batch::new(), Batch::new());
-    put(&store, &mut writer, "a", "1");
+    let (engine, store) = gated(Fsync::No);
+    let (writer, mut looker) = (batch_with(&store, "a", "1"), Batch::new());
     assert_eq!(keep(&store, &mut looker, "a"), Some("1".into()));
     let looked = submit(&store, looker, true);
     assert_eq!(progress_of(&looked), Ok((true, 1)));
@@ -204,11 +206,8 @@ fn a_batch_that_reads_an_unsubmitted_value_commits_it() {
 
 #[test]
 fn a_key_is_committed_in_edit_order_regardless_of_submission_order() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
-    let (mut first, mut second) = (Batch::new(), Batch::new());
-    put(&store, &mut first, "a", "1");
-    put(&store, &mut second, "a", "2");
+    let (engine, store) = gated(Fsync::No);
+    let (first, second) = (batch_with(&store, "a", "1"), batch_with(&store, "a", "2"));
     outcome_of(&submit(&store, second, false)).unwrap();
     outcome_of(&submit(&store, first, false)).unwrap();
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("2".into()));
@@ -219,8 +218,7 @@ fn a_key_is_committed_in_edit_order_regardless_of_submission_order() {
 fn a_failed_group_is_rolled_back_and_fails_dependent_batches() {
     let engine = Arc::new(MemoryEngine::new());
     let store = store(engine.clone(), Fsync::Always, false);
-    let (mut writer, mut looker) = (Batch::new(), Batch::new());
-    put(&store, &mut writer, "a", "1");
+    let (writer, mut looker) = (batch_with(&store, "a", "1"), Batch::new());
     keep(&store, &mut looker, "a");
     engine.refuse_writes(true);
     assert!(matches!(outcome_of(&submit(&store, writer, false)), Err(StorageError::Write { .. })));
@@ -280,13 +278,10 @@ fn commits_continue_during_a_periodic_fsync_unless_it_hangs() {
 }
 
 /// Submits two batches that need an fsync while fsyncs are blocked. The second is written during the first one's fsync.
-fn two_waiters(store: &Store) -> [Receiver<Result<Committed, StorageError>>; 2] {
+fn two_waiters(store: &Store) -> [Awaited; 2] {
     ["first", "second"].map(|key| {
-        let (mut durable, mut plain) = (Batch::new(), Batch::new());
-        put(store, &mut durable, key, "1");
-        let waiter = submit(store, durable, true);
-        put(store, &mut plain, "plain", key);
-        assert!(!outcome_of(&submit(store, plain, false)).unwrap().durable);
+        let waiter = submit(store, batch_with(store, key, "1"), true);
+        assert!(!outcome_of(&submit_put(store, "plain", key)).unwrap().durable);
         assert!(waiter.try_recv().is_err());
         waiter
     })
@@ -294,8 +289,7 @@ fn two_waiters(store: &Store) -> [Receiver<Result<Committed, StorageError>>; 2] 
 
 #[test]
 fn only_batches_that_need_an_fsync_wait_and_none_relies_on_an_earlier_one() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
+    let (engine, store) = gated(Fsync::No);
     let held_up = engine.syncing.lock();
     let waiters = two_waiters(&store);
     drop(held_up);
@@ -305,8 +299,7 @@ fn only_batches_that_need_an_fsync_wait_and_none_relies_on_an_earlier_one() {
 
 #[test]
 fn a_failed_fsync_also_fails_the_batches_that_were_written_during_it() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
+    let (engine, store) = gated(Fsync::No);
     let held_up = engine.syncing.lock();
     let waiters = two_waiters(&store);
     engine.memory.refuse_writes(true);
@@ -317,8 +310,7 @@ fn a_failed_fsync_also_fails_the_batches_that_were_written_during_it() {
 
 #[test]
 fn an_unhurried_batch_gets_its_fsync_from_an_idle_or_closing_store() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
+    let (engine, store) = gated(Fsync::No);
     let write = |value| {
         let mut batch = Batch::unhurried(20);
         put(&store, &mut batch, "a", value);
@@ -338,13 +330,10 @@ fn an_unhurried_batch_gets_its_fsync_from_an_idle_or_closing_store() {
 
 #[test]
 fn callers_wait_while_the_queue_is_full() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
+    let (engine, store) = gated(Fsync::No);
     let gate = stand_at_gate(&engine, &store);
     assert!(is_ready(store.wait_for_capacity()));
-    let mut batch = Batch::new();
-    store.update(&mut batch, b"big", |_| ((), Some(KeyValue::copied("big", [0; 2000])))).unwrap();
-    let receiver = submit(&store, batch, false);
+    let receiver = submit(&store, batch_with(&store, "big", [0; 2000]), false);
     let mut waiting = pin!(store.wait_for_capacity());
     let mut context = Context::from_waker(Waker::noop());
     assert!(waiting.as_mut().poll(&mut context).is_pending());
@@ -359,30 +348,20 @@ fn a_panic_on_the_commit_thread_releases_all_waiters() {
     let engine = GatedEngine::new();
     engine.panics.store(true, Ordering::Relaxed);
     let store = store(engine, Fsync::No, false);
-    let batches = ["a", "b", "c"].map(|key| {
-        let mut batch = Batch::new();
-        store.update(&mut batch, key.as_bytes(), |_| ((), Some(KeyValue::copied(key, [0; 2000])))).unwrap();
-        batch
-    });
-    let mut waiting = pin!(store.wait_for_capacity());
+    let batches = ["a", "b", "c"].map(|key| batch_with(&store, key, [0; 2000]));
+    let waiting = store.wait_for_capacity();
     let waiting_for = batches.map(|batch| submit(&store, batch, false));
     waiting_for.iter().for_each(|receiver| assert!(outcome_of(receiver).is_err()));
     assert!(store.commit_barrier().is_err() && !store.is_writable());
-    assert!(
-        waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready(),
-        "a failed store must not wait for queue capacity"
-    );
+    assert!(is_ready(waiting), "a failed store must not wait for queue capacity");
 }
 
 #[test]
 fn a_dropped_batch_is_committed_and_a_stopped_store_refuses_writes() {
     let engine = Arc::new(MemoryEngine::with_crashes());
     let store = store(engine.clone(), Fsync::No, false);
-    let mut batch = Batch::new();
-    put(&store, &mut batch, "a", "1");
-    drop(batch);
-    let mut late = Batch::new();
-    put(&store, &mut late, "b", "1");
+    drop(batch_with(&store, "a", "1"));
+    let late = batch_with(&store, "b", "1");
     store.stop();
     assert_eq!(engine.crash(0), 0, "stopping fsyncs all commits");
     assert_eq!(engine.get(Keyspace::Objects, b"a").unwrap(), Some("1".into()));
@@ -395,8 +374,7 @@ fn a_dropped_batch_is_committed_and_a_stopped_store_refuses_writes() {
 #[test]
 fn a_panic_in_a_completion_does_not_end_the_thread_and_a_bad_key_fails_only_its_batch() {
     let store = store(Arc::new(MemoryEngine::new()), Fsync::No, false);
-    let mut batch = Batch::new();
-    put(&store, &mut batch, "a", "1");
+    let batch = batch_with(&store, "a", "1");
     store.submit(batch, false, Box::new(|_| std::panic::resume_unwind(Box::new("on purpose"))));
     assert_eq!(store.commit_barrier(), Ok(()));
     let mut batch = Batch::new();
@@ -460,14 +438,11 @@ fn count_up(with_inline_committer: bool) {
 
 #[test]
 fn only_light_work_overtakes_a_large_record() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
+    let (engine, store) = gated(Fsync::No);
     store.commit_barrier().unwrap();
     let held_up = engine.preparing.lock();
-    let mut batch = Batch::new();
-    let large = KeyValue::copied("large", vec![1; 2 << 20]);
-    store.update(&mut batch, b"large", |_| ((), Some(large.clone()))).unwrap();
-    let large_done = submit(&store, batch, false);
+    let large = Bytes::from(vec![1; 2 << 20]);
+    let large_done = submit(&store, batch_with(&store, "large", &large), false);
 
     let mut batch = Batch::new();
     store.put_meta(&mut batch, Keyspace::Hints, "hint".into(), Some("1".into()));
@@ -481,7 +456,7 @@ fn only_light_work_overtakes_a_large_record() {
     outcome_of(&large_done).unwrap();
     outcome_of(&hint_done).unwrap();
     assert!(outcome_of(&synced).unwrap().durable);
-    assert_eq!(engine.get(Keyspace::Objects, b"large").unwrap(), large.shared_value());
+    assert_eq!(engine.get(Keyspace::Objects, b"large").unwrap(), Some(large));
     let committed = engine.commits.lock().concat();
     let place = |key: &[u8]| committed.iter().position(|write| write.key() == key).unwrap();
     assert!(place(b"light") < place(b"large") && place(b"large") < place(b"hint"));
@@ -489,16 +464,13 @@ fn only_light_work_overtakes_a_large_record() {
 
 #[test]
 fn a_stop_waits_for_large_records() {
-    let engine = GatedEngine::new();
-    let store = store(engine.clone(), Fsync::No, false);
+    let (engine, store) = gated(Fsync::No);
     store.commit_barrier().unwrap();
-    let mut batch = Batch::new();
-    let large = KeyValue::copied("large", vec![1; 2 << 20]);
-    store.update(&mut batch, b"large", |_| ((), Some(large.clone()))).unwrap();
-    let done = submit(&store, batch, false);
+    let large = Bytes::from(vec![1; 2 << 20]);
+    let done = submit(&store, batch_with(&store, "large", &large), false);
     store.stop();
     outcome_of(&done).unwrap();
-    assert_eq!(engine.get(Keyspace::Objects, b"large").unwrap(), large.shared_value());
+    assert_eq!(engine.get(Keyspace::Objects, b"large").unwrap(), Some(large));
 }
 
 #[cfg(test)]
@@ -531,10 +503,9 @@ fn other_keys_are_committed_while_a_large_atomic_batch_is_edited() {
     let mut large = Batch::new();
     let overlapping = store.atomically_on(&mut large, ["a", "b"].map(Bytes::from).into_iter().collect(), |large| {
         put(&store, large, "a", "new");
-        let (mut other, mut overlapping) = (Batch::new(), Batch::new());
-        put(&store, &mut other, "x", "new");
-        outcome_of(&submit(&store, other, false)).unwrap();
+        outcome_of(&submit_put(&store, "x", "new")).unwrap();
         assert_eq!(["a", "x"].map(is_committed), [false, true]);
+        let mut overlapping = Batch::new();
         keep(&store, &mut overlapping, "a");
         let done = submit(&store, overlapping, false);
         assert!(done.recv_timeout(std::time::Duration::from_millis(50)).is_err());

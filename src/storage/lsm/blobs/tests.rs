@@ -13,6 +13,7 @@ use crate::domain::object::record::{Record, is_whole};
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use crate::storage::key_value::KeyValue;
+use crate::storage::lsm::tests::fresh;
 use crate::storage::lsm::*;
 use crate::storage::test_support::entries;
 
@@ -120,8 +121,7 @@ proptest! {
 
     #[test]
     fn live_values_stay_readable_and_dead_ones_are_reclaimed(steps in proptest::collection::vec(step(), 1..70)) {
-        let folder = tempfile::tempdir().unwrap();
-        let mut engine = open(folder.path());
+        let (folder, mut engine) = fresh(&small());
         let mut model: BTreeMap<u8, Seen> = BTreeMap::new();
         for (hlc, step) in (10..).zip(steps) {
             match step {
@@ -181,8 +181,7 @@ proptest! {
 #[test]
 fn blobs_that_never_reached_the_disk_are_not_damage() {
     for (fill, bytes) in [(0, usize::MAX), (0, 4096), (0xff, 1)] {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+        let (folder, engine) = fresh(&DiskSettings::default());
         engine.commit(&[write(keyed(1, 1, BLOB_BYTES_MIN))], true).unwrap();
         let file = files(folder.path()).remove(0);
         let synced = std::fs::read(&file).unwrap().len();
@@ -205,8 +204,7 @@ fn blobs_that_never_reached_the_disk_are_not_damage() {
 #[test]
 fn replay_stops_at_a_missing_or_corrupted_blob() {
     for is_gone in [true, false] {
-        let folder = tempfile::tempdir().unwrap();
-        let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+        let (folder, engine) = fresh(&DiskSettings::default());
         for key in 1..4 {
             let keyed = keyed(key, key.into(), BLOB_BYTES_MIN);
             engine.write_blobs_ahead(&keyed, false);
@@ -249,8 +247,7 @@ fn large_values_of_an_older_release_move_to_blobs_after_a_scan() {
 
 #[test]
 fn a_snapshot_keeps_only_earlier_blobs_and_only_until_it_is_dropped() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = open(folder.path());
+    let (folder, engine) = fresh(&small());
     let overwrite = |version, bytes| {
         engine.commit(&[write(keyed(1, version, bytes))], false).unwrap();
         engine.give_back().unwrap();
@@ -273,8 +270,7 @@ fn edit(engine: &DiskEngine, hlc: u64, value: &[u8]) {
 
 #[test]
 fn an_edit_that_is_written_whole_frees_the_blob_of_an_uncached_record() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &DiskSettings { record_bytes: 0, ..small() }).unwrap();
+    let (folder, engine) = fresh(&DiskSettings { record_bytes: 0, ..small() });
     for version in 1..=2u8 {
         edit(&engine, version.into(), &vec![version; BLOB_BYTES_MIN]);
         engine.give_back().unwrap();
@@ -289,8 +285,7 @@ fn an_edit_that_is_written_whole_frees_the_blob_of_an_uncached_record() {
 
 #[test]
 fn a_growing_value_is_rewritten_rarely_and_keeps_few_blobs() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+    let (folder, engine) = fresh(&DiskSettings::default());
     let (mut value, mut blob_counts) = (vec![0; BLOB_BYTES_MIN], Vec::new());
     for hlc in 1..=70 {
         value.extend([hlc as u8; 8_000]);
@@ -312,8 +307,7 @@ fn a_growing_value_is_rewritten_rarely_and_keeps_few_blobs() {
 
 #[test]
 fn a_logged_diff_without_its_base_loses_the_key_and_reports_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let engine = DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
+    let (folder, engine) = fresh(&DiskSettings::default());
     edit(&engine, 1, &[7; 3_000]);
     // The memtable gets a value that the log lacks, as if its record had been damaged.
     engine.state.apply(&[write(with_value(1, 2, vec![8; 3_000]))]);

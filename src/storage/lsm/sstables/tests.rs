@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use proptest::prelude::*;
+use tempfile::TempDir;
 
 use super::version::Partition;
 use super::{Settings, SsTables};
@@ -28,8 +29,11 @@ pub(in crate::storage::lsm) const TINY: Settings = Settings {
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-fn create(folder: &Path) -> Arc<SsTables> {
-    Arc::new(SsTables::create(folder, TINY, &[]).unwrap())
+/// Creates an empty tree in a new directory, and its model.
+fn fresh(settings: Settings) -> (TempDir, Arc<SsTables>, Model) {
+    let folder = tempfile::tempdir().unwrap();
+    let tree = Arc::new(SsTables::create(folder.path(), settings, &[]).unwrap());
+    (folder, tree, Model::new())
 }
 
 fn reopen(folder: &Path) -> Arc<SsTables> {
@@ -78,8 +82,7 @@ proptest! {
         again_after in 0usize..60,
         (from, to) in (0u16..400, 0u16..400)
     ) {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut tree, mut model) = (create(folder.path()), Model::new());
+        let (folder, mut tree, mut model) = fresh(TINY);
         let mut compactor = tree.start_compactor(|| None).unwrap();
         for (number, batch) in batches.iter().enumerate() {
             let entries = Vec::from_iter(batch);
@@ -113,9 +116,8 @@ fn numbered(from: u32, count: u32, value: Option<usize>) -> BTreeMap<Vec<u8>, Op
 
 #[test]
 fn bloom_filters_are_pinned_in_memory_up_to_their_budget() {
-    let folder = tempfile::tempdir().unwrap();
     let settings = Settings { cache_bytes: 400, filter_bytes: 1_000, ..TINY };
-    let (tree, mut model) = (SsTables::create(folder.path(), settings, &[]).unwrap(), Model::new());
+    let (folder, tree, mut model) = fresh(settings);
     (0..10).for_each(|batch| ingest(&tree, &mut model, &numbered(batch * 1_000, 1_000, Some(10))));
     let held = tree.folder.filter_bytes();
     assert!((1_000..2_000).contains(&held), "{held} bytes; expected at most one filter too many");
@@ -144,8 +146,7 @@ fn large_runs_leave_memory_for_the_filters_of_small_ones() {
 
 #[test]
 fn obsolete_tables_are_deleted_after_their_last_reader() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = (create(folder.path()), Model::new());
+    let (folder, tree, mut model) = fresh(TINY);
     let _compactor = tree.start_compactor(|| None).unwrap();
     ingest(&tree, &mut model, &numbered(0, 1000, Some(100)));
     let before = tree.snapshot();
@@ -160,8 +161,7 @@ fn obsolete_tables_are_deleted_after_their_last_reader() {
 
 #[test]
 fn compaction_splits_partitions_when_disk_space_is_low() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = (create(folder.path()), Model::new());
+    let (_folder, tree, mut model) = fresh(TINY);
     let free = Arc::new(AtomicU64::new((32 << 20) + 12_000));
     let seen = free.clone();
     let _compactor = tree.start_compactor(move || Some(seen.load(Ordering::Relaxed))).unwrap();
@@ -175,8 +175,7 @@ fn compaction_splits_partitions_when_disk_space_is_low() {
 
 #[test]
 fn a_full_compaction_frees_a_disk_that_has_no_room_for_its_input() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = (create(folder.path()), Model::new());
+    let (_folder, tree, mut model) = fresh(TINY);
     ingest(&tree, &mut model, &numbered(0, 3000, Some(200)));
     ingest(&tree, &mut model, &numbered(0, 3000, Some(1)));
     let _compactor = tree.start_compactor(|| Some(20_000)).unwrap();
@@ -193,9 +192,7 @@ fn a_few_small_entries_that_hide_many_bytes_cause_a_merge() {
     let noise: Vec<u8> = (0..10_000).map(|_| random.random()).collect();
     // Only the larger tables have a partitioned index.
     for (table_bytes, replacement) in [(1 << 20, None), (2 << 20, Some(vec![1]))] {
-        let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::new());
-        let settings = Settings { table_bytes, partitions_max: 1, ..TINY };
-        let tree = Arc::new(SsTables::create(folder.path(), settings, &[]).unwrap());
+        let (_folder, tree, mut model) = fresh(Settings { table_bytes, partitions_max: 1, ..TINY });
         let mut batch = numbered(0, 24_000, Some(1));
         batch.values_mut().step_by(10).for_each(|value| *value = Some(noise.clone()));
         ingest(&tree, &mut model, &batch);
@@ -214,8 +211,7 @@ fn a_few_small_entries_that_hide_many_bytes_cause_a_merge() {
 
 #[test]
 fn the_part_of_a_table_that_only_another_partition_keeps_is_reclaimable() {
-    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::new());
-    let tree = SsTables::create(folder.path(), Settings { table_bytes: 1 << 20, ..TINY }, &[]).unwrap();
+    let (_folder, tree, mut model) = fresh(Settings { table_bytes: 1 << 20, ..TINY });
     ingest(&tree, &mut model, &BTreeMap::from([(b"a".to_vec(), Some(vec![1])), (b"z".to_vec(), Some(vec![2]))]));
     let partition = |from: &'static [u8], runs| Partition { from: from.into(), runs };
     let runs = tree.current().partitions[0].runs.clone();
@@ -227,8 +223,7 @@ fn the_part_of_a_table_that_only_another_partition_keeps_is_reclaimable() {
 
 #[test]
 fn a_failed_merge_loses_nothing_and_is_retried() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = (create(folder.path()), Model::new());
+    let (folder, tree, mut model) = fresh(TINY);
     for round in 0..25 {
         ingest(&tree, &mut model, &numbered(round, 50, Some(50)));
     }
@@ -246,8 +241,7 @@ fn a_failed_merge_loses_nothing_and_is_retried() {
 
 #[test]
 fn a_failed_split_is_retried_with_backoff() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = (create(folder.path()), Model::new());
+    let (folder, tree, mut model) = fresh(TINY);
     ingest(&tree, &mut model, &numbered(0, 5000, Some(50)));
     // A directory in its place keeps the manifest from being replaced.
     let manifest = folder.path().join("manifest");
@@ -263,8 +257,7 @@ fn a_failed_split_is_retried_with_backoff() {
 
 #[test]
 fn paused_compaction_runs_only_urgent_merges() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = (create(folder.path()), Model::new());
+    let (_folder, tree, mut model) = fresh(TINY);
     tree.steer(true, 1 << 40);
     let _compactor = tree.start_compactor(|| None).unwrap();
     let urgent = super::policy::RUNS_URGENT as u32;
@@ -283,8 +276,7 @@ fn paused_compaction_runs_only_urgent_merges() {
 #[test]
 fn flushes_continue_at_a_steady_pace_during_a_long_merge() {
     const FLUSHES: usize = 400;
-    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::new());
-    let tree = SsTables::create(folder.path(), Settings { table_bytes: 1 << 20, ..TINY }, &[]).unwrap();
+    let (folder, tree, mut model) = fresh(Settings { table_bytes: 1 << 20, ..TINY });
     (0..21).for_each(|run| ingest(&tree, &mut model, &numbered(run * 1000, 1000, Some(16))));
     drop(tree);
     // A step of a merge now reads as much as one flush writes.
@@ -320,20 +312,19 @@ fn flushes_continue_at_a_steady_pace_during_a_long_merge() {
 }
 
 /// Creates a tree whose only table, `1.sst`, has a flipped bit in its data block.
-fn with_damaged_table(folder: &Path) -> (Arc<SsTables>, Model) {
-    let (tree, mut model) = (create(folder), Model::new());
+fn with_damaged_table() -> (TempDir, Arc<SsTables>, Model) {
+    let (folder, tree, mut model) = fresh(TINY);
     ingest(&tree, &mut model, &numbered(0, 3, Some(20)));
-    let damaged = folder.join("1.sst");
+    let damaged = folder.path().join("1.sst");
     let mut bytes = std::fs::read(&damaged).unwrap();
     bytes[60] ^= 1;
     std::fs::write(&damaged, bytes).unwrap();
-    (tree, model)
+    (folder, tree, model)
 }
 
 #[test]
 fn a_damaged_block_does_not_stall_flushes() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = with_damaged_table(folder.path());
+    let (_folder, tree, mut model) = with_damaged_table();
     let _compactor = tree.start_compactor(|| None).unwrap();
     for round in 0..100 {
         ingest(&tree, &mut model, &numbered(100 + round, 3, Some(20)));
@@ -351,8 +342,7 @@ fn a_flipped_bit_in_a_table_loses_only_reported_slots_and_exposes_no_old_values(
     let older = (0..300).map(|number| (key(number), Some(vec![1; 150]))).collect();
     let newer = (0..300).filter(|number| number % 3 > 0);
     let newer = newer.map(|number| (key(number), (number % 3 == 1).then(|| vec![2; 150]))).collect();
-    let (original, mut model) = (tempfile::tempdir().unwrap(), Model::new());
-    let tree = SsTables::create(original.path(), settings, &[]).unwrap();
+    let (original, tree, mut model) = fresh(settings);
     ingest(&tree, &mut model, &older);
     ingest(&tree, &mut model, &newer);
     assert!(tree.check(2).unwrap().unwrap().verify().unwrap());
@@ -391,8 +381,7 @@ fn a_flipped_bit_in_a_table_loses_only_reported_slots_and_exposes_no_old_values(
 
 #[test]
 fn a_damaged_table_stays_until_its_loss_is_recorded_and_then_compaction_continues() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tree, mut model) = with_damaged_table(folder.path());
+    let (folder, tree, mut model) = with_damaged_table();
     let _compactor = tree.start_compactor(|| None).unwrap();
     (0..25).for_each(|round| ingest(&tree, &mut model, &numbered(100 + round, 3, Some(20))));
     wait_until("compaction finds the damage", || tree.has_damage());
@@ -404,9 +393,9 @@ fn a_damaged_table_stays_until_its_loss_is_recorded_and_then_compaction_continue
 
 #[test]
 fn unlisted_tables_are_removed_and_a_damaged_manifest_is_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut model = Model::new();
-    ingest(&create(folder.path()), &mut model, &numbered(0, 10, Some(10)));
+    let (folder, tree, mut model) = fresh(TINY);
+    ingest(&tree, &mut model, &numbered(0, 10, Some(10)));
+    drop(tree);
     std::fs::write(folder.path().join("99.sst"), "left over").unwrap();
     let tree = reopen(folder.path());
     assert_eq!((files(folder.path()), listing(&tree, &[], None).len()), (1, 10));
@@ -422,8 +411,8 @@ fn unlisted_tables_are_removed_and_a_damaged_manifest_is_reported() {
 
 #[test]
 fn compressed_values_survive_a_restart_a_repair_and_a_merge() {
-    let (folder, settings) = (tempfile::tempdir().unwrap(), Settings { table_bytes: 64 << 20, ..TINY });
-    let (tree, mut model) = (SsTables::create(folder.path(), settings, &[]).unwrap(), Model::new());
+    let settings = Settings { table_bytes: 64 << 20, ..TINY };
+    let (folder, tree, mut model) = fresh(settings);
     let document = |key: u32| format!(r#"{{"id":{key},"status":"active","note":"{}"}}"#, "some text ".repeat(50));
     let documents =
         |keys: std::ops::Range<u32>| keys.map(|key| (key.to_be_bytes().to_vec(), Some(document(key).into())));

@@ -13,7 +13,7 @@ use crate::storage::commit::store::StoreSettings;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::Engine;
 use crate::storage::memory::MemoryEngine;
-use crate::storage::test_support::entries;
+use crate::storage::test_support::{batch_with, entries};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -56,9 +56,7 @@ fn push(number: usize) -> Write {
 }
 
 fn submit(store: &Store, batch: Batch) -> bool {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    store.submit(batch, false, Box::new(move |result| sender.send(result.is_ok()).unwrap()));
-    receiver.recv().unwrap()
+    store.wait(batch, false).is_ok()
 }
 
 /// Puts a list of the numbers below [`FIRST`], and reads it, so that it may be indexed.
@@ -71,10 +69,15 @@ fn put_list(store: &Store) {
 }
 
 fn put_record(store: &Store, record: &Record) {
-    let (mut batch, key) = (Batch::new(), key());
-    let keyed = KeyValue::new(record.encode_behind(key.as_bytes()), key.as_bytes().len());
-    store.update(&mut batch, key.as_bytes(), |_| ((), Some(keyed))).unwrap();
-    assert!(submit(store, batch));
+    assert!(submit(store, batch_with(store, key().as_bytes(), record.encode())));
+}
+
+/// Creates a store that holds the list of [`put_list`].
+fn with_list() -> (Arc<MemoryEngine>, Store) {
+    let engine = Arc::new(MemoryEngine::new());
+    let store = store(&engine);
+    put_list(&store);
+    (engine, store)
 }
 
 /// Appends a number through the index.
@@ -119,9 +122,7 @@ fn kept(engine: &MemoryEngine) -> usize {
 
 #[test]
 fn a_record_and_its_deltas_are_read_as_one_everywhere() {
-    let engine = Arc::new(MemoryEngine::new());
-    let store_before = store(&engine);
-    put_list(&store_before);
+    let (engine, store_before) = with_list();
     let mut most = 0;
     for number in FIRST..FIRST + 2000 {
         let mut batch = Batch::new();
@@ -174,9 +175,7 @@ fn a_crash_leaves_a_prefix_of_the_changes() {
 
 #[test]
 fn committing_a_change_also_commits_all_earlier_changes() {
-    let engine = Arc::new(MemoryEngine::new());
-    let first = store(&engine);
-    put_list(&first);
+    let (engine, first) = with_list();
     // Fill several blocks, but submit only the last batch.
     let mut batches: Vec<Batch> = Vec::new();
     for number in FIRST..FIRST + 150 {
@@ -191,9 +190,7 @@ fn committing_a_change_also_commits_all_earlier_changes() {
 
 #[test]
 fn later_changes_do_not_build_on_a_failed_commit() {
-    let engine = Arc::new(MemoryEngine::new());
-    let store_before = store(&engine);
-    put_list(&store_before);
+    let (engine, store_before) = with_list();
     let push_number = |number| commit_push(&store_before, number);
     (FIRST..FIRST + 100).for_each(|number| assert!(push_number(number)));
     let mut open = Batch::new();
@@ -210,9 +207,7 @@ fn later_changes_do_not_build_on_a_failed_commit() {
 
 #[test]
 fn a_late_batch_leaves_no_block_of_a_replaced_record() {
-    let engine = Arc::new(MemoryEngine::new());
-    let store = store(&engine);
-    put_list(&store);
+    let (engine, store) = with_list();
     let mut late = Batch::new();
     push_indexed(&store, &mut late, FIRST);
     put_record(&store, &Record::default());
@@ -222,9 +217,7 @@ fn a_late_batch_leaves_no_block_of_a_replaced_record() {
 
 #[test]
 fn a_damaged_block_invalidates_the_whole_collection() {
-    let engine = Arc::new(MemoryEngine::new());
-    let before = store(&engine);
-    put_list(&before);
+    let (engine, before) = with_list();
     assert!(commit_push(&before, FIRST));
     let mut all = entries(&*engine, Keyspace::Objects).into_iter();
     let (name, block) = all.rfind(|(name, _)| record_of(name).is_some()).unwrap();
@@ -338,9 +331,7 @@ fn preloading_an_index_is_cancelled_if_its_collection_changes() {
 
 #[test]
 fn replacing_an_indexed_collection_removes_its_blocks() {
-    let engine = Arc::new(MemoryEngine::new());
-    let (store, key) = (store(&engine), key());
-    put_list(&store);
+    let ((engine, store), key) = (with_list(), key());
     let mut earlier = Batch::new();
     (FIRST..FIRST + 300).for_each(|number| push_indexed(&store, &mut earlier, number));
     assert!(submit(&store, earlier) && kept(&engine) > 3);
@@ -368,9 +359,7 @@ fn the_cache_keeps_active_indexes_and_stays_within_its_budget() {
         assert!(store.stats().index_bytes <= BUDGET);
     };
     for key in &keys {
-        let (mut batch, keyed) = (Batch::new(), KeyValue::copied(key.as_bytes(), record.encode()));
-        store.update(&mut batch, key.as_bytes(), |_| ((), Some(keyed))).unwrap();
-        assert!(submit(&store, batch));
+        assert!(submit(&store, batch_with(&store, key.as_bytes(), record.encode())));
         read(key);
     }
     let room = keys.iter().filter(is_open).count();
