@@ -3,7 +3,7 @@
 //! # Layout
 //! ```text
 //! 0..8    "dynfile\n"
-//! 8..10   format, big-endian u16: 1, or 7 in the file `identity` of a node that has confirmed its upgrade
+//! 8..10   format, big-endian u16: 1, or 7 or 8 in the file `identity` of a node that has confirmed its upgrade
 //! 10..14  length of the body, big-endian u32
 //! 14..    body
 //! then    CRC32 of the file's name and all preceding bytes, big-endian u32
