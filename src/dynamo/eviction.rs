@@ -145,24 +145,16 @@ mod tests {
 
     /// A thousand keys of 1,000 bytes, of which every second one expires. Later writes expire sooner.
     fn keys() -> Vec<Usage> {
+        let expiry = |n: u64| n.is_multiple_of(2).then_some(5000 - n);
         (0..1000)
-            .map(|n| Usage {
-                written: n,
-                score: 0,
-                expiry: (n % 2 == 0).then_some(5000 - n),
-                hash: n * 7919 % 1000,
-                bytes: 1000,
-            })
+            .map(|n| Usage { written: n, score: 0, expiry: expiry(n), hash: n * 7919 % 1000, bytes: 1000 })
             .collect()
     }
 
     fn evicted(policy: EvictionPolicy, disk_bytes: u64, limit: u64) -> Vec<u64> {
         let cutoff = Rounds::default().cutoff(&keys(), policy, (1000, disk_bytes), limit);
-        keys()
-            .iter()
-            .filter(|usage| usage.rank(policy).is_some_and(|rank| Some(rank) <= cutoff))
-            .map(|usage| usage.written)
-            .collect()
+        let is_evicted = |usage: &Usage| usage.rank(policy).is_some_and(|rank| Some(rank) <= cutoff);
+        keys().into_iter().filter(is_evicted).map(|usage| usage.written).collect()
     }
 
     #[test]

@@ -6,6 +6,7 @@ mod ring;
 
 use super::*;
 use crate::domain::causality::Hlc;
+use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::gossip::swaps::{PROMISE_EVERY, SWAPS_MAX};
 use crate::dynamo::message::control::Announced;
 use crate::peer::handshake::Hello;
@@ -77,8 +78,7 @@ fn request(n: u8, start_number: u64, port: u16) -> JoinRequest {
 }
 
 fn hooks(disk: &Arc<Disk>) -> Hooks {
-    let (writer, reader, clock, flushed) = (disk.clone(), disk.clone(), disk.clone(), disk.clone());
-    let voter = disk.clone();
+    let [writer, voter, reader, clock, flushed] = [disk; 5].map(Arc::clone);
     Hooks {
         save: Box::new(move |bytes| {
             let disk = writer.clone();
@@ -105,6 +105,7 @@ fn hooks(disk: &Arc<Disk>) -> Hooks {
 fn settings(me: JoinRequest, seeds: &[u16]) -> Settings {
     let (start_number, cluster_port) = (me.start_number, me.cluster_port);
     let identity = Identity { start_number, cluster_port, ..Identity::of_node(me.id.0[0]) };
+    let peers = PeerSettings::new(identity, Limits::default(), Memory::new(1 << 20), PeerSettings::random_seed());
     Settings {
         random_seed: u64::from(me.id.0[0]),
         vote: None,
@@ -116,12 +117,7 @@ fn settings(me: JoinRequest, seeds: &[u16]) -> Settings {
         seeds: seeds.iter().map(|port| format!("127.0.0.1:{port}")).collect(),
         partitions: Partitions::new(64).unwrap(),
         policies: [Policy::default(); 16],
-        peers: Arc::new(PeerSettings::new(
-            identity,
-            Limits::default(),
-            Memory::new(1 << 20),
-            PeerSettings::random_seed(),
-        )),
+        peers: Arc::new(peers),
         detector: detector::Settings {
             probe_period: Duration::from_millis(100),
             probe_rtt: Duration::from_millis(40),
@@ -158,6 +154,13 @@ async fn open(n: u8, socket: (TcpListener, u16), seeds: &[u16]) -> TestNode {
     try_open((n, 1), socket, seeds, Arc::default()).await.unwrap()
 }
 
+/// Starts a node without seeds, and waits until it has founded its cluster.
+async fn lone_node(n: u8) -> TestNode {
+    let node = open(n, listen().await, &[]).await;
+    node.membership.formed().await;
+    node
+}
+
 impl TestNode {
     /// Stops the listener and the links without first leaving service.
     async fn close(&self) {
@@ -172,6 +175,17 @@ impl TestNode {
 
     fn reachable(&self) -> usize {
         self.membership.stats().members_up
+    }
+
+    fn saved_state(&self) -> ClusterState {
+        ClusterState::decode(self.disk.saved.lock().as_ref().unwrap()).unwrap()
+    }
+
+    /// Hands this node a request of another one, and returns the response.
+    async fn response_to(&self, from: NodeId, request: Control) -> Control {
+        let (answer, response) = oneshot::channel();
+        self.membership.handle(from, request, Box::new(|bytes| answer.send(bytes).unwrap()));
+        Control::decode(&timeout(SOON, response).await.unwrap().unwrap()).unwrap()
     }
 }
 
@@ -189,78 +203,78 @@ async fn three_nodes() -> [TestNode; 3] {
     let sockets = [listen().await, listen().await, listen().await];
     let seeds: Vec<u16> = sockets.iter().map(|socket| socket.1).collect();
     let [one, two, three] = sockets;
-    let test_nodes = [open(1, one, &seeds).await, open(2, two, &seeds).await, open(3, three, &seeds).await];
-    until("the three nodes find each other", || test_nodes.iter().all(|test_node| test_node.reachable() == 3)).await;
-    test_nodes
+    let nodes = [open(1, one, &seeds).await, open(2, two, &seeds).await, open(3, three, &seeds).await];
+    until("the three nodes find each other", || nodes.iter().all(|node| node.reachable() == 3)).await;
+    nodes
 }
 
 /// Stops the third node, and waits until the other two have noticed.
-async fn stop_third(test_nodes: &[TestNode]) {
-    test_nodes[2].close().await;
-    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
-        .await;
+async fn stop_third(nodes: &[TestNode]) {
+    nodes[2].close().await;
+    until("the third node is marked as down", || nodes[..2].iter().all(|node| node.reachable() == 2)).await;
 }
 
-fn same_view(test_nodes: &[TestNode]) -> bool {
-    let views: Vec<_> = test_nodes.iter().map(|test_node| test_node.membership.view()).collect();
+fn same_view(nodes: &[TestNode]) -> bool {
+    let views: Vec<_> = nodes.iter().map(|node| node.membership.view()).collect();
     views.windows(2).all(|pair| {
         let (a, b) = (&pair[0], &pair[1]);
         (a.cluster_id, a.epoch, &a.configured, &a.ring) == (b.cluster_id, b.epoch, &b.configured, &b.ring)
     })
 }
 
+/// Whether the nodes reach each other and have the same view.
+fn is_united(nodes: &[TestNode]) -> bool {
+    nodes.iter().all(|node| node.reachable() == nodes.len()) && same_view(nodes)
+}
+
 #[tokio::test]
 async fn without_seeds_a_node_is_a_cluster_of_one() {
-    let test_node = open(1, listen().await, &[]).await;
-    test_node.membership.formed().await;
-    let view = test_node.membership.view();
-    assert!(test_node.membership.is_formed() && view.cluster_id != 0 && view.epoch == 1);
-    assert_eq!((view.nodes.len(), view.own().id, test_node.reachable()), (1, test_node.id, 1));
+    let node = lone_node(1).await;
+    let view = node.membership.view();
+    assert!(node.membership.is_formed() && view.cluster_id != 0 && view.epoch == 1);
+    assert_eq!((view.nodes.len(), view.own().id, node.reachable()), (1, node.id, 1));
     assert_eq!((view.policies[0].n, view.configured[0].n), (1, 3));
 }
 
 #[tokio::test]
 async fn three_nodes_form_one_cluster_and_agree_on_everything() {
-    let test_nodes = three_nodes().await;
-    until("all nodes have the same view", || same_view(&test_nodes)).await;
-    let view = test_nodes[1].membership.view();
+    let nodes = three_nodes().await;
+    until("all nodes have the same view", || same_view(&nodes)).await;
+    let view = nodes[1].membership.view();
     assert_eq!(view.me, 1);
     assert_eq!(view.policies[0].n, 3);
     let ids: Vec<NodeId> = view.nodes.iter().map(|node| node.id).collect();
     assert_eq!(ids, view.ring.members());
-    assert_eq!(view.index_of(&test_nodes[2].id), Some(2));
-    assert_eq!(view.index_of_tag(test_nodes[2].id.tag()), Some(2));
+    assert_eq!(view.index_of(&nodes[2].id), Some(2));
+    assert_eq!(view.index_of_tag(nodes[2].id.tag()), Some(2));
 }
 
 #[tokio::test]
 async fn a_policy_is_saved_on_every_member_when_it_is_set() {
-    let test_nodes = three_nodes().await;
+    let nodes = three_nodes().await;
     let policy = Policy { r: 1, w: 3, ..Policy::default() };
-    test_nodes[1].membership.set_policy(7, policy).await.unwrap();
-    for test_node in &test_nodes {
-        assert_eq!(test_node.membership.view().policies[7], policy);
-        let saved = test_node.disk.saved.lock().clone().unwrap();
-        assert_eq!(crate::dynamo::gossip::state::ClusterState::decode(&saved).unwrap().policy(7), policy);
+    nodes[1].membership.set_policy(7, policy).await.unwrap();
+    for node in &nodes {
+        assert_eq!(node.membership.view().policies[7], policy);
+        assert_eq!(node.saved_state().policy(7), policy);
     }
-    test_nodes[2].disk.broken.store(true, Ordering::Relaxed);
-    let outcome = test_nodes[1].membership.set_policy(7, Policy::default()).await;
+    nodes[2].disk.broken.store(true, Ordering::Relaxed);
+    let outcome = nodes[1].membership.set_policy(7, Policy::default()).await;
     let Err(NotDone::NotEverywhere(reason)) = outcome else { panic!("{outcome:?}") };
     assert!(reason.contains("not all nodes") && reason.contains("disk full"), "{reason}");
-    assert_eq!(test_nodes[2].membership.view().policies[7], policy, "an unsaved policy is not published");
-    test_nodes[2].disk.broken.store(false, Ordering::Relaxed);
-    until("the change spreads by gossip", || same_view(&test_nodes)).await;
-    assert!(test_nodes[0].membership.set_policy(16, policy).await.is_err());
+    assert_eq!(nodes[2].membership.view().policies[7], policy, "an unsaved policy is not published");
+    nodes[2].disk.broken.store(false, Ordering::Relaxed);
+    until("the change spreads by gossip", || same_view(&nodes)).await;
+    assert!(nodes[0].membership.set_policy(16, policy).await.is_err());
     let impossible = Policy { w: 9, ..policy };
-    assert!(
-        test_nodes[0].membership.set_policy(0, impossible).await.unwrap_err().to_string().contains("must not exceed")
-    );
+    assert!(nodes[0].membership.set_policy(0, impossible).await.unwrap_err().to_string().contains("must not exceed"));
 }
 
 #[tokio::test]
 async fn a_new_address_reaches_all_nodes_and_an_address_in_use_is_refused() {
-    let test_nodes = three_nodes().await;
+    let nodes = three_nodes().await;
     let shown = |at: usize| {
-        let view = test_nodes[at].membership.view();
+        let view = nodes[at].membership.view();
         let node = &view.nodes[1];
         let (host, announced) = (node.host.clone(), node.announced.clone());
         AnnouncedAddress { host, cluster_port: node.cluster_port, announced, is_provisional: false }
@@ -268,46 +282,43 @@ async fn a_new_address_reaches_all_nodes_and_an_address_in_use_is_refused() {
     let first = shown(1);
     let announced = Announced { port: 8002, hostname: "two.example".to_owned() };
     let changed = AnnouncedAddress { announced, ..first.clone() };
-    test_nodes[1].membership.announce(changed.clone()).await.unwrap();
+    nodes[1].membership.announce(changed.clone()).await.unwrap();
     assert_eq!(shown(1), changed, "the address is visible locally at once");
-    until("all nodes show the new address", || (0..3).all(|at| shown(at) == changed) && same_view(&test_nodes)).await;
-    assert!((0..3).all(|at| test_nodes[at].reachable() == 3), "no node had to reconnect");
-    let squatter = AnnouncedAddress { cluster_port: test_nodes[0].port, ..changed.clone() };
-    let refused = test_nodes[1].membership.announce(squatter).await.unwrap_err();
+    until("all nodes show the new address", || (0..3).all(|at| shown(at) == changed) && same_view(&nodes)).await;
+    assert!((0..3).all(|at| nodes[at].reachable() == 3), "no node had to reconnect");
+    let squatter = AnnouncedAddress { cluster_port: nodes[0].port, ..changed.clone() };
+    let refused = nodes[1].membership.announce(squatter).await.unwrap_err();
     assert!(refused.contains("nothing changed"), "{refused}");
-    test_nodes[1].disk.broken.store(true, Ordering::Relaxed);
-    let refused = test_nodes[1].membership.announce(first.clone()).await.unwrap_err();
+    nodes[1].disk.broken.store(true, Ordering::Relaxed);
+    let refused = nodes[1].membership.announce(first.clone()).await.unwrap_err();
     assert!(refused.contains("disk full"), "{refused}");
-    test_nodes[1].disk.broken.store(false, Ordering::Relaxed);
+    nodes[1].disk.broken.store(false, Ordering::Relaxed);
     assert!((0..3).all(|at| shown(at) == changed));
-    test_nodes[1].membership.announce(first.clone()).await.unwrap();
-    until("all nodes show the latest address", || (0..3).all(|at| shown(at) == first) && same_view(&test_nodes)).await;
+    nodes[1].membership.announce(first.clone()).await.unwrap();
+    until("all nodes show the latest address", || (0..3).all(|at| shown(at) == first) && same_view(&nodes)).await;
 }
 
 #[tokio::test]
 async fn a_node_that_announced_a_wrong_address_can_correct_it() {
-    let test_nodes = three_nodes().await;
+    let nodes = three_nodes().await;
     let right = AnnouncedAddress {
         host: "127.0.0.1".to_owned(),
-        cluster_port: test_nodes[1].port,
+        cluster_port: nodes[1].port,
         announced: Announced::default(),
         is_provisional: false,
     };
     let (nobody, port) = listen().await;
     drop(nobody);
-    test_nodes[1].membership.announce(AnnouncedAddress { cluster_port: port, ..right.clone() }).await.unwrap();
-    until("the others mark the node as down", || [0, 2].iter().all(|at| test_nodes[*at].reachable() == 2)).await;
-    test_nodes[1].membership.announce(right).await.unwrap();
-    until("all nodes are reachable again", || {
-        test_nodes.iter().all(|test_node| test_node.reachable() == 3) && same_view(&test_nodes)
-    })
-    .await;
+    nodes[1].membership.announce(AnnouncedAddress { cluster_port: port, ..right.clone() }).await.unwrap();
+    until("the others mark the node as down", || [0, 2].iter().all(|at| nodes[*at].reachable() == 2)).await;
+    nodes[1].membership.announce(right).await.unwrap();
+    until("all nodes are reachable again", || is_united(&nodes)).await;
 }
 
 /// Sets a node's own latest timestamp, and the latest ones that it has seen from other nodes.
-fn reach(test_node: &TestNode, own: u64, seen: &[(u8, &TestNode, u64)]) {
+fn reach(node: &TestNode, own: u64, seen: &[(u8, &TestNode, u64)]) {
     let seen = seen.iter().map(|(database, by, hlc)| (*database, by.id.tag(), Hlc(*hlc))).collect();
-    *test_node.disk.reached.lock() = Reached { own: Hlc(own), seen };
+    *node.disk.reached.lock() = Reached { own: Hlc(own), seen };
 }
 
 #[tokio::test]
@@ -328,118 +339,110 @@ async fn a_restarted_node_catches_up_only_after_it_has_tried_every_link() {
 
 #[tokio::test]
 async fn a_flush_covers_every_write_that_a_reachable_node_made_or_received() {
-    let mut test_nodes = three_nodes().await;
-    stop_third(&test_nodes).await;
-    reach(&test_nodes[0], 50, &[(1, &test_nodes[2], 7), (2, &test_nodes[2], 90)]);
-    reach(&test_nodes[1], 40, &[(1, &test_nodes[2], 9), (1, &test_nodes[0], 8)]);
-    test_nodes[0].membership.flush(0b10).await.unwrap();
-    for test_node in &test_nodes[..2] {
-        let lines = test_node.disk.lines.lock().clone();
+    let mut nodes = three_nodes().await;
+    stop_third(&nodes).await;
+    reach(&nodes[0], 50, &[(1, &nodes[2], 7), (2, &nodes[2], 90)]);
+    reach(&nodes[1], 40, &[(1, &nodes[2], 9), (1, &nodes[0], 8)]);
+    nodes[0].membership.flush(0b10).await.unwrap();
+    for node in &nodes[..2] {
+        let lines = node.disk.lines.lock().clone();
         let line = &lines[&1];
         assert_eq!((lines.len(), line.len()), (1, 3), "one database, three nodes");
-        assert_eq!([0, 1, 2].map(|at| line.of(test_nodes[at].id.tag())), [Hlc(50), Hlc(40), Hlc(9)]);
-        let saved = crate::dynamo::gossip::state::ClusterState::decode(&test_node.disk.saved.lock().clone().unwrap());
-        assert_eq!(saved.unwrap().flushes, lines, "the flush is saved");
+        assert_eq!([0, 1, 2].map(|at| line.of(nodes[at].id.tag())), [Hlc(50), Hlc(40), Hlc(9)]);
+        assert_eq!(node.saved_state().flushes, lines, "the flush is saved");
     }
-    reach(&test_nodes[0], 51, &[]);
-    test_nodes[1].membership.flush(u16::MAX).await.unwrap();
-    let lines = test_nodes[0].disk.lines.lock().clone();
-    assert_eq!(
-        (lines.len(), lines[&1].of(test_nodes[0].id.tag()), lines[&1].of(test_nodes[2].id.tag())),
-        (16, Hlc(51), Hlc(9))
-    );
-    test_nodes[2] = test_nodes[2].restarted().await;
-    test_nodes[2].membership.caught_up(SOON).await;
-    assert_eq!(*test_nodes[2].disk.lines.lock(), lines, "a returning node catches up first");
+    reach(&nodes[0], 51, &[]);
+    nodes[1].membership.flush(u16::MAX).await.unwrap();
+    let lines = nodes[0].disk.lines.lock().clone();
+    assert_eq!((lines.len(), lines[&1].of(nodes[0].id.tag()), lines[&1].of(nodes[2].id.tag())), (16, Hlc(51), Hlc(9)));
+    nodes[2] = nodes[2].restarted().await;
+    nodes[2].membership.caught_up(SOON).await;
+    assert_eq!(*nodes[2].disk.lines.lock(), lines, "a returning node catches up first");
 }
 
 #[tokio::test]
 async fn a_partly_saved_flush_returns_an_error_and_still_spreads() {
-    let test_nodes = three_nodes().await;
-    test_nodes.iter().for_each(|test_node| reach(test_node, 5, &[]));
-    test_nodes[0].disk.broken.store(true, Ordering::Relaxed);
-    let here = test_nodes[0].membership.flush(1).await.unwrap_err();
+    let nodes = three_nodes().await;
+    nodes.iter().for_each(|node| reach(node, 5, &[]));
+    nodes[0].disk.broken.store(true, Ordering::Relaxed);
+    let here = nodes[0].membership.flush(1).await.unwrap_err();
     assert!(matches!(&here, NotDone::NothingChanged(why) if why.contains("disk full")), "{here}");
-    assert!(test_nodes.iter().all(|test_node| test_node.disk.lines.lock().is_empty()));
-    let there = test_nodes[1].membership.flush(1).await.unwrap_err();
+    assert!(nodes.iter().all(|node| node.disk.lines.lock().is_empty()));
+    let there = nodes[1].membership.flush(1).await.unwrap_err();
     assert!(matches!(&there, NotDone::NotEverywhere(why) if why.contains("disk full")), "{there}");
-    assert!(test_nodes[0].disk.lines.lock().is_empty(), "an unsaved change has no effect");
-    assert_eq!(test_nodes[2].disk.lines.lock()[&0].len(), 3);
-    test_nodes[0].disk.broken.store(false, Ordering::Relaxed);
-    until("the change spreads by gossip", || test_nodes[0].disk.lines.lock().contains_key(&0)).await;
+    assert!(nodes[0].disk.lines.lock().is_empty(), "an unsaved change has no effect");
+    assert_eq!(nodes[2].disk.lines.lock()[&0].len(), 3);
+    nodes[0].disk.broken.store(false, Ordering::Relaxed);
+    until("the change spreads by gossip", || nodes[0].disk.lines.lock().contains_key(&0)).await;
 }
 
 #[tokio::test]
 async fn an_acknowledged_swap_applies_everywhere_and_reaches_a_returning_node() {
-    let mut test_nodes = three_nodes().await;
-    let stored = |test_node: &TestNode| [0, 1, 2].map(|index| test_node.membership.databases().stored(index));
-    test_nodes[0].membership.swap_databases(0, 1).await.unwrap();
-    test_nodes.iter().for_each(|test_node| assert_eq!(stored(test_node), [1, 0, 2]));
-    stop_third(&test_nodes).await;
-    test_nodes[1].membership.swap_databases(1, 2).await.unwrap();
-    test_nodes[..2].iter().for_each(|test_node| assert_eq!(stored(test_node), [1, 2, 0]));
-    test_nodes[2] = test_nodes[2].restarted().await;
-    test_nodes[2].membership.caught_up(SOON).await;
-    assert_eq!(stored(&test_nodes[2]), [1, 2, 0], "a returning node catches up first");
-    assert_eq!(test_nodes[2].membership.view().places.databases(), test_nodes[2].membership.databases());
+    let mut nodes = three_nodes().await;
+    let stored = |node: &TestNode| [0, 1, 2].map(|index| node.membership.databases().stored(index));
+    nodes[0].membership.swap_databases(0, 1).await.unwrap();
+    nodes.iter().for_each(|node| assert_eq!(stored(node), [1, 0, 2]));
+    stop_third(&nodes).await;
+    nodes[1].membership.swap_databases(1, 2).await.unwrap();
+    nodes[..2].iter().for_each(|node| assert_eq!(stored(node), [1, 2, 0]));
+    nodes[2] = nodes[2].restarted().await;
+    nodes[2].membership.caught_up(SOON).await;
+    assert_eq!(stored(&nodes[2]), [1, 2, 0], "a returning node catches up first");
+    assert_eq!(nodes[2].membership.view().places.databases(), nodes[2].membership.databases());
 }
 
 #[tokio::test]
 async fn a_partly_saved_swap_returns_an_error_and_still_spreads() {
-    let test_nodes = three_nodes().await;
-    let stored = |test_node: &TestNode| test_node.membership.databases().stored(0);
-    test_nodes[0].disk.broken.store(true, Ordering::Relaxed);
-    let here = test_nodes[0].membership.swap_databases(0, 1).await.unwrap_err();
+    let nodes = three_nodes().await;
+    let stored = |node: &TestNode| node.membership.databases().stored(0);
+    nodes[0].disk.broken.store(true, Ordering::Relaxed);
+    let here = nodes[0].membership.swap_databases(0, 1).await.unwrap_err();
     assert!(matches!(&here, NotDone::NothingChanged(why) if why.contains("disk full")), "{here}");
-    test_nodes.iter().for_each(|test_node| assert_eq!(stored(test_node), 0));
-    let there = test_nodes[1].membership.swap_databases(0, 1).await.unwrap_err();
+    nodes.iter().for_each(|node| assert_eq!(stored(node), 0));
+    let there = nodes[1].membership.swap_databases(0, 1).await.unwrap_err();
     assert!(matches!(&there, NotDone::NotEverywhere(why) if why.contains("disk full")), "{there}");
-    assert_eq!([0, 1, 2].map(|at| stored(&test_nodes[at])), [0, 1, 1], "an unsaved change has no effect");
-    test_nodes[0].disk.broken.store(false, Ordering::Relaxed);
-    until("the change spreads by gossip", || stored(&test_nodes[0]) == 1).await;
+    assert_eq!([0, 1, 2].map(|at| stored(&nodes[at])), [0, 1, 1], "an unsaved change has no effect");
+    nodes[0].disk.broken.store(false, Ordering::Relaxed);
+    until("the change spreads by gossip", || stored(&nodes[0]) == 1).await;
 }
 
 /// Swaps made on each node in turn are soon compacted. With one node down, the log fills up and the error names that
 /// node.
 #[tokio::test]
 async fn the_swap_log_is_compacted_unless_a_node_is_down() {
-    let mut test_nodes = three_nodes().await;
-    let kept = |test_node: &TestNode| test_node.disk.saved.lock().as_ref().map_or(0, Vec::len);
+    let mut nodes = three_nodes().await;
+    let kept = |node: &TestNode| node.disk.saved.lock().as_ref().map_or(0, Vec::len);
     let mut after = Vec::new();
     for turn in 0..4 * PROMISE_EVERY {
-        test_nodes[turn % 3].membership.swap_databases(3, 4).await.unwrap();
-        after.push(kept(&test_nodes[0]));
+        nodes[turn % 3].membership.swap_databases(3, 4).await.unwrap();
+        after.push(kept(&nodes[0]));
     }
     let compacted_bytes_max = after[0] + (after[1] - after[0]) * 2 * PROMISE_EVERY;
-    until("the swap log is compacted", || test_nodes.iter().all(|test_node| kept(test_node) < compacted_bytes_max))
-        .await;
-    test_nodes.iter().for_each(|test_node| assert_eq!(test_node.membership.databases().stored(3), 3));
-    stop_third(&test_nodes).await;
-    let refused = async |test_node: &TestNode| {
+    until("the swap log is compacted", || nodes.iter().all(|node| kept(node) < compacted_bytes_max)).await;
+    nodes.iter().for_each(|node| assert_eq!(node.membership.databases().stored(3), 3));
+    stop_third(&nodes).await;
+    let refused = async |node: &TestNode| {
         for _ in 0..=SWAPS_MAX {
-            if let Err(why) = test_node.membership.swap_databases(3, 4).await {
+            if let Err(why) = node.membership.swap_databases(3, 4).await {
                 return why;
             }
         }
         panic!("the swap log is unbounded");
     };
-    let why = refused(&test_nodes[1]).await;
-    let before = test_nodes[0].membership.databases();
-    assert!(matches!(&why, NotDone::NothingChanged(why) if why.contains(&test_nodes[2].id.to_string())), "{why}");
-    test_nodes[2] = test_nodes[2].restarted().await;
-    test_nodes[2].membership.caught_up(SOON).await;
-    assert_eq!(test_nodes[2].membership.databases(), before);
-    wait_until_swapped(&test_nodes[0]).await;
-    until("all nodes have the change", || {
-        test_nodes.iter().all(|test_node| test_node.membership.databases() != before)
-    })
-    .await;
+    let why = refused(&nodes[1]).await;
+    let before = nodes[0].membership.databases();
+    assert!(matches!(&why, NotDone::NothingChanged(why) if why.contains(&nodes[2].id.to_string())), "{why}");
+    nodes[2] = nodes[2].restarted().await;
+    nodes[2].membership.caught_up(SOON).await;
+    assert_eq!(nodes[2].membership.databases(), before);
+    wait_until_swapped(&nodes[0]).await;
+    until("all nodes have the change", || nodes.iter().all(|node| node.membership.databases() != before)).await;
 }
 
 /// Retries a swap until it succeeds, because the returning node may not have reported yet.
-async fn wait_until_swapped(test_node: &TestNode) {
+async fn wait_until_swapped(node: &TestNode) {
     let swapped = async {
-        while test_node.membership.swap_databases(3, 4).await.is_err() {
+        while node.membership.swap_databases(3, 4).await.is_err() {
             sleep(Duration::from_millis(10)).await;
         }
     };
@@ -448,32 +451,27 @@ async fn wait_until_swapped(test_node: &TestNode) {
 
 #[tokio::test]
 async fn a_stopped_node_stays_a_member_and_rejoins_from_its_saved_state() {
-    let mut test_nodes = three_nodes().await;
-    stop_third(&test_nodes).await;
-    assert_eq!(test_nodes[0].membership.view().nodes.len(), 3, "a node that is down stays a member");
+    let mut nodes = three_nodes().await;
+    stop_third(&nodes).await;
+    assert_eq!(nodes[0].membership.view().nodes.len(), 3, "a node that is down stays a member");
     let policy = Policy { n: 5, ..Policy::default() };
-    test_nodes[0].membership.set_policy(1, policy).await.unwrap();
+    nodes[0].membership.set_policy(1, policy).await.unwrap();
     // The node restarts at another address, with data and without seeds. It needs no permission to rejoin.
-    for test_node in &test_nodes {
-        test_node.disk.holds_data.store(true, Ordering::Relaxed);
-    }
-    test_nodes[2] = test_nodes[2].restarted().await;
-    assert!(test_nodes[2].membership.is_formed(), "the node resumes without seeds");
-    until("all nodes are reachable", || {
-        test_nodes.iter().all(|test_node| test_node.reachable() == 3) && same_view(&test_nodes)
-    })
-    .await;
-    assert_eq!(test_nodes[0].membership.view().nodes[2].cluster_port, test_nodes[2].port);
-    assert_eq!(test_nodes[2].membership.view().configured[1], policy);
+    nodes.iter().for_each(|node| node.disk.holds_data.store(true, Ordering::Relaxed));
+    nodes[2] = nodes[2].restarted().await;
+    assert!(nodes[2].membership.is_formed(), "the node resumes without seeds");
+    until("all nodes are reachable", || is_united(&nodes)).await;
+    assert_eq!(nodes[0].membership.view().nodes[2].cluster_port, nodes[2].port);
+    assert_eq!(nodes[2].membership.view().configured[1], policy);
 }
 
 #[tokio::test]
 async fn a_member_that_was_late_three_times_is_avoided_until_it_answers_a_ping() {
-    let test_nodes = three_nodes().await;
-    let health = test_nodes[0].membership.view().nodes[1].health.clone();
+    let nodes = three_nodes().await;
+    let health = nodes[0].membership.view().nodes[1].health.clone();
     (0..3).for_each(|_| health.late());
-    assert!(!test_nodes[0].membership.view().nodes[1].is_reachable());
-    until("a ping is answered", || test_nodes[0].reachable() == 3).await;
+    assert!(!nodes[0].membership.view().nodes[1].is_reachable());
+    until("a ping is answered", || nodes[0].reachable() == 3).await;
 }
 
 #[tokio::test]
@@ -484,41 +482,32 @@ async fn only_the_first_seed_founds_a_cluster() {
     sleep(Duration::from_millis(500)).await;
     assert!(!two.membership.is_formed());
     let one = open(1, first, &seeds).await;
-    let test_nodes = [one, two];
-    until("both are in one cluster", || {
-        test_nodes.iter().all(|test_node| test_node.reachable() == 2) && same_view(&test_nodes)
-    })
-    .await;
+    let nodes = [one, two];
+    until("both are in one cluster", || is_united(&nodes)).await;
 }
 
 #[tokio::test]
 async fn two_clusters_do_not_merge() {
-    let one = open(1, listen().await, &[]).await;
-    one.membership.formed().await;
-    let two = open(2, listen().await, &[]).await;
-    two.membership.formed().await;
+    let (one, two) = (lone_node(1).await, lone_node(2).await);
     two.close().await;
     let two = try_open((2, 2), listen().await, &[one.port], two.disk.clone()).await.unwrap();
     sleep(Duration::from_millis(300)).await;
     assert_ne!(one.membership.view().cluster_id, two.membership.view().cluster_id);
     assert_eq!((one.reachable(), two.membership.view().nodes.len()), (1, 1));
-    let (answer, outcome) = oneshot::channel();
     let theirs = two.disk.saved.lock().clone().unwrap();
-    one.membership.handle(two.id, Control::SetState(theirs), Box::new(|bytes| answer.send(bytes).unwrap()));
-    let answer = Control::decode(&outcome.await.unwrap());
-    assert!(matches!(answer, Ok(Control::Refused(Refusal::OtherCluster { .. }))), "{answer:?}");
+    let answer = one.response_to(two.id, Control::SetState(theirs)).await;
+    assert!(matches!(answer, Control::Refused(Refusal::OtherCluster { .. })), "{answer:?}");
 }
 
 #[tokio::test]
 async fn startup_refuses_a_mismatched_or_unreadable_saved_state() {
-    let test_node = open(1, listen().await, &[]).await;
-    test_node.membership.formed().await;
-    test_node.close().await;
+    let node = lone_node(1).await;
+    node.close().await;
     let start = |n, start_number, saved: Option<Vec<u8>>| async move {
         let disk = Arc::new(Disk { saved: Mutex::new(saved), ..Disk::default() });
         try_open((n, start_number), listen().await, &[], disk).await.err()
     };
-    let saved = test_node.disk.saved.lock().clone();
+    let saved = node.disk.saved.lock().clone();
     assert!(matches!(start(2, 2, saved.clone()).await, Some(StartError::NotAMember(_))));
     let old = start(1, 0, saved.clone()).await;
     assert!(matches!(old, Some(StartError::Refused(Refusal::OlderIncarnation { .. }))), "{old:?}");

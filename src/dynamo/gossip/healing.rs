@@ -237,16 +237,10 @@ mod tests {
             (state.configuration(), ids[1..].iter().map(|id| (*id, report)).collect());
         change(&mut configuration, &mut reports);
         let incomplete = incomplete.iter().copied().map(id).collect();
-        check(
-            &ids.iter()
-                .copied()
-                .filter(|node| *node == id(1) || reports.get(node).is_some_and(|of| *of == DEAD))
-                .collect(),
-            &configuration,
-            (&configuration.ring.ring(founded, &ids), founded),
-            (&reports, &incomplete),
-            below_n,
-        )
+        let is_dead = |node: &NodeId| *node == id(1) || reports.get(node) == Some(&DEAD);
+        let dead = ids.iter().copied().filter(is_dead).collect();
+        let ring = configuration.ring.ring(founded, &ids);
+        check(&dead, &configuration, (&ring, founded), (&reports, &incomplete), below_n)
     }
 
     fn with_report(zones: &str, of: &[u8], change: impl Fn(&mut OutageReport)) -> Result<(), Obstacle> {
@@ -258,10 +252,8 @@ mod tests {
         assert_eq!(with_report("-----", &[2], |report| report.is_overdue = false), Ok(()));
         assert_eq!(with_report("-----", &[2, 3], |report| report.is_overdue = false), Err(Obstacle::NoMajority));
         assert_eq!(with_report("-----", &[4], |report| report.missing = None), Err(Obstacle::Unconfirmed(id(4))));
-        assert_eq!(
-            checked("-----", |_, reports| reports.retain(|of, _| *of != id(5))),
-            Err(Obstacle::Unconfirmed(id(5)))
-        );
+        let silent = checked("-----", |_, reports| reports.retain(|of, _| *of != id(5)));
+        assert_eq!(silent, Err(Obstacle::Unconfirmed(id(5))));
         assert_eq!(checked("-----", |known, _| known.removed.extend([id(5)])), Err(Obstacle::StillHealing));
     }
 

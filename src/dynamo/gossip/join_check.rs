@@ -179,14 +179,8 @@ mod tests {
     fn returning_member_is_updated_even_if_the_cluster_holds_data() {
         let mut state = state_of(&[1, 2]);
         let announced = Announced { port: 8000, hostname: "two.example".into() };
-        let moved = JoinRequest {
-            host: "elsewhere".into(),
-            weight: 9,
-            start_number: 2,
-            cluster_id: Some(77),
-            announced: announced.clone(),
-            ..request(2)
-        };
+        let restarted = JoinRequest { start_number: 2, cluster_id: Some(77), ..request(2) };
+        let moved = JoinRequest { host: "elsewhere".into(), weight: 9, announced: announced.clone(), ..restarted };
         let epoch = state.epoch();
         assert_eq!(state.admit(&moved, true), Ok(Admitted::Updated));
         let entry = &state.members[&NodeId([2; 20])];

@@ -464,38 +464,27 @@ mod tests {
         requests.read(&key, Digest(12));
         requests.write(&key, &bytes, true, Some(NodeTag(5)), Hlc(0));
         requests.write(&key, &bytes, false, None, Hlc(77));
-        requests.write_head(&key, &self::object().into_metadata().to_bytes(), true, None, Hlc(7));
-        let known = Summary::of(&self::object(), &key);
+        requests.write_head(&key, &object().into_metadata().to_bytes(), true, None, Hlc(7));
+        let known = Summary::of(&object(), &key);
         requests.write_changes(&key, &bytes, false, Some(NodeTag(9)), Hlc(8));
         requests.compare(&key, &known, true);
         let body = Bytes::from(requests.into_body().into_parts().concat());
         assert_eq!(&body[..2], &[DATA, RequestKind::Replicate as u8]);
-        let object = bytes.clone();
+        let write = |sync, home, gc_watermark| Request::Write {
+            key: key.clone(),
+            object: bytes.clone(),
+            sync,
+            home,
+            gc_watermark,
+        };
+        let (head, changes, home) = (Box::new(object().into_metadata()), bytes.clone(), Some(NodeTag(9)));
         let expected = vec![
             Request::Read { key: key.clone(), known: Digest(12) },
-            Request::Write {
-                key: key.clone(),
-                object: object.clone(),
-                sync: true,
-                home: Some(NodeTag(5)),
-                gc_watermark: Hlc(0),
-            },
-            Request::Write { key: key.clone(), object, sync: false, home: None, gc_watermark: Hlc(77) },
-            Request::WriteMetadata {
-                key: key.clone(),
-                head: Box::new(self::object().into_metadata()),
-                sync: true,
-                home: None,
-                gc_watermark: Hlc(7),
-            },
-            Request::WriteChanges {
-                key: key.clone(),
-                changes: bytes,
-                sync: false,
-                home: Some(NodeTag(9)),
-                gc_watermark: Hlc(8),
-            },
-            Request::Compare { key, known: Box::new(known), is_mutual: true },
+            write(true, Some(NodeTag(5)), Hlc(0)),
+            write(false, None, Hlc(77)),
+            Request::WriteMetadata { key: key.clone(), head, sync: true, home: None, gc_watermark: Hlc(7) },
+            Request::WriteChanges { key: key.clone(), changes, sync: false, home, gc_watermark: Hlc(8) },
+            Request::Compare { key: key.clone(), known: Box::new(known), is_mutual: true },
         ];
         assert_eq!(read_requests(&body.slice(2..)), Ok(expected));
     }
@@ -512,9 +501,7 @@ mod tests {
             Response::Refused(Refusal::Unwritable),
             Response::Behind(Hlc(77)),
         ];
-        let mut bytes = Vec::new();
-        answers.iter().for_each(|answer| answer.encode(&mut bytes));
-        let body = Bytes::from(bytes);
+        let body = Bytes::from(responses_body(&answers));
         assert_eq!(read_responses(&body, 8), Ok(answers));
         assert!(read_responses(&body, 7).is_err());
         assert!(read_responses(&body, 9).is_err());

@@ -447,12 +447,8 @@ mod tests {
 
     fn put(basis: Basis, full: bool) -> OperationKind {
         let value = full.then(|| Bytes::from_static(b"v"));
-        OperationKind::Put(Put {
-            value,
-            expiry: full.then_some(5),
-            basis,
-            id: full.then(|| Box::new(Bytes::from_static(b"id"))),
-        })
+        let id = full.then(|| Box::new(Bytes::from_static(b"id")));
+        OperationKind::Put(Put { value, expiry: full.then_some(5), basis, id })
     }
 
     fn request(needs: AccessPattern) -> Request {
@@ -466,14 +462,8 @@ mod tests {
             let bytes = postcard::to_allocvec(&request(needs)).unwrap();
             postcard::from_bytes::<Request>(&bytes).unwrap().needs
         };
-        assert_eq!(
-            [read(AccessPattern::Number), read(AccessPattern::First(7))],
-            [AccessPattern::Number, AccessPattern::First(7)]
-        );
-        assert_eq!(
-            [read(AccessPattern::Least(1)), read(AccessPattern::Drawn(1))],
-            [AccessPattern::All, AccessPattern::All]
-        );
+        use AccessPattern::{All, Drawn, First, Least, Number};
+        assert_eq!([Number, First(7), Least(1), Drawn(1)].map(read), [Number, First(7), All, All]);
     }
 
     #[test]
@@ -519,10 +509,7 @@ mod tests {
             })),
         ];
         let key = StorageKey::new(1, b"key").unwrap();
-        let operations: Vec<Operation> = acts
-            .into_iter()
-            .map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2), local: Default::default() })
-            .collect();
+        let operations = acts.map(|kind| Operation { w: Some(2), ..Operation::new(key.clone(), kind) });
         let body = Bytes::from(request_body(operations.iter()));
         assert_eq!(shared_request_body(operations.iter()).into_bytes(), body);
         let read = read_request(&body.slice(2..)).unwrap();

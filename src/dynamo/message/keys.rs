@@ -262,12 +262,8 @@ mod tests {
     }
 
     fn page(until: Option<&'static [u8]>) -> KeysPage {
-        let mut keys = vec![
-            listed("a", Some((1, 0))),
-            listed("b", Some((2, u64::MAX))),
-            listed("c", Some((3, 77))),
-            listed("d", None),
-        ];
+        let states = [("a", Some((1, 0))), ("b", Some((2, u64::MAX))), ("c", Some((3, 77))), ("d", None)];
+        let mut keys = Vec::from(states.map(|(key, state)| listed(key, state)));
         keys.sort_by(|a, b| a.key.cmp(&b.key));
         KeysPage { flush_digest: 9, until: until.map(Bytes::from_static), keys }
     }
@@ -275,13 +271,8 @@ mod tests {
     #[test]
     fn requests_and_pages_round_trip() {
         let slots = vec![Slots { first: 0, last: 0 }, Slots { first: 3, last: SLOTS - 1 }];
-        let request = KeysRequest {
-            database: 3,
-            from: Bytes::from_static(b"from"),
-            keys_max: 10,
-            slots: slots.clone(),
-            is_sparse: false,
-        };
+        let request =
+            KeysRequest { database: 3, from: "from".into(), keys_max: 10, slots: slots.clone(), is_sparse: false };
         assert_eq!(KeysRequest::read(&Bytes::from(request.clone().into_body()).slice(2..)), Ok(request));
         let count = Count { database: 15, slots };
         assert_eq!(Count::read(&Bytes::from(count.clone().into_body()).slice(2..)), Ok(count));

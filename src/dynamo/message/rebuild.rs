@@ -102,12 +102,7 @@ mod tests {
             let body = Bytes::from(request.clone().into_body());
             assert_eq!(RebuildRequest::read(&body.slice(2..)), Ok(request));
         }
-        let page = Page {
-            rebuilding: false,
-            more: true,
-            gc_watermark: Hlc(9),
-            objects: vec![(key, Bytes::from_static(b"object"))],
-        };
+        let page = Page { rebuilding: false, more: true, gc_watermark: Hlc(9), objects: vec![(key, "object".into())] };
         assert_eq!(Page::read(&Bytes::from(page.clone().into_body())), Ok(page));
     }
 

@@ -407,24 +407,17 @@ impl<V: Value> Get<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::causality::{Actor, Dot, NodeTag};
-    use crate::domain::object::Sibling;
+    use crate::domain::object::test_support::{key, value};
     use crate::dynamo::quorum::candidates;
-    use bytes::Bytes;
     use proptest::prelude::*;
 
     fn wanted(r: u8, sloppy: bool) -> Wanted {
         Wanted { n: 3, r, sloppy, conflict: Conflict::Siblings, gc_watermark: Hlc(0) }
     }
 
-    fn key() -> StorageKey {
-        StorageKey::new(0, b"key").unwrap()
-    }
-
     fn object(node: u64, hlc: u64) -> Object {
-        let dot = Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } };
         let mut object = Object::default();
-        object.overwrite(Sibling::new(dot, NodeTag(node), Some(Bytes::from_static(b"v")), None));
+        object.overwrite(value(node, hlc));
         object
     }
 
@@ -495,10 +488,8 @@ mod tests {
         assert_eq!(get.verdict(), Verdict::Pending);
         assert!(get.failed(3).is_empty());
         assert_eq!(get.verdict(), Verdict::Lost);
-        assert_eq!(
-            Get::<Bytes>::start(0, candidates("Hhh"), wanted(2, true)).err(),
-            Some(TooFew { reachable: 1, needed: 2 })
-        );
+        let few = Get::<Bytes>::start(0, candidates("Hhh"), wanted(2, true)).err();
+        assert_eq!(few, Some(TooFew { reachable: 1, needed: 2 }));
     }
 
     #[test]

@@ -433,8 +433,7 @@ mod tests {
 
     /// As [`wanted`] in both rings.
     fn wanted_in_both(w: u8, dw: u8, sloppy: bool) -> Wanted {
-        let needs = Thresholds { n: 3, w, dw };
-        Wanted { needs, other: Some(needs), sloppy, has_dead_home: false }
+        Wanted { other: Some(Thresholds { n: 3, w, dw }), ..wanted(w, dw, sloppy) }
     }
 
     #[test]
@@ -515,10 +514,8 @@ mod tests {
         let (put, sends) = Put::start(0, candidates("HhHFF"), wanted(2, 0, false)).unwrap();
         assert_eq!(sends.as_slice(), [send(0, None, false), send(2, None, false)]);
         assert_eq!(put.verdict(), Verdict::Pending);
-        assert_eq!(
-            Put::start(0, candidates("HhhFF"), wanted(2, 0, false)).err(),
-            Some(TooFew { reachable: 1, needed: 2 })
-        );
+        let few = Put::start(0, candidates("HhhFF"), wanted(2, 0, false)).err();
+        assert_eq!(few, Some(TooFew { reachable: 1, needed: 2 }));
     }
 
     #[test]
@@ -541,11 +538,8 @@ mod tests {
         assert_eq!(put.failed(2, true).as_slice(), []);
         assert_eq!(put.verdict(), Verdict::Lost);
         assert_eq!(put.reach_again(|_| false).as_slice(), []);
-        assert_eq!(
-            put.reach_again(|_| true).as_slice(),
-            [send(1, None, false)],
-            "node 2 may already have received the write"
-        );
+        let sends = put.reach_again(|_| true);
+        assert_eq!(sends.as_slice(), [send(1, None, false)], "node 2 may already have received the write");
         assert_eq!(put.verdict(), Verdict::Pending);
         put.failed(1, false);
         assert_eq!(put.reach_again(|_| true).as_slice(), [], "once");
@@ -599,12 +593,8 @@ mod tests {
 
     #[test]
     fn a_failed_fsync_moves_to_the_next_replica_until_none_is_left() {
-        let (mut put, _) = Put::start(
-            0,
-            candidates("HH"),
-            Wanted { needs: Thresholds { n: 2, w: 1, dw: 1 }, other: None, sloppy: false, has_dead_home: false },
-        )
-        .unwrap();
+        let wanted = Wanted { needs: Thresholds { n: 2, w: 1, dw: 1 }, ..wanted(1, 1, false) };
+        let (mut put, _) = Put::start(0, candidates("HH"), wanted).unwrap();
         put.applied(1, false);
         assert_eq!(put.failed(0, false).as_slice(), [send(1, None, true)]);
         assert!(put.failed(1, false).is_empty(), "a failed fsync is not retried");
@@ -635,12 +625,7 @@ mod tests {
 
     #[test]
     fn each_ring_has_its_own_thresholds() {
-        let wanted = Wanted {
-            needs: Thresholds { n: 3, w: 2, dw: 0 },
-            other: Some(Thresholds { n: 2, w: 2, dw: 1 }),
-            sloppy: false,
-            has_dead_home: false,
-        };
+        let wanted = Wanted { other: Some(Thresholds { n: 2, w: 2, dw: 1 }), ..wanted(2, 0, false) };
         // The home nodes change from a, b and c to a and x.
         let (mut put, _) = Put::start(1, candidates("BHHO"), wanted).unwrap();
         put.applied(1, true);

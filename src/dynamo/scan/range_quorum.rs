@@ -87,13 +87,9 @@ mod tests {
 
     /// Starts a read with N = R = 2, coordinated by node 0.
     fn get(homes: [u16; 2], fallbacks: &[u16]) -> (Get, Asks) {
-        let home = homes.map(|node| Candidate { node, home: true, reachable: true, ..Candidate::default() });
-        let fallback = fallbacks.iter().map(|node| Candidate {
-            node: *node,
-            home: false,
-            reachable: true,
-            ..Candidate::default()
-        });
+        let candidate = |node, home| Candidate { node, home, reachable: true, ..Candidate::default() };
+        let home = homes.map(|node| candidate(node, true));
+        let fallback = fallbacks.iter().map(|node| candidate(*node, false));
         let wanted = Wanted { n: 2, r: 2, sloppy: true, conflict: Conflict::Siblings, gc_watermark: Hlc(0) };
         Get::start(0, home.into_iter().chain(fallback).collect(), wanted).unwrap()
     }

@@ -10,14 +10,7 @@ const A: NodeTag = NodeTag(1);
 const B: NodeTag = NodeTag(3);
 
 fn inputs(tag: u64, others: &[NodeTag]) -> Inputs {
-    Inputs {
-        tag,
-        others: others.iter().copied().collect(),
-        closed: true,
-        drained: true,
-        due: true,
-        ..Inputs::default()
-    }
+    Inputs { tag, others: only(others), closed: true, drained: true, due: true, ..Inputs::default() }
 }
 
 fn report(tag: u64, stage: Stage, watermark: u64) -> Report {
@@ -229,6 +222,7 @@ fn events() -> impl Strategy<Value = Event> {
     ]
 }
 
+#[derive(Default)]
 struct Cluster {
     machines: Vec<StabilityTracker>,
     incarnations: [u64; 3],
@@ -245,16 +239,7 @@ const TAGS: [NodeTag; 3] = [NodeTag(1), NodeTag(2), NodeTag(3)];
 
 impl Cluster {
     fn new() -> Cluster {
-        Cluster {
-            machines: TAGS.iter().map(|tag| StabilityTracker::new(*tag)).collect(),
-            incarnations: [1; 3],
-            clocks: [0; 3],
-            has: Default::default(),
-            fsynced: Default::default(),
-            missed: Default::default(),
-            sent: Vec::new(),
-            written: BTreeSet::new(),
-        }
+        Cluster { machines: TAGS.map(StabilityTracker::new).into(), incarnations: [1; 3], ..Cluster::default() }
     }
 
     fn tag(&self) -> u64 {
@@ -265,15 +250,7 @@ impl Cluster {
         let others = TAGS.iter().copied().filter(|tag| *tag != TAGS[at]).collect();
         let missed = std::mem::take(&mut self.missed[at]);
         let tag = self.tag();
-        self.machines[at].step(Inputs {
-            tag,
-            others,
-            closed: true,
-            drained: true,
-            missed,
-            keeps_copies: false,
-            due: true,
-        });
+        self.machines[at].step(Inputs { others, missed, ..inputs(tag, &[]) });
         if self.machines[at].wanted() == Action::ReadClock {
             self.clocks[at] += 10;
             let reading = Hlc(self.clocks[at]);

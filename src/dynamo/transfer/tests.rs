@@ -103,13 +103,8 @@ fn interrupted_stream_resumes_after_its_last_key_from_another_source() {
 
 #[test]
 fn a_source_in_the_same_region_goes_first() {
-    let share = |partition| Share {
-        partition: Partition(partition),
-        databases: 1,
-        sources: (0..4).map(NodeTag).collect(),
-        needed: 2,
-        is_new: true,
-    };
+    let sources = || (0..4).map(NodeTag).collect();
+    let share = |at| Share { partition: Partition(at), databases: 1, sources: sources(), needed: 2, is_new: true };
     let (mut transfer, mut sources) = (Transfer::new(SETTINGS, (0..9).map(share).collect()), Vec::new());
     while !transfer.is_complete() {
         for effect in transfer.next(0, |_| true, |node| node == NodeTag(1)) {

@@ -2,7 +2,6 @@
 //! with a naive model. The rules are numbered as in the header of the parent module.
 
 use super::*;
-use crate::domain::causality::NodeId;
 use crate::domain::key::Partitions;
 use crate::domain::ring_config::Quorums;
 use crate::dynamo::gossip::state::tests::{id, state_of};
@@ -51,14 +50,8 @@ impl Table {
     }
 
     fn next(&self) -> Result<Configuration, Waiting> {
-        next(Facts {
-            configuration: &self.configuration,
-            desired_state: &self.desired_state,
-            members: &self.members,
-            reports: &self.reports,
-            ring: &ring_of(&self.configuration),
-            forced: &self.forced,
-        })
+        let Table { configuration, desired_state, members, reports, forced } = self;
+        next(Facts { configuration, desired_state, members, reports, ring: &ring_of(configuration), forced })
     }
 
     fn says(&mut self, n: u8, knows: bool, complete: bool, empty: bool) {
@@ -325,7 +318,7 @@ fn the_first_vote_waits_until_all_know_the_same_members() {
 }
 
 /// A node of the model. `acts_by` is its current version, and `runs` is the oldest version that a running request uses.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Actor {
     acts_by: usize,
     runs: usize,
@@ -344,15 +337,8 @@ struct Model {
 
 impl Model {
     fn new() -> Model {
-        let actor = Actor {
-            acts_by: 0,
-            runs: 0,
-            desired_state: DesiredState::default(),
-            heard: BTreeMap::new(),
-            complete: None,
-        };
         let asked = (0..4).map(id).collect();
-        Model { decided: vec![first(&[0, 1, 2, 3])], actors: vec![actor; 8], asked }
+        Model { decided: vec![first(&[0, 1, 2, 3])], actors: vec![Actor::default(); 8], asked }
     }
 
     fn living(&self) -> Vec<usize> {
@@ -363,14 +349,9 @@ impl Model {
     fn report(&self, of: usize) -> ChangeReport {
         let actor = &self.actors[of];
         let configuration = &self.decided[actor.acts_by];
-        let is_in_ring = configuration.in_ring().contains(&id(of as u8));
-        let progress = Progress {
-            version: configuration.version,
-            knows: actor.runs == actor.acts_by,
-            complete: actor.complete == Some(actor.acts_by),
-            empty: !is_in_ring,
-            ..Progress::default()
-        };
+        let (knows, complete) = (actor.runs == actor.acts_by, actor.complete == Some(actor.acts_by));
+        let empty = !configuration.in_ring().contains(&id(of as u8));
+        let progress = Progress { version: configuration.version, knows, complete, empty, ..Progress::default() };
         ChangeReport { digest: configuration.digest(), progress }
     }
 

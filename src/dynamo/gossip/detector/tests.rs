@@ -6,6 +6,7 @@ use proptest::prelude::*;
 const TICK_MS: u64 = 1000;
 
 /// A simulated network: its clock, packets in transit, timers and isolated nodes.
+#[derive(Default)]
 struct World {
     now_ms: u64,
     nodes: Vec<Detector>,
@@ -34,17 +35,7 @@ impl World {
     }
 
     fn paced(count: usize, seed: u64, loss_percent: u64, settings: Settings) -> World {
-        let mut world = World {
-            now_ms: 0,
-            nodes: Vec::new(),
-            queue: BTreeMap::new(),
-            serial: 0,
-            silent: BTreeSet::new(),
-            seen: BTreeMap::new(),
-            suspected: BTreeSet::new(),
-            loss_percent,
-            dice: seed | 1,
-        };
+        let mut world = World { loss_percent, dice: seed | 1, ..World::default() };
         for n in 0..count {
             world.nodes.push(Detector::new(id(n), 1, seed + n as u64, settings));
         }
@@ -199,32 +190,28 @@ fn all_nodes_suspect_a_silent_node_before_it_is_marked_down() {
         assert!(world.suspected.is_empty() && world.agrees(), "the node has refuted the suspicion");
         world.silent.insert(2);
         world.until_agreed(5000);
-        assert!(
-            !world.suspected.contains(&(0, 2)) && !world.suspected.contains(&(1, 2)),
-            "a down node is not a suspect"
-        );
+        assert!([0, 1].iter().all(|n| !world.suspected.contains(&(*n, 2))), "a down node is not a suspect");
     }
 }
 
 #[test]
 fn a_restarted_node_is_seen_at_once() {
+    let restart = |world: &mut World, start_number: u64, seed: u64| {
+        world.nodes[1] = Detector::new(id(1), start_number, seed, Settings::default());
+        world.seen.retain(|(n, _), _| *n != 1);
+        world.suspected.retain(|(n, _)| *n != 1);
+        let effects = world.nodes[1].set_members((0..3).map(id));
+        world.carry_out(1, effects);
+    };
     let mut world = World::new(3, 7, 0);
     world.until_agreed(2000);
     world.silent.insert(1);
     world.until_agreed(5000);
     world.silent.clear();
-    world.nodes[1] = Detector::new(id(1), 2, 99, Settings::default());
-    world.seen.retain(|(n, _), _| *n != 1);
-    world.suspected.retain(|(n, _)| *n != 1);
-    let effects = world.nodes[1].set_members((0..3).map(id));
-    world.carry_out(1, effects);
+    restart(&mut world, 2, 99);
     assert!(world.until_agreed(2000) <= 300);
     // The node restarts before its failure is detected, while timers of its old incarnation are still pending.
-    world.nodes[1] = Detector::new(id(1), 3, 98, Settings::default());
-    world.seen.retain(|(n, _), _| *n != 1);
-    world.suspected.retain(|(n, _)| *n != 1);
-    let effects = world.nodes[1].set_members((0..3).map(id));
-    world.carry_out(1, effects);
+    restart(&mut world, 3, 98);
     assert!(world.until_agreed(2000) <= 1200);
     world.run(5000);
     assert!(world.agrees());

@@ -52,9 +52,7 @@ impl Fleet {
         let (watermark, mut due) = (node.machine.watermark, now - node.raised >= cycle);
         loop {
             let (others, before) = (self.others[at].clone(), std::mem::discriminant(&node.machine.state));
-            let inputs =
-                Inputs { tag: self.membership_tag, others, closed: true, drained: true, due, ..Inputs::default() };
-            node.machine.step(inputs);
+            node.machine.step(Inputs { others, due, ..inputs(self.membership_tag, &[]) });
             due = false;
             match node.machine.wanted() {
                 Action::ReadClock => node.machine.clock_read(Hlc::from_ms(now.as_millis() as u64)),
