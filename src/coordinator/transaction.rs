@@ -47,7 +47,6 @@ use super::{Caller, Coordinator};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::dynamo::ledger::REPLY_BYTES_MAX;
-use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::RecordedReplies;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::{GroupHeader, Record, encode};
@@ -348,14 +347,8 @@ impl Coordinator {
         if !self.is_single_node() {
             return Ok(None);
         }
-        let declared = self
-            .locks
-            .acquire(
-                Owner::Transaction,
-                options.keys.iter().map(StorageKey::token).collect(),
-                self.peers.queue_wait_max(),
-            )
-            .await?;
+        let tokens = options.keys.iter().map(StorageKey::token).collect();
+        let declared = self.locks.acquire(tokens, self.peers.queue_wait_max()).await?;
         // The order matters: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
         let workspace = Some((Workspace::new(&self.replica), epoch));

@@ -68,14 +68,7 @@ fn wait_for_locks(
     let (epoch, keys) = (coordinator.replica.in_flight.enter(), keys().cloned().collect());
     spawn(async move {
         let _epoch = epoch;
-        let admitted = async {
-            if only_reads {
-                coordinator.wait_to_read(from, keys).await
-            } else {
-                coordinator.wait_for_pass(from, keys).await
-            }
-        };
-        match answer.with_progress(admitted).await {
+        match answer.with_progress(coordinator.wait_for_pass(from, keys, only_reads)).await {
             Ok(_pass) => replicate(&coordinator, requests, true, answer),
             // Only the locked keys fail. The frame may also carry writes of other keys.
             Err(_) => replicate_admitted(&coordinator, requests, answer, |request| {

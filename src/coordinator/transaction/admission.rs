@@ -9,7 +9,7 @@
 //! - A read also waits for a logged draft of its key, which another node may have acknowledged already.
 //! - On a single node, a batch with a command on several keys has those keys to itself.
 
-use super::locks::{Lock, Pass};
+use super::locks::Pass;
 use super::scope::{Scope, lock_token};
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
@@ -117,14 +117,12 @@ impl Coordinator {
     ) -> Result<Pass<'static>, Failure> {
         if self.needs_exclusion(operations.iter().copied()) {
             let keys = operations.iter().map(|operation| operation.key.token()).collect();
-            return self.locks.acquire(Owner::Transaction, keys, self.lock_wait_max()).await.map(Pass::from);
+            return self.locks.acquire(keys, self.lock_wait_max()).await.map(Pass::from);
         }
         let keys = operations.iter().map(|operation| operation.key.clone()).collect();
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
         let me = self.glance().own().tag;
-        let mut admitted = pin!(async {
-            if only_reads { self.wait_to_read(me, keys).await } else { self.wait_for_pass(me, keys).await }
-        });
+        let mut admitted = pin!(self.wait_for_pass(me, keys, only_reads));
         // A node that cannot call the others cannot recover its locks. The origin of a forwarded batch goes elsewhere.
         while !self.first_homes.cannot_call_homes(operations.iter().map(|operation| &operation.key)) {
             if let Ok(result) = timeout(POLL_INTERVAL, &mut admitted).await {
@@ -141,32 +139,21 @@ impl Coordinator {
         operations.any(|operation| operation.local.joint.is_some()) && self.is_single_node()
     }
 
-    /// Waits for the transactions that have asked for these keys so far, on behalf of the node `from`.
+    /// Waits for the transactions that have asked for these keys so far, on behalf of the node `from`. With `only_reads`,
+    /// it waits only for those that may already have changed the keys, if every transaction fences its keys first.
     pub(in crate::coordinator) async fn wait_for_pass(
         &self,
         from: NodeTag,
         keys: Vec<StorageKey>,
+        only_reads: bool,
     ) -> Result<Pass<'static>, Failure> {
-        let lock = self.locks.request(Owner::Plain, Vec::from_iter(self.tokens(from, keys.iter())));
-        self.wait_for_lock(lock, from, keys).await
-    }
-
-    /// Waits for the transactions that may already have changed these keys, on behalf of the node `from`.
-    pub(in crate::coordinator) async fn wait_to_read(
-        &self,
-        from: NodeTag,
-        keys: Vec<StorageKey>,
-    ) -> Result<Pass<'static>, Failure> {
-        if !self.reads_ignore_locks() {
-            return self.wait_for_pass(from, keys).await;
-        }
-        let tokens: Vec<Token> = self.tokens(from, keys.iter()).collect();
-        self.wait_for_lock(self.locks.request_read(&tokens, self.now_ms() + FENCE_MARGIN_MS), from, keys).await
-    }
-
-    async fn wait_for_lock(&self, lock: Lock, from: NodeTag, keys: Vec<StorageKey>) -> Result<Pass<'static>, Failure> {
+        let tokens = || Vec::from_iter(self.tokens(from, keys.iter()));
+        let lock = match only_reads && self.reads_ignore_locks() {
+            true => self.locks.request_read(&tokens(), self.now_ms() + FENCE_MARGIN_MS),
+            false => self.locks.request(Owner::Plain, tokens()),
+        };
         let deadline = Instant::now() + self.lock_wait_max();
-        let mut drafts = pin!(self.locks.drafts.unfenced(self.tokens(from, keys.iter()).collect()).fuse());
+        let mut drafts = pin!(self.locks.drafts.unfenced(tokens()).fuse());
         while !self.are_undecidable(from, &keys) {
             let granted = async {
                 if !drafts.is_terminated() {

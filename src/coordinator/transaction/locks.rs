@@ -122,8 +122,8 @@ impl Locks {
     }
 
     /// Waits until the caller is the only user of all these keys.
-    pub async fn acquire(self: &Arc<Self>, owner: Owner, keys: Vec<Token>, wait: Duration) -> Result<Lock, Failure> {
-        let lock = self.request(owner, keys);
+    pub async fn acquire(self: &Arc<Self>, keys: Vec<Token>, wait: Duration) -> Result<Lock, Failure> {
+        let lock = self.request(Owner::Transaction, keys);
         if (lock.woken.is_none() && !self.is_exclusive.load(SeqCst) && self.passed.grace_period().is_over())
             || timeout(wait, lock.granted()).await.is_ok()
         {
@@ -323,7 +323,7 @@ mod tests {
     #[tokio::test]
     async fn an_exclusive_pass_keeps_others_out_until_it_is_dropped() {
         let locks = Arc::new(Locks::default());
-        let acquire = || locks.acquire(Owner::Transaction, vec![Token(1)], Duration::from_millis(5));
+        let acquire = || locks.acquire(vec![Token(1)], Duration::from_millis(5));
         let pass = locks.try_exclusive().unwrap();
         assert!(locks.try_exclusive().is_none());
         assert!(locks.try_pass([Token(1)].into_iter()).is_none());

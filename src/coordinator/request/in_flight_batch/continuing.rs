@@ -67,7 +67,7 @@ impl InFlightBatch {
         let (in_flight, epoch, keys) = (self.clone(), self.epoch.upgrade(), keys().cloned().collect());
         spawn(async move {
             let me = in_flight.coordinator.glance().own().tag;
-            let (_epoch, pass) = (epoch, in_flight.coordinator.wait_for_pass(me, keys).await);
+            let (_epoch, pass) = (epoch, in_flight.coordinator.wait_for_pass(me, keys, false).await);
             in_flight.resume(ready, Vec::new(), pass.as_ref().err());
         });
     }

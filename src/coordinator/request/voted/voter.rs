@@ -73,7 +73,7 @@ pub fn serve(
             }
         }
         if is_fenced {
-            let unlocked = coordinator.wait_to_read(from, keys(&requests).cloned().collect());
+            let unlocked = coordinator.wait_for_pass(from, keys(&requests).cloned().collect(), true);
             drop(timeout(FENCE_WAIT_MAX, unlocked).await);
         }
         offload::run_if(is_large, || vote(&coordinator, from, requests, trailer, responder));

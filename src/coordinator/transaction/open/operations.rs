@@ -73,7 +73,7 @@ impl Open {
         match state {
             State::Alone(Alone { others, .. }) => {
                 let tokens: Vec<Token> = missing.iter().map(StorageKey::token).collect();
-                let lock = coordinator.locks.acquire(Owner::Transaction, tokens.clone(), self.kind.patience()).await?;
+                let lock = coordinator.locks.acquire(tokens.clone(), self.kind.patience()).await?;
                 others.0.push(lock);
                 others.1.extend(tokens);
             }
