@@ -25,7 +25,6 @@ use crate::dynamo::transaction::homes::Nodes;
 use crate::dynamo::transaction::voter::Note;
 use crate::membership::view::{Node, View};
 use crate::storage::commit::batch::Batch;
-use crate::storage::engine::Keyspace;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -176,12 +175,9 @@ impl Participant {
         let (mut state, mut batch) = (self.state.lock(), Batch::new());
         for &executor in executors {
             let note = (!is_broken(Mutation::BarsNotLogged)).then(|| encode(&Note::Barred(executor)).into());
-            self.replica.store().put_meta(&mut batch, Keyspace::Meta, bar_key(executor), note);
+            self.put_note(&mut batch, bar_key(executor), note);
         }
-        let groups = state.bar(executors);
-        self.replica.submit(batch, true, |logged| {
-            respond(if logged.is_ok() { Response::Barred(groups) } else { Response::Refused })
-        });
+        self.log_batch(batch, true, Response::Barred(state.bar(executors)), respond);
         self.barred.notify_one();
     }
 

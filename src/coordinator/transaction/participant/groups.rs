@@ -298,7 +298,7 @@ impl Participant {
     /// applied. The vote is logged in `batch`.
     pub(super) fn vote(
         &self,
-        batch: Batch,
+        mut batch: Batch,
         group: GroupHeader,
         ballot: Ballot,
         decision: Option<Decision>,
@@ -326,15 +326,9 @@ impl Participant {
                 held.locks = LockSet::default();
             }
         }
-        let promise = || encode(&state.vote_note(&group));
-        self.log_in(
-            batch,
-            note_key(group.id, 0),
-            note.unwrap_or_else(promise),
-            state.needs_fsync(&group) && !may_lose_vote,
-            response,
-            respond,
-        );
+        let note = note.unwrap_or_else(|| encode(&state.vote_note(&group)));
+        self.put_note(&mut batch, note_key(group.id, 0), Some(note.into()));
+        self.log_batch(batch, state.needs_fsync(&group) && !may_lose_vote, response, respond);
     }
 
     /// Whether this node's vote only fences the group's keys, because it is no acceptor and does not count toward a DW.

@@ -40,7 +40,6 @@ use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::{Committed, Fsync};
-use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -136,10 +135,6 @@ impl Participant {
             && !self.is_unsure()
             && !self.replica.clock.time.is_unchecked()
             && self.replica.store().fsync() != Fsync::Always
-    }
-
-    pub(in crate::coordinator) fn put_note(&self, batch: &mut Batch, key: Bytes, note: Option<Bytes>) {
-        self.replica.store().put_meta(batch, Keyspace::Meta, key, note);
     }
 
     /// Logs a note by itself, and then reports whether that has succeeded.

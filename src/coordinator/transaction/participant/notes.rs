@@ -29,28 +29,26 @@ pub(super) fn bar_key(executor: NodeTag) -> Bytes {
 }
 
 impl Participant {
-    /// Logs a note and then responds. The caller holds the state's lock, which keeps the log in order.
-    pub(super) fn log(&self, key: Bytes, note: Vec<u8>, sync: bool, response: Response, respond: Respond) {
-        self.log_in(Batch::new(), key, note, sync, response, respond);
+    /// Adds a note to a batch. `None` deletes the note.
+    pub(in crate::coordinator) fn put_note(&self, batch: &mut Batch, key: Bytes, note: Option<Bytes>) {
+        self.replica.store().put_meta(batch, Keyspace::Meta, key, note);
     }
 
-    /// Like [`Participant::log`], in a given batch.
-    pub(super) fn log_in(
-        &self,
-        mut batch: Batch,
-        key: Bytes,
-        note: Vec<u8>,
-        sync: bool,
-        response: Response,
-        respond: Respond,
-    ) {
-        self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, Some(note.into()));
+    /// Logs a note and then responds. The caller holds the state's lock, which keeps the log in order.
+    pub(super) fn log(&self, key: Bytes, note: Vec<u8>, sync: bool, response: Response, respond: Respond) {
+        let mut batch = Batch::new();
+        self.put_note(&mut batch, key, Some(note.into()));
+        self.log_batch(batch, sync, response, respond);
+    }
+
+    /// Like [`Participant::log`], for the notes in a batch.
+    pub(super) fn log_batch(&self, batch: Batch, sync: bool, response: Response, respond: Respond) {
         self.replica.submit(batch, sync, |logged| respond(if logged.is_ok() { response } else { Response::Refused }));
     }
 
     pub(in crate::coordinator) fn forget_notes(&self, keys: impl Iterator<Item = Bytes>) {
         let mut batch = Batch::new();
-        keys.for_each(|key| self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, None));
+        keys.for_each(|key| self.put_note(&mut batch, key, None));
         if !batch.is_empty() {
             self.replica.submit(batch, false, drop);
         }
