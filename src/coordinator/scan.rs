@@ -244,7 +244,7 @@ impl Scan {
         keys_max: u32,
         is_sparse: bool,
     ) -> Result<Vec<NodePage>, Failure> {
-        let (database, deadline) = (self.database, Instant::now() + self.coordinator.request_timeout());
+        let database = self.database;
         let slots_of = |asked: &RangeRequest| joined(slots(asked, ranges).into_iter());
         // A fallback node lacks most keys, and each of those would have to be read.
         let may_skip = |asked: &RangeRequest| is_sparse && !asked.from_fallback;
@@ -259,15 +259,7 @@ impl Scan {
                 }
             }
         };
-        let pages = survey(
-            (view, self.coordinator.stability.status().in_round),
-            policy(view, database, self.r),
-            ranges,
-            deadline,
-            ask,
-        )
-        .await?;
-        let pages = pages.into_iter().map(|(asked, page)| {
+        let pages = self.survey(view, ranges, ask).await?.into_iter().map(|(asked, page)| {
             let sparse = if may_skip(&asked) { slots_of(&asked) } else { Vec::new() };
             NodePage { page, from_fallback: asked.from_fallback, sparse }
         });
@@ -281,6 +273,62 @@ impl Scan {
             ..Scan::new(&self.coordinator, self.database, self.r, cover, from)
         }
     }
+
+    /// Queries each range of the database until R nodes have responded, including at least one home node, by driving a
+    /// [`RangeQuorum`]. `ask` sends one request with a timeout, and yields `None` if the node refuses or fails. Returns each
+    /// response with its request.
+    ///
+    /// Until the nodes have compared their data after a restart, it also asks the remaining home nodes that keep up. One of
+    /// them may have lost a key in a power failure while another has yet to receive it.
+    async fn survey<A, F>(
+        &self,
+        view: &View,
+        partition_ranges: &[PartitionRange],
+        ask: impl Fn(RangeRequest, Duration) -> F,
+    ) -> Result<Vec<(RangeRequest, A)>, Failure>
+    where
+        A: Send + 'static,
+        F: Future<Output = Option<A>> + Send + 'static,
+    {
+        let deadline = Instant::now() + self.coordinator.request_timeout();
+        let policy = among_voters(view, with_r(view.policy(self.database), self.r));
+        let (mut survey, asks_all) = (RangeQuorum::default(), self.coordinator.stability.status().in_round);
+        for partition_range in partition_ranges {
+            let (mut get, mut asks) = start(view, self.database, policy, partition_range)?;
+            if asks_all
+                && policy.quorums_overlap()
+                && get.reachable_homes().all(|node| !view.is_distant(node) && view.node(node).standing().keeps_up())
+            {
+                (policy.r..policy.n).for_each(|_| asks.extend(get.hedge()));
+            }
+            survey.add((get, asks));
+        }
+        let mut asked = JoinSet::new();
+        let mut answers = Vec::new();
+        loop {
+            for question in survey.requests() {
+                let left = deadline.saturating_duration_since(Instant::now());
+                // Leave time to try another node, if there is one.
+                let timeout = if question.has_spare { left * 2 / 5 } else { left };
+                let answer = ask(question.clone(), timeout);
+                asked.spawn(boxed(async move { (question, answer.await) }));
+            }
+            match asked.join_next().await {
+                Some(Ok((question, Some(answer)))) => {
+                    survey.answered(&question);
+                    answers.push((question, answer));
+                }
+                Some(Ok((question, None))) => survey.failed(&question),
+                // The task has panicked or was cancelled, so its request stays unanswered.
+                Some(Err(_)) => {}
+                None => break,
+            }
+        }
+        match survey.missed() {
+            Some((answered, needed)) => Err(Failure::ReadShort { answered, needed }),
+            None => Ok(answers),
+        }
+    }
 }
 
 /// The slots that a request covers.
@@ -288,72 +336,8 @@ fn slots(question: &RangeRequest, partition_ranges: &[PartitionRange]) -> Vec<Sl
     question.partition_ranges.iter().map(|at| partition_ranges[*at].slots).collect()
 }
 
-/// Pairs a database with its read policy. `r` overrides the database's R.
-fn policy(view: &View, database: u8, r: Option<u8>) -> (u8, Policy) {
-    (database, among_voters(view, with_r(view.policy(database), r)))
-}
-
-/// Queries each range of a database until R nodes have responded, including at least one home node, by driving a
-/// [`RangeQuorum`]. `ask` sends one request with a timeout, and yields `None` if the node refuses or fails. Returns each
-/// response with its request.
-///
-/// `asks_all` adds the remaining home nodes that keep up. Until the nodes have compared their data after a restart, one
-/// may have lost a key in a power failure while another has yet to receive it.
-async fn survey<A, F>(
-    (view, asks_all): (&View, bool),
-    (database, policy): (u8, Policy),
-    partition_ranges: &[PartitionRange],
-    deadline: Instant,
-    ask: impl Fn(RangeRequest, Duration) -> F,
-) -> Result<Vec<(RangeRequest, A)>, Failure>
-where
-    A: Send + 'static,
-    F: Future<Output = Option<A>> + Send + 'static,
-{
-    let mut survey = RangeQuorum::default();
-    for partition_range in partition_ranges {
-        let (mut get, mut asks) = start(view, (database, policy), partition_range)?;
-        if asks_all
-            && policy.quorums_overlap()
-            && get.reachable_homes().all(|node| !view.is_distant(node) && view.node(node).standing().keeps_up())
-        {
-            (policy.r..policy.n).for_each(|_| asks.extend(get.hedge()));
-        }
-        survey.add((get, asks));
-    }
-    let mut asked = JoinSet::new();
-    let mut answers = Vec::new();
-    loop {
-        for question in survey.requests() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            // Leave time to try another node, if there is one.
-            let timeout = if question.has_spare { left * 2 / 5 } else { left };
-            let answer = ask(question.clone(), timeout);
-            asked.spawn(boxed(async move { (question, answer.await) }));
-        }
-        match asked.join_next().await {
-            Some(Ok((question, Some(answer)))) => {
-                survey.answered(&question);
-                answers.push((question, answer));
-            }
-            Some(Ok((question, None))) => survey.failed(&question),
-            // The task has panicked or was cancelled, so its request stays unanswered.
-            Some(Err(_)) => {}
-            None => break,
-        }
-    }
-    match survey.missed() {
-        Some((answered, needed)) => Err(Failure::ReadShort { answered, needed }),
-        None => Ok(answers),
-    }
-}
-
-fn start(
-    view: &View,
-    (database, policy): (u8, Policy),
-    partition_range: &PartitionRange,
-) -> Result<(Get, Asks), Failure> {
-    let mut candidates = readable(view, candidates_in(view, (partition_range.partition, database), policy.n, &[]));
+fn start(view: &View, database: u8, policy: Policy, range: &PartitionRange) -> Result<(Get, Asks), Failure> {
+    let mut candidates = readable(view, candidates_in(view, (range.partition, database), policy.n, &[]));
     if !candidates.iter().any(|candidate| candidate.home && candidate.reachable) {
         return Err(Failure::NoReplicas { reachable: 0, needed: policy.r });
     }

@@ -9,7 +9,7 @@
 //! - A node has to read the slots in which keys have expired, including their tombstones. If that exceeds the request
 //!   timeout, the partitions are counted a few at a time.
 
-use super::{Scan, policy, slots, survey};
+use super::{Scan, slots};
 use crate::dynamo::message::keys::{Count, read_counts};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::scan::Position;
@@ -19,7 +19,7 @@ use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges};
 use crate::membership::view::View;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 /// The number of partitions in each request, once a request for all of them has timed out.
 const PARTITIONS_PER_PIECE: usize = 8;
@@ -96,9 +96,7 @@ impl Scan {
                 counted
             }
         };
-        let deadline = Instant::now() + self.coordinator.request_timeout();
-        let nodes = (view, self.coordinator.stability.status().in_round);
-        let answers = match survey(nodes, policy(view, self.database, self.r), partition_ranges, deadline, ask).await {
+        let answers = match self.survey(view, partition_ranges, ask).await {
             Err(Failure::ReadShort { .. }) if unknown.load(Ordering::Relaxed) => return Ok(None),
             answers => answers?,
         };
