@@ -58,31 +58,30 @@ impl Service for PeerService {
 
     fn tell(&self, from: NodeId, body: Bytes) {
         let Some(coordinator) = self.0.get() else { return };
-        match &body[..] {
-            [CONTROL, ..] => control(coordinator, from, &body, Box::new(drop)),
-            [DATA, kind, rest @ ..] if *kind == RequestKind::Transaction as u8 => {
-                decode(rest).into_iter().for_each(|notice| coordinator.participant.serve(notice, Box::new(drop)));
+        let (kind, rest) = match &body[..] {
+            [CONTROL, ..] => return control(coordinator, from, &body, Box::new(drop)),
+            [DATA, kind, rest @ ..] => (RequestKind::from_byte(*kind), rest),
+            _ => return,
+        };
+        let Coordinator { participant, forwards, deliveries, routing, interests, .. } = &**coordinator;
+        match kind {
+            Some(RequestKind::Transaction) => {
+                decode(rest).into_iter().for_each(|notice| participant.serve(notice, Box::new(drop)))
             }
-            [DATA, kind, ..] if *kind == RequestKind::EarlyOutcomes as u8 => {
+            Some(RequestKind::EarlyOutcomes) => {
                 let early = forward::EarlyOutcomes::read(body.slice(2..));
-                warn_if_unreadable(from, early.map(|early| coordinator.forwards.take_early(from.tag(), early)));
+                warn_if_unreadable(from, early.map(|early| forwards.take_early(from.tag(), early)));
             }
-            [DATA, kind, rest @ ..] if *kind == RequestKind::Pop as u8 => {
-                decode(rest).into_iter().for_each(|message| coordinator.deliveries.receive(message));
+            Some(RequestKind::Pop) => decode(rest).into_iter().for_each(|message| deliveries.receive(message)),
+            Some(RequestKind::Detour) => {
+                decode(rest).into_iter().for_each(|(key, executor)| routing.add_detour(Token(key), executor))
             }
-            [DATA, kind, rest @ ..] if *kind == RequestKind::Detour as u8 => {
-                if let Some((key, executor)) = decode(rest) {
-                    coordinator.routing.add_detour(Token(key), executor);
-                }
+            Some(RequestKind::WakeUp) => decode(rest).into_iter().for_each(|wake_up| interests.take_wake_up(wake_up)),
+            Some(RequestKind::Expired) => {
+                decode(rest).into_iter().for_each(|events| coordinator.note_published(events))
             }
-            [DATA, kind, rest @ ..] if *kind == RequestKind::WakeUp as u8 => {
-                decode(rest).into_iter().for_each(|wake_up| coordinator.interests.take_wake_up(wake_up));
-            }
-            [DATA, kind, rest @ ..] if *kind == RequestKind::Expired as u8 => {
-                decode(rest).into_iter().for_each(|published| coordinator.note_published(published));
-            }
-            [DATA, kind, rest @ ..] if *kind == RequestKind::Interest as u8 => {
-                decode(rest).into_iter().for_each(|report| coordinator.interests.take_report(from, &report));
+            Some(RequestKind::Interest) => {
+                decode(rest).into_iter().for_each(|report| interests.take_report(from, &report))
             }
             _ => {}
         }

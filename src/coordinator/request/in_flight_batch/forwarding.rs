@@ -127,29 +127,24 @@ impl InFlightBatch {
         self.event(ops, Cause::Peer(tag, None), |op, ctx, _, _| match outcomes.next() {
             _ if op.is_decided() => {}
             None | Some(Outcome::Failed(Failure::ForwardLost)) => op.unforwarded(tag, true),
-            Some(Outcome::Failed(Failure::NotHome | Failure::ClockSpent | Failure::Storage(_))) => {
-                op.unforwarded(tag, false)
-            }
-            // Nothing was applied, and the next home node may do better than the first.
-            Some(Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. } | Failure::Aborted))
-                if op.is_at_first_home() =>
-            {
-                op.unforwarded(tag, false)
-            }
-            // A node that has just started may not have its links yet.
-            Some(Outcome::Failed(Failure::NoReplicas { .. })) if op.forwarded_read().is_some() => {
-                op.unforwarded(tag, false)
-            }
-            // That node's own links may be at fault.
-            Some(Outcome::Failed(Failure::ReadShort { .. }))
-                if op
-                    .forwarded_read()
-                    .is_some_and(|(read, _)| reaches(&self.view, &read.key, policy(&self.view, read), &[tag])) =>
-            {
-                op.unforwarded(tag, false)
-            }
+            Some(Outcome::Failed(failure)) if self.tries_elsewhere(op, tag, &failure) => op.unforwarded(tag, false),
             Some(Outcome::Failed(Failure::Deferred)) => op.wait_for_memory(),
             Some(outcome) => op.end(outcome, ctx),
         });
+    }
+
+    /// Whether a forwarded operation is planned again without the node at which it has failed.
+    fn tries_elsewhere(&self, op: &Op, node: NodeTag, failure: &Failure) -> bool {
+        match (failure, op.forwarded_read()) {
+            (Failure::NotHome | Failure::ClockSpent | Failure::Storage(_), _) => true,
+            // A node that has just started may not have its links yet.
+            (Failure::NoReplicas { .. }, Some(_)) => true,
+            // That node's own links may be at fault.
+            (Failure::ReadShort { .. }, Some((read, _))) => {
+                reaches(&self.view, &read.key, policy(&self.view, read), &[node])
+            }
+            // Nothing was applied, and the next home node may do better than the first.
+            _ => failure.may_try_elsewhere() && op.is_at_first_home(),
+        }
     }
 }

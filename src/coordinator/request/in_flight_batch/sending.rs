@@ -107,33 +107,21 @@ impl InFlightBatch {
                 false => health.heard(timing.took),
             }
         }
-        let answers = match result {
-            Ok(body) => {
-                health.answered();
-                if timing.reads {
-                    self.extend_deadline(timing.sent + timing.took, 0);
-                }
-                read_responses(&body, ops.len()).map_err(|_| true)
-            }
-            Err(CallError::NotSent) => Err(false),
-            Err(error) => {
-                if matches!(error, CallError::Late) {
-                    health.late();
-                }
-                Err(true)
-            }
-        };
-        let cause = Cause::Peer(self.ctx().tag(node), Some(timing.sent + timing.took));
-        match answers {
-            Ok(answers) => {
-                let mut answers = answers.into_iter();
-                self.event(ops, cause, |op, ctx, outbound, at| {
-                    let answer = answers.next();
-                    answer.into_iter().for_each(|answer| op.answered(node, answer, at, ctx, outbound));
-                });
-            }
-            Err(sent) => self.event(ops, cause, |op, ctx, outbound, at| op.failed(node, sent, at, ctx, outbound)),
+        match result {
+            Ok(_) => health.answered(),
+            Err(CallError::Late) => health.late(),
+            Err(_) => {}
         }
+        if result.is_ok() && timing.reads {
+            self.extend_deadline(timing.sent + timing.took, 0);
+        }
+        let was_sent = result != Err(CallError::NotSent);
+        let mut answers = result.ok().and_then(|body| read_responses(&body, ops.len()).ok()).into_iter().flatten();
+        let cause = Cause::Peer(self.ctx().tag(node), Some(timing.sent + timing.took));
+        self.event(ops, cause, |op, ctx, outbound, at| match answers.next() {
+            Some(answer) => op.answered(node, answer, at, ctx, outbound),
+            None => op.failed(node, was_sent, at, ctx, outbound),
+        });
     }
 }
 
