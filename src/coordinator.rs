@@ -399,9 +399,7 @@ impl Coordinator {
     /// here.
     pub fn asks(&self, key: &StorageKey) -> bool {
         let view = self.glance();
-        let n = view.policy_of(key).n;
-        self.replica.has_index(key)
-            || !request::placement::homes(&view, key, n).any(|home| usize::from(home) == view.me)
+        self.replica.has_index(key) || !request::placement::is_home(&view, key, view.policy_of(key).n)
     }
 
     /// This node's copies.

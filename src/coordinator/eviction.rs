@@ -30,8 +30,10 @@ pub struct Eviction {
     pub evicted: AtomicU64,
     /// The keys that this node's clients have used.
     pub accesses: Accesses,
-    is_enabled: AtomicBool,
-    is_over_limit: AtomicBool,
+    /// Whether the settings allow keys to be evicted.
+    pub(super) is_enabled: AtomicBool,
+    /// Whether garbage collection is stalled, and the last round has left more than `maxdisk`.
+    pub(super) is_over_limit: AtomicBool,
     /// The bytes per second that clients may write; 0 stands for no limit.
     write_rate: AtomicU64,
     /// The time by which the writes so far would have finished at `write_rate`.
@@ -42,16 +44,6 @@ impl Eviction {
     pub(super) fn new(peers: Peers) -> Eviction {
         let (evicted, accesses, is_enabled, is_over_limit, write_rate, paid_at) = Default::default();
         Eviction { peers, evicted, accesses, is_enabled, is_over_limit, write_rate, paid_at }
-    }
-
-    /// Whether the settings allow keys to be evicted.
-    pub(super) fn is_enabled(&self) -> bool {
-        self.is_enabled.load(Relaxed)
-    }
-
-    /// Whether garbage collection is stalled, and the last round has left more than `maxdisk`.
-    pub(super) fn is_over_limit(&self) -> bool {
-        self.is_over_limit.load(Relaxed)
     }
 
     /// Whether writes have to be [delayed](Eviction::delay).

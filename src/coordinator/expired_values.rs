@@ -77,7 +77,7 @@ struct Rule<'a> {
 impl Coordinator {
     /// Runs forever.
     pub async fn replace_expired_values(self: Arc<Self>) {
-        let (replica, caller) = (&self.replica, CallerState::default());
+        let (replica, eviction, caller) = (&self.replica, &self.eviction, CallerState::default());
         caller.set_background();
         let mut handed_off_at = [Instant::now(); DATABASES as usize];
         let mut must_evict = false;
@@ -87,8 +87,8 @@ impl Coordinator {
             self.clear_former_expiries(&caller).await;
             let view = self.view();
             let absent = absent_nodes(&view);
-            let lacks_space = replica.store().is_low_on_space() || self.eviction.is_over_limit();
-            let had_to_evict = std::mem::replace(&mut must_evict, lacks_space && self.eviction.is_enabled());
+            let lacks_space = replica.store().is_low_on_space() || eviction.is_over_limit.load(Relaxed);
+            let had_to_evict = std::mem::replace(&mut must_evict, lacks_space && eviction.is_enabled.load(Relaxed));
             if must_evict && !had_to_evict {
                 // The values that were kept for the absent nodes may not be due for hours.
                 replica.rewind(Consumer::Replacer);

@@ -66,6 +66,9 @@ pub trait Subscribers: Send + Sync {
 /// The number of subscribers that have received a message.
 pub type Received = Pin<Box<dyn Future<Output = u64> + Send>>;
 
+/// A message, and its identity if another node may publish it too.
+type Outgoing<'a> = (&'a Published, Option<(MessageId, Sender)>);
+
 /// Takes a node's response to a message, which is its number of receivers.
 type Receivers = Box<dyn FnOnce(Result<Bytes, CallError>) + Send>;
 
@@ -168,14 +171,14 @@ impl PubSub {
         })
     }
 
-    fn send_to(&self, node: NodeId, message: (&Published, Option<(MessageId, Sender)>), done: Receivers) {
+    fn send_to(&self, node: NodeId, message: Outgoing<'_>, done: Receivers) {
         match link_to(&self.peers.view(), &node) {
             Some(link) => self.send_on(link, message, done),
             None => done(Err(CallError::NotSent)),
         }
     }
 
-    fn send_on(&self, link: &Link, (published, copy): (&Published, Option<(MessageId, Sender)>), done: Receivers) {
+    fn send_on(&self, link: &Link, (published, copy): Outgoing<'_>, done: Receivers) {
         let mut body = Body::from(published.body());
         if let Some(copy) = copy {
             put_trailer(&mut body, RequestKind::RecordedPublish, &copy);
@@ -418,13 +421,7 @@ impl PubSub {
     }
 
     /// Sends a message through another node, or directly if that has not passed it on.
-    fn send_through(
-        self: &Arc<Self>,
-        relay: &Node,
-        to: NodeId,
-        (published, copy): (&Published, Option<(MessageId, Sender)>),
-        done: Receivers,
-    ) {
+    fn send_through(self: &Arc<Self>, relay: &Node, to: NodeId, (published, copy): Outgoing<'_>, done: Receivers) {
         let Some(link) = &relay.link else { return self.send_to(to, (published, copy), done) };
         let (pubsub, published) = (self.clone(), published.clone());
         let body = Request::Relay(to, published.clone(), copy).body();
@@ -437,7 +434,7 @@ impl PubSub {
     }
 
     /// Passes another node's message on. An empty response says that it was not sent.
-    fn serve_relay(&self, to: NodeId, message: (&Published, Option<(MessageId, Sender)>), answer: Responder) {
+    fn serve_relay(&self, to: NodeId, message: Outgoing<'_>, answer: Responder) {
         let respond = move |response: Result<Bytes, CallError>| match response {
             Ok(count) => answer.send(count.to_vec()),
             Err(CallError::NotSent) => answer.send(Vec::new()),

@@ -104,18 +104,12 @@ impl Transaction {
 
     /// Whether other transactions of its group are waiting for it.
     pub async fn shares_group(&self) -> bool {
-        match &mut *self.open.state.lock().await {
-            State::Member(turn, _) => turn.group().is_shared,
-            _ => false,
-        }
+        self.open.state.lock().await.group().is_some_and(|group| group.is_shared)
     }
 
     /// Whether only a commit would show that the transaction has read the committed state of its keys.
     pub async fn has_unconfirmed_reads(&self) -> bool {
-        match &mut *self.open.state.lock().await {
-            State::Member(turn, _) => turn.group().is_shared || turn.group().is_draft(),
-            _ => false,
-        }
+        self.open.state.lock().await.group().is_some_and(|group| group.is_shared || group.is_draft())
     }
 
     /// Ends the transaction's group after this turn. The members that have not run return to the queue.

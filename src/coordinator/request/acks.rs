@@ -297,8 +297,6 @@ impl AckLog {
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         loop {
             let rung = self.wake.notified();
-            tokio::pin!(rung);
-            rung.as_mut().enable();
             let standing = self.log.lock().standing(finished).unwrap_or(all);
             if standing >= replicas {
                 return standing;

@@ -46,7 +46,7 @@ impl Dispatch<'_> {
         let n = policy(self.ctx.view, operation).n;
         homes(self.ctx.view, &operation.key, n).find(|home| {
             let node = self.ctx.view.node(*home);
-            ShortTag::of(node.tag) == tag && node.is_in_service() && !avoid.contains(&node.tag)
+            short_tag(node.tag) == tag && node.is_in_service() && !avoid.contains(&node.tag)
         })
     }
 
@@ -83,19 +83,14 @@ impl Dispatch<'_> {
 }
 
 /// Enough of a node's tag to tell the home nodes of one key apart, except in about one pair of 65,536.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShortTag(u16);
-
-impl ShortTag {
-    pub fn of(node: NodeTag) -> ShortTag {
-        ShortTag(node.0 as u16)
-    }
+fn short_tag(node: NodeTag) -> u16 {
+    node.0 as u16
 }
 
 /// The node to which each key's last write was forwarded.
 #[derive(Debug)]
 pub struct LastCoordinators {
-    /// Each slot packs the upper half of a token, a [`ShortTag`], and a time in ticks.
+    /// Each slot packs the upper half of a token, a [`short_tag`], and a time in ticks.
     slots: Box<[AtomicU64]>,
     /// When the newest entry expires, in milliseconds. Most nodes forward nothing, so this spares them the lookup.
     until_ms: AtomicU64,
@@ -111,7 +106,7 @@ impl LastCoordinators {
     /// Records that a write was forwarded to a node.
     pub fn note(&self, token: Token, node: NodeTag, now_ms: u64) {
         let ticks = (now_ms / TICK_MS) & 0xffff;
-        self.slot(token).store(tag(token) | (u64::from(ShortTag::of(node).0) << 16) | ticks, Ordering::Relaxed);
+        self.slot(token).store(tag(token) | (u64::from(short_tag(node)) << 16) | ticks, Ordering::Relaxed);
         let until_ms = now_ms + KEPT_MS;
         // Loads before it writes, because all cores share this cache line.
         if self.until_ms.load(Ordering::Relaxed) < until_ms {
@@ -126,15 +121,15 @@ impl LastCoordinators {
         }
     }
 
-    /// The node that received the key's last write, if other replicas may not have that write yet.
-    pub fn of(&self, token: Token, now_ms: u64) -> Option<ShortTag> {
+    /// The [`short_tag`] of the node that received the key's last write, if other replicas may not have that write yet.
+    pub fn of(&self, token: Token, now_ms: u64) -> Option<u16> {
         if now_ms >= self.until_ms.load(Ordering::Relaxed) {
             return None;
         }
         let slot = self.slot(token).load(Ordering::Relaxed);
         let age = (now_ms / TICK_MS).wrapping_sub(slot) & 0xffff;
         let is_kept = slot >> TAG_BITS == tag(token) >> TAG_BITS && age <= KEPT_MS / TICK_MS;
-        is_kept.then_some(ShortTag((slot >> 16) as u16))
+        is_kept.then_some((slot >> 16) as u16)
     }
 
     fn slot(&self, token: Token) -> &AtomicU64 {
@@ -156,16 +151,16 @@ mod tests {
         let (token, other) = (Token(0x1234_5678_9abc_def0), Token(0x1234_5679_9abc_def0));
         assert_eq!(last.of(token, now_ms), None);
         last.note(token, NodeTag(7), now_ms);
-        assert_eq!([now_ms, now_ms + 900].map(|at| last.of(token, at)), [Some(ShortTag(7)); 2]);
+        assert_eq!([now_ms, now_ms + 900].map(|at| last.of(token, at)), [Some(7); 2]);
         assert_eq!([last.of(other, now_ms), last.of(token, now_ms + 1_100)], [None; 2]);
         last.note(other, NodeTag(8), now_ms + 2_000);
         assert_eq!(
             [other, token].map(|token| last.of(token, now_ms + 2_000)),
-            [Some(ShortTag(8)), None],
+            [Some(8), None],
             "both tokens share one slot"
         );
         last.forget(token, now_ms + 2_000);
-        assert_eq!(last.of(other, now_ms + 2_000), Some(ShortTag(8)));
+        assert_eq!(last.of(other, now_ms + 2_000), Some(8));
         last.forget(other, now_ms + 2_000);
         assert_eq!(last.of(other, now_ms + 2_000), None);
     }

@@ -122,7 +122,7 @@ impl State {
     /// The position of the entry that ends an operation.
     fn continuation(&self, mut at: usize) -> usize {
         // A write that turns out to need all of a large collection is continued twice.
-        while let Some(next) = self.ops[at].continued_at() {
+        while let OpState::Continued(next) = self.ops[at].state {
             at = next as usize;
         }
         at

@@ -196,14 +196,6 @@ impl Op {
         self.key.clone()
     }
 
-    /// The position of the operation that continues this one.
-    pub fn continued_at(&self) -> Option<u32> {
-        match self.state {
-            OpState::Continued(at) => Some(at),
-            _ => None,
-        }
-    }
-
     pub fn key(&self) -> &StorageKey {
         &self.key
     }

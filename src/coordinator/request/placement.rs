@@ -218,6 +218,12 @@ pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> 
     homes_at(view, (key.token(), key.database()), n)
 }
 
+/// Whether this node is one of the key's `n` [`homes`].
+#[inline]
+pub fn is_home(view: &View, key: &StorageKey, n: u8) -> bool {
+    homes(view, key, n).any(|home| usize::from(home) == view.me)
+}
+
 /// Like [`homes`], for a key's token and database.
 #[inline]
 pub fn homes_at(view: &View, (token, database): (Token, u8), n: u8) -> impl Iterator<Item = u16> {

@@ -5,7 +5,7 @@ pub mod validated;
 use super::dispatch::Dispatch;
 use super::op::{Op, OpState};
 use super::outbound::{Next, Ready};
-use super::placement::{candidates, homes, policy, read_quorum, readable, typical_us};
+use super::placement::{candidates, is_home, policy, read_quorum, readable, typical_us};
 use super::plan::Readers;
 use super::read_op::{Purpose, ReadOp, ReadValue};
 use crate::domain::causality::Hlc;
@@ -65,8 +65,7 @@ impl Dispatch<'_> {
             }
             _ => false,
         };
-        let me = self.ctx.view.me as u16;
-        is_indexed && homes(self.ctx.view, &operation.key, n).any(|home| home == me)
+        is_indexed && is_home(self.ctx.view, &operation.key, n)
     }
 
     pub(super) fn read_again(
@@ -202,8 +201,7 @@ impl Dispatch<'_> {
             Purpose::Write(operation) => self.uses_index(operation, n),
             Purpose::Read(_) | Purpose::Confirm(_) => self.ctx.coordinator.replica.has_index(key),
         };
-        let me = self.ctx.view.me as u16;
-        let reads_here = is_indexed && homes(self.ctx.view, key, n).any(|home| home == me);
+        let reads_here = is_indexed && is_home(self.ctx.view, key, n);
         reads_here.then(|| self.ctx.coordinator.replica.summary_indexed(key, self.now_ms))?.map(Box::new)
     }
 

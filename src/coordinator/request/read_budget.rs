@@ -143,11 +143,6 @@ impl ReadBudget {
         self.most_bytes.store(first_bytes(&self.holder), Relaxed);
         self.small_bytes.store(0, Relaxed);
         self.is_last_try.store(false, Relaxed);
-        self.read_again();
-    }
-
-    /// Resets the counts, because the values that were read have been dropped.
-    pub(super) fn read_again(&self) {
         self.claimed_bytes.store(0, Relaxed);
         self.kept_bytes.store(0, Relaxed);
         self.wanted_bytes.store(0, Relaxed);

@@ -311,7 +311,7 @@ async fn give_turns(
         let Some(waiting) = members.pop_front() else { break };
         let (back, returned) = oneshot::channel();
         // A transaction that has given up drops its turn.
-        drop(waiting.member.turn.send(Ok(GroupTurn::new(group, back))));
+        drop(waiting.member.turn.send(Ok(GroupTurn(Some((group, back))))));
         let (returned, kept) = returned.await.ok()?;
         group = returned;
         offload::begin_if(group.is_large()).await;
@@ -331,10 +331,6 @@ type HandBack = oneshot::Sender<(Box<RunningGroup>, Option<Kept>)>;
 pub struct GroupTurn(Option<(Box<RunningGroup>, HandBack)>);
 
 impl GroupTurn {
-    fn new(group: Box<RunningGroup>, back: HandBack) -> GroupTurn {
-        GroupTurn(Some((group, back)))
-    }
-
     pub fn group(&mut self) -> &mut RunningGroup {
         &mut self.0.as_mut().expect("a turn has its group until it ends").0
     }

@@ -12,6 +12,7 @@ mod operations;
 mod commit;
 
 use super::executor::GroupTurn;
+use super::executor::group::RunningGroup;
 use super::footprint::{Footprint, LOCK_BYTES};
 use super::locks::Lock;
 use super::mode::TransactionKind;
@@ -252,6 +253,11 @@ impl Open {
 }
 
 impl State {
+    /// The group in which the transaction has its turn.
+    pub(super) fn group(&mut self) -> Option<&mut RunningGroup> {
+        if let State::Member(turn, _) = self { Some(turn.group()) } else { None }
+    }
+
     /// This node's workspace, unless the transaction writes in place or has ended.
     fn workspace(&mut self) -> Option<&mut Workspace> {
         match self {
@@ -273,18 +279,14 @@ impl State {
     /// Whether committing or freeing the transaction takes long enough to be [offloaded](offload).
     pub(super) fn is_large(&mut self) -> bool {
         match self {
-            State::Alone(Alone { others, workspace, .. }) => offload::is_large(
-                others.1.len(),
-                workspace.as_ref().map_or(0, |(workspace, _)| workspace.size().encoded),
-            ),
+            State::Alone(alone) => offload::is_large(alone.others.1.len(), self.size().encoded),
             State::Member(turn, _) => turn.group().is_large(),
             State::Unlocked(_) | State::Ended => false,
         }
     }
 
     fn census(&mut self) -> Option<Arc<parking_lot::Mutex<Census>>> {
-        let State::Member(turn, _) = self else { return None };
-        Some(turn.group().census.get_or_insert_default().clone())
+        Some(self.group()?.census.get_or_insert_default().clone())
     }
 }
 
@@ -384,10 +386,7 @@ impl Open {
 
     /// Starts to speculate. Returns `None` on a single node, and if the next writes could not be undone.
     pub async fn begin_speculation(&self) -> Option<Savepoint> {
-        let is_possible = match &mut *self.state.lock().await {
-            State::Member(turn, _) => turn.group().begin_speculation(),
-            _ => false,
-        };
+        let is_possible = self.state.lock().await.group().is_some_and(RunningGroup::begin_speculation);
         is_possible.then(|| self.savepoint())?.inspect(|_| self.is_speculating.store(true, Relaxed))
     }
 

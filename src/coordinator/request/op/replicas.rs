@@ -4,10 +4,9 @@ use super::{CATCH_UPS_MAX, Ended, Op, OpState};
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::outbound::{Behind, Outbound, UNPLACED};
-use crate::coordinator::request::placement::{among_voters, first_responsive_home, homes};
+use crate::coordinator::request::placement::{among_voters, first_responsive_home, is_home};
 use crate::coordinator::request::read_op::Purpose;
 use crate::domain::causality::Hlc;
-use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::dynamo::message::data::{Refusal, Response};
 use crate::dynamo::message::operation::Failure;
@@ -192,7 +191,7 @@ impl Op {
                 read_op.stays_behind(&self.key, node, at, ctx, outbound)
             }
             (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Large))
-                if !self.decided && is_home(&self.key, ctx) =>
+                if !self.decided && is_home(ctx.view, &self.key, ctx.view.policy_of(&self.key).n) =>
             {
                 let (lagging, waited) = (Lagging::Own, RETRY_DELAYS.len() as u8);
                 outbound.catch_ups.push(Waiting { at, node, key: self.key.clone(), lagging, waited });
@@ -367,8 +366,4 @@ impl Op {
             OpState::Drafting { .. } | OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => {}
         }
     }
-}
-
-fn is_home(key: &StorageKey, ctx: &Ctx<'_>) -> bool {
-    homes(ctx.view, key, ctx.view.policy_of(key).n).any(|home| usize::from(home) == ctx.view.me)
 }

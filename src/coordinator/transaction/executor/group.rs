@@ -113,7 +113,7 @@ pub struct RunningGroup {
     /// The result of the group's commit, once that has been attempted.
     outcome: Option<Committed>,
     /// Whether the group has committed and still holds its locks, as far as the executor knows.
-    holds_locks: bool,
+    pub holds_locks: bool,
     /// Whether one of the transactions with which the group started may write.
     may_write: bool,
     /// Whether a key whose home nodes are not the acceptors was locked without an fsync. The acceptors fsync their

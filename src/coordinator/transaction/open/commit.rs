@@ -117,7 +117,7 @@ impl Open {
                 let w = prepare_commit(coordinator, group, written);
                 group.end_turn(Some(w));
                 match Box::pin(group.commit()).await {
-                    Ok(_) if !group.holds_locks() => Err(Failure::InDoubt),
+                    Ok(_) if !group.holds_locks => Err(Failure::InDoubt),
                     committed => committed.map(|_| None),
                 }
             }

@@ -48,11 +48,6 @@ impl RunningGroup {
         self.outcome.is_some()
     }
 
-    /// Whether the group has committed and still holds its locks, as far as the executor knows.
-    pub fn holds_locks(&self) -> bool {
-        self.holds_locks
-    }
-
     /// Commits the group and keeps its locks, so that its last transaction can continue in place.
     pub async fn commit(&mut self) -> Committed {
         self.commit_once(true, &mut |_| {}).await
@@ -120,14 +115,14 @@ impl RunningGroup {
 
     /// Whether the group has kept its locks since the commit.
     pub async fn has_kept_locks(&self) -> bool {
-        self.holds_locks() && (self.keys.is_empty() || self.participant.is_unchallenged(&self.view, &self.header).await)
+        self.holds_locks && (self.keys.is_empty() || self.participant.is_unchallenged(&self.view, &self.header).await)
     }
 
     /// Releases the locks after a commit, or leaves a group that is in doubt to a recovery.
     fn release(&mut self) {
         match &self.outcome {
             _ if self.is_draft() => self.unlock_draft(),
-            Some(Ok(Replication::Applied(missed))) if self.holds_locks() => {
+            Some(Ok(Replication::Applied(missed))) if self.holds_locks => {
                 self.participant.ledger.lock().end_group(self.header.id, true);
                 self.release_at(self.asked.iter().copied(), missed)
             }
