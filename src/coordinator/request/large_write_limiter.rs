@@ -87,10 +87,8 @@ mod tests {
     use super::*;
     use crate::domain::key::StorageKey;
     use crate::dynamo::message::operation::{Basis, OperationKind, Put};
+    use crate::runtime::env::poll_once;
     use bytes::Bytes;
-    use std::future::Future;
-    use std::pin::pin;
-    use std::task::{Context, Poll, Waker};
 
     const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -101,17 +99,10 @@ mod tests {
         vec![read, Operation::new(key, OperationKind::Put(put))]
     }
 
-    fn now<T>(future: impl Future<Output = T>) -> Option<T> {
-        match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(done) => Some(done),
-            Poll::Pending => None,
-        }
-    }
-
     /// Takes all available permits.
     fn all(limiter: &LargeWriteLimiter) -> Vec<LargeWritePermit<'_>> {
         let large = written_bytes(&batch(FREE_BYTES + 1));
-        std::iter::from_fn(|| now(limiter.take(large)).flatten()).collect()
+        std::iter::from_fn(|| poll_once(limiter.take(large)).flatten()).collect()
     }
 
     #[test]
@@ -119,10 +110,8 @@ mod tests {
         let limiter = LargeWriteLimiter::default();
         let mut taken = all(&limiter);
         assert_eq!(taken.len(), LIMIT_FIRST);
-        assert!(
-            now(limiter.take(written_bytes(&batch(FREE_BYTES)))).is_some_and(|turn| turn.is_none()),
-            "a small batch needs no permit"
-        );
+        let small = poll_once(limiter.take(written_bytes(&batch(FREE_BYTES))));
+        assert!(small.is_some_and(|turn| turn.is_none()), "a small batch needs no permit");
         taken.pop();
         assert_eq!(all(&limiter).len(), 1);
     }

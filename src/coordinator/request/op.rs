@@ -426,12 +426,8 @@ mod tests {
         let failure = |error: StorageError| {
             let alone =
                 [Candidate { node: 0, home: true, reachable: true, ..Candidate::default() }].into_iter().collect();
-            let wanted = put::Wanted {
-                needs: put::Thresholds { n: 1, w: 1, dw: 0 },
-                other: None,
-                sloppy: true,
-                has_dead_home: false,
-            };
+            let needs = put::Thresholds { n: 1, w: 1, dw: 0 };
+            let wanted = put::Wanted { needs, other: None, sloppy: true, has_dead_home: false };
             let (mut machine, _) = put::Put::start(0, alone, wanted).unwrap();
             machine.failed(0, error.is_in_doubt());
             let failure = put_failure(&machine, Some(&error.to_string()));

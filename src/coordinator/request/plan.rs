@@ -265,6 +265,10 @@ mod tests {
     use crate::domain::key::StorageKey;
     use crate::dynamo::message::operation::{Basis, Put};
 
+    fn put(bytes: usize, basis: Basis) -> OperationKind {
+        OperationKind::Put(Put { value: Some(vec![0; bytes].into()), expiry: None, basis, id: None })
+    }
+
     /// Plans an operation at the node that has `place` in the key's preference list, and names nodes by their places.
     fn planned(place: usize, command: &str, facts: impl Fn(&[u16]) -> KeyFacts, forwarding: Forwarding) -> String {
         let view = View::five();
@@ -272,15 +276,8 @@ mod tests {
         let key = (0..=u8::MAX).map(|at| StorageKey::new(0, &[at]).unwrap()).find(|key| list(key)[place] == 0).unwrap();
         let nodes = list(&key);
         let kind = match command {
-            "set" | "set R 1" => {
-                OperationKind::Put(Put { value: Some("v".into()), expiry: None, basis: Basis::Local, id: None })
-            }
-            "large set" => OperationKind::Put(Put {
-                value: Some(vec![0; 1 << 20].into()),
-                expiry: None,
-                basis: Basis::Local,
-                id: None,
-            }),
+            "set" | "set R 1" => put(1, Basis::Local),
+            "large set" => put(1 << 20, Basis::Local),
             "incr" => OperationKind::Increment([1].into_iter().collect()),
             _ => OperationKind::GetString,
         };
@@ -303,9 +300,7 @@ mod tests {
 
     #[test]
     fn only_the_key_of_a_large_operation_is_locked_for_it() {
-        let sibling =
-            OperationKind::Put(Put { value: Some("v".into()), expiry: None, basis: Basis::Nothing, id: None });
-        let (small, large) = (OperationKind::Probe, OperationKind::Get);
+        let (small, large, sibling) = (OperationKind::Probe, OperationKind::Get, put(1, Basis::Nothing));
         let mut batch = [(b"a", &small), (b"b", &small), (b"a", &large), (b"c", &large), (b"c", &sibling)]
             .map(|(key, kind)| Operation::new(StorageKey::any(0, key), kind.clone()));
         let locked = |batch: &[Operation]| locked_for_size(batch, |one| matches!(one.kind, OperationKind::Get));
