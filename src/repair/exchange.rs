@@ -19,7 +19,7 @@
 //!   data.
 //! - No comparison runs while either node is in one of these states: rebuilding, which copies everything anyway;
 //!   having a failed disk, in which case the nodes are compared as soon as that ends; purging flushed data, which is
-//!   not worth comparing; or recomputing its Merkle sums .
+//!   not worth comparing; or recomputing its Merkle sums.
 //! - A node whose disk is full still compares, because garbage collection waits for that. The comparison ends at the
 //!   first copy that [does not fit](crate::replica::gc::reserve), and is retried later.
 //!

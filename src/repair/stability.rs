@@ -232,6 +232,15 @@ impl StabilityDriver {
             && !self.replica.is_rebuilding()
     }
 
+    /// Like [`StabilityDriver::fsync_now`], but first gives the periodic fsync time to do that.
+    async fn fsync_soon(&self) -> bool {
+        let Ok(committed) = self.replica.commit(Batch::new(), false).await else { return false };
+        let store = self.replica.store();
+        let wait = if store.fsync() == Fsync::No { SHARED_SYNC_WAIT } else { PERIODIC_SYNC_WAIT };
+        let is_durable = committed.durable || timeout(wait, store.durable(committed.number)).await.is_ok();
+        if is_durable { !self.replica.is_rebuilding() } else { self.fsync_now().await }
+    }
+
     async fn confirms(&self, from: NodeId) -> bool {
         let earlier = self.earlier_than(from);
         let ended = async {
@@ -240,7 +249,7 @@ impl StabilityDriver {
             }
         };
         // After a timeout the other node asks again, and only the remaining requests need to end.
-        let confirms = fsynced(&self.replica).await && timeout(SYNC_TIMEOUT, ended).await.is_ok();
+        let confirms = self.fsync_soon().await && timeout(SYNC_TIMEOUT, ended).await.is_ok();
         if confirms {
             self.asked.lock().remove(&from);
         }
@@ -278,17 +287,6 @@ impl StabilityDriver {
             sleep(STEP_EVERY).await;
         }
     }
-}
-
-/// Waits until all writes applied so far are fsynced. Returns false if that fails, or if lost data has not been rebuilt
-/// yet.
-async fn fsynced(replica: &Arc<Replica>) -> bool {
-    let Ok(committed) = replica.commit(Batch::new(), false).await else { return false };
-    let wait = if replica.store().fsync() == Fsync::No { SHARED_SYNC_WAIT } else { PERIODIC_SYNC_WAIT };
-    if committed.durable || timeout(wait, replica.store().durable(committed.number)).await.is_ok() {
-        return !replica.is_rebuilding();
-    }
-    replica.commit(Batch::new(), true).await.is_ok_and(|committed| committed.durable) && !replica.is_rebuilding()
 }
 
 /// Drives causal stability, and never returns. `lost` means that copies were lost before this incarnation started.
@@ -488,7 +486,7 @@ impl Driver {
             self.syncs.spawn(boxed(async move {
                 let done = match link {
                     Some(link) => stability.ask_durable(&link).await,
-                    None => fsynced(&stability.replica).await,
+                    None => stability.fsync_soon().await,
                 };
                 (generation, tag, done)
             }));
