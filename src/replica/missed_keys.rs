@@ -58,13 +58,8 @@ impl MissedKeys {
 
     /// The nodes that have missed keys, and how many.
     pub fn counts(&self) -> Vec<(NodeTag, usize)> {
-        self.state
-            .lock()
-            .nodes
-            .iter()
-            .map(|(node, missed)| (*node, missed.keys.len()))
-            .filter(|(_, count)| *count > 0)
-            .collect()
+        let state = self.state.lock();
+        state.nodes.iter().map(|(node, missed)| (*node, missed.keys.len())).filter(|(_, count)| *count > 0).collect()
     }
 
     /// Whether a node that wants to compare its trees should get its keys first.

@@ -133,12 +133,6 @@ impl From<NotStored> for Outcome {
 }
 
 impl Replica {
-    /// Adds the metadata to a write of a large object, so that its values need not be sent.
-    fn with_head(&self, key: &StorageKey, stored: Stored) -> Stored {
-        let copy = stored.object.is_none().then(|| self.peek(key).ok()).flatten();
-        Stored { head: copy.map(|copy| copy.into_metadata().to_bytes()), ..stored }
-    }
-
     /// Gives a locally stored write a new timestamp, above everything that this node now knows to be causally stable.
     /// If the write has been overwritten meanwhile, it stays overwritten, and the current copy is returned for sending.
     pub fn restamp(
@@ -177,8 +171,10 @@ impl Replica {
         })?;
         // The last write in the context must be this one, because its client gets the right to replace that.
         let context = if is_moved { stored.context } else { written.context };
-        let stored = Stored { counted: written.counted, edited: written.edited, first, context, ..stored };
-        Ok(if written.head.is_some() { self.with_head(key, stored) } else { stored })
+        // With the metadata, the values of a large object need not be sent.
+        let copy = (written.head.is_some() && stored.object.is_none()).then(|| self.peek(key).ok()).flatten();
+        let head = copy.map(|copy| copy.into_metadata().to_bytes());
+        Ok(Stored { counted: written.counted, edited: written.edited, first, context, head, ..stored })
     }
 
     /// Lets the clock observe the timestamps in another replica's copy.

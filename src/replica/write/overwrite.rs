@@ -46,7 +46,7 @@ impl Replica {
         self.overwrite(batch, key, (now_ms, given.filter(|_| put.value.is_none())), |indexed| {
             let seen = given.unwrap_or(indexed.context());
             let mut object = indexed.unseen_by(seen)?;
-            let (dot, actor_epoch) = self.dot_above(indexed, seen, now_ms)?;
+            let dot = self.dot_above(indexed, seen, now_ms)?;
             let sibling = Sibling::new(dot, self.tag, put.value.clone().map(Held::Here), put.expiry);
             let minted = is_simulated().then(|| sibling.clone());
             object.put(seen, sibling, conflict);
@@ -55,7 +55,7 @@ impl Replica {
             if let Some(minted) = minted {
                 crate::replica::inspection::note_minted(key, &minted, &indexed.record()?.object, given, None);
             }
-            Some(Record { actor_epoch: Some(actor_epoch), object })
+            Some(Record { actor_epoch: Some(dot.actor.actor_epoch), object })
         })
         .map_err(|error| Failure::Storage(error.to_string()).into())
         .transpose()
@@ -74,10 +74,10 @@ impl Replica {
             if watched.is_some_and(|watched| watched.is_touched_by(&indexed.watch_version(key, now_ms))) {
                 return None;
             }
-            let (dot, actor_epoch) = self.dot_above(indexed, indexed.context(), now_ms)?;
+            let dot = self.dot_above(indexed, indexed.context(), now_ms)?;
             first = dot.hlc;
             let object = indexed.past().overwritten(Sibling::new(dot, self.tag, None, None));
-            Some(Record { actor_epoch: Some(actor_epoch), object })
+            Some(Record { actor_epoch: Some(dot.actor.actor_epoch), object })
         });
         edited(deleted, first)
     }
@@ -189,12 +189,11 @@ impl Replica {
         })
     }
 
-    /// Returns a new dot, above every timestamp in the collection and in the writer's context `seen`, and the dot's
-    /// actor epoch.
-    fn dot_above(&self, indexed: &Indexed, seen: &Context, now_ms: u64) -> Option<(Dot, Hlc)> {
+    /// Returns a new dot, above every timestamp in the collection and in the writer's context `seen`.
+    fn dot_above(&self, indexed: &Indexed, seen: &Context, now_ms: u64) -> Option<Dot> {
         let (hlc, actor_epoch) =
             self.name(indexed.actor_epoch(), now_ms, indexed.highest().max(seen.highest())).ok()?;
-        Some((Dot { hlc, actor: Actor { node: self.tag, actor_epoch } }, actor_epoch))
+        Some(Dot { hlc, actor: Actor { node: self.tag, actor_epoch } })
     }
 
     /// Replaces a large collection with the record that `replace` returns. Returns `None` if there is no such record.
