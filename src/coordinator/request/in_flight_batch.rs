@@ -196,11 +196,8 @@ impl InFlightBatch {
         }
         let Dispatch { outbound, stored, hedge_after, .. } = dispatch;
         // Large values take time to transfer, and a replica may have to index a collection or catch up first.
-        let deadline = match caller
-            .read_budget
-            .map_or(0, |read_budget| read_budget.kept_bytes())
-            .max(MEMBERS_COST * longest as u64)
-        {
+        let kept_bytes = caller.read_budget.map_or(0, |read_budget| read_budget.kept_bytes());
+        let deadline = match kept_bytes.max(MEMBERS_COST * longest as u64) {
             0 => deadline,
             bytes => deadline + time_to_move(bytes),
         };

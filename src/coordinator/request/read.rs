@@ -76,11 +76,8 @@ impl Dispatch<'_> {
         policy: Policy,
         allows_fallbacks: bool,
     ) -> Op {
-        let readers = Readers {
-            candidates: candidates(self.ctx.view, &key, policy.n, &[]),
-            allows_fallbacks,
-            ..Readers::default()
-        };
+        let candidates = candidates(self.ctx.view, &key, policy.n, &[]);
+        let readers = Readers { candidates, allows_fallbacks, ..Readers::default() };
         self.begin_get::<Bytes>(at, key, purpose, policy, readers)
     }
 
@@ -97,12 +94,9 @@ impl Dispatch<'_> {
         if self.ctx.coordinator.needs_comparison(self.ctx.view, &operation.key, policy, false) {
             return None;
         }
-        let readers = Readers {
-            candidates: candidates(self.ctx.view, &operation.key, policy.n, &[]),
-            allows_fallbacks: operation.local.allows_fallbacks,
-            slow: Some(slow),
-            ..Readers::default()
-        };
+        let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
+        let allows_fallbacks = operation.local.allows_fallbacks;
+        let readers = Readers { candidates, allows_fallbacks, slow: Some(slow), ..Readers::default() };
         let op = self.begin_read(at, operation.key.clone(), operation.kind.clone(), policy, readers);
         Some(op).filter(|op| !op.is_decided())
     }
@@ -144,10 +138,8 @@ impl Dispatch<'_> {
         let ((machine, mut asks), purpose) = match (get::Get::start(me, candidates, wanted), purpose) {
             (Ok(started), purpose) => (started, purpose),
             (Err(_), Purpose::Write(operation)) if operation.kind.overwrites() => {
-                return self.resume(
-                    Ready { at, operation: *operation, next: Next::Write { reading: None, agreed: None } },
-                    false,
-                );
+                let next = Next::Write { reading: None, agreed: None };
+                return self.resume(Ready { at, operation: *operation, next }, false);
             }
             (Err(few), _) => return self.refused(key, few),
         };

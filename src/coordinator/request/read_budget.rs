@@ -15,8 +15,7 @@
 use crate::domain::allowance::{Account, Allowance, Claim, Refused};
 use crate::domain::object::Object;
 use crate::domain::object::indexed::listing::Listing;
-use crate::dynamo::message::operation::Work;
-use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome, Work};
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, Memory, Share};
 use bytes::Bytes;

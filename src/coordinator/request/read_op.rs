@@ -224,12 +224,8 @@ impl<V: ReadValue> ReadOp<V> {
     /// Decodes this node's record, because a replica's copy differs and has to be merged with it.
     pub fn decode_own(&mut self, key: &StorageKey, ctx: &Ctx<'_>) {
         if let Some(record) = self.record.take() {
-            self.machine.answered(
-                key,
-                ctx.view.me as u16,
-                self.own,
-                Record::decode_whole(&record).ok().map(V::part_of),
-            );
+            let copy = Record::decode_whole(&record).ok().map(V::part_of);
+            self.machine.answered(key, ctx.view.me as u16, self.own, copy);
         }
     }
 

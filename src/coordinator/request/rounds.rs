@@ -41,13 +41,8 @@ impl<'a> Rounds<'a> {
         forwarding: Forwarding,
         deadline: Instant,
     ) -> Rounds<'a> {
-        Rounds {
-            coordinator,
-            caller,
-            is_local,
-            forwarding,
-            attempts: Attempts::new(deadline, forwarding == Forwarding::Never),
-        }
+        let attempts = Attempts::new(deadline, forwarding == Forwarding::Never);
+        Rounds { coordinator, caller, is_local, forwarding, attempts }
     }
 
     /// Runs one round. Also returns the operations that have to be planned again, with their positions.
@@ -107,10 +102,8 @@ impl<'a> Rounds<'a> {
                 match admitted {
                     Ok(Some(pass)) if first_homes.turn.is_some() == generation.is_some() => pass,
                     Ok(_) => {
-                        let postponed = operations
-                            .into_iter()
-                            .map(|one| Ended::Again(Box::new(one), Event::Postponed(Failure::Busy)));
-                        return self.collect(postponed, Waits::default());
+                        let postpone = |one| Ended::Again(Box::new(one), Event::Postponed(Failure::Busy));
+                        return self.collect(operations.into_iter().map(postpone), Waits::default());
                     }
                     Err(failure) => return refused(&operations, failure),
                 }
@@ -286,11 +279,8 @@ impl<'a> Rounds<'a> {
             self.keep_order(batch, &mut not_started, &mut outcomes);
             self.advance(&mut not_started, &mut outcomes).await;
             self.keep_order(batch, &mut not_started, &mut outcomes);
-            let next = self.attempts.next_round(
-                not_started.iter().map(|one| &one.2),
-                Instant::now(),
-                coordinator.peers.limits(),
-            );
+            let (now, limits) = (Instant::now(), coordinator.peers.limits());
+            let next = self.attempts.next_round(not_started.iter().map(|one| &one.2), now, limits);
             if not_started.is_empty() || next == NextRound::Never {
                 break;
             }

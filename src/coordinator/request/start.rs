@@ -6,8 +6,7 @@ use super::locked::ordered_write;
 use super::op::{Ended, Op, OpState};
 use super::outbound::{Next, Ready, UNPLACED};
 use super::placement::{Forwarding, candidates, policy};
-use super::plan::may_be_isolated;
-use super::plan::{Commit, KeyFacts, Plan, Readers, Source, is_unconditional_write, plan};
+use super::plan::{Commit, KeyFacts, Plan, Readers, Source, is_unconditional_write, may_be_isolated, plan};
 use super::read_op::Purpose;
 use super::switch;
 use crate::domain::causality::NodeTag;
@@ -166,14 +165,8 @@ impl Dispatch<'_> {
             }
             Next::Write { reading, agreed } => {
                 let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
-                let mut op = self.begin_put(
-                    at,
-                    operation,
-                    reading.map_or(OtherCopies::Unread, OtherCopies::Read),
-                    policy,
-                    candidates,
-                    may_leave,
-                );
+                let others = reading.map_or(OtherCopies::Unread, OtherCopies::Read);
+                let mut op = self.begin_put(at, operation, others, policy, candidates, may_leave);
                 // Even if a command changed nothing, its reply may depend on a write that is still in flight.
                 if op.has_only_read()
                     && self.ctx.needs_confirming(op.key(), policy, agreed)

@@ -55,12 +55,8 @@ impl InFlightBatch {
             return;
         }
         let is_exempt = self.holds_locks || is_broken(Mutation::PlainWriteIgnoresLock);
-        let keys = || {
-            ready
-                .iter()
-                .filter(|ready| !is_exempt && !matches!(ready.next, Next::Confirm(_)))
-                .map(|ready| &ready.operation.key)
-        };
+        let needs_pass = |ready: &&Ready| !is_exempt && !matches!(ready.next, Next::Confirm(_));
+        let keys = || ready.iter().filter(needs_pass).map(|ready| &ready.operation.key);
         if let Some(_pass) = self.coordinator.locks.try_pass(keys().map(StorageKey::token)) {
             return self.resume(ready, Vec::new(), None);
         }

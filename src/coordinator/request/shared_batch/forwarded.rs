@@ -89,15 +89,9 @@ impl Coordinator {
         let mut batch = match started {
             Ok(batch) => Some(batch),
             Err(operations) => {
+                let caller = Caller { ticket: Some(ticket), ..Caller::default() };
                 for (at, operation) in operations.into_iter().enumerate() {
-                    alone.push(Box::pin(async move {
-                        (
-                            at,
-                            self.run_here(vec![operation], Caller { ticket: Some(ticket), ..Caller::default() })
-                                .await
-                                .pop(),
-                        )
-                    }));
+                    alone.push(Box::pin(async move { (at, self.run_here(vec![operation], caller).await.pop()) }));
                 }
                 None
             }

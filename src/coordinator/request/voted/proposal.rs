@@ -383,17 +383,13 @@ impl Proposal {
             Decision::CommitUnchecked => {
                 // The next draft would overtake this write, and make the replicas look ahead of it.
                 coordinator.suspend_drafts(self.key.token());
-                self.operations
-                    .iter_mut()
-                    .filter(|queued| queued.operation.kind.is_read())
-                    .for_each(|read| read.outcome = None);
+                let reads = self.operations.iter_mut().filter(|queued| queued.operation.kind.is_read());
+                reads.for_each(|read| read.outcome = None);
             }
             Decision::Commit => {}
         }
-        coordinator
-            .stats
-            .puts
-            .add(self.operations.iter().filter(|queued| queued.operation.kind.counts_as_write()).count() as u64);
+        let writes = self.operations.iter().filter(|queued| queued.operation.kind.counts_as_write());
+        coordinator.stats.puts.add(writes.count() as u64);
         if self.draft.effect == Effect::None {
             return true;
         }

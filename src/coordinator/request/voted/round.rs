@@ -176,11 +176,8 @@ impl Round {
                 let trailer = (Vec::from_iter(records()), Vec::from_iter(cutoffs()), are_logged);
                 put_trailer(&mut body, RequestKind::LoggedDraft, &trailer);
             } else if cutoffs().any(|cutoff| cutoff.is_some()) {
-                put_trailer(
-                    &mut body,
-                    RequestKind::RenewingDraft,
-                    &(Vec::from_iter(records()), Vec::from_iter(cutoffs())),
-                );
+                let trailer = (Vec::from_iter(records()), Vec::from_iter(cutoffs()));
+                put_trailer(&mut body, RequestKind::RenewingDraft, &trailer);
             } else if records().any(|records| !records.is_empty()) {
                 put_trailer(&mut body, RequestKind::RecordedDraft, &&records().collect::<SmallVec<[_; 8]>>()[..]);
             }

@@ -63,11 +63,9 @@ impl Round {
         loop {
             self.invite_late_nodes(at)?;
             let effects = {
-                let responsive = Vec::from_iter(
-                    self.if_open(at, |proposal| proposal.draft.votes().clone())?
-                        .nodes()
-                        .filter(|node| coordinator.first_homes.voter_contact(view, *node) != Contact::Skipped),
-                );
+                let votes = self.if_open(at, |proposal| proposal.draft.votes().clone())?;
+                let responds = |node: &u16| coordinator.first_homes.voter_contact(view, *node) != Contact::Skipped;
+                let responsive = Vec::from_iter(votes.nodes().filter(responds));
                 let poll = Poll {
                     elapsed: self.sent.elapsed(),
                     limits: coordinator.peers.limits(),
@@ -82,10 +80,8 @@ impl Round {
             };
             for node in effects.reoffers {
                 if body.is_none() {
-                    body = self
-                        .if_open(at, |proposal| self.reoffer(proposal, own.clone()))
-                        .flatten()
-                        .map(|offer| offer.body());
+                    let offer = self.if_open(at, |proposal| self.reoffer(proposal, own.clone())).flatten();
+                    body = offer.map(|offer| offer.body());
                 }
                 let round = self.clone();
                 let done = move |result| round.voted_again(at, node, result);
