@@ -157,11 +157,8 @@ impl Transaction {
     ) {
         let Some(ticket) = &self.open.ticket else { return };
         let messages = self.open.messages.lock().iter().map(|(published, _)| published.clone()).collect();
-        let reply = RecordedReplies {
-            messages,
-            replies: replies.collect(),
-            popped: popped.map(|popped| encode(popped).into()),
-        };
+        let popped = popped.map(|popped| encode(popped).into());
+        let reply = RecordedReplies { messages, replies: replies.collect(), popped };
         let reply = Some(encode(&(reply, lookups))).filter(|reply| reply.len() <= REPLY_BYTES_MAX).map(Bytes::from);
         self.records = vec![Record { id: ticket.id, reply }];
     }

@@ -101,14 +101,8 @@ impl Executor {
         let (turn, mut taken) = oneshot::channel();
         let wait = self.participant.peers.queue_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
-        let member = Member {
-            keys,
-            writes,
-            writes_stream,
-            may_repeat,
-            arrived: first_attempt.unwrap_or_else(Instant::now),
-            turn,
-        };
+        let arrived = first_attempt.unwrap_or_else(Instant::now);
+        let member = Member { keys, writes, writes_stream, may_repeat, arrived, turn };
         self.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, homes, member });
         if !self.is_scheduled.swap(true, SeqCst) {
             let executor = self.clone();
@@ -233,11 +227,8 @@ impl Executor {
         };
         if count == members.len() && members[0].sharing > Sharing::Never && !group.is_draft() {
             let fill = |members: &mut Members| {
-                let is_locked = |member: &Member| {
-                    member
-                        .keys
-                        .iter()
-                        .all(|key| group.covers(key) && (!member.writes_stream || group.orders_stream(key)))
+                let is_locked = |Member { keys, writes_stream, .. }: &Member| {
+                    keys.iter().all(|key| group.covers(key) && (!*writes_stream || group.orders_stream(key)))
                 };
                 members.extend(self.queue.lock().fill(MEMBERS_MAX.saturating_sub(members.len()), is_locked));
             };

@@ -17,9 +17,8 @@ use crate::util::grace_period::{Section, Sections};
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -102,21 +101,15 @@ impl Locks {
             let state = self.state.lock();
             keys.any(|key| state.table.is_locked(key))
         };
-        (!is_locked && !self.is_exclusive.load(SeqCst)).then(|| Pass {
-            _section: Some(section),
-            _lock: None,
-            exclusive: None,
-        })
+        let is_free = !is_locked && !self.is_exclusive.load(SeqCst);
+        is_free.then(|| Pass { _section: Some(section), _lock: None, exclusive: None })
     }
 
     /// Returns a pass for all keys if no key is in use, which is nearly always the case with one serving thread. The
     /// pass makes a command on several keys atomic at no cost per key.
     pub fn try_exclusive(&self) -> Option<Pass<'_>> {
-        let pass = (!self.is_exclusive.swap(true, SeqCst)).then(|| Pass {
-            _section: None,
-            _lock: None,
-            exclusive: Some(&self.is_exclusive),
-        })?;
+        let is_first = !self.is_exclusive.swap(true, SeqCst);
+        let pass = is_first.then(|| Pass { _section: None, _lock: None, exclusive: Some(&self.is_exclusive) })?;
         // The order matters: a batch or request that this check misses sees the flag.
         (self.requests.load(SeqCst) == 0 && self.passed.grace_period().is_over()).then_some(pass)
     }

@@ -102,15 +102,11 @@ impl Participant {
         catch_ups: Arc<CatchUps>,
     ) -> Arc<Participant> {
         let locks = Arc::<Locks>::default();
-        let has_doubts =
-            |own: Weak<Participant>| move || own.upgrade().is_none_or(|own| own.has_doubts() || own.has_lost_drafts());
+        let has_doubts = |own: Weak<Participant>| {
+            Box::new(move || own.upgrade().is_none_or(|own| own.has_doubts() || own.has_lost_drafts()))
+        };
         Arc::new_cyclic(|own| Participant {
-            read_leases: ReadLeases::new(
-                peers.clone(),
-                replica.clone(),
-                locks.clone(),
-                Box::new(has_doubts(own.clone())),
-            ),
+            read_leases: ReadLeases::new(peers.clone(), replica.clone(), locks.clone(), has_doubts(own.clone())),
             ledger: SharedLedger::new(replica.clone()),
             peers,
             replica,

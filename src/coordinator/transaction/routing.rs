@@ -9,8 +9,7 @@
 use super::executor::Executor;
 use super::participant::Participant;
 use super::scope::homes_of;
-use crate::coordinator::forwards::Early;
-use crate::coordinator::forwards::{Effects, Forwarded, Forwards};
+use crate::coordinator::forwards::{Early, Effects, Forwarded, Forwards};
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::request::placement::{homes_at, is_local, unrelated_outages, voter_count};
 use crate::coordinator::stats::CoordinatorStats;
@@ -130,25 +129,20 @@ impl Routing {
         if detour.is_none() && self.is_cheaper_here(&view, keys, database) {
             return None;
         }
-        let mut candidates = homes(&view, lowest, database);
+        let voters = homes(&view, lowest, database);
+        let mut candidates = voters.clone();
         if keys.len() > 1 {
             // Each command on a large key of which the executor has no copy would cost a round trip. However, every
             // round crosses the regions if the executor has no majority in its own.
             candidates.sort_by_key(|node| {
                 let stores_all = keys.iter().all(|key| homes(&view, *key, database).contains(node));
-                (
-                    view.has_regions() && !has_majority_in_region(&view, &homes(&view, lowest, database), *node),
-                    !stores_all,
-                )
+                (view.has_regions() && !has_majority_in_region(&view, &voters, *node), !stores_all)
             });
         }
         candidates.insert_many(0, detour);
         candidates.retain(|node| may_execute(&view, *node, database));
-        let executor = self
-            .participant
-            .first_homes
-            .executor(&view, &candidates, self.participant.peers.request_timeout() / 2)
-            .await?;
+        let wait_max = self.participant.peers.request_timeout() / 2;
+        let executor = self.participant.first_homes.executor(&view, &candidates, wait_max).await?;
         if executor == view.me {
             self.detect_collisions(keys, database);
         }

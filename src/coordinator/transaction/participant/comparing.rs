@@ -65,13 +65,8 @@ impl Participant {
     /// Whether this node's copy has to be compared before it counts toward a read quorum. `writes` says that a write
     /// depends on that read.
     pub(in crate::coordinator) fn doubts(&self, view: &View, key: &StorageKey, writes: bool) -> bool {
-        let is_compared = || {
-            self.boot
-                .compared
-                .lock()
-                .get(&name(key))
-                .is_some_and(|until| until.is_none_or(|until| Instant::now() < until))
-        };
+        let is_valid = |until: &Option<Instant>| until.is_none_or(|until| Instant::now() < until);
+        let is_compared = || self.boot.compared.lock().get(&name(key)).is_some_and(is_valid);
         let is_doubtful = (self.is_unsure() && !is_compared())
             || self.locks.drafts.lost_votes_on(key).iter().any(|vote| writes || vote.holds_reads);
         is_doubtful && !self.replica.is_incomplete(key) && {

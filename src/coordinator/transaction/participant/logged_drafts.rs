@@ -114,14 +114,8 @@ pub fn second_offers(view: &View, draft: &LoggedDraft, copies: impl Iterator<Ite
         };
         let (mark, is_dot) = mark_of(view, draft.id, &write).filter(|(mark, _)| !base.seen.covers(mark)).unzip();
         let records = if offers.is_empty() { draft.records.to_vec() } else { Vec::new() };
-        offers.push(Reoffer {
-            write,
-            base,
-            mark,
-            is_traceable: is_exact && is_dot == Some(true),
-            records,
-            sync: false,
-        });
+        let is_traceable = is_exact && is_dot == Some(true);
+        offers.push(Reoffer { write, base, mark, is_traceable, records, sync: false });
     }
     SecondOffers { drafter: draft.id.executor, offers, reads, cutoff_ms: draft.cutoff_ms }
 }

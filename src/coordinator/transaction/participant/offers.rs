@@ -54,14 +54,8 @@ impl Participant {
         if draft.id.timestamp <= replica.gc_watermark() {
             return Response::Voted(Vote::Refused);
         }
-        let offer = Acceptance {
-            from,
-            keys: &keys,
-            timestamp: draft.last,
-            cutoff_ms: draft.cutoff_ms,
-            sync: false,
-            is_second: false,
-        };
+        let (timestamp, cutoff_ms) = (draft.last, draft.cutoff_ms);
+        let offer = Acceptance { from, keys: &keys, timestamp, cutoff_ms, sync: false, is_second: false };
         Response::Voted(self.accept_writes(offer, (writes, &draft.records), lock).await)
     }
 

@@ -73,14 +73,8 @@ impl Participant {
                 // The executor votes last, so its fsync would still be running when the next group asks for its locks.
                 let is_spare = group.needs_fsync && replies_early && self.has_spare_vote(&group);
                 let batch = if is_spare { Batch::unhurried(0) } else { Batch::new() };
-                self.vote(
-                    batch,
-                    group,
-                    Ballot::default(),
-                    Some(Decision::Commit(writes)),
-                    (replies_early, &records),
-                    respond,
-                )
+                let decision = Some(Decision::Commit(writes));
+                self.vote(batch, group, Ballot::default(), decision, (replies_early, &records), respond)
             }
             Request::ApplyVote { id, positions, unlocks } => {
                 spawn_work(async move { respond(participant.apply_vote(id, &positions, unlocks).await) })
@@ -96,11 +90,8 @@ impl Participant {
             Request::IsRunning(id) => {
                 let is_recovering =
                     self.state.lock().groups.get(&id).is_some_and(|entry| entry.held.is_being_recovered);
-                respond(if is_recovering || self.own_groups.is_running(id) {
-                    Response::Done
-                } else {
-                    Response::Refused
-                })
+                let is_running = is_recovering || self.own_groups.is_running(id);
+                respond(if is_running { Response::Done } else { Response::Refused })
             }
             Request::FindHolder(key) => {
                 respond(self.holder(key.token(), None).map_or(Response::Refused, Response::Holder))
@@ -112,11 +103,8 @@ impl Participant {
             }
             Request::Confirm(copies, read_ms) => spawn_work(async move {
                 let is_stable = participant.peers.glance().other.is_none() && !condition.is_rebuilding;
-                respond(if is_stable && participant.has_unlocked(&copies, read_ms).await {
-                    Response::Done
-                } else {
-                    Response::Declined
-                })
+                let is_confirmed = is_stable && participant.has_unlocked(&copies, read_ms).await;
+                respond(if is_confirmed { Response::Done } else { Response::Declined })
             }),
             Request::InspectUnlocked(keys, known) => {
                 spawn_work(async move { respond(participant.inspect_unlocked(&keys, &known).await) })

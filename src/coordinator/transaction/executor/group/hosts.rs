@@ -59,11 +59,8 @@ impl RunningGroup {
                 }
                 lagging_hosts.extend((node == locked.host).then_some(node));
                 for (other, summary) in copies().filter(|(_, other)| !own.includes(other)) {
-                    sources.entry(node).or_default().push(Source {
-                        key: key.clone(),
-                        node: self.tag(other),
-                        summary: summary.clone(),
-                    });
+                    let source = Source { key: key.clone(), node: self.tag(other), summary: summary.clone() };
+                    sources.entry(node).or_default().push(source);
                 }
             }
         }
@@ -177,10 +174,8 @@ impl RunningGroup {
 
     /// The node that holds the draft of a key.
     fn host(&self, key: &StorageKey) -> u16 {
-        self.keys
-            .get(key)
-            .filter(|_| !self.workspace.is_borrowed(key))
-            .map_or(self.view.me as u16, |locked| locked.host)
+        let locked = self.keys.get(key).filter(|_| !self.workspace.is_borrowed(key));
+        locked.map_or(self.view.me as u16, |locked| locked.host)
     }
 
     fn count_hosted(&mut self, Operation { key, kind, .. }: &Operation) {
@@ -201,10 +196,8 @@ impl RunningGroup {
     fn step(&mut self, host: u16, operations: Option<Bytes>, now_ms: u64) -> Request {
         let (next, _) = self.hosts.entry(host).or_default();
         let number = std::mem::replace(next, *next + 1);
-        Request::Run(
-            self.header.id,
-            Step { number, member: self.member, discarded: self.discarded.clone(), now_ms, operations },
-        )
+        let step = Step { number, member: self.member, discarded: self.discarded.clone(), now_ms, operations };
+        Request::Run(self.header.id, step)
     }
 
     /// Borrows the small copies of the group's keys that have no drafts yet, until the workspace has reached
