@@ -257,10 +257,10 @@ impl Coordinator {
         let executor = Executor::new(participant.clone());
         let forwards = Forwards::new(peers.clone(), first_homes.clone(), participant.ledger.clone());
         let run_write = |own: Weak<Coordinator>| {
-            move |operation| {
+            Box::new(move |operation| {
                 let own = own.upgrade();
                 boxed(async move { own?.run(vec![operation], &CallerState::default()).await.pop() })
-            }
+            })
         };
         Arc::new_cyclic(|own| Coordinator {
             first_homes,
@@ -269,12 +269,7 @@ impl Coordinator {
             draft_queue: DraftQueue::default(),
             locks: participant.locks.clone(),
             write_gate: participant.write_gate.clone(),
-            deliveries: Deliveries::new(
-                peers.clone(),
-                replica.clone(),
-                participant.clone(),
-                Box::new(run_write(own.clone())),
-            ),
+            deliveries: Deliveries::new(peers.clone(), replica.clone(), participant.clone(), run_write(own.clone())),
             eviction: Eviction::new(peers.clone()),
             routing: Routing::new(executor.clone(), participant.clone(), forwards.clone(), stats.clone()),
             forwards,

@@ -214,11 +214,8 @@ impl Coordinator {
             match (confirming_r(&view, &copy.key), large_summary(&view, &copy)) {
                 (Some(_), _) if !copy.fields.is_empty() => {
                     let changes = copy.fields.into_iter().map(Change::RemoveExpired).collect();
-                    let work = Work::Write {
-                        writes: vec![Write::Change(Kind::Hash, changes)],
-                        expiry: None,
-                        if_absent: false,
-                    };
+                    let removal = Write::Change(Kind::Hash, changes);
+                    let work = Work::Write { writes: vec![removal], expiry: None, if_absent: false };
                     purges.push(Operation::new(copy.key, Edit::kind(work)));
                 }
                 (Some(r), None) => {
@@ -284,10 +281,8 @@ impl Coordinator {
 }
 
 fn reachable_homes(view: &View, key: &StorageKey) -> Vec<usize> {
-    homes(view, key, view.policy_of(key).n)
-        .map(usize::from)
-        .filter(|home| view.nodes[*home].standing().is_heard())
-        .collect()
+    let all = homes(view, key, view.policy_of(key).n).map(usize::from);
+    all.filter(|home| view.nodes[*home].standing().is_heard()).collect()
 }
 
 /// This node's position among the key's reachable home nodes.

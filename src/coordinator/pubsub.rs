@@ -466,11 +466,8 @@ impl PubSub {
             let Some(link) = link_to(&view, &id) else { continue };
             let (pubsub, number) = (self.clone(), self.unconfirmed.lock().send(id, Instant::now() + self.patience()));
             near.insert(id, number);
-            link.call(
-                Request::Barrier.body(),
-                self.peers.request_timeout(),
-                Box::new(move |_| pubsub.confirm(id, number)),
-            );
+            let done = move |_: Result<Bytes, CallError>| pubsub.confirm(id, number);
+            link.call(Request::Barrier.body(), self.peers.request_timeout(), Box::new(done));
         }
         near
     }

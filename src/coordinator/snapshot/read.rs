@@ -117,13 +117,8 @@ impl Snapshot {
         let homes = |range: &PartitionRange| self.view.read_homes_in(range.partition, database);
         let shares = by_node(ranges.iter().flat_map(|range| homes(range).iter().map(|home| (*home, range.slots))));
         let responses = self.ask_holders(&shares, |slots| {
-            let request = KeysRequest {
-                database,
-                from: from.as_bytes().clone(),
-                keys_max,
-                slots: joined(slots.iter().copied()),
-                is_sparse: false,
-            };
+            let (from, slots) = (from.as_bytes().clone(), joined(slots.iter().copied()));
+            let request = KeysRequest { database, from, keys_max, slots, is_sparse: false };
             Request::List(Bytes::from(request.into_body()).slice(2..))
         });
         let mut pages = BTreeMap::new();
@@ -237,19 +232,15 @@ impl Snapshot {
 
     async fn inspect_copies(&self, operations: &[Operation], bytes_max: u64) -> Vec<KeyRead> {
         let key = |at: &usize| operations[*at].key.clone();
-        let shares = by_node(
-            (0..operations.len())
-                .flat_map(|at| self.view.read_homes(&operations[at].key).iter().map(move |home| (*home, at))),
-        );
+        let homes = |at: usize| self.view.read_homes(&operations[at].key).iter().map(move |home| (*home, at));
+        let shares = by_node((0..operations.len()).flat_map(homes));
         let mut copies = vec![Vec::new(); operations.len()];
-        for (node, response) in
-            self.ask_holders(&shares, |share| Request::Inspect(share.iter().map(key).collect())).await
-        {
+        let responses = self.ask_holders(&shares, |share| Request::Inspect(share.iter().map(key).collect())).await;
+        for (node, response) in responses {
             let Response::Copies(described) = response else { continue };
-            shares[&node]
-                .iter()
-                .zip(described)
-                .for_each(|(at, copy)| copies[*at].extend(copy.map(|copy| (node, copy))));
+            for (at, copy) in shares[&node].iter().zip(described) {
+                copies[*at].extend(copy.map(|copy| (node, copy)));
+            }
         }
         let start = |(Operation { key, kind, .. }, mut copies): (&Operation, Vec<(u16, CopyInfo)>)| {
             copies.sort_by_key(|(node, _)| usize::from(*node) != self.view.me);
@@ -268,12 +259,8 @@ impl Snapshot {
 
     /// Fetches the next copy of each key, and forgets those that cannot be read. Returns false if none was left.
     async fn fetch_copies(&self, reads: &mut [KeyRead]) -> bool {
-        let shares = by_node(
-            reads
-                .iter()
-                .enumerate()
-                .filter_map(|(at, read)| read.next_copy().map(|copy| (read.copies[copy].0, (at, copy)))),
-        );
+        let next = |(at, read): (usize, &KeyRead)| read.next_copy().map(|copy| (read.copies[copy].0, (at, copy)));
+        let shares = by_node(reads.iter().enumerate().filter_map(next));
         let request =
             |share: &[(usize, usize)]| Request::Read(share.iter().map(|(at, _)| reads[*at].key.clone()).collect());
         let responses = self.ask_holders(&shares, request).await;

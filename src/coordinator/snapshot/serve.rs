@@ -89,11 +89,8 @@ impl Snapshots {
             let detach = || async move { drop(spawn_blocking(move || replica.store().detach_snapshot()).await) };
             local.detached.get_or_init(detach).await;
             let _place = self.reads.acquire().await;
-            self.replica
-                .throttle
-                .work(Task::Export, move || read(&local.replica))
-                .await
-                .unwrap_or(Response::Failed(Obstacle::Silent))
+            let reading = self.replica.throttle.work(Task::Export, move || read(&local.replica));
+            reading.await.unwrap_or(Response::Failed(Obstacle::Silent))
         })
     }
 
@@ -129,14 +126,8 @@ impl Snapshots {
         }
         let view = self.peers.view();
         let layout = Box::new(self.layout(&view, &replica));
-        let local = LocalSnapshot {
-            replica,
-            layout: layout.clone(),
-            view,
-            renewed_at: Instant::now(),
-            detached: Arc::default(),
-        };
-        self.held.lock().insert(id, local);
+        let (renewed_at, detached) = (Instant::now(), Arc::default());
+        self.held.lock().insert(id, LocalSnapshot { replica, layout: layout.clone(), view, renewed_at, detached });
         spawn(self.watch(id, losses));
         Ok(layout)
     }
