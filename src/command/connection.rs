@@ -216,20 +216,13 @@ pub fn is_printable(name: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::session;
+    use crate::command::arguments::target::test_support::{arguments, session};
     use crate::config::Config;
 
     fn users(password: &str) -> Users {
         let mut config = Config::default();
         config.set("requirepass", password).unwrap();
         Users::new(&config)
-    }
-
-    fn arguments(text: &str) -> Vec<Bytes> {
-        text.split(' ')
-            .filter(|argument| !argument.is_empty())
-            .map(|argument| Bytes::copy_from_slice(argument.as_bytes()))
-            .collect()
     }
 
     fn refusal(session: &mut Session, text: &str, password: &str) -> String {

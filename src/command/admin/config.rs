@@ -257,17 +257,14 @@ RESETSTAT
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::arguments;
+    use crate::command::arguments::target::test_support::{arguments, error_line};
 
     fn change(text: &str) -> Result<Config, Reply> {
         changed(&Config::default(), &arguments(text))
     }
 
     fn refusal(text: &str) -> String {
-        match change(text) {
-            Err(Reply::Error(text)) => text,
-            other => panic!("{other:?}"),
-        }
+        error_line(change(text).unwrap_err())
     }
 
     #[test]

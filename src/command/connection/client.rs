@@ -371,7 +371,7 @@ fn read_unblock(arguments: &[Bytes]) -> Result<(i64, Unblock), Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::arguments;
+    use crate::command::arguments::target::test_support::{arguments, error_line};
 
     #[test]
     fn all_filters_must_match_and_the_caller_is_skipped_by_default() {
@@ -416,10 +416,7 @@ mod tests {
         assert_eq!(read_pause(&arguments("5")), Ok((Duration::from_millis(5), Held::All)));
         assert_eq!(read_pause(&arguments("5 write")), Ok((Duration::from_millis(5), Held::Writes)));
         assert_eq!(read_pause(&arguments("9223372036854775807 ALL")).map(|read| read.1), Ok(Held::All));
-        let refused = |text: &str| match read_pause(&arguments(text)) {
-            Err(Reply::Error(line)) => line,
-            other => panic!("{other:?}"),
-        };
+        let refused = |text: &str| error_line(read_pause(&arguments(text)).unwrap_err());
         assert_eq!(refused("x"), "ERR timeout is not an integer or out of range");
         assert_eq!(refused("-1"), "ERR timeout is negative");
         assert_eq!(refused("x foo"), "ERR CLIENT PAUSE mode must be WRITE or ALL");

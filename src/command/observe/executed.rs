@@ -28,3 +28,12 @@ impl Executed<'_> {
         if WAITING_COMMANDS.contains(&&*self.entry.name) { 0 } else { self.took_us }
     }
 }
+
+#[cfg(test)]
+impl Executed<'static> {
+    /// A command without arguments that has run in database 0.
+    pub(super) fn named(name: &str, took_us: u64) -> Executed<'static> {
+        let entry = crate::command::table::table().whole_name(name.as_bytes()).unwrap();
+        Executed { entry, arguments: &[], database: 0, took_us, waits: Waits::default() }
+    }
+}

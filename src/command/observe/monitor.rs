@@ -83,20 +83,14 @@ fn line(now: Duration, address: &str, executed: &Executed<'_>, out: &mut String)
 mod tests {
     use super::*;
     use crate::command::table::table;
-    use crate::coordinator::request::waits::Waits;
 
     #[test]
     fn line_format_matches_redis() {
         let arguments = ["keys", "*"].map(Bytes::from);
-        let entry = table().named(b"get").unwrap();
+        let executed = Executed { arguments: &arguments, database: 3, ..Executed::named("get", 0) };
         let mut out = String::new();
         let now = Duration::from_micros(1_339_518_083_007_412);
-        line(
-            now,
-            "127.0.0.1:60866",
-            &Executed { entry, arguments: &arguments, database: 3, took_us: 0, waits: Waits::default() },
-            &mut out,
-        );
+        line(now, "127.0.0.1:60866", &executed, &mut out);
         assert_eq!(out, "+1339518083.007412 [3 127.0.0.1:60866] \"keys\" \"*\"\r\n");
     }
 

@@ -87,18 +87,6 @@ fn max_us<'a>(executed: impl Iterator<Item = Executed<'a>>, fast: bool) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::table::table;
-    use crate::coordinator::request::waits::Waits;
-
-    fn executed(name: &str, took_us: u64) -> Executed<'static> {
-        Executed {
-            entry: table().whole_name(name.as_bytes()).unwrap(),
-            arguments: &[],
-            database: 0,
-            took_us,
-            waits: Waits::default(),
-        }
-    }
 
     fn shown(all: &[Executed<'static>], slow_us: u64) -> Vec<u64> {
         slow(all.iter().copied(), slow_us).map(|executed| executed.took_us).collect()
@@ -106,25 +94,21 @@ mod tests {
 
     #[test]
     fn slow_commands_are_logged_except_wait_and_exec() {
-        let all = [
-            executed("get", 9),
-            executed("get", 10),
-            executed("wait", 5000),
-            executed("set", 11),
-            executed("exec", 20),
-        ];
+        let all = [("get", 9), ("get", 10), ("wait", 5000), ("set", 11), ("exec", 20)];
+        let all = all.map(|(name, took_us)| Executed::named(name, took_us));
         assert_eq!(shown(&all, 10), [10, 11], "EXEC itself is not logged, only its commands");
         assert_eq!(shown(&all, 0), [9, 10, 5000, 11], "a threshold of 0 also logs WAIT");
     }
 
     #[test]
     fn one_slow_round_does_not_fill_the_log() {
-        assert_eq!(shown(&[executed("get", 10); 100], 10).len(), SLOW_PER_BATCH_MAX);
+        assert_eq!(shown(&[Executed::named("get", 10); 100], 10).len(), SLOW_PER_BATCH_MAX);
     }
 
     #[test]
     fn fast_commands_are_measured_separately_and_wait_is_ignored() {
-        let all = [executed("get", 7), executed("get", 9), executed("wait", 5000), executed("mset", 20)];
+        let all = [("get", 7), ("get", 9), ("wait", 5000), ("mset", 20)];
+        let all = all.map(|(name, took_us)| Executed::named(name, took_us));
         assert_eq!([true, false].map(|fast| max_us(all.iter().copied(), fast)), [9, 20]);
         assert_eq!(max_us(all[2..3].iter().copied(), false), 0);
     }

@@ -61,11 +61,11 @@ pub fn quote(argument: &[u8], out: &mut String) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
     use crate::command::table::{Found, find};
 
     fn line(text: &str) -> String {
-        let arguments: Vec<Bytes> =
-            text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
+        let arguments = arguments(text);
         let Found::Command(entry) = find(&arguments) else { panic!("{text} is not a command") };
         let arguments: Vec<_> = shown(entry, &arguments).map(String::from_utf8_lossy).collect();
         arguments.join(" ")

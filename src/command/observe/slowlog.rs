@@ -154,25 +154,12 @@ RESET
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::table::table;
+    use crate::command::arguments::target::test_support::{self, session};
     use crate::command::text;
-    use crate::session::clients::Clients;
 
     fn kept(arguments: &[&str]) -> Vec<String> {
-        let session = Session::new(Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap(), true);
-        let arguments: Vec<Bytes> =
-            arguments.iter().map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
-        let entry = super::entry(
-            &Executed {
-                entry: table().named(b"mget").unwrap(),
-                arguments: &arguments,
-                database: 0,
-                took_us: 7,
-                waits: Waits::default(),
-            },
-            &session,
-            2500,
-        );
+        let arguments = test_support::arguments(&arguments.join(" "));
+        let entry = entry(&Executed { arguments: &arguments, ..Executed::named("mget", 7) }, &session(true), 2500);
         assert_eq!((entry.at_s, entry.took_us, &*entry.address), (2, 7, "a:1"));
         entry.arguments.iter().map(|argument| text(argument).into_owned()).collect()
     }
@@ -181,14 +168,7 @@ mod tests {
     fn entry_reports_its_phases_and_the_slowest_replica() {
         let view = View::five();
         let waits = Waits { turn_us: 0, peers_us: 60, fsync_us: 10, slowest: Some(view.nodes[2].tag) };
-        let slow = |waits| Slow {
-            at_s: 1,
-            took_us: 100,
-            waits,
-            arguments: vec![],
-            address: String::new(),
-            name: Bytes::new(),
-        };
+        let slow = |waits| Slow { at_s: 1, took_us: 100, waits, ..Slow::default() };
         let entries = |waits| match explanation(7, &slow(waits), &view) {
             Reply::Map(entries) => entries,
             other => panic!("{other:?}"),

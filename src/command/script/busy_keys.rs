@@ -137,9 +137,10 @@ impl BusyKeys {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::arguments::target::test_support::arguments;
 
     fn request(line: &str) -> Vec<Bytes> {
-        format!("FCALL {line}").split(' ').map(|word| Bytes::from(word.to_owned())).collect()
+        arguments(&format!("FCALL {line}"))
     }
 
     fn keys(names: &str) -> Vec<StorageKey> {

@@ -98,21 +98,22 @@ mod tests {
     use super::Status::{Down, Returning, Up};
     use super::*;
 
+    /// A node that is up and has no TLS port.
+    fn node(id: u8) -> Sentinel {
+        let ports = Ports { incarnation: 1, sentinel: 1, plain: 1, tls: 0 };
+        Sentinel { id: NodeId([id; 20]), host: String::new(), weight: 1, ports, status: Up }
+    }
+
     /// The node of each of 250 clients. Only node 0 has a TLS port.
     fn assigned(statuses: [Status; 3], is_tls: bool) -> Vec<Option<u8>> {
-        let node = |(at, status): (u8, Status)| {
-            let ports = Ports { incarnation: 1, sentinel: 1, plain: 1, tls: u16::from(at == 0) };
-            Sentinel { id: NodeId([at; 20]), host: String::new(), weight: 1, ports, status }
-        };
-        let roster = Roster((0..).zip(statuses).map(node).collect());
+        let mut roster = Roster((0..).zip(statuses).map(|(at, status)| Sentinel { status, ..node(at) }).collect());
+        roster.0[0].ports.tls = 1;
         (0..250).map(|at| Some(roster.master(Some([10, 0, 0, at].into()), is_tls, false)?.id.0[0])).collect()
     }
 
     #[test]
     fn clients_can_stay_in_their_subnet_while_its_node_is_up() {
-        let ports = Ports { incarnation: 1, sentinel: 1, plain: 1, tls: 0 };
-        let node = |at| Sentinel { id: NodeId([at; 20]), host: format!("10.0.{at}.5"), weight: 1, ports, status: Up };
-        let mut roster = Roster((0..3).map(node).collect());
+        let mut roster = Roster((0..3).map(|at| Sentinel { host: format!("10.0.{at}.5"), ..node(at) }).collect());
         let at_node_1 = |roster: &Roster, prefers| {
             (0..250)
                 .filter(|at| roster.master(Some([10, 0, 1, *at].into()), false, prefers).unwrap().id.0[0] == 1)
@@ -136,15 +137,7 @@ mod tests {
 
     #[test]
     fn clients_are_spread_by_weight() {
-        let ports = || Ports { incarnation: 1, sentinel: 1, plain: 1, tls: 0 };
-        let node = |weight: u8| Sentinel {
-            id: NodeId([weight; 20]),
-            host: String::new(),
-            weight: weight.into(),
-            ports: ports(),
-            status: Up,
-        };
-        let roster = Roster(vec![node(1), node(3)]);
+        let roster = Roster(vec![node(1), Sentinel { weight: 3, ..node(3) }]);
         let is_light =
             |client: &u32| roster.master(Some(client.to_be_bytes().into()), false, false).unwrap().weight == 1;
         assert!((900..1100).contains(&(0..4000).filter(is_light).count()));

@@ -463,9 +463,9 @@ mod tests {
     use crate::command::arguments::target::test_support::{
         NOW_MS, arguments, asks, one, replies, target, target_named,
     };
+    use crate::command::text;
     use crate::domain::causality::Context;
     use crate::dynamo::message::operation::Edit;
-    use crate::resp::reply::Reply;
     use smallvec::smallvec;
 
     fn request(line: &str) -> Request {
@@ -487,14 +487,7 @@ mod tests {
         let (operation, then) = asks(listen(Step::Ask(smallvec![operation], Then::Plain(answer)), &trace, true));
         let OperationKind::Edit(edit) = operation.kind else { panic!("expected an edit that runs commands") };
         let Work::Run(requests) = edit.work else { panic!("expected an edit that runs commands") };
-        let line = |request: Request| {
-            request
-                .arguments
-                .iter()
-                .map(|argument| String::from_utf8_lossy(argument).into_owned())
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
+        let line = |request: Request| request.arguments.iter().map(|word| text(word)).collect::<Vec<_>>().join(" ");
         let encoded = encoded.iter().map(|encoded| Ok(Bytes::from(format!("{encoded}\r\n")))).collect();
         let edited = Outcome::from_replies(encoded);
         let reply = replies(then.run(smallvec![edited], NOW_MS));
@@ -553,7 +546,7 @@ mod tests {
 
     #[test]
     fn the_remaining_member_count_is_derived_from_the_writes() {
-        let names = |text: &str| -> HashSet<Bytes> { arguments(text).into_iter().collect() };
+        let names = |line: &str| -> HashSet<Bytes> { arguments(line).into_iter().collect() };
         let remove =
             |name: &'static str| Write::Change(Kind::Set, vec![Change::Remove(Bytes::from_static(name.as_bytes()))]);
         assert_eq!(left(&mut names("a b"), &[remove("a"), remove("x")]), 1);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 
 /// One entry of the slow log.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slow {
     /// When the command finished, in Unix seconds.
     pub at_s: u64,
@@ -65,14 +65,7 @@ mod tests {
     use super::*;
 
     fn slow(took_us: u64) -> Slow {
-        Slow {
-            at_s: 0,
-            took_us,
-            waits: Waits::default(),
-            arguments: Vec::new(),
-            address: String::new(),
-            name: Bytes::new(),
-        }
+        Slow { took_us, ..Slow::default() }
     }
 
     #[test]

@@ -168,7 +168,7 @@ pub(super) fn upgrade_refusal(server: &Server, Entry { command, .. }: &Entry, ar
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::{arguments, session};
+    use crate::command::arguments::target::test_support::{arguments, error_line, session};
     use crate::session::user::{Rules, User};
     use std::sync::Arc;
 
@@ -179,11 +179,7 @@ mod tests {
     fn refusal_to(session: &Session, text: &str) -> String {
         let arguments = arguments(text);
         let found = table::find(&arguments).entry();
-        match admit(found, &arguments, session, false, &mut None) {
-            Err(Reply::Error(text)) => text,
-            Err(other) => panic!("{other:?}"),
-            Ok(_) => String::new(),
-        }
+        admit(found, &arguments, session, false, &mut None).err().map(error_line).unwrap_or_default()
     }
 
     #[test]

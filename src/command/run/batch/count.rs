@@ -108,10 +108,8 @@ impl Lookups {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::arguments;
+    use crate::command::arguments::target::test_support::{arguments, object};
     use crate::command::table::{Found, find, table};
-    use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
-    use crate::domain::object::{Object, Sibling};
     use crate::resp::encode::Protocol;
     use crate::resp::request::Request;
 
@@ -166,13 +164,8 @@ mod tests {
 
     /// Returns a command's hits and misses when its first key exists and its second has expired.
     fn lookups_of(line: &str) -> (u64, u64) {
-        let object = |expiry| {
-            let dot = Dot { hlc: Hlc(1), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
-            let mut object = Object::default();
-            object.overwrite(Sibling::new(dot, NodeTag(1), Some(Bytes::from_static(b"v")), expiry));
-            Outcome::Got(object)
-        };
-        let outcomes = [object(None), object(Some(10))].into_iter().collect();
+        let outcomes =
+            [None, Some(10)].into_iter().map(|expiry| Outcome::Got(object(&[(1, Some("v"), expiry)]))).collect();
         let arguments = arguments(line);
         let Found::Command(entry) = find(&arguments) else { panic!("{line} is not a command") };
         let mut lookups = Lookups::default();

@@ -1,5 +1,6 @@
 use super::*;
-use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::command::arguments::target::test_support::dot;
+use crate::domain::causality::{Context, Hlc};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Entry, Numbers};
@@ -80,7 +81,7 @@ fn key(number: u8) -> StorageKey {
 
 fn put(number: u8, value: u64, basis: Basis) -> Operation {
     let put = Put { value: Some(Bytes::from(value.to_string())), expiry: None, basis, id: None };
-    Operation { key: key(number), kind: OperationKind::Put(put), r: None, w: None, local: Default::default() }
+    Operation::new(key(number), OperationKind::Put(put))
 }
 
 /// A write that can lose a race. The fake store takes its value from the expiry.
@@ -89,7 +90,23 @@ fn conditional_put(number: u8, value: u64) -> Operation {
 }
 
 fn get(number: u8) -> Operation {
-    Operation { key: key(number), kind: OperationKind::Get, r: None, w: None, local: Default::default() }
+    Operation::new(key(number), OperationKind::Get)
+}
+
+fn ask(operations: impl IntoIterator<Item = Operation>, then: Then) -> Step {
+    Step::Ask(operations.into_iter().collect(), then)
+}
+
+const RETURN_OK: Then = Then::Plain(|_, _| Reply::Ok);
+const RETURN_SEEN: Then = Then::Plain(|outcomes, _| Reply::Integer(outcomes.iter().map(seen).sum::<u64>() as i64));
+const RETURN_COUNTED: Then = Then::Plain(|outcomes, _| Reply::Integer(after(&outcomes[0])));
+
+fn followed_by(step: Step) -> Then {
+    Then::With(Box::new(move |_, _| step))
+}
+
+fn return_number(number: u64) -> Then {
+    Then::Answer(Box::new(move |_, _| Reply::Integer(number as i64)))
 }
 
 /// Extracts the value from a read. The fake store encodes it as the HLC of a single-entry context.
@@ -110,14 +127,13 @@ fn after(outcome: &Outcome) -> i64 {
 }
 
 fn counted(numbers: Numbers) -> Outcome {
-    let dot = Dot { hlc: Hlc(1), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
+    let dot = dot(1, 1);
     let entry = Entry { sibling: dot, actor: dot.actor, hlc: dot.hlc };
     Outcome::Counted(Box::new(Counted { numbers, context: Default::default(), entry }))
 }
 
 fn holding(value: u64) -> Object {
-    let actor = Actor { node: NodeTag(1), actor_epoch: Hlc(1) };
-    Object { context: Context::from_iter([(actor, Hlc(value))]), ..Object::default() }
+    Object { context: Context::from_iter([(dot(1, 1).actor, Hlc(value))]), ..Object::default() }
 }
 
 impl Fake {
@@ -138,9 +154,16 @@ impl Fake {
         }
     }
 
+    /// Uses up one of the races that are left.
+    fn loses_race(&self) -> bool {
+        let mut left = self.races_left.lock();
+        let loses = *left > 0;
+        *left -= u32::from(loses);
+        loses
+    }
+
     fn run_sequence(&self, steps: Vec<Operation>) -> Outcome {
-        if *self.races_left.lock() > 0 {
-            *self.races_left.lock() -= 1;
+        if self.loses_race() {
             return Outcome::Raced;
         }
         Outcome::Sequence(steps.into_iter().flat_map(|step| self.run_together(vec![step])).collect())
@@ -150,8 +173,7 @@ impl Fake {
         let mut store = self.store.lock();
         let mut write = |operation: Operation| match operation.kind {
             OperationKind::Edit(edit) if matches!(edit.work, Work::Write { .. }) => {
-                if *self.races_left.lock() > 0 {
-                    *self.races_left.lock() -= 1;
+                if self.loses_race() {
                     return Outcome::Raced;
                 }
                 let Work::Write { expiry: Some(value), .. } = edit.work else { unreachable!() };
@@ -163,10 +185,7 @@ impl Fake {
                 store.insert(operation.key.as_bytes().to_vec(), value);
                 Outcome::Written(Default::default())
             }
-            OperationKind::Increment(_) if *self.races_left.lock() > 0 => {
-                *self.races_left.lock() -= 1;
-                Outcome::Raced
-            }
+            OperationKind::Increment(_) if self.loses_race() => Outcome::Raced,
             OperationKind::Increment(amounts) => {
                 let number = store.entry(operation.key.as_bytes().to_vec()).or_default();
                 let add = |amount: i64| {
@@ -228,88 +247,58 @@ impl Host for Fake {
     fn came(&mut self, _number: usize, _outcomes: &Outcomes, _now_ms: u64) {}
 
     fn begin(&mut self, number: usize, _again: bool) -> Begun {
-        let ok = Then::Plain(|_, _| Reply::Ok);
-        let (step, reads_only) = match self.orders[number].clone() {
-            Order::Get(from) | Order::Held(from) => {
-                let then = Then::Plain(|outcomes, _| Reply::Integer(seen(&outcomes[0]) as i64));
-                (Step::Ask([get(from)].into_iter().collect(), then), true)
-            }
-            Order::Sum(keys) => {
-                let then = Then::Plain(|outcomes, _| Reply::Integer(outcomes.iter().map(seen).sum::<u64>() as i64));
-                (Step::Ask(keys.into_iter().map(get).collect(), then), true)
-            }
+        let order = self.orders[number].clone();
+        let reads_only =
+            matches!(order, Order::Get(_) | Order::Held(_) | Order::Sum(_) | Order::Look(..) | Order::Stray(..));
+        let step = match order {
+            Order::Get(from) | Order::Held(from) => ask([get(from)], RETURN_SEEN),
+            Order::Sum(keys) => ask(keys.into_iter().map(get), RETURN_SEEN),
             Order::Update(to) => {
-                let operation = Operation { kind: Edit::kind(Work::Update(vec![Request::default()])), ..get(to) };
-                let then = Then::Plain(|outcomes, _| Reply::Integer(after(&outcomes[0])));
-                (Step::Ask([operation].into_iter().collect(), then), false)
+                ask([Operation::new(key(to), Edit::kind(Work::Update(vec![Request::default()])))], RETURN_COUNTED)
             }
-            Order::Set(to, value) | Order::Signal(to, value) => {
-                (Step::Ask([put(to, value.into(), Basis::Local)].into_iter().collect(), ok), false)
-            }
+            Order::Set(to, value) | Order::Signal(to, value) => ask([put(to, value.into(), Basis::Local)], RETURN_OK),
             Order::Bump(keys) => {
-                let operations = keys.iter().map(|key| get(*key)).collect();
+                let reads = keys.clone().into_iter().map(get);
                 let then = Then::With(Box::new(move |outcomes, _| {
                     let sum = outcomes.iter().map(seen).sum::<u64>() + 1;
-                    let puts = keys.iter().map(|key| conditional_put(*key, sum)).collect();
-                    Step::Ask(puts, Then::Answer(Box::new(move |_, _| Reply::Integer(sum as i64))))
+                    ask(keys.iter().map(|key| conditional_put(*key, sum)), return_number(sum))
                 }));
-                (Step::Ask(operations, then), false)
+                ask(reads, then)
             }
             Order::Add(to, amount) => {
                 let kind = OperationKind::Increment([amount.into()].into_iter().collect());
-                let operation = Operation { key: key(to), kind, r: None, w: None, local: Default::default() };
-                let then = Then::Plain(|outcomes, _| Reply::Integer(after(&outcomes[0])));
-                (Step::Ask([operation].into_iter().collect(), then), false)
+                ask([Operation::new(key(to), kind)], RETURN_COUNTED)
             }
             Order::Move(from, to) => {
-                let clear = move |value| {
-                    let answer = Then::Answer(Box::new(move |_, _| Reply::Integer(value as i64)));
-                    Step::Ask([put(from, 0, Basis::Nothing)].into_iter().collect(), answer)
-                };
                 let then = Then::With(Box::new(move |outcomes, _| {
                     let value = seen(&outcomes[0]);
-                    let write = conditional_put(to, value);
-                    Step::Ask([write].into_iter().collect(), Then::With(Box::new(move |_, _| clear(value))))
+                    let clear = ask([put(from, 0, Basis::Nothing)], return_number(value));
+                    ask([conditional_put(to, value)], followed_by(clear))
                 }));
-                (Step::Ask([get(from), get(to)].into_iter().collect(), then), false)
+                ask([get(from), get(to)], then)
             }
             Order::Claim(first, second, value) => {
                 let then = Then::With(Box::new(move |outcomes, _| {
-                    let found = outcomes.iter().map(seen).sum::<u64>();
-                    let answer = move |_, _| Reply::Integer(found as i64);
                     let [first, second] = [first, second].map(|key| put(key, value.into(), Basis::Nothing));
-                    let behind = move |_, _| Step::Ask([second].into_iter().collect(), Then::Answer(Box::new(answer)));
-                    match found {
-                        0 => Step::Ask([first].into_iter().collect(), Then::With(Box::new(behind))),
-                        _ => Step::Reply(Reply::Integer(found as i64)),
+                    match outcomes.iter().map(seen).sum::<u64>() {
+                        0 => ask([first], followed_by(ask([second], return_number(0)))),
+                        found => Step::Reply(Reply::Integer(found as i64)),
                     }
                 }));
-                (Step::Ask([get(first), get(second)].into_iter().collect(), then), false)
+                ask([get(first), get(second)], then)
             }
-            Order::Look(first, second) => {
-                let then = Then::With(Box::new(move |_, _| {
-                    let tell = Then::Plain(|outcomes, _| Reply::Integer(seen(&outcomes[0]) as i64));
-                    Step::Ask([get(second)].into_iter().collect(), tell)
-                }));
-                (Step::Ask([get(first), get(second)].into_iter().collect(), then), true)
-            }
-            Order::Stray(first, second) => {
-                let then = Then::With(Box::new(move |_, _| {
-                    Step::Ask([get(second)].into_iter().collect(), Then::Plain(|_, _| Reply::Ok))
-                }));
-                (Step::Ask([get(first)].into_iter().collect(), then), true)
-            }
+            Order::Look(first, second) => ask([get(first), get(second)], followed_by(ask([get(second)], RETURN_SEEN))),
+            Order::Stray(first, second) => ask([get(first)], followed_by(ask([get(second)], RETURN_OK))),
             Order::Commit(to) => {
                 let then = Then::Committed(Box::new(|outcomes, _| {
                     Step::Reply(Reply::Integer(matches!(outcomes[0], Outcome::Raced).into()))
                 }));
-                let write = conditional_put(to, 1);
-                (Step::Ask([write].into_iter().collect(), then), false)
+                ask([conditional_put(to, 1)], then)
             }
-            Order::Open(_, true) => (Step::Wait(Box::pin(async { Reply::Ok })), false),
-            Order::Around => (Step::Reply(Reply::Integer(self.rounds.lock().len() as i64)), false),
-            Order::Now | Order::Open(_, false) => (Step::Reply(Reply::Ok), false),
-            Order::Wait => (Step::Wait(Box::pin(async { Reply::Null })), false),
+            Order::Open(_, true) => Step::Wait(Box::pin(async { Reply::Ok })),
+            Order::Around => Step::Reply(Reply::Integer(self.rounds.lock().len() as i64)),
+            Order::Now | Order::Open(_, false) => Step::Reply(Reply::Ok),
+            Order::Wait => Step::Wait(Box::pin(async { Reply::Null })),
             Order::Start(others) => {
                 let (rounds, started) = (self.rounds.clone(), self.started.clone());
                 let start = move || -> Waiting {
@@ -320,11 +309,11 @@ impl Host for Fake {
                         Reply::Integer(rounds)
                     })
                 };
-                (Step::Start(Box::new(start)), false)
+                Step::Start(Box::new(start))
             }
             Order::Quit => {
                 self.closing = true;
-                (Step::Reply(Reply::Ok), false)
+                Step::Reply(Reply::Ok)
             }
         };
         Begun { step, reads_only }
@@ -379,9 +368,15 @@ impl Host for Fake {
     }
 }
 
-async fn rounds_of(orders: Vec<Order>) -> (Vec<String>, Vec<usize>) {
-    let mut fake = Fake::new(orders);
+/// Runs the commands to their end, after losing this many races.
+async fn after_races(races: u32, orders: Vec<Order>) -> Fake {
+    let mut fake = Fake { races_left: Mutex::new(races), ..Fake::new(orders) };
     assert_eq!(run(&mut fake).await, Ended::Done);
+    fake
+}
+
+async fn rounds_of(orders: Vec<Order>) -> (Vec<String>, Vec<usize>) {
+    let fake = after_races(0, orders).await;
     (fake.done(), fake.rounds.lock().clone())
 }
 
@@ -469,13 +464,9 @@ async fn a_start_step_waits_for_earlier_commands_and_does_not_block_later_ones()
 
 #[tokio::test]
 async fn a_raced_command_restarts_a_limited_number_of_times() {
-    let mut fake = Fake::new(vec![Order::Bump(vec![1]), Order::Get(1)]);
-    fake.races_left = Mutex::new(u32::from(ATTEMPTS_MAX) - 1);
-    assert_eq!(run(&mut fake).await, Ended::Done);
+    let fake = after_races(u32::from(ATTEMPTS_MAX) - 1, vec![Order::Bump(vec![1]), Order::Get(1)]).await;
     assert_eq!(fake.done(), ["Some(Integer(1))", "Some(Integer(1))"]);
-    let mut fake = Fake::new(vec![Order::Bump(vec![1]), Order::Get(1)]);
-    fake.races_left = Mutex::new(u32::from(ATTEMPTS_MAX));
-    assert_eq!(run(&mut fake).await, Ended::Done);
+    let fake = after_races(u32::from(ATTEMPTS_MAX), vec![Order::Bump(vec![1]), Order::Get(1)]).await;
     assert_eq!(fake.answers[0], Some(Reply::error(RACED_OUT)));
     assert_eq!(fake.answers[1], Some(Reply::Integer(0)));
 }
@@ -483,9 +474,7 @@ async fn a_raced_command_restarts_a_limited_number_of_times() {
 #[tokio::test]
 async fn a_committed_command_handles_a_race_instead_of_restarting() {
     for (races, first_reply) in [(1, 1), (0, 0)] {
-        let mut fake = Fake::new(vec![Order::Commit(1), Order::Get(1)]);
-        fake.races_left = Mutex::new(races);
-        assert_eq!(run(&mut fake).await, Ended::Done);
+        let fake = after_races(races, vec![Order::Commit(1), Order::Get(1)]).await;
         assert_eq!(
             fake.done(),
             [format!("Some(Integer({first_reply}))"), format!("Some(Integer({}))", 1 - first_reply)]
@@ -523,12 +512,10 @@ async fn inserted_commands_run_in_place_and_share_rounds() {
 #[tokio::test]
 async fn the_rounds_end_at_a_blocked_command() {
     let orders = vec![Order::Held(1), Order::Set(1, 1), Order::Held(1), Order::Get(1)];
-    let mut fake = Fake::new(orders.clone());
-    fake.released = 1;
+    let mut fake = Fake { released: 1, ..Fake::new(orders.clone()) };
     assert_eq!(run(&mut fake).await, Ended::Held(2));
     assert_eq!(fake.done(), ["Some(Integer(0))", "Some(Ok)", "None", "None"]);
-    let mut fake = Fake::new(orders);
-    fake.released = 2;
+    let mut fake = Fake { released: 2, ..Fake::new(orders) };
     assert_eq!(run(&mut fake).await, Ended::Done);
     assert_eq!(fake.done(), ["Some(Integer(0))", "Some(Ok)", "Some(Integer(1))", "Some(Integer(1))"]);
 }
@@ -600,9 +587,7 @@ fn one_by_one(orders: &[Order]) -> Vec<Option<Reply>> {
             }
             Order::Bump(keys) => {
                 let sum = keys.iter().map(|key| store.get(key).copied().unwrap_or(0)).sum::<i64>() + 1;
-                keys.iter().for_each(|key| {
-                    store.insert(*key, sum);
-                });
+                store.extend(keys.iter().map(|key| (*key, sum)));
                 Reply::Integer(sum)
             }
             Order::Add(key, amount) => {
