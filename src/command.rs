@@ -345,14 +345,8 @@ pub fn text(argument: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(argument)
 }
 
-/// Replies to a HELP subcommand with the lines of `text`, of which the first is the title.
+/// Replies to a HELP subcommand with the lines of `text`, as an array of simple strings.
 pub fn help(text: &'static str) -> Step {
-    let lines: Vec<&'static str> = text.lines().collect();
-    help_lines(lines[0], &lines[1..])
-}
-
-/// Builds the reply of a HELP subcommand, which is an array of simple strings.
-pub fn help_lines(title: &'static str, lines: &[&'static str]) -> Step {
-    let lines = [title].into_iter().chain(lines.iter().copied()).chain(["HELP", "    Print this help."]);
+    let lines = text.lines().chain(["HELP", "    Print this help."]);
     done(Reply::Array(lines.map(Reply::Simple).collect()))
 }
