@@ -24,6 +24,7 @@ mod bitmap;
 mod blocking;
 mod bloom;
 mod cluster;
+mod collection;
 mod connection;
 mod cost;
 mod dynamis;

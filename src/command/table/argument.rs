@@ -1,5 +1,10 @@
 //! The arguments of a command, as `COMMAND DOCS` describes them and redis-cli shows them in hints.
 
+pub const KEY: Argument = key("key");
+pub const CURSOR: Argument = integer("cursor");
+pub const MATCH: Argument = pattern("pattern").after("MATCH").optional();
+pub const COUNT: Argument = integer("count").after("COUNT").optional();
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     String,

@@ -1,6 +1,6 @@
 //! Command table rows for the bitmap commands.
 
-use super::argument::{Argument, block, integer, key, one_of, string, token};
+use super::argument::{Argument, KEY, block, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
@@ -9,7 +9,6 @@ use crate::command::types::string::bit_updates;
 use bytes::Bytes;
 use std::ops::Range;
 
-const KEY: Argument = key("key");
 const OPERATIONS: &[Argument] = &[
     token("and", "AND"),
     token("or", "OR"),
@@ -56,7 +55,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys_from(3, -1, 1, &["RO", "access"])
         .costs("O(N) in the length of the values")
         .help("2.6.0", "Performs a bitwise operation on strings and stores the result.")
-        .takes_arguments(&[one_of("operation", OPERATIONS), key("destkey"), key("key").of_second_keys().multiple()]),
+        .takes_arguments(&[one_of("operation", OPERATIONS), key("destkey"), KEY.of_second_keys().multiple()]),
     command("bitfield", -2, WRITE | DENYOOM, Group::Bitmap)
         .updates(bit_updates::bitfield)
         .looks_up(looks_up_unless_writing)

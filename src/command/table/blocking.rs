@@ -1,6 +1,6 @@
 //! Command table rows for the blocking pops.
 
-use super::argument::{Argument, double, integer, key, one_of, token};
+use super::argument::{Argument, COUNT, double, integer, key, one_of, token};
 use super::build::command;
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
@@ -42,13 +42,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .counted_keys(2, POPPED)
         .costs(cost::EACH)
         .help("7.0.0", "Removes and returns elements from the first non-empty list, waiting for one.")
-        .takes_arguments(&[
-            TIMEOUT,
-            integer("numkeys"),
-            key("key").multiple(),
-            one_of("where", SIDES),
-            integer("count").after("COUNT").optional(),
-        ]),
+        .takes_arguments(&[TIMEOUT, integer("numkeys"), key("key").multiple(), one_of("where", SIDES), COUNT]),
     pop("bzmpop", -5, 0, Group::SortedSet)
         .counted_keys(2, POPPED)
         .costs(cost::EACH)
@@ -58,7 +52,7 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("numkeys"),
             key("key").multiple(),
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
-            integer("count").after("COUNT").optional(),
+            COUNT,
         ]),
     transfer("blmove", 6)
         .help("6.2.0", "Moves an element from one end of a list to one end of another list, waiting for one.")

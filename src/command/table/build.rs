@@ -4,7 +4,7 @@ use super::argument::Argument;
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::lookups::{self, FindLookups};
-use super::place::Find;
+use super::place::{Access, Find};
 use super::row::RequestTest;
 use super::{Command, Group, Keys, flag};
 use crate::command::types::blocking::FindBlock;
@@ -209,27 +209,27 @@ impl Command {
     }
 
     /// Declares a single key, which is the first argument.
-    pub const fn one_key(self, access: &'static [&'static str]) -> Command {
+    pub const fn one_key(self, access: Access) -> Command {
         self.keys(1, 1, access)
     }
 
     /// Every `step`th argument up to `last` is a key.
-    pub const fn keys(self, last: i32, step: i32, access: &'static [&'static str]) -> Command {
+    pub const fn keys(self, last: i32, step: i32, access: Access) -> Command {
         self.keys_from(1, last, step, access)
     }
 
     /// Every `step`th argument from `first` up to `last` is a key. A second call adds another key specification.
-    pub const fn keys_from(self, first: i32, last: i32, step: i32, access: &'static [&'static str]) -> Command {
+    pub const fn keys_from(self, first: i32, last: i32, step: i32, access: Access) -> Command {
         self.keys_found(first, Find::Range { last, step }, access)
     }
 
     /// The argument at `place` is the number of keys that follow it.
-    pub const fn counted_keys(self, place: i32, access: &'static [&'static str]) -> Command {
+    pub const fn counted_keys(self, place: i32, access: Access) -> Command {
         self.keys_found(place, Find::Counted { step: 1 }, access)
     }
 
     /// Adds a key specification, whose search starts at the position `first`.
-    pub const fn keys_found(mut self, first: i32, find: Find, access: &'static [&'static str]) -> Command {
+    pub const fn keys_found(mut self, first: i32, find: Find, access: Access) -> Command {
         let mut place = 0;
         while self.keys[place].is_some() {
             place += 1;

@@ -27,6 +27,11 @@ const fn replicas(name: &'static str, since: &'static str) -> Command {
         .takes_arguments(NODE)
 }
 
+/// A subcommand that reports this node's view of the cluster.
+const fn reports(name: &'static str) -> Command {
+    command(name, 2, STALE, Group::Cluster).tips(CHANGING)
+}
+
 const SUBCOMMANDS: &[Command] = &[
     command("count-failure-reports", 3, ADMIN | STALE, Group::Cluster)
         .tips(CHANGING)
@@ -51,38 +56,28 @@ const SUBCOMMANDS: &[Command] = &[
         .help("3.0.0", "Returns some of the keys that this node holds in a slot.")
         .takes_arguments(&[integer("slot"), integer("count")]),
     command("help", 2, LOADING | STALE, Group::Cluster).help("5.0.0", "Lists the subcommands."),
-    command("info", 2, STALE, Group::Cluster)
-        .tips(CHANGING)
-        .help("3.0.0", "Returns information about the state of the cluster."),
+    reports("info").help("3.0.0", "Returns information about the state of the cluster."),
     command("keyslot", 3, STALE, Group::Cluster)
         .costs("O(N) in the number of bytes")
         .help("3.0.0", "Returns the hash slot of a key.")
         .takes_arguments(&[string("key")]),
-    command("links", 2, STALE, Group::Cluster)
-        .tips(CHANGING)
-        .costs("O(N) in the number of nodes")
-        .help("7.0.0", "Lists this node's links to other nodes."),
+    reports("links").costs("O(N) in the number of nodes").help("7.0.0", "Lists this node's links to other nodes."),
     command("meet", -4, CHANGES, Group::Cluster)
         .help("3.0.0", "Joins this node and another one into one cluster.")
         .takes_arguments(&[string("ip"), integer("port"), integer("cluster_bus_port").optional()]),
     command("myid", 2, STALE, Group::Cluster).help("3.0.0", "Returns this node's ID."),
-    command("myshardid", 2, STALE, Group::Cluster)
-        .tips(CHANGING)
-        .help("7.2.0", "Returns this node's ID, because each node is its own shard."),
-    command("nodes", 2, STALE, Group::Cluster)
-        .tips(CHANGING)
+    reports("myshardid").help("7.2.0", "Returns this node's ID, because each node is its own shard."),
+    reports("nodes")
         .costs("O(N) in the number of nodes and partitions")
         .help("3.0.0", "Lists the nodes and the slots for which each is the master."),
     replicas("replicas", "5.0.0"),
     command("saveconfig", 2, CHANGES, Group::Cluster)
         .help("3.0.0", "Does nothing, because the cluster state is always saved on disk."),
-    command("shards", 2, STALE, Group::Cluster)
-        .tips(CHANGING)
+    reports("shards")
         .costs("O(N) in the number of nodes and partitions")
         .help("7.0.0", "Lists the nodes with their slots and health."),
     replicas("slaves", "3.0.0").deprecated("5.0.0", "`CLUSTER REPLICAS`"),
-    command("slots", 2, STALE, Group::Cluster)
-        .tips(CHANGING)
+    reports("slots")
         .deprecated("7.0.0", "`CLUSTER SHARDS`")
         .costs("O(N) in the number of nodes and partitions")
         .help("3.0.0", "Lists the slot ranges and the nodes that serve each range, master first."),

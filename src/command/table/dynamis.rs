@@ -1,6 +1,6 @@
 //! Command table rows for the `DYN.*` commands, which expose siblings, contexts, quorums and replica placement.
 
-use super::argument::{Argument, block, integer, key, one_of, string, token};
+use super::argument::{Argument, COUNT, KEY, block, integer, one_of, string, token};
 use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::strings::EXPIRATION;
@@ -10,7 +10,6 @@ use crate::domain::causality::token::is_of_document;
 use crate::peer::handshake::Level;
 use bytes::Bytes;
 
-const KEY: Argument = key("key");
 const FIELD: Argument = string("field").after("FIELD").optional();
 const CONTEXT: Argument = string("context").after("CONTEXT").optional();
 const R: Argument = integer("r").after("R").optional();
@@ -32,6 +31,11 @@ fn has_id_for_member(arguments: &[Bytes]) -> bool {
 /// Whether a `DYN.DEL` has a `FIELD` or an `ID`.
 fn has_field_or_id(arguments: &[Bytes]) -> bool {
     arguments.iter().skip(2).step_by(2).any(|name| is(name, "FIELD") || is(name, "ID"))
+}
+
+/// A command whose reply can differ between nodes and between calls.
+const fn reports(name: &'static str, arity: i8, flags: u16) -> Command {
+    command(name, arity, flags, Group::Dynamis).tips(&["nondeterministic_output"])
 }
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -59,30 +63,23 @@ pub(super) const COMMANDS: &[Command] = &[
             "Deletes the siblings covered by the context. Without a context, deletes all that a read quorum holds.",
         )
         .takes_arguments(&[KEY, FIELD, CONTEXT, W, ID]),
-    command("dyn.siblings", -2, READONLY, Group::Dynamis)
+    reports("dyn.siblings", -2, READONLY)
         .needs_level(Level::V8, |_| true)
-        .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of examined keys")
         .categories(&["keyspace"])
         .help(SINCE, "Iterates over the keys and fields that have siblings.")
-        .takes_arguments(&[
-            integer("cursor"),
-            string("pattern").after("MATCH").optional(),
-            integer("count").after("COUNT").optional(),
-        ]),
-    command("dyn.scan", -2, READONLY, Group::Dynamis)
-        .tips(&["nondeterministic_output"])
+        .takes_arguments(&[integer("cursor"), string("pattern").after("MATCH").optional(), COUNT]),
+    reports("dyn.scan", -2, READONLY)
         .costs("O(N) in the number of returned keys")
         .categories(&["keyspace"])
         .help(SINCE, "Lists keys with their digests, in storage order, from a majority of their home nodes.")
         .takes_arguments(&[
             string("cursor"),
             block("slots", &[integer("first"), integer("last")]).after("SLOTS").optional(),
-            integer("count").after("COUNT").optional(),
+            COUNT,
         ]),
-    command("dyn.dump", -2, READONLY, Group::Dynamis)
+    reports("dyn.dump", -2, READONLY)
         .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output"])
         .costs("O(N) in the length of the value")
         .categories(&["keyspace"])
         .help(SINCE, "Returns a key's digest and its RDB record, from a majority of its home nodes.")
@@ -109,8 +106,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.restoring", -1, ADMIN, Group::Dynamis)
         .help(SINCE, "Returns or sets the ID of the backup that is being restored into an empty cluster.")
         .takes_arguments(&[string("backup-id").optional()]),
-    command("dyn.snapshot", -2, ADMIN | NO_MULTI | NOSCRIPT, Group::Dynamis)
-        .tips(&["nondeterministic_output"])
+    reports("dyn.snapshot", -2, ADMIN | NO_MULTI | NOSCRIPT)
         .help(SINCE, "Creates, selects or releases a snapshot of the cluster for DYN.SCAN and DYN.DUMP.")
         .takes_arguments(&[
             one_of(
@@ -119,8 +115,7 @@ pub(super) const COMMANDS: &[Command] = &[
             ),
             token("partial", "PARTIAL").optional(),
         ]),
-    command("dyn.changes", -1, READONLY | NO_MULTI, Group::Dynamis)
-        .tips(&["nondeterministic_output"])
+    reports("dyn.changes", -1, READONLY | NO_MULTI)
         .costs("O(N) in the number of returned keys")
         .categories(&["keyspace"])
         .help(SINCE, "Lists the keys that have changed since this connection's last call.")
@@ -135,9 +130,8 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.restoredfrom", 2, ADMIN, Group::Dynamis)
         .help(SINCE, "Records that a whole backup of another cluster has been restored into this one.")
         .takes_arguments(&[string("cluster-id")]),
-    command("dyn.explain", -2, READONLY, Group::Dynamis)
+    reports("dyn.explain", -2, READONLY)
         .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of replicas")
         .categories(&["keyspace"])
         .help(SINCE, "Returns the replicas of a key and what each of them stores.")
@@ -172,8 +166,7 @@ pub(super) const COMMANDS: &[Command] = &[
                 .optional(),
             one_of("reads", &[token("quorum", "QUORUM"), token("leased", "LEASED")]).after("READS").optional(),
         ]),
-    command("dyn.ring", -1, READONLY | LOADING, Group::Dynamis)
-        .tips(&["nondeterministic_output"])
+    reports("dyn.ring", -1, READONLY | LOADING)
         .costs("O(N) in the number of partitions")
         .help(SINCE, "Returns the home nodes of each partition."),
     command("dyn.leave", -1, CHANGES, Group::Dynamis)
@@ -195,8 +188,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Serves slots that could not be rebuilt with the data that is left, on all nodes."),
     command("dyn.confirmupgrade", 1, ADMIN, Group::Dynamis)
         .help("0.7.0", "Confirms an upgrade, after which no node can return to the previous release."),
-    command("dyn.plan", -2, READONLY, Group::Dynamis)
-        .tips(&["nondeterministic_output"])
+    reports("dyn.plan", -2, READONLY)
         .costs("O(N) in the number of partitions and nodes")
         .help(SINCE, "Shows which data a ring change would move, without making the change.")
         .takes_arguments(&[one_of(
@@ -210,29 +202,24 @@ pub(super) const COMMANDS: &[Command] = &[
                 token("split", "SPLIT"),
             ],
         )]),
-    command("dyn.members", -1, READONLY, Group::Dynamis)
-        .tips(&["nondeterministic_output"])
+    reports("dyn.members", -1, READONLY)
         .costs("O(N) in the number of nodes")
         .help(SINCE, "Lists the nodes of the cluster."),
-    command("dyn.slowlog", -1, CHANGES | SKIP_SLOWLOG, Group::Dynamis)
-        .tips(&["nondeterministic_output"])
+    reports("dyn.slowlog", -1, CHANGES | SKIP_SLOWLOG)
         .costs("O(N) in the number of entries")
         .help(SINCE, "Shows where slow commands spent their time, and which replica they waited for.")
         .takes_arguments(&[integer("count").optional(), token("cluster", "CLUSTER").optional()]),
     // A console polls these two commands, so a slow node would make them fill the slow log.
-    command("dyn.status", 1, READONLY | SKIP_SLOWLOG, Group::Dynamis)
+    reports("dyn.status", 1, READONLY | SKIP_SLOWLOG)
         .categories(&["dangerous"])
-        .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of nodes")
         .help(SINCE, "Returns the resources, background work and alerts of every node."),
-    command("dyn.traffic", -1, READONLY | SKIP_SLOWLOG, Group::Dynamis)
+    reports("dyn.traffic", -1, READONLY | SKIP_SLOWLOG)
         .categories(&["dangerous"])
-        .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of nodes and seconds")
         .help(SINCE, "Returns the recent throughput and latency of the cluster or of one node.")
         .takes_arguments(&[block("range", &[integer("seconds"), string("node-id").optional()]).optional()]),
-    command("dyn.background", -1, READONLY | LOADING, Group::Dynamis)
-        .tips(&["nondeterministic_output"])
+    reports("dyn.background", -1, READONLY | LOADING)
         .with_subcommands(BACKGROUND)
         .help(SINCE, "Lists this node's background tasks with their rates and remaining work."),
 ];

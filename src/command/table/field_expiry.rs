@@ -1,6 +1,6 @@
 //! Command table rows for the expiry of hash fields.
 
-use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
+use super::argument::{Argument, KEY, block, integer, one_of, string, token, unix_time};
 use super::build::command;
 use super::event::Emits;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
@@ -9,7 +9,6 @@ use crate::command::arguments::Form;
 use crate::command::types::{Evaluate, field_expiry, field_options};
 use crate::runtime::env::wall_ms;
 
-const KEY: Argument = key("key");
 const FIELDS: Argument = block("fields", &[integer("numfields"), string("field").multiple()]).after("FIELDS");
 const KEY_AND_FIELDS: &[Argument] = &[KEY, FIELDS];
 const CONDITION: Argument =

@@ -1,30 +1,25 @@
 //! Command table rows for the hash commands.
 
-use super::argument::{Argument, block, double, integer, key, string, token};
+use super::argument::{COUNT, CURSOR, KEY, MATCH, block, double, integer, string, token};
 use super::build::command;
+use super::collection::{counts, on_members, samples, scans};
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::keys::{COUNT, CURSOR, MATCH};
 use super::{Command, Group, cost};
-use crate::command::types::{Evaluate, hash, in_place, needs, random};
-use crate::domain::collection::AccessPattern;
+use crate::command::types::{Evaluate, hash, held, in_place, random};
+use crate::domain::collection::{AccessPattern, Kind};
 use crate::resp::listed::Shape;
-
-const KEY: Argument = key("key");
 
 /// A command that writes the fields that it names.
 const fn writes_fields(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
     command(name, arity, WRITE | DENYOOM | FAST, Group::Hash)
         .evaluates(evaluate)
-        .needs(needs::named_with_values)
+        .needs(|_| AccessPattern::Paired { is_second: false })
         .costs(cost::EACH)
 }
 
 /// A command that reads the fields that it names.
 const fn reads_fields(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
-    command(name, arity, READONLY | FAST, Group::Hash)
-        .evaluates(evaluate)
-        .needs(|_| AccessPattern::Named)
-        .costs(cost::EACH)
+    on_members(name, arity, READONLY | FAST, Group::Hash, evaluate)
 }
 
 /// A command that returns something of every field.
@@ -74,13 +69,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.0.0", "Returns all fields and values of a hash."),
     reads_all("hkeys", hash::hkeys).streams(Shape::Names).help("2.0.0", "Returns all fields of a hash."),
     reads_all("hvals", hash::hvals).streams(Shape::Values).help("2.0.0", "Returns all values of a hash."),
-    command("hlen", 2, READONLY | FAST, Group::Hash)
-        .evaluates(hash::hlen)
-        .needs(|_| AccessPattern::Number)
-        .counts_omitted()
-        .one_key(&["RO"])
-        .help("2.0.0", "Counts the fields of a hash.")
-        .takes_arguments(&[KEY]),
+    counts("hlen", Group::Hash, |_, keys| held::length(keys, Kind::Hash)).help("2.0.0", "Counts the fields of a hash."),
     reads_fields("hexists", 3, hash::hexists)
         .one_key(&["RO"])
         .help("2.0.0", "Checks whether a field exists in a hash.")
@@ -89,12 +78,9 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO"])
         .help("3.2.0", "Returns the length in bytes of a field's value.")
         .takes_arguments(&[KEY, string("field")]),
-    command("hdel", -3, WRITE | FAST, Group::Hash)
-        .evaluates(hash::hdel)
-        .needs(|_| AccessPattern::Named)
+    on_members("hdel", -3, WRITE | FAST, Group::Hash, |call, keys| held::remove(call, keys, Kind::Hash))
         .emits_removal(b'h', "hdel")
         .one_key(&["RW", "delete"])
-        .costs(cost::EACH)
         .help("2.0.0", "Removes fields from a hash and returns the number removed.")
         .takes_arguments(&[KEY, string("field").multiple()]),
     writes_fields("hincrby", 4, hash::hincrby)
@@ -109,24 +95,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RW", "access", "update"])
         .help("2.6.0", "Increments the floating-point value of a field, as a read followed by a write.")
         .takes_arguments(&[KEY, string("field"), double("increment")]),
-    command("hrandfield", -2, READONLY, Group::Hash)
-        .random()
-        .evaluates(random::hrandfield)
-        .needs(needs::sampled)
-        .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output"])
-        .costs(cost::EACH)
+    samples("hrandfield", Group::Hash, random::hrandfield)
         .help("6.2.0", "Returns random fields of a hash.")
         .takes_arguments(&[
             KEY,
             block("options", &[integer("count"), token("withvalues", "WITHVALUES").optional()]).optional(),
         ]),
-    command("hscan", -3, READONLY, Group::Hash)
-        .evaluates(hash::hscan)
-        .needs(needs::page)
-        .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output"])
-        .costs(cost::EACH)
+    scans("hscan", Group::Hash, hash::hscan)
         .help("2.8.0", "Iterates over the fields and values of a hash.")
         .takes_arguments(&[KEY, CURSOR, MATCH, COUNT, token("novalues", "NOVALUES").optional()]),
 ];

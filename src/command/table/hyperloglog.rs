@@ -1,13 +1,11 @@
 //! Command table rows for the HyperLogLog commands.
 
-use super::argument::{Argument, key, string};
+use super::argument::{KEY, key, string};
 use super::build::command;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, lookups};
 use crate::command::types::{hyperloglog, needs};
-
-const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("pfadd", -2, WRITE | DENYOOM | FAST, Group::Hyperloglog)
@@ -25,7 +23,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys(-1, 1, &["RO", "access"])
         .costs("O(N) in the number of keys, with a large constant")
         .help("2.8.9", "Estimates the number of distinct elements in one or more HyperLogLogs.")
-        .takes_arguments(&[key("key").multiple()]),
+        .takes_arguments(&[KEY.multiple()]),
     command("pfmerge", -2, WRITE | DENYOOM, Group::Hyperloglog)
         .evaluates(hyperloglog::pfmerge)
         .reads_strings()

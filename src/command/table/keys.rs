@@ -1,31 +1,29 @@
 //! Command table rows for the commands that work on keys of any type: deleting, expiring, scanning, renaming and dumping.
 
-use super::argument::{Argument, integer, key, one_of, pattern, string, token, unix_time};
+use super::argument::{Argument, COUNT, CURSOR, KEY, MATCH, integer, key, one_of, pattern, string, token, unix_time};
 use super::build::{command, container};
 use super::event::Emits;
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, LOADING, NOSCRIPT, READONLY, STALE, WRITE};
+use super::place::Access;
 use super::{Command, Group, lookups};
 use crate::command::arguments::{Form, has_option};
 use crate::command::types::any;
 use crate::command::types::update::Updater;
 
-const KEY: Argument = key("key");
-const KEYS: Argument = key("key").multiple();
+const KEYS: Argument = KEY.multiple();
 const SUM: &[&str] = &["request_policy:multi_shard", "response_policy:agg_sum"];
 const CONDITION: Argument =
     one_of("condition", &[token("nx", "NX"), token("xx", "XX"), token("gt", "GT"), token("lt", "LT")]).optional();
-pub(super) const CURSOR: Argument = integer("cursor");
-pub(super) const MATCH: Argument = pattern("pattern").after("MATCH").optional();
-pub(super) const COUNT: Argument = integer("count").after("COUNT").optional();
 const NEW_KEY: Argument = key("newkey").of_second_keys();
 const TRANSFER_COST: &str = "O(N) in the length of the values, which are read and written whole";
 const VARIES: &[&str] = &["nondeterministic_output"];
 
 /// A command that counts the keys on which it has acted.
-const fn on_each_key(name: &'static str, flags: u16) -> Command {
+const fn on_each_key(name: &'static str, flags: u16, access: Access) -> Command {
     command(name, -2, flags, Group::Generic)
         .multi_key(MultiKey::OneRound)
+        .keys(-1, 1, access)
         .tips(SUM)
         .costs("O(N) in the number of keys")
         .takes_arguments(&[KEYS])
@@ -41,54 +39,40 @@ const fn changes_expiry(name: &'static str, arity: i8, update: Updater) -> Comma
     command(name, arity, WRITE | FAST, Group::Generic).updates(update).one_key(&["RW", "update"])
 }
 
+/// A subcommand of `OBJECT` that describes a key.
+const fn inspects(name: &'static str) -> Command {
+    command(name, 3, READONLY, Group::Generic).keys_from(2, 2, 1, &["RO"]).tips(VARIES).takes_arguments(&[KEY])
+}
+
 const OBJECT: &[Command] = &[
-    command("encoding", 3, READONLY, Group::Generic)
-        .keys_from(2, 2, 1, &["RO"])
-        .tips(VARIES)
-        .help("2.2.3", "Returns the encoding that Redis would use for the value of a key.")
-        .takes_arguments(&[KEY]),
-    command("freq", 3, READONLY, Group::Generic)
-        .keys_from(2, 2, 1, &["RO"])
-        .tips(VARIES)
-        .help("4.0.0", "Returns the logarithmic access frequency of a key under an LFU policy.")
-        .takes_arguments(&[KEY]),
-    command("idletime", 3, READONLY, Group::Generic)
-        .keys_from(2, 2, 1, &["RO"])
-        .tips(VARIES)
-        .help("2.2.3", "Returns the number of seconds since a key was last written, or used under an LRU policy.")
-        .takes_arguments(&[KEY]),
-    command("refcount", 3, READONLY, Group::Generic)
-        .keys_from(2, 2, 1, &["RO"])
-        .tips(VARIES)
-        .help("2.2.3", "Returns the reference count that Redis would report for the value of a key.")
-        .takes_arguments(&[KEY]),
+    inspects("encoding").help("2.2.3", "Returns the encoding that Redis would use for the value of a key."),
+    inspects("freq").help("4.0.0", "Returns the logarithmic access frequency of a key under an LFU policy."),
+    inspects("idletime")
+        .help("2.2.3", "Returns the number of seconds since a key was last written, or used under an LRU policy."),
+    inspects("refcount").help("2.2.3", "Returns the reference count that Redis would report for the value of a key."),
     command("help", 2, LOADING | STALE, Group::Generic).help("6.2.0", "Lists the subcommands."),
 ];
 
 pub(super) const COMMANDS: &[Command] = &[
-    on_each_key("del", WRITE)
+    on_each_key("del", WRITE, &["RM", "delete"])
         .updates(any::del)
-        .keys(-1, 1, &["RM", "delete"])
         .help("1.0.0", "Deletes keys and returns the number deleted."),
-    on_each_key("unlink", WRITE | FAST)
+    on_each_key("unlink", WRITE | FAST, &["RM", "delete"])
         .updates(any::del)
-        .keys(-1, 1, &["RM", "delete"])
         .help("4.0.0", "Deletes keys and returns the number deleted. Memory is always reclaimed in the background."),
-    on_each_key("exists", READONLY | FAST)
-        .keys(-1, 1, &["RO"])
+    on_each_key("exists", READONLY | FAST, &["RO"])
         .help("1.0.0", "Returns how many of the keys exist. A key given twice counts twice."),
-    on_each_key("touch", READONLY | FAST)
-        .keys(-1, 1, &["RO"])
+    on_each_key("touch", READONLY | FAST, &["RO"])
         .help("3.2.1", "Reads keys and returns how many of them exist."),
     command("type", 2, READONLY | FAST, Group::Generic)
         .one_key(&["RO"])
         .help("1.0.0", "Returns the type of a key's value.")
         .takes_arguments(&[KEY]),
     reads_expiry("ttl")
-        .tips(&["nondeterministic_output"])
+        .tips(VARIES)
         .help("1.0.0", "Returns a key's remaining time to live in seconds."),
     reads_expiry("pttl")
-        .tips(&["nondeterministic_output"])
+        .tips(VARIES)
         .help("2.6.0", "Returns a key's remaining time to live in milliseconds."),
     reads_expiry("expiretime").help("7.0.0", "Returns a key's expiry as a Unix time in seconds."),
     reads_expiry("pexpiretime").help("7.0.0", "Returns a key's expiry as a Unix time in milliseconds."),

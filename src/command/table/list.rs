@@ -1,19 +1,21 @@
 //! Command table rows for the list commands.
 
-use super::argument::{Argument, integer, key, one_of, string, token};
+use super::argument::{Argument, COUNT, KEY, integer, key, one_of, string, token};
 use super::build::command;
+use super::collection::{counts, pops};
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
 use crate::command::arguments::is;
+use crate::command::types::list::{self, End};
 use crate::command::types::many::Pop;
-use crate::command::types::{Evaluate, in_place, list, needs};
-use crate::domain::collection::AccessPattern;
+use crate::command::types::{Evaluate, held, in_place, needs};
+use crate::domain::collection::{AccessPattern, Kind};
 use crate::resp::listed::Shape;
 use bytes::Bytes;
 
-const KEY: Argument = key("key");
+const KEY_AND_ELEMENTS: &[Argument] = &[KEY, string("element").multiple()];
 
 /// A command that adds elements at one end.
 const fn pushes(name: &'static str, evaluate: Evaluate) -> Command {
@@ -24,58 +26,36 @@ const fn pushes(name: &'static str, evaluate: Evaluate) -> Command {
         .counts_omitted()
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
+        .takes_arguments(KEY_AND_ELEMENTS)
 }
 
 pub(super) const COMMANDS: &[Command] = &[
-    pushes("lpush", list::lpush)
+    pushes("lpush", |call, keys| list::push(call, keys, End::Head))
         .blind()
         .emits(b'l', "lpush")
-        .help("1.0.0", "Prepends elements to a list and returns its length.")
-        .takes_arguments(&[KEY, string("element").multiple()]),
-    pushes("rpush", list::rpush)
+        .help("1.0.0", "Prepends elements to a list and returns its length."),
+    pushes("rpush", |call, keys| list::push(call, keys, End::Tail))
         .blind()
         .emits(b'l', "rpush")
-        .help("1.0.0", "Appends elements to a list and returns its length.")
-        .takes_arguments(&[KEY, string("element").multiple()]),
-    pushes("lpushx", list::lpushx)
+        .help("1.0.0", "Appends elements to a list and returns its length."),
+    pushes("lpushx", |call, keys| list::push_if_exists(call, keys, End::Head))
         .emits(b'l', "lpush")
-        .help("2.2.0", "Prepends elements to a list only if the list exists.")
-        .takes_arguments(&[KEY, string("element").multiple()]),
-    pushes("rpushx", list::rpushx)
+        .help("2.2.0", "Prepends elements to a list only if the list exists."),
+    pushes("rpushx", |call, keys| list::push_if_exists(call, keys, End::Tail))
         .emits(b'l', "rpush")
-        .help("2.2.0", "Appends elements to a list only if the list exists.")
-        .takes_arguments(&[KEY, string("element").multiple()]),
-    command("lpop", -2, WRITE | FAST, Group::List)
-        .evaluates(list::lpop)
-        .needs(needs::popped_head)
-        .emits_removal(b'l', "lpop")
-        .one_key(&["RW", "access", "delete"])
-        .costs(cost::EACH)
-        .help(
-            "1.0.0",
-            "Removes and returns the first elements of a list. During a network partition, two nodes may return \
-             the same element.",
-        )
-        .takes_arguments(&[KEY, integer("count").optional()]),
-    command("rpop", -2, WRITE | FAST, Group::List)
-        .evaluates(list::rpop)
-        .needs(needs::popped_tail)
-        .emits_removal(b'l', "rpop")
-        .one_key(&["RW", "access", "delete"])
-        .costs(cost::EACH)
-        .help(
-            "1.0.0",
-            "Removes and returns the last elements of a list. During a network partition, two nodes may return \
-             the same element.",
-        )
-        .takes_arguments(&[KEY, integer("count").optional()]),
-    command("llen", 2, READONLY | FAST, Group::List)
-        .evaluates(list::llen)
-        .needs(|_| AccessPattern::Number)
-        .counts_omitted()
-        .one_key(&["RO"])
-        .help("1.0.0", "Counts the elements of a list.")
-        .takes_arguments(&[KEY]),
+        .help("2.2.0", "Appends elements to a list only if the list exists."),
+    pops("lpop", Group::List, list::lpop).needs(needs::popped_head).emits_removal(b'l', "lpop").help(
+        "1.0.0",
+        "Removes and returns the first elements of a list. During a network partition, two nodes may return \
+         the same element.",
+    ),
+    pops("rpop", Group::List, list::rpop).needs(needs::popped_tail).emits_removal(b'l', "rpop").help(
+        "1.0.0",
+        "Removes and returns the last elements of a list. During a network partition, two nodes may return \
+         the same element.",
+    ),
+    counts("llen", Group::List, |_, keys| held::length(keys, Kind::List))
+        .help("1.0.0", "Counts the elements of a list."),
     command("lrange", 4, READONLY, Group::List)
         .evaluates(list::lrange)
         .needs(needs::range)
@@ -180,9 +160,9 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("7.0.0", "Removes and returns elements from the first non-empty list.")
         .takes_arguments(&[
             integer("numkeys"),
-            key("key").multiple(),
+            KEY.multiple(),
             one_of("where", &[token("left", "LEFT"), token("right", "RIGHT")]),
-            integer("count").after("COUNT").optional(),
+            COUNT,
         ]),
 ];
 

@@ -3,6 +3,9 @@
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 
+/// Redis's access flags for some keys, such as `RW` and `update`.
+pub type Access = &'static [&'static str];
+
 /// A key specification: where some keys are among the arguments, and how they are accessed.
 #[derive(Clone, Copy, Debug)]
 pub struct Keys {
@@ -10,8 +13,7 @@ pub struct Keys {
     pub first: i32,
     /// How the keys are found from that position.
     pub find: Find,
-    /// Redis's access flags for these keys.
-    pub access: &'static [&'static str],
+    pub access: Access,
     /// An explanation, if the specification is surprising.
     pub note: Option<&'static str>,
 }

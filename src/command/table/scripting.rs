@@ -5,8 +5,6 @@ use super::build::{command, container};
 use super::flag::{ALLOW_BUSY, DENYOOM, LOADING, NOSCRIPT, READONLY, SKIP_MONITOR, STALE, WRITE};
 use super::{Command, Group};
 
-const EVAL: u16 = NOSCRIPT | STALE | SKIP_MONITOR;
-const COST: &str = "Depends on the script";
 const BY_BODY: &[Argument] = &[string("script"), integer("numkeys"), KEYS, ARGUMENTS];
 const BY_DIGEST: &[Argument] = &[string("sha1"), integer("numkeys"), KEYS, ARGUMENTS];
 const BY_NAME: &[Argument] = &[string("function"), integer("numkeys"), KEYS, ARGUMENTS];
@@ -16,37 +14,21 @@ const ARGUMENTS: Argument = string("arg").optional().multiple();
 const ALL_NODES: &[&str] = &["request_policy:all_nodes", "response_policy:all_succeeded"];
 const ALL_SHARDS: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
 
+/// A command that runs a script or a function. `flags` is 0 or [`READONLY`].
+const fn runs(name: &'static str, flags: u16, arguments: &'static [Argument]) -> Command {
+    command(name, -3, NOSCRIPT | STALE | SKIP_MONITOR | flags, Group::Scripting)
+        .counted_keys(2, if flags == READONLY { &["RO", "access"] } else { &["RW", "access", "update"] })
+        .costs("Depends on the script")
+        .takes_arguments(arguments)
+}
+
 pub(super) const COMMANDS: &[Command] = &[
-    command("eval", -3, EVAL, Group::Scripting)
-        .counted_keys(2, &["RW", "access", "update"])
-        .costs(COST)
-        .help("2.6.0", "Runs a Lua script as a transaction.")
-        .takes_arguments(BY_BODY),
-    command("evalsha", -3, EVAL, Group::Scripting)
-        .counted_keys(2, &["RW", "access", "update"])
-        .costs(COST)
-        .help("2.6.0", "Runs the cached Lua script that has this SHA-1 digest.")
-        .takes_arguments(BY_DIGEST),
-    command("eval_ro", -3, EVAL | READONLY, Group::Scripting)
-        .counted_keys(2, &["RO", "access"])
-        .costs(COST)
-        .help("7.0.0", "Runs a Lua script that may only read.")
-        .takes_arguments(BY_BODY),
-    command("evalsha_ro", -3, EVAL | READONLY, Group::Scripting)
-        .counted_keys(2, &["RO", "access"])
-        .costs(COST)
-        .help("7.0.0", "Runs a cached Lua script that may only read.")
-        .takes_arguments(BY_DIGEST),
-    command("fcall", -3, EVAL, Group::Scripting)
-        .counted_keys(2, &["RW", "access", "update"])
-        .costs(COST)
-        .help("7.0.0", "Runs a function as a transaction.")
-        .takes_arguments(BY_NAME),
-    command("fcall_ro", -3, EVAL | READONLY, Group::Scripting)
-        .counted_keys(2, &["RO", "access"])
-        .costs(COST)
-        .help("7.0.0", "Runs a function that has the no-writes flag.")
-        .takes_arguments(BY_NAME),
+    runs("eval", 0, BY_BODY).help("2.6.0", "Runs a Lua script as a transaction."),
+    runs("evalsha", 0, BY_DIGEST).help("2.6.0", "Runs the cached Lua script that has this SHA-1 digest."),
+    runs("eval_ro", READONLY, BY_BODY).help("7.0.0", "Runs a Lua script that may only read."),
+    runs("evalsha_ro", READONLY, BY_DIGEST).help("7.0.0", "Runs a cached Lua script that may only read."),
+    runs("fcall", 0, BY_NAME).help("7.0.0", "Runs a function as a transaction."),
+    runs("fcall_ro", READONLY, BY_NAME).help("7.0.0", "Runs a function that has the no-writes flag."),
     container("function", Group::Scripting, FUNCTION)
         .categories(&[])
         .help("7.0.0", "A container for function commands."),

@@ -9,6 +9,8 @@ const DEFAULT: u16 = LOADING | STALE;
 const OPERATOR: u16 = ADMIN | NOSCRIPT | LOADING | STALE;
 const EVERYWHERE: &[&str] = &["request_policy:all_shards", "response_policy:all_succeeded"];
 const FLUSH_TYPE: Argument = one_of("async", &[token("async", "ASYNC"), token("sync", "SYNC")]).optional();
+const FILTERS: &[Argument] =
+    &[string("module-name").after("MODULE"), string("category").after("ACLCAT"), pattern("pattern").after("PATTERN")];
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
 
 pub(super) const COMMANDS: &[Command] = &[
@@ -65,12 +67,17 @@ const CONFIG: &[Command] = &[
         .takes_arguments(&[block("parameter_value", &[string("parameter"), string("value")]).multiple()]),
 ];
 
-const COMMAND: &[Command] = &[
-    command("count", 2, DEFAULT, Group::Server).categories(&["connection"]).help("2.8.13", "Counts the commands."),
-    command("docs", -2, DEFAULT, Group::Server)
+/// A subcommand that describes the commands of the table.
+const fn describes(name: &'static str) -> Command {
+    command(name, -2, DEFAULT, Group::Server)
         .categories(&["connection"])
         .tips(UNORDERED)
         .costs("O(N) in the number of commands")
+}
+
+const COMMAND: &[Command] = &[
+    command("count", 2, DEFAULT, Group::Server).categories(&["connection"]).help("2.8.13", "Counts the commands."),
+    describes("docs")
         .help("7.0.0", "Documents commands.")
         .takes_arguments(&[string("command-name").optional().multiple()]),
     command("getkeys", -4, DEFAULT, Group::Server)
@@ -84,25 +91,10 @@ const COMMAND: &[Command] = &[
         .help("7.0.0", "Returns the keys among a command's arguments, with their access flags.")
         .takes_arguments(&[string("command"), string("arg").optional().multiple()]),
     command("help", 2, DEFAULT, Group::Server).categories(&["connection"]).help("5.0.0", "Lists the subcommands."),
-    command("info", -2, DEFAULT, Group::Server)
-        .categories(&["connection"])
-        .tips(UNORDERED)
-        .costs("O(N) in the number of commands")
+    describes("info")
         .help("2.8.13", "Describes commands.")
         .takes_arguments(&[string("command-name").optional().multiple()]),
-    command("list", -2, DEFAULT, Group::Server)
-        .categories(&["connection"])
-        .tips(UNORDERED)
-        .costs("O(N) in the number of commands")
+    describes("list")
         .help("7.0.0", "Lists the names of the commands.")
-        .takes_arguments(&[one_of(
-            "filterby",
-            &[
-                string("module-name").after("MODULE"),
-                string("category").after("ACLCAT"),
-                pattern("pattern").after("PATTERN"),
-            ],
-        )
-        .after("FILTERBY")
-        .optional()]),
+        .takes_arguments(&[one_of("filterby", FILTERS).after("FILTERBY").optional()]),
 ];

@@ -1,36 +1,48 @@
 //! Command table rows for the set commands.
 
-use super::argument::{Argument, integer, key, string};
+use super::argument::{Argument, COUNT, CURSOR, KEY, MATCH, integer, key, string};
 use super::build::command;
+use super::collection::{KEY_AND_COUNT, counts, joins, on_members, pops, samples, scans};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::keys::{COUNT, CURSOR, MATCH};
+use super::place::Access;
 use super::{Command, Group, cost};
-use crate::command::types::set::algebra::{self, difference, intersection, union};
-use crate::command::types::{Evaluate, needs, random, set};
-use crate::domain::collection::AccessPattern;
+use crate::command::types::set::algebra::{self, difference, intersection, reply_with, store_result, union};
+use crate::command::types::{Evaluate, held, needs, random, set};
+use crate::domain::collection::{AccessPattern, Kind};
 use crate::resp::listed::Shape;
 
-const KEY: Argument = key("key");
+const SOURCES: &[Argument] = &[KEY.multiple()];
+const DESTINATION_AND_SOURCES: &[Argument] = &[key("destination"), KEY.of_second_keys().multiple()];
 
-/// A command that stores a combination of sets.
-const fn stores(name: &'static str, evaluate: Evaluate) -> Command {
-    command(name, -3, WRITE | DENYOOM, Group::Set).evaluates(evaluate).stores_in_first_key().emits(b's', name)
+/// A command that returns a combination of sets.
+const fn combines(name: &'static str, join: MultiKey, evaluate: Evaluate) -> Command {
+    joins(name, -2, READONLY, Group::Set, join)
+        .evaluates(evaluate)
+        .keys(-1, 1, &["RO", "access"])
+        .tips(&["nondeterministic_output_order"])
+        .takes_arguments(SOURCES)
 }
 
-/// A command that needs only the members that it names.
-const fn on_members(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> Command {
-    command(name, arity, flags, Group::Set).evaluates(evaluate).needs(|_| AccessPattern::Named).costs(cost::EACH)
+/// A command that stores a combination of sets. `access` applies to the destination.
+const fn stores(name: &'static str, join: MultiKey, access: Access, evaluate: Evaluate) -> Command {
+    joins(name, -3, WRITE | DENYOOM, Group::Set, join)
+        .evaluates(evaluate)
+        .stores_in_first_key()
+        .emits(b's', name)
+        .one_key(access)
+        .keys_from(2, -1, 1, &["RO", "access"])
+        .takes_arguments(DESTINATION_AND_SOURCES)
 }
 
 pub(super) const COMMANDS: &[Command] = &[
-    on_members("sadd", -3, WRITE | DENYOOM | FAST, set::sadd)
+    on_members("sadd", -3, WRITE | DENYOOM | FAST, Group::Set, set::sadd)
         .blind()
         .emits(b's', "sadd")
         .one_key(&["RW", "insert"])
         .help("1.0.0", "Adds members to a set and returns the number of new members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    on_members("srem", -3, WRITE | FAST, set::srem)
+    on_members("srem", -3, WRITE | FAST, Group::Set, |call, keys| held::remove(call, keys, Kind::Set))
         .emits_removal(b's', "srem")
         .one_key(&["RW", "delete"])
         .help("1.0.0", "Removes members from a set and returns the number removed.")
@@ -44,108 +56,51 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::ALL)
         .help("1.0.0", "Returns all members of a set.")
         .takes_arguments(&[KEY]),
-    command("scard", 2, READONLY | FAST, Group::Set)
-        .evaluates(set::scard)
-        .needs(|_| AccessPattern::Number)
-        .counts_omitted()
-        .one_key(&["RO"])
-        .help("1.0.0", "Counts the members of a set.")
-        .takes_arguments(&[KEY]),
-    on_members("sismember", 3, READONLY | FAST, set::sismember)
+    counts("scard", Group::Set, |_, keys| held::length(keys, Kind::Set)).help("1.0.0", "Counts the members of a set."),
+    on_members("sismember", 3, READONLY | FAST, Group::Set, set::sismember)
         .one_key(&["RO"])
         .help("1.0.0", "Checks whether a member belongs to a set.")
         .takes_arguments(&[KEY, string("member")]),
-    on_members("smismember", -3, READONLY | FAST, set::smismember)
+    on_members("smismember", -3, READONLY | FAST, Group::Set, set::smismember)
         .one_key(&["RO", "access"])
         .help("6.2.0", "Checks whether each of several members belongs to a set.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    on_members("smove", 4, WRITE | FAST, set::smove)
+    on_members("smove", 4, WRITE | FAST, Group::Set, set::smove)
         .multi_key(MultiKey::MovesMember)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .help("1.0.0", "Moves a member from one set to another, atomically.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys(), string("member")]),
-    command("spop", -2, WRITE | FAST, Group::Set)
+    pops("spop", Group::Set, random::spop)
         .random()
-        .evaluates(random::spop)
         .needs(needs::drawn)
         .emits_removal(b's', "spop")
-        .one_key(&["RW", "access", "delete"])
         .tips(&["nondeterministic_output"])
-        .costs(cost::EACH)
         .help(
             "1.0.0",
             "Removes and returns random members of a set. During a network partition, two nodes may return the \
              same member.",
-        )
-        .takes_arguments(&[KEY, integer("count").optional()]),
-    command("srandmember", -2, READONLY, Group::Set)
-        .random()
-        .evaluates(random::srandmember)
-        .needs(needs::sampled)
-        .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output"])
-        .costs(cost::EACH)
+        ),
+    samples("srandmember", Group::Set, random::srandmember)
         .help("1.0.0", "Returns random members of a set.")
-        .takes_arguments(&[KEY, integer("count").optional()]),
-    command("sinter", -2, READONLY, Group::Set)
-        .evaluates(|_, keys| algebra::reply_with(intersection, keys))
-        .multi_key(MultiKey::Intersection)
-        .keys(-1, 1, &["RO", "access"])
-        .tips(&["nondeterministic_output_order"])
-        .costs(cost::INTERSECTION)
-        .help("1.0.0", "Returns the intersection of sets.")
-        .takes_arguments(&[key("key").multiple()]),
-    command("sunion", -2, READONLY, Group::Set)
-        .evaluates(|_, keys| algebra::reply_with(union, keys))
-        .multi_key(MultiKey::Union)
-        .keys(-1, 1, &["RO", "access"])
-        .tips(&["nondeterministic_output_order"])
-        .costs(cost::ALL_KEYS)
-        .help("1.0.0", "Returns the union of sets.")
-        .takes_arguments(&[key("key").multiple()]),
-    command("sdiff", -2, READONLY, Group::Set)
-        .evaluates(|_, keys| algebra::reply_with(difference, keys))
-        .multi_key(MultiKey::Difference)
-        .keys(-1, 1, &["RO", "access"])
-        .tips(&["nondeterministic_output_order"])
-        .costs(cost::DIFFERENCE)
-        .help("1.0.0", "Returns the difference between the first set and the others.")
-        .takes_arguments(&[key("key").multiple()]),
-    stores("sinterstore", |_, keys| algebra::store_result(intersection, keys))
-        .multi_key(MultiKey::Intersection)
-        .one_key(&["RW", "update"])
-        .keys_from(2, -1, 1, &["RO", "access"])
-        .costs(cost::INTERSECTION)
-        .help("1.0.0", "Stores the intersection of sets in a key.")
-        .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
-    stores("sunionstore", |_, keys| algebra::store_result(union, keys))
-        .multi_key(MultiKey::Union)
-        .one_key(&["OW", "update"])
-        .keys_from(2, -1, 1, &["RO", "access"])
-        .costs(cost::ALL_KEYS)
-        .help("1.0.0", "Stores the union of sets in a key.")
-        .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
-    stores("sdiffstore", |_, keys| algebra::store_result(difference, keys))
-        .multi_key(MultiKey::Difference)
-        .one_key(&["OW", "update"])
-        .keys_from(2, -1, 1, &["RO", "access"])
-        .costs(cost::DIFFERENCE)
-        .help("1.0.0", "Stores the difference between the first set and the others in a key.")
-        .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
-    command("sintercard", -3, READONLY, Group::Set)
+        .takes_arguments(KEY_AND_COUNT),
+    combines("sinter", MultiKey::Intersection, |_, keys| reply_with(intersection, keys))
+        .help("1.0.0", "Returns the intersection of sets."),
+    combines("sunion", MultiKey::Union, |_, keys| reply_with(union, keys)).help("1.0.0", "Returns the union of sets."),
+    combines("sdiff", MultiKey::Difference, |_, keys| reply_with(difference, keys))
+        .help("1.0.0", "Returns the difference between the first set and the others."),
+    stores("sinterstore", MultiKey::Intersection, &["RW", "update"], |_, keys| store_result(intersection, keys))
+        .help("1.0.0", "Stores the intersection of sets in a key."),
+    stores("sunionstore", MultiKey::Union, &["OW", "update"], |_, keys| store_result(union, keys))
+        .help("1.0.0", "Stores the union of sets in a key."),
+    stores("sdiffstore", MultiKey::Difference, &["OW", "update"], |_, keys| store_result(difference, keys))
+        .help("1.0.0", "Stores the difference between the first set and the others in a key."),
+    joins("sintercard", -3, READONLY, Group::Set, MultiKey::Intersection)
         .evaluates(algebra::sintercard)
-        .multi_key(MultiKey::Intersection)
         .counted_keys(1, &["RO", "access"])
-        .costs(cost::INTERSECTION)
         .help("7.0.0", "Counts the members in the intersection of sets.")
-        .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),
-    command("sscan", -3, READONLY, Group::Set)
-        .evaluates(set::sscan)
-        .needs(needs::page)
-        .one_key(&["RO", "access"])
-        .tips(&["nondeterministic_output"])
-        .costs(cost::EACH)
+        .takes_arguments(&[integer("numkeys"), KEY.multiple(), integer("limit").after("LIMIT").optional()]),
+    scans("sscan", Group::Set, set::sscan)
         .help("2.8.0", "Iterates over the members of a set.")
         .takes_arguments(&[KEY, CURSOR, MATCH, COUNT]),
 ];

@@ -1,6 +1,6 @@
 //! Command table rows for `SORT` and `SORT_RO`.
 
-use super::argument::{Argument, block, integer, key, one_of, pattern, token};
+use super::argument::{Argument, KEY, block, integer, key, one_of, pattern, token};
 use super::build::command;
 use super::event::{Emits, Event};
 use super::flag::{DENYOOM, READONLY, WRITE};
@@ -9,7 +9,6 @@ use super::{Command, Group};
 use crate::command::types::sort;
 use bytes::Bytes;
 
-const KEY: Argument = key("key");
 const PATTERNS: &str = "For the optional BY/GET keyword. It is marked 'unknown' because the key names derive from the content of the key we sort";
 const ORDER: Argument = one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional();
 const LIMIT: Argument = block("offset_count", &[integer("offset"), integer("count")]).after("LIMIT").optional();

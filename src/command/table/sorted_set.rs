@@ -1,22 +1,22 @@
 //! Command table rows for the sorted set commands.
 
-use super::argument::{Argument, block, double, integer, key, one_of, string, token};
+use super::argument::{Argument, COUNT, CURSOR, KEY, MATCH, block, double, integer, key, one_of, string, token};
 use super::build::command;
+use super::collection::{counts, joins, on_members, pops, samples, scans};
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::keys::{COUNT, CURSOR, MATCH};
 use super::{Command, Group, cost};
 use crate::command::arguments::{has_option, is};
 use crate::command::types::many::Pop;
-use crate::command::types::sorted_set::algebra::{Join, Output, combine};
+use crate::command::types::sorted_set::algebra::Output::{Counted, Returned, Stored};
+use crate::command::types::sorted_set::algebra::{Join, combine};
 use crate::command::types::sorted_set::range::{self, By, Order};
-use crate::command::types::{Evaluate, needs, random, sorted_set};
-use crate::domain::collection::AccessPattern;
+use crate::command::types::{Evaluate, held, needs, random, sorted_set};
+use crate::domain::collection::{AccessPattern, Kind};
 use crate::resp::listed::Shape;
 use bytes::Bytes;
 
-const KEY: Argument = key("key");
 const WEIGHTS: Argument = integer("weight").after("WEIGHTS").optional().multiple();
 const AGGREGATE: Argument =
     one_of("aggregate", &[token("sum", "SUM"), token("min", "MIN"), token("max", "MAX"), token("count", "COUNT")])
@@ -26,15 +26,17 @@ const WITH_SCORES: Argument = token("withscores", "WITHSCORES").optional();
 const LIMIT: Argument = block("offset_count", &[integer("offset"), integer("count")]).after("LIMIT").optional();
 const SORT_BY: Argument = one_of("sortby", &[token("byscore", "BYSCORE"), token("bylex", "BYLEX")]).optional();
 const REVERSE: Argument = token("rev", "REV").optional();
+const STORE_ARGUMENTS: &[Argument] =
+    &[key("destination"), integer("numkeys"), KEY.of_second_keys().multiple(), WEIGHTS, AGGREGATE];
 
 /// A command that reads a combination of sorted sets.
-const fn combines(name: &'static str, evaluate: Evaluate) -> Command {
-    command(name, -3, READONLY, Group::SortedSet).evaluates(evaluate).counted_keys(1, &["RO", "access"])
+const fn combines(name: &'static str, join: MultiKey, evaluate: Evaluate) -> Command {
+    joins(name, -3, READONLY, Group::SortedSet, join).evaluates(evaluate).counted_keys(1, &["RO", "access"])
 }
 
 /// A command that stores a combination of sorted sets.
-const fn stores(name: &'static str, evaluate: Evaluate) -> Command {
-    command(name, -4, WRITE | DENYOOM, Group::SortedSet)
+const fn stores(name: &'static str, join: MultiKey, evaluate: Evaluate) -> Command {
+    joins(name, -4, WRITE | DENYOOM, Group::SortedSet, join)
         .evaluates(evaluate)
         .stores_in_first_key()
         .emits(b'z', name)
@@ -42,9 +44,18 @@ const fn stores(name: &'static str, evaluate: Evaluate) -> Command {
         .counted_keys(2, &["RO", "access"])
 }
 
-/// A command that reads one sorted set.
-const fn reads(name: &'static str, arity: i8, flags: u16, evaluate: Evaluate) -> Command {
-    command(name, arity, flags, Group::SortedSet).evaluates(evaluate).one_key(&["RO", "access"])
+/// A command that reads the scores of the members that it names.
+const fn reads_scores(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
+    on_members(name, arity, READONLY | FAST, Group::SortedSet, evaluate).one_key(&["RO", "access"])
+}
+
+/// A command that counts members by their ranks, without reading them.
+const fn reads_ranks(name: &'static str, arity: i8, evaluate: Evaluate) -> Command {
+    command(name, arity, READONLY | FAST, Group::SortedSet)
+        .evaluates(evaluate)
+        .counts_omitted()
+        .one_key(&["RO", "access"])
+        .costs(cost::RANK)
 }
 
 /// A command that returns the members in a range.
@@ -70,7 +81,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .signals()
         .blind_if(adds_blindly)
         .evaluates(sorted_set::add::zadd)
-        .needs(needs::named_with_scores)
+        .needs(|_| AccessPattern::Paired { is_second: true })
         .emits_as(Emits::Chosen(zadd_event))
         .one_key(&["RW", "update"])
         .costs(cost::EACH)
@@ -85,73 +96,49 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("zincrby", 4, WRITE | DENYOOM | FAST, Group::SortedSet)
         .evaluates(sorted_set::add::zincrby)
-        .needs(needs::named_with_scores)
+        .needs(|_| AccessPattern::Paired { is_second: true })
         .emits(b'z', "zincr")
         .one_key(&["RW", "access", "update"])
         .costs(cost::EACH)
         .help("1.2.0", "Increments the score of a member. Concurrent integer increments on different nodes all count.")
         .takes_arguments(&[KEY, integer("increment"), string("member")]),
-    command("zrem", -3, WRITE | FAST, Group::SortedSet)
-        .evaluates(sorted_set::zrem)
-        .needs(|_| AccessPattern::Named)
+    on_members("zrem", -3, WRITE | FAST, Group::SortedSet, |call, keys| held::remove(call, keys, Kind::SortedSet))
         .emits_removal(b'z', "zrem")
         .one_key(&["RW", "delete"])
-        .costs(cost::EACH)
         .help("1.2.0", "Removes members from a sorted set and returns the number removed.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    command("zcard", 2, READONLY | FAST, Group::SortedSet)
-        .evaluates(sorted_set::zcard)
-        .needs(|_| AccessPattern::Number)
-        .counts_omitted()
-        .one_key(&["RO"])
-        .help("1.2.0", "Counts the members of a sorted set.")
-        .takes_arguments(&[KEY]),
-    reads("zscore", 3, READONLY | FAST, sorted_set::zscore)
-        .needs(|_| AccessPattern::Named)
-        .costs(cost::EACH)
+    counts("zcard", Group::SortedSet, |_, keys| held::length(keys, Kind::SortedSet))
+        .help("1.2.0", "Counts the members of a sorted set."),
+    reads_scores("zscore", 3, sorted_set::zscore)
         .help("1.2.0", "Returns the score of a member.")
         .takes_arguments(&[KEY, string("member")]),
-    reads("zmscore", -3, READONLY | FAST, sorted_set::zmscore)
-        .needs(|_| AccessPattern::Named)
-        .costs(cost::EACH)
+    reads_scores("zmscore", -3, sorted_set::zmscore)
         .help("6.2.0", "Returns the scores of several members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    reads("zrank", -3, READONLY | FAST, sorted_set::zrank)
+    reads_ranks("zrank", -3, sorted_set::zrank)
         .needs(|_| AccessPattern::Place { is_reverse: false })
-        .counts_omitted()
-        .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by ascending score.")
         .takes_arguments(&[KEY, string("member"), token("withscore", "WITHSCORE").optional()]),
-    reads("zrevrank", -3, READONLY | FAST, sorted_set::zrevrank)
+    reads_ranks("zrevrank", -3, sorted_set::zrevrank)
         .needs(|_| AccessPattern::Place { is_reverse: true })
-        .counts_omitted()
-        .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by descending score.")
         .takes_arguments(&[KEY, string("member"), token("withscore", "WITHSCORE").optional()]),
-    command("zpopmin", -2, WRITE | FAST, Group::SortedSet)
-        .evaluates(sorted_set::pop::zpopmin)
+    pops("zpopmin", Group::SortedSet, sorted_set::pop::zpopmin)
         .needs(needs::least)
         .emits_removal(b'z', "zpopmin")
-        .one_key(&["RW", "access", "delete"])
-        .costs(cost::EACH)
         .help(
             "5.0.0",
             "Removes and returns the lowest-scoring members. During a network partition, two nodes may return the \
              same member.",
-        )
-        .takes_arguments(&[KEY, integer("count").optional()]),
-    command("zpopmax", -2, WRITE | FAST, Group::SortedSet)
-        .evaluates(sorted_set::pop::zpopmax)
+        ),
+    pops("zpopmax", Group::SortedSet, sorted_set::pop::zpopmax)
         .needs(needs::greatest)
         .emits_removal(b'z', "zpopmax")
-        .one_key(&["RW", "access", "delete"])
-        .costs(cost::EACH)
         .help(
             "5.0.0",
             "Removes and returns the highest-scoring members. During a network partition, two nodes may return \
              the same member.",
-        )
-        .takes_arguments(&[KEY, integer("count").optional()]),
+        ),
     command("zmpop", -4, WRITE, Group::SortedSet)
         .evaluates(sorted_set::pop::zmpop)
         .needs(needs::popped_of_first_sorted_set)
@@ -162,70 +149,37 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("7.0.0", "Removes and returns members from the first non-empty sorted set.")
         .takes_arguments(&[
             integer("numkeys"),
-            key("key").multiple(),
+            KEY.multiple(),
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
-            integer("count").after("COUNT").optional(),
+            COUNT,
         ]),
-    reads("zrandmember", -2, READONLY, random::zrandmember)
-        .random()
-        .needs(needs::sampled)
-        .tips(&["nondeterministic_output"])
-        .costs(cost::EACH)
+    samples("zrandmember", Group::SortedSet, random::zrandmember)
         .help("6.2.0", "Returns random members of a sorted set.")
         .takes_arguments(&[KEY, block("options", &[integer("count"), WITH_SCORES]).optional()]),
-    reads("zscan", -3, READONLY, sorted_set::zscan)
-        .needs(needs::page)
-        .tips(&["nondeterministic_output"])
-        .costs(cost::EACH)
+    scans("zscan", Group::SortedSet, sorted_set::zscan)
         .help("2.8.0", "Iterates over the members and scores of a sorted set.")
         .takes_arguments(&[KEY, CURSOR, MATCH, COUNT, token("noscores", "NOSCORES").optional()]),
-    combines("zunion", |call, keys| combine(call, keys, Join::Union, Output::Returned))
-        .multi_key(MultiKey::Union)
-        .costs(cost::ALL_KEYS)
+    combines("zunion", MultiKey::Union, |call, keys| combine(call, keys, Join::Union, Returned))
         .help("6.2.0", "Returns the union of sorted sets.")
-        .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
-    combines("zinter", |call, keys| combine(call, keys, Join::Intersection, Output::Returned))
-        .multi_key(MultiKey::Intersection)
-        .costs(cost::INTERSECTION)
+        .takes_arguments(&[integer("numkeys"), KEY.multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
+    combines("zinter", MultiKey::Intersection, |call, keys| combine(call, keys, Join::Intersection, Returned))
         .help("6.2.0", "Returns the intersection of sorted sets.")
-        .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
-    combines("zdiff", |call, keys| combine(call, keys, Join::Difference, Output::Returned))
-        .multi_key(MultiKey::Difference)
-        .costs(cost::DIFFERENCE)
+        .takes_arguments(&[integer("numkeys"), KEY.multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
+    combines("zdiff", MultiKey::Difference, |call, keys| combine(call, keys, Join::Difference, Returned))
         .help("6.2.0", "Returns the difference between the first sorted set and the others.")
-        .takes_arguments(&[integer("numkeys"), key("key").multiple(), WITH_SCORES]),
-    stores("zunionstore", |call, keys| combine(call, keys, Join::Union, Output::Stored))
-        .multi_key(MultiKey::Union)
-        .costs(cost::ALL_KEYS)
+        .takes_arguments(&[integer("numkeys"), KEY.multiple(), WITH_SCORES]),
+    stores("zunionstore", MultiKey::Union, |call, keys| combine(call, keys, Join::Union, Stored))
         .help("2.0.0", "Stores the union of sorted sets in a key.")
-        .takes_arguments(&[
-            key("destination"),
-            integer("numkeys"),
-            key("key").of_second_keys().multiple(),
-            WEIGHTS,
-            AGGREGATE,
-        ]),
-    stores("zinterstore", |call, keys| combine(call, keys, Join::Intersection, Output::Stored))
-        .multi_key(MultiKey::Intersection)
-        .costs(cost::INTERSECTION)
+        .takes_arguments(STORE_ARGUMENTS),
+    stores("zinterstore", MultiKey::Intersection, |call, keys| combine(call, keys, Join::Intersection, Stored))
         .help("2.0.0", "Stores the intersection of sorted sets in a key.")
-        .takes_arguments(&[
-            key("destination"),
-            integer("numkeys"),
-            key("key").of_second_keys().multiple(),
-            WEIGHTS,
-            AGGREGATE,
-        ]),
-    stores("zdiffstore", |call, keys| combine(call, keys, Join::Difference, Output::Stored))
-        .multi_key(MultiKey::Difference)
-        .costs(cost::DIFFERENCE)
+        .takes_arguments(STORE_ARGUMENTS),
+    stores("zdiffstore", MultiKey::Difference, |call, keys| combine(call, keys, Join::Difference, Stored))
         .help("6.2.0", "Stores the difference between the first sorted set and the others in a key.")
-        .takes_arguments(&[key("destination"), integer("numkeys"), key("key").of_second_keys().multiple()]),
-    combines("zintercard", |call, keys| combine(call, keys, Join::Intersection, Output::Counted))
-        .multi_key(MultiKey::Intersection)
-        .costs(cost::INTERSECTION)
+        .takes_arguments(&[key("destination"), integer("numkeys"), KEY.of_second_keys().multiple()]),
+    combines("zintercard", MultiKey::Intersection, |call, keys| combine(call, keys, Join::Intersection, Counted))
         .help("7.0.0", "Counts the members in the intersection of sorted sets.")
-        .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),
+        .takes_arguments(&[integer("numkeys"), KEY.multiple(), integer("limit").after("LIMIT").optional()]),
     reads_range("zrange", |call, keys| range::read(call, keys, Order::Chosen))
         .needs(|arguments| range::needs(arguments, Order::Chosen))
         .help("1.2.0", "Returns the members in a rank, score or lexicographical range.")
@@ -273,20 +227,12 @@ pub(super) const COMMANDS: &[Command] = &[
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments")
         .help("2.8.9", "Returns the members in a lexicographical range, in reverse order. All scores must be equal.")
         .takes_arguments(&[KEY, string("max"), string("min"), LIMIT]),
-    command("zcount", 4, READONLY | FAST, Group::SortedSet)
-        .evaluates(range::zcount)
+    reads_ranks("zcount", 4, range::zcount)
         .needs(|arguments| needs::count_in_range(arguments, By::Score))
-        .counts_omitted()
-        .one_key(&["RO", "access"])
-        .costs(cost::RANK)
         .help("2.0.0", "Counts the members in a score range.")
         .takes_arguments(&[KEY, double("min"), double("max")]),
-    command("zlexcount", 4, READONLY | FAST, Group::SortedSet)
-        .evaluates(range::zlexcount)
+    reads_ranks("zlexcount", 4, range::zlexcount)
         .needs(|arguments| needs::count_in_range(arguments, By::Name))
-        .counts_omitted()
-        .one_key(&["RO", "access"])
-        .costs(cost::RANK)
         .help("2.8.9", "Counts the members in a lexicographical range. All scores must be equal.")
         .takes_arguments(&[KEY, string("min"), string("max")]),
     removes_range("zremrangebyrank", |call, keys| range::remove(call, keys, By::Rank))

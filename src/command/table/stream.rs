@@ -1,18 +1,16 @@
 //! Command table rows for the stream commands.
 
-use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
+use super::argument::{Argument, COUNT, KEY, block, integer, one_of, string, token, unix_time};
 use super::build::{command, container};
 use super::flag::{DENYOOM, FAST, LOADING, READONLY, STALE, WRITE};
-use super::place::Find;
+use super::place::{Access, Find};
 use super::{Command, Group, cost};
 use crate::command::types::blocking;
 use crate::command::types::stream::layout::EvaluateStream;
 use crate::command::types::stream::{delete, entries, groups, idempotency, info, pending, read, redelivery};
 
-const KEY: Argument = key("key");
 const GROUP: Argument = string("group");
 const CONSUMER: Argument = string("consumer");
-const COUNT: Argument = integer("count").after("COUNT").optional();
 const BLOCK: Argument = integer("milliseconds").after("BLOCK").optional();
 const JUSTID: Argument = token("justid", "JUSTID").optional();
 const STREAMS: Argument = block("streams", &[KEY.multiple(), string("id").multiple()]).after("STREAMS");
@@ -29,18 +27,13 @@ const IDMP: Argument = block("idmp", &[string("pid"), string("iid")]).after("IDM
 const EACH_ENTRY: &str = "O(log N) for each entry that is added, removed or returned";
 const VARIES: &[&str] = &["nondeterministic_output"];
 
-/// A command that changes one stream.
-const fn updates(name: &'static str, arity: i8, flags: u16, evaluate: EvaluateStream) -> Command {
-    command(name, arity, flags, Group::Stream).evaluates_stream(evaluate).one_key(&["RW", "update"])
-}
-
-/// A command that removes entries of one stream, or their deliveries.
-const fn deletes(name: &'static str, arity: i8, flags: u16, evaluate: EvaluateStream) -> Command {
-    command(name, arity, flags, Group::Stream).evaluates_stream(evaluate).one_key(&["RW", "delete"])
+/// A command on one stream, which is its first argument.
+const fn on_stream(name: &'static str, arity: i8, flags: u16, access: Access, evaluate: EvaluateStream) -> Command {
+    command(name, arity, flags, Group::Stream).evaluates_stream(evaluate).one_key(access)
 }
 
 pub(super) const COMMANDS: &[Command] = &[
-    updates("xadd", -5, WRITE | DENYOOM | FAST, entries::xadd)
+    on_stream("xadd", -5, WRITE | DENYOOM | FAST, &["RW", "update"], entries::xadd)
         .signals()
         .note("UPDATE instead of INSERT because of the optional trimming feature")
         .tips(VARIES)
@@ -55,34 +48,28 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("id-selector", &[token("auto-id", "*"), string("id")]),
             block("data", &[string("field"), string("value")]).multiple(),
         ]),
-    command("xlen", 2, READONLY | FAST, Group::Stream)
-        .evaluates_stream(entries::xlen)
-        .one_key(&["RO"])
+    on_stream("xlen", 2, READONLY | FAST, &["RO"], entries::xlen)
         .costs(cost::RANK)
         .help("5.0.0", "Counts the entries of a stream.")
         .takes_arguments(&[KEY]),
-    command("xrange", -4, READONLY, Group::Stream)
-        .evaluates_stream(entries::xrange)
-        .one_key(&["RO", "access"])
+    on_stream("xrange", -4, READONLY, &["RO", "access"], entries::xrange)
         .costs(cost::RANGE)
         .help("5.0.0", "Returns the entries between two IDs.")
         .takes_arguments(&[KEY, string("start"), string("end"), COUNT]),
-    command("xrevrange", -4, READONLY, Group::Stream)
-        .evaluates_stream(entries::xrevrange)
-        .one_key(&["RO", "access"])
+    on_stream("xrevrange", -4, READONLY, &["RO", "access"], entries::xrevrange)
         .costs(cost::RANGE)
         .help("5.0.0", "Returns the entries between two IDs, newest first.")
         .takes_arguments(&[KEY, string("end"), string("start"), COUNT]),
-    deletes("xdel", -3, WRITE | FAST, delete::xdel)
+    on_stream("xdel", -3, WRITE | FAST, &["RW", "delete"], delete::xdel)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Deletes entries and returns the number deleted.")
         .takes_arguments(&[KEY, string("id").multiple()]),
-    deletes("xtrim", -4, WRITE, entries::xtrim)
+    on_stream("xtrim", -4, WRITE, &["RW", "delete"], entries::xtrim)
         .tips(VARIES)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Removes the oldest entries of a stream and returns the number removed.")
         .takes_arguments(&[KEY, block("trim", &[STRATEGY, OPERATOR, string("threshold"), LIMIT, POLICY])]),
-    updates("xsetid", -3, WRITE | DENYOOM | FAST, entries::xsetid)
+    on_stream("xsetid", -3, WRITE | DENYOOM | FAST, &["RW", "update"], entries::xsetid)
         .costs(cost::RANK)
         .help("5.0.0", "Sets the last ID and the counters of a stream.")
         .takes_arguments(&[
@@ -112,18 +99,16 @@ pub(super) const COMMANDS: &[Command] = &[
             token("noack", "NOACK").optional(),
             STREAMS,
         ]),
-    updates("xack", -4, WRITE | FAST, pending::xack)
+    on_stream("xack", -4, WRITE | FAST, &["RW", "update"], pending::xack)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Acknowledges pending entries and returns the number acknowledged.")
         .takes_arguments(&[KEY, GROUP, string("id").multiple()]),
-    command("xpending", -3, READONLY, Group::Stream)
-        .evaluates_stream(pending::xpending)
-        .one_key(&["RO", "access"])
+    on_stream("xpending", -3, READONLY, &["RO", "access"], pending::xpending)
         .tips(VARIES)
         .costs("O(log N) for each consumer or pending entry that is examined")
         .help("5.0.0", "Summarizes or lists the pending entries of a group.")
         .takes_arguments(&[KEY, GROUP, block("filters", PENDING_FILTERS).optional()]),
-    updates("xclaim", -6, WRITE | FAST, pending::xclaim)
+    on_stream("xclaim", -6, WRITE | FAST, &["RW", "update"], pending::xclaim)
         .tips(VARIES)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Transfers pending entries to a consumer.")
@@ -140,22 +125,20 @@ pub(super) const COMMANDS: &[Command] = &[
             JUSTID,
             string("lastid").after("LASTID").optional(),
         ]),
-    deletes("xautoclaim", -6, WRITE | FAST, pending::xautoclaim)
+    on_stream("xautoclaim", -6, WRITE | FAST, &["RW", "delete"], pending::xautoclaim)
         .tips(VARIES)
         .costs("O(log N) for each pending entry that is examined")
         .help("6.2.0", "Finds idle pending entries and transfers them to a consumer.")
         .takes_arguments(&[KEY, GROUP, CONSUMER, string("min-idle-time"), string("start"), COUNT, JUSTID]),
-    deletes("xdelex", -5, WRITE | FAST, delete::xdelex)
+    on_stream("xdelex", -5, WRITE | FAST, &["RW", "delete"], delete::xdelex)
         .costs("O(log N) for each ID, and with DELREF or ACKED for each group")
         .help("8.2.0", "Deletes entries, with a policy for those that a group has not acknowledged.")
         .takes_arguments(&[KEY, POLICY, IDS]),
-    command("xackdel", -6, WRITE | FAST, Group::Stream)
-        .evaluates_stream(delete::xackdel)
-        .one_key(&["RW", "update", "delete"])
+    on_stream("xackdel", -6, WRITE | FAST, &["RW", "update", "delete"], delete::xackdel)
         .costs("O(log N) for each ID, and with DELREF or ACKED for each group")
         .help("8.2.0", "Acknowledges pending entries and deletes them.")
         .takes_arguments(&[KEY, GROUP, POLICY, IDS]),
-    updates("xnack", -7, WRITE | FAST, redelivery::xnack)
+    on_stream("xnack", -7, WRITE | FAST, &["RW", "update"], redelivery::xnack)
         .costs("O(log N) for each ID")
         .help("8.8.0", "Releases pending entries, so that any consumer can claim them at once.")
         .takes_arguments(&[
@@ -166,7 +149,7 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("count").after("RETRYCOUNT").optional(),
             token("force", "FORCE").optional(),
         ]),
-    updates("xcfgset", -2, WRITE | FAST, idempotency::xcfgset)
+    on_stream("xcfgset", -2, WRITE | FAST, &["RW", "update"], idempotency::xcfgset)
         .costs("O(log N) for each idempotent ID that is removed")
         .help("8.6.0", "Sets how many idempotent IDs a stream remembers, and for how long.")
         .takes_arguments(&[
@@ -174,7 +157,7 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("idmp-duration").after("IDMP-DURATION").optional(),
             integer("idmp-maxsize").after("IDMP-MAXSIZE").optional(),
         ]),
-    updates("xidmprecord", 5, WRITE | DENYOOM | FAST, idempotency::xidmprecord)
+    on_stream("xidmprecord", 5, WRITE | DENYOOM | FAST, &["RW", "update"], idempotency::xidmprecord)
         .costs(cost::RANK)
         .help("8.6.2", "Gives an existing entry an idempotent ID.")
         .takes_arguments(&[KEY, string("pid"), string("iid"), string("stream-id")]),
@@ -190,60 +173,49 @@ const PENDING_FILTERS: &[Argument] = &[
     CONSUMER.optional(),
 ];
 
+/// A subcommand of `XGROUP` or `XINFO`.
+const fn subcommand(name: &'static str, arity: i8, flags: u16, access: Access, evaluate: EvaluateStream) -> Command {
+    command(name, arity, flags, Group::Stream).evaluates_stream(evaluate).keys_from(2, 2, 1, access)
+}
+
 const HELP: Command = command("help", 2, LOADING | STALE, Group::Stream).help("5.0.0", "Lists the subcommands.");
 
 const XGROUP: &[Command] = &[
-    command("create", -5, WRITE | DENYOOM, Group::Stream)
-        .evaluates_stream(groups::create)
-        .keys_from(2, 2, 1, &["RW", "insert"])
+    subcommand("create", -5, WRITE | DENYOOM, &["RW", "insert"], groups::create)
         .costs(cost::RANK)
         .help("5.0.0", "Creates a consumer group.")
         .takes_arguments(&[KEY, GROUP, GROUP_ID, token("mkstream", "MKSTREAM").optional(), ENTRIES_READ]),
-    command("createconsumer", 5, WRITE | DENYOOM, Group::Stream)
-        .evaluates_stream(groups::create_consumer)
-        .keys_from(2, 2, 1, &["RW", "insert"])
+    subcommand("createconsumer", 5, WRITE | DENYOOM, &["RW", "insert"], groups::create_consumer)
         .costs(cost::RANK)
         .help("6.2.0", "Creates a consumer in a group.")
         .takes_arguments(&[KEY, GROUP, CONSUMER]),
-    command("delconsumer", 5, WRITE, Group::Stream)
-        .evaluates_stream(groups::delete_consumer)
-        .keys_from(2, 2, 1, &["RW", "delete"])
+    subcommand("delconsumer", 5, WRITE, &["RW", "delete"], groups::delete_consumer)
         .costs("O(log N) for each of its pending entries")
         .help("5.0.0", "Removes a consumer and returns the number of entries that it had pending.")
         .takes_arguments(&[KEY, GROUP, CONSUMER]),
-    command("destroy", 4, WRITE, Group::Stream)
-        .evaluates_stream(groups::destroy)
-        .keys_from(2, 2, 1, &["RW", "delete"])
+    subcommand("destroy", 4, WRITE, &["RW", "delete"], groups::destroy)
         .costs("O(log N) for each of its consumers and pending entries")
         .help("5.0.0", "Removes a consumer group.")
         .takes_arguments(&[KEY, GROUP]),
     HELP,
-    command("setid", -5, WRITE, Group::Stream)
-        .evaluates_stream(groups::set_id)
-        .keys_from(2, 2, 1, &["RW", "update"])
+    subcommand("setid", -5, WRITE, &["RW", "update"], groups::set_id)
         .costs(cost::RANK)
         .help("5.0.0", "Sets the last delivered ID of a group.")
         .takes_arguments(&[KEY, GROUP, GROUP_ID, ENTRIES_READ]),
 ];
 
 const XINFO: &[Command] = &[
-    command("consumers", 4, READONLY, Group::Stream)
-        .evaluates_stream(info::consumers)
-        .keys_from(2, 2, 1, &["RO", "access"])
+    subcommand("consumers", 4, READONLY, &["RO", "access"], info::consumers)
         .tips(VARIES)
         .costs("O(log N) for each consumer")
         .help("5.0.0", "Lists the consumers of a group.")
         .takes_arguments(&[KEY, GROUP]),
-    command("groups", 3, READONLY, Group::Stream)
-        .evaluates_stream(info::groups)
-        .keys_from(2, 2, 1, &["RO", "access"])
+    subcommand("groups", 3, READONLY, &["RO", "access"], info::groups)
         .costs("O(log N) for each group")
         .help("5.0.0", "Lists the consumer groups of a stream.")
         .takes_arguments(&[KEY]),
     HELP,
-    command("stream", -3, READONLY, Group::Stream)
-        .evaluates_stream(info::stream)
-        .keys_from(2, 2, 1, &["RO", "access"])
+    subcommand("stream", -3, READONLY, &["RO", "access"], info::stream)
         .costs("O(log N) for each idempotent producer")
         .help("5.0.0", "Describes a stream.")
         .takes_arguments(&[KEY, block("full-block", &[token("full", "FULL"), COUNT]).optional()]),

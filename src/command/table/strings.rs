@@ -1,6 +1,6 @@
 //! Command table rows for the string commands, including those for counters and substrings.
 
-use super::argument::{Argument, block, double, integer, key, one_of, string, token, unix_time};
+use super::argument::{Argument, KEY, block, double, integer, key, one_of, string, token, unix_time};
 use super::build::command;
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
@@ -14,7 +14,6 @@ use crate::command::types::string::{increx, updates};
 use bytes::Bytes;
 use std::ops::Range;
 
-const KEY: Argument = key("key");
 const VALUE: Argument = string("value");
 const CONDITIONS: &[Argument] = &[
     token("nx", "NX"),
@@ -109,7 +108,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .tips(&["request_policy:multi_shard"])
         .costs("O(N) in the number of keys")
         .help("1.0.0", "Returns the values of several keys.")
-        .takes_arguments(&[key("key").multiple()]),
+        .takes_arguments(&[KEY.multiple()]),
     command("mset", -3, WRITE | DENYOOM, Group::String)
         .blind()
         .multi_key(MultiKey::OneRound)

@@ -1,6 +1,6 @@
 //! The hash commands. A hash maps fields to values.
 
-use super::held::{bulks, change, field_deadline, members, number, remove, scan};
+use super::held::{bulks, change, field_deadline, members, number, scan};
 use super::names::{Lookup, Names};
 use super::{Call, Effect};
 use crate::command::arguments::{integer, wrong_number_of_arguments};
@@ -86,11 +86,6 @@ pub fn hvals(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(Reply::Array(bulks(members(keys, 0, HASH)?.iter().map(|member| &member.value))))
 }
 
-/// `HLEN key`: how many fields there are.
-pub fn hlen(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(number(members(keys, 0, HASH)?.len()))
-}
-
 /// `HEXISTS key field`: 1 or 0.
 pub fn hexists(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(number(value(call, keys)?.iter().count()))
@@ -99,11 +94,6 @@ pub fn hexists(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 /// `HSTRLEN key field`: the length of the value in bytes, or 0 if the field does not exist.
 pub fn hstrlen(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(number(value(call, keys)?.map_or(0, Bytes::len)))
-}
-
-/// `HDEL key field [field …]`: returns the number of fields removed.
-pub fn hdel(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    remove(call, keys, HASH)
 }
 
 /// `HINCRBY key field increment`: returns the new value. Concurrent increments on different nodes all count.

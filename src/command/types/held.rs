@@ -76,7 +76,12 @@ pub fn store_at(place: usize, kind: Kind, members: Vec<Member>) -> Result<Effect
     Ok(Effect { reply, writes: vec![(place, Write::Replace(held))] })
 }
 
-/// `HDEL`, `SREM` and `ZREM`: removes the members named after the key, and returns the number removed.
+/// `HLEN`, `SCARD`, `ZCARD` and `LLEN key`: returns the number of members.
+pub fn length(keys: &[Held], kind: Kind) -> Result<Effect, Reply> {
+    Effect::reply(number(members(keys, 0, kind)?.len()))
+}
+
+/// `HDEL`, `SREM` and `ZREM key member [member …]`: removes the members, and returns the number removed.
 pub fn remove(call: &Call<'_>, keys: &[Held], kind: Kind) -> Result<Effect, Reply> {
     let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, kind)?, names.len());

@@ -48,32 +48,15 @@ pub fn values<'a>(elements: impl IntoIterator<Item = &'a Member>) -> Vec<Reply> 
     bulks(elements.into_iter().map(|element| &element.value))
 }
 
-/// `LPUSH key element [element …]`: returns the new length. The last element named becomes the first.
-pub fn lpush(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    push(call, keys, End::Head, true)
-}
-
-/// `RPUSH key element [element …]`: returns the new length.
-pub fn rpush(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    push(call, keys, End::Tail, true)
-}
-
-/// `LPUSHX key element [element …]`: like `LPUSH`, but returns 0 if the list does not exist.
-pub fn lpushx(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    push(call, keys, End::Head, false)
-}
-
-/// `RPUSHX key element [element …]`: like `RPUSH`, but returns 0 if the list does not exist.
-pub fn rpushx(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    push(call, keys, End::Tail, false)
-}
-
-fn push(call: &Call<'_>, keys: &[Held], end: End, creates: bool) -> Result<Effect, Reply> {
+/// `LPUSH` and `RPUSH key element [element …]`: pushes the elements one by one, and returns the new length.
+pub fn push(call: &Call<'_>, keys: &[Held], end: End) -> Result<Effect, Reply> {
     let (list, new) = (members(keys, 0, LIST)?, &call.arguments[2..]);
-    if list.is_empty() && !creates {
-        return Effect::reply(Reply::Integer(0));
-    }
     change(number(list.len() + new.len()), LIST, new.iter().cloned().map(|element| end.push(element)).collect())
+}
+
+/// `LPUSHX` and `RPUSHX key element [element …]`: like [`push`], but returns 0 if the list does not exist.
+pub fn push_if_exists(call: &Call<'_>, keys: &[Held], end: End) -> Result<Effect, Reply> {
+    if members(keys, 0, LIST)?.is_empty() { Effect::reply(Reply::Integer(0)) } else { push(call, keys, end) }
 }
 
 /// `LPOP key [count]`: removes and returns the first element, or the first `count` elements.
@@ -101,11 +84,6 @@ fn pop(call: &Call<'_>, keys: &[Held], end: End, command: &str) -> Result<Effect
         Some(_) => Reply::Array(replies),
     };
     change(reply, LIST, removals(taken))
-}
-
-/// `LLEN key`: how many elements there are.
-pub fn llen(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(number(members(keys, 0, LIST)?.len()))
 }
 
 /// `LRANGE key start stop`: the elements between two indexes, both included.

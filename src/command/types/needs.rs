@@ -25,16 +25,6 @@ const PAGE_MEMBERS: usize = 10;
 /// Derives a request's access pattern from its arguments.
 pub type FindAccessPattern = fn(&[Bytes]) -> AccessPattern;
 
-/// The members named in field-value pairs.
-pub fn named_with_values(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Paired { is_second: false }
-}
-
-/// The members named in score-member pairs.
-pub fn named_with_scores(_arguments: &[Bytes]) -> AccessPattern {
-    AccessPattern::Paired { is_second: true }
-}
-
 /// Only the existence and type of the collection.
 pub fn existence(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::First(1)

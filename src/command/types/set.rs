@@ -2,7 +2,7 @@
 
 pub mod algebra;
 
-use super::held::{bulks, change, members, number, remove, scan};
+use super::held::{bulks, change, members, number, scan};
 use super::names::{Lookup, Names};
 use super::{Call, Effect};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
@@ -28,19 +28,9 @@ pub fn sadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     change(number(changes.len()), SET, changes)
 }
 
-/// `SREM key member [member …]`: returns the number of members removed.
-pub fn srem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    remove(call, keys, SET)
-}
-
 /// `SMEMBERS key`: all members.
 pub fn smembers(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(Reply::Set(bulks(members(keys, 0, SET)?.iter().map(|member| &member.name))))
-}
-
-/// `SCARD key`: how many members there are.
-pub fn scard(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(number(members(keys, 0, SET)?.len()))
 }
 
 /// `SISMEMBER key member`: 1 or 0.

@@ -5,7 +5,7 @@ pub mod algebra;
 pub mod pop;
 pub mod range;
 
-use super::held::{Scored, bulks, members, number, pairs, remove, scan};
+use super::held::{Scored, bulks, members, number, pairs, scan};
 use super::names::Lookup;
 use super::{Call, Effect};
 use crate::command::arguments::{is, syntax_error, wrong_number_of_arguments};
@@ -61,16 +61,6 @@ fn members_reply(members: &[Scored<'_>], with_scores: bool, nests: bool) -> Repl
 
 fn removals(members: &[Scored<'_>]) -> Vec<Change> {
     members.iter().map(|member| Change::Remove(member.name.clone())).collect()
-}
-
-/// `ZREM key member [member …]`: returns the number of members removed.
-pub fn zrem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    remove(call, keys, SORTED_SET)
-}
-
-/// `ZCARD key`: how many members there are.
-pub fn zcard(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(number(members(keys, 0, SORTED_SET)?.len()))
 }
 
 /// `ZSCORE key member`: the score, or nil.
