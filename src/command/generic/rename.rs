@@ -20,7 +20,7 @@ use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, Write};
 use crate::domain::object::Object;
 use crate::domain::object::watch_version::WatchVersion;
-use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{Basis, Edit, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -28,32 +28,32 @@ use std::collections::BTreeSet;
 
 /// `RENAME key newkey`
 pub fn rename(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
-    let answers = Answers { missing: Reply::error("ERR no such key"), done: Reply::Ok };
-    within(context, arguments, Transfer { moves: true, replaces: true, answers })
+    within(context, arguments, true, Reply::Ok)
 }
 
 /// `RENAMENX key newkey`: 1, or 0 when the new key has a value.
 pub fn renamenx(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
-    let answers = Answers { missing: Reply::error("ERR no such key"), done: Reply::Integer(1) };
-    within(context, arguments, Transfer { moves: true, replaces: false, answers })
+    within(context, arguments, false, Reply::Integer(1))
 }
 
 /// `COPY source destination [DB index] [REPLACE]`: 1, or 0 if the source is missing, or if the destination exists and
 /// `REPLACE` is not given.
 pub fn copy(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let options = CopyOptions::read(&arguments[3..], context.session.database)?;
-    let transfer = Transfer { moves: false, replaces: options.replaces, answers: Answers::count() };
+    let transfer =
+        Transfer { moves: false, replaces: options.replaces, missing: Reply::Integer(0), done: Reply::Integer(1) };
     transfer.across(context, &arguments[1], &arguments[2], options.database)
 }
 
 /// `MOVE key index`: 1, or 0 if the source is missing or the destination exists.
 pub fn move_to(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
-    let transfer = Transfer { moves: true, replaces: false, answers: Answers::count() };
+    let transfer = Transfer { moves: true, replaces: false, missing: Reply::Integer(0), done: Reply::Integer(1) };
     transfer.across(context, &arguments[1], &arguments[1], database(&arguments[2])?)
 }
 
 /// RENAME and RENAMENX. Renaming a key to itself only checks that it exists.
-fn within(context: &mut CommandContext, arguments: &[Bytes], transfer: Transfer) -> Result<Step, Reply> {
+fn within(context: &mut CommandContext, arguments: &[Bytes], replaces: bool, done: Reply) -> Result<Step, Reply> {
+    let transfer = Transfer { moves: true, replaces, missing: Reply::error("ERR no such key"), done };
     let from = Target::named(context, &arguments[1])?;
     let to = Target::named(context, &arguments[2])?;
     Ok(if from.key() == to.key() { transfer.onto_itself(from) } else { transfer.begin(from, to) })
@@ -89,22 +89,10 @@ struct Transfer {
     moves: bool,
     /// Whether an existing destination is overwritten. If it is not, the command returns 0.
     replaces: bool,
-    answers: Answers,
-}
-
-/// A command's replies.
-#[derive(Clone, Debug)]
-struct Answers {
     /// The reply if the source is missing.
     missing: Reply,
     /// The reply on success.
     done: Reply,
-}
-
-impl Answers {
-    fn count() -> Answers {
-        Answers { missing: Reply::Integer(0), done: Reply::Integer(1) }
-    }
 }
 
 impl Transfer {
@@ -120,8 +108,8 @@ impl Transfer {
     fn onto_itself(self, key: Target) -> Step {
         key.get_string(move |object, now_ms| {
             Ok(Step::Reply(match object.shown(now_ms) {
-                None => self.answers.missing,
-                Some(_) if self.replaces => self.answers.done,
+                None => self.missing,
+                Some(_) if self.replaces => self.done,
                 Some(_) => Reply::Integer(0),
             }))
         })
@@ -135,40 +123,38 @@ impl Transfer {
             let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
             or_reply(objects.and_then(|mut objects| {
                 let (Some(new), Some(old)) = (objects.pop(), objects.pop()) else { return Err(failure::out_of_step()) };
-                let Some(carried) = Carried::of(&old, now_ms) else { return Err(self.answers.missing) };
+                let Some((first, others)) = writes_of_copy(&old, &to, !self.replaces, now_ms) else {
+                    return Err(self.missing);
+                };
                 if !self.replaces && new.shown(now_ms).is_some() {
                     return Err(Reply::Integer(0));
                 }
-                let way =
-                    ActiveTransfer { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done };
-                let removal = way.removal(&old, now_ms);
-                Ok(way.carry(carried, removal))
+                let removal = self.moves.then(|| removal_if_unchanged(from, &old, now_ms));
+                Ok(Ending { removal, done: self.done }.after_writes(first, others))
             }))
         };
         Step::Ask(reads, Then::With(Box::new(then)))
     }
 }
 
-/// The value that is copied.
-enum Carried {
-    /// The string siblings, each with its expiry: the oldest one, and then the others ordered by dot.
-    Strings { oldest: (Bytes, Option<u64>), others: Vec<(Bytes, Option<u64>)> },
-    /// A collection, its expiry, and the changes that restore [per-sibling field deadlines](hash_deadlines).
-    Collection(Collection, Option<u64>, Vec<Change>),
-}
-
-impl Carried {
-    /// Extracts a key's live value, if it has one.
-    fn of(object: &Object, now_ms: u64) -> Option<Carried> {
-        if let Some(kind) = object.shown(now_ms)?.kind() {
-            let members = object.all_members(kind, now_ms);
-            let (deadlines, changes) =
-                if kind == Kind::Hash { hash_deadlines(object, now_ms) } else { Default::default() };
-            return Some(Carried::Collection(Collection { kind, members, deadlines }, object.expiry(now_ms), changes));
-        }
-        let mut values = object.shown_siblings(now_ms).map(|(sibling, value)| (value, sibling.expiry.1));
-        Some(Carried::Strings { oldest: values.next()?, others: values.collect() })
+/// The writes that copy a key's live value, if it has one. The first replaces the new key's values with the oldest string
+/// or the collection. The others add the later strings as siblings, or restore [field deadlines](hash_deadlines).
+fn writes_of_copy(old: &Object, to: &Target, if_absent: bool, now_ms: u64) -> Option<(Operation, Operations)> {
+    let write = |kind| to.clone().operation(kind);
+    let Some(kind) = old.shown(now_ms)?.kind() else {
+        let mut values = old.shown_siblings(now_ms).map(|(sibling, value)| (value, sibling.expiry.1));
+        let (oldest, expiry) = values.next()?;
+        let others = values.map(|(value, expiry)| write(put(Some(value), expiry, Basis::Nothing))).collect();
+        return Some((write(put(Some(oldest), expiry, Basis::Local)), others));
+    };
+    let (deadlines, changes) = if kind == Kind::Hash { hash_deadlines(old, now_ms) } else { Default::default() };
+    let collection = Collection { kind, members: old.all_members(kind, now_ms), deadlines };
+    let mut others = Operations::new();
+    if !changes.is_empty() {
+        let writes = vec![Write::Change(Kind::Hash, changes)];
+        others.push(write(Edit::kind(Work::Write { writes, expiry: None, if_absent: false })));
     }
+    Some((write(put_held(Held::Collection(collection), old.expiry(now_ms), if_absent)), others))
 }
 
 /// Splits a hash's field deadlines into two groups, because a [`Collection`] holds only one deadline per field. Returns
@@ -191,70 +177,34 @@ fn hash_deadlines(object: &Object, now_ms: u64) -> (FieldDeadlines, Vec<Change>)
     (agreed, changes)
 }
 
-struct ActiveTransfer {
-    from: Target,
-    to: Target,
-    moves: bool,
-    replaces: bool,
+/// The operation that deletes the old key unless it has changed since the read.
+fn removal_if_unchanged(from: Target, old: &Object, now_ms: u64) -> Operation {
+    let seen = Some(WatchVersion::of_live(from.key(), old, now_ms));
+    from.operation(OperationKind::Edit(Box::new(Edit { work: Work::deletion(), seen, is_atomic: false })))
+}
+
+/// What a transfer does once the new key is written.
+struct Ending {
+    /// The deletion of the old key; `None` if the key is only copied.
+    removal: Option<Operation>,
     done: Reply,
 }
 
-impl ActiveTransfer {
-    /// The operation that deletes the old key unless it has changed since the read; `None` if the key is only copied.
-    fn removal(&self, old: &Object, now_ms: u64) -> Option<OperationKind> {
-        self.moves.then(|| {
-            let seen = Some(WatchVersion::of_live(self.from.key(), old, now_ms));
-            OperationKind::Edit(Box::new(Edit { work: Work::deletion(), seen, is_atomic: false }))
-        })
-    }
-
-    /// Replaces the new key's values with the oldest value, and then adds the others as siblings.
-    fn carry(self, carried: Carried, removal: Option<OperationKind>) -> Step {
-        let (oldest, others) = match carried {
-            Carried::Strings { oldest, others } => (oldest, others),
-            Carried::Collection(collection, expiry, changes) => {
-                return self.write_collection(collection, expiry, changes, removal);
-            }
-        };
-        let (value, expiry) = oldest;
-        let first = self.to.clone().operation(put(Some(value), expiry, Basis::Local));
-        let beside = |(value, expiry)| self.to.clone().operation(put(Some(value), expiry, Basis::Nothing));
-        let others: Operations = others.into_iter().map(beside).collect();
+impl Ending {
+    /// Runs the [writes of a copy](writes_of_copy) in order, and then ends the transfer.
+    fn after_writes(self, first: Operation, others: Operations) -> Step {
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Written(_)) if others.is_empty() => self.clear(removal),
-            Some(Outcome::Written(_)) => self.write_other_siblings(others, removal),
-            Some(Outcome::Failed(failure)) => Step::Reply(self.failed_write_reply(failure::reply(failure))),
+            Some(Outcome::Written(_) | Outcome::Edited(_)) if others.is_empty() => self.clear(),
+            Some(Outcome::Written(_) | Outcome::Edited(_)) => self.after_other_writes(others),
+            Some(Outcome::Failed(failure)) => Step::Reply(failed_write_reply(failure::reply(failure))),
             _ => Step::Reply(failure::out_of_step()),
         };
         Step::Ask(smallvec![first], Then::With(Box::new(then)))
     }
 
-    /// Replaces the new key's value with a collection.
-    fn write_collection(
-        self,
-        collection: Collection,
-        expiry: Option<u64>,
-        changes: Vec<Change>,
-        removal: Option<OperationKind>,
-    ) -> Step {
-        let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, !self.replaces));
-        let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Edited(_)) if changes.is_empty() => self.clear(removal),
-            Some(Outcome::Edited(_)) => {
-                let work =
-                    Work::Write { writes: vec![Write::Change(Kind::Hash, changes)], expiry: None, if_absent: false };
-                let others = smallvec![self.to.clone().operation(Edit::kind(work))];
-                self.write_other_siblings(others, removal)
-            }
-            Some(Outcome::Failed(failure)) => Step::Reply(self.failed_write_reply(failure::reply(failure))),
-            _ => Step::Reply(failure::out_of_step()),
-        };
-        Step::Ask(smallvec![whole], Then::With(Box::new(then)))
-    }
-
-    fn write_other_siblings(self, others: Operations, removal: Option<OperationKind>) -> Step {
+    fn after_other_writes(self, others: Operations) -> Step {
         let then = move |outcomes: Outcomes, _| match acknowledged(outcomes) {
-            Ok(_) => self.clear(removal),
+            Ok(_) => self.clear(),
             Err(reply) => Step::Reply(half_done(
                 "the new key received only some of the values, and the old key is unchanged",
                 reply,
@@ -263,22 +213,12 @@ impl ActiveTransfer {
         Step::Ask(others, Then::With(Box::new(then)))
     }
 
-    /// The reply if the first write to the new key has failed.
-    fn failed_write_reply(&self, reply: Reply) -> Reply {
-        match &reply {
-            Reply::Error(line) if failure::is_in_doubt(line) => {
-                half_done("the new key may have been written, and the old key is unchanged", reply)
-            }
-            _ => reply,
-        }
-    }
-
     /// Deletes the old key, unless it has changed since the read.
-    fn clear(self, removal: Option<OperationKind>) -> Step {
-        let Some(removal) = removal else { return Step::Reply(self.done) };
-        let delete = self.from.clone().operation(removal);
+    fn clear(self) -> Step {
+        let Ending { removal, done } = self;
+        let Some(delete) = removal else { return Step::Reply(done) };
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Edited(_)) => Step::Reply(self.done),
+            Some(Outcome::Edited(_)) => Step::Reply(done),
             Some(Outcome::Raced) => {
                 let changed = Reply::error("it changed while this command ran without isolation");
                 Step::Reply(half_done("the new key was written, but the old key still exists", changed))
@@ -290,6 +230,16 @@ impl ActiveTransfer {
             _ => Step::Reply(failure::out_of_step()),
         };
         Step::Ask(smallvec![delete], Then::Committed(Box::new(then)))
+    }
+}
+
+/// The reply if the first write to the new key has failed.
+fn failed_write_reply(reply: Reply) -> Reply {
+    match &reply {
+        Reply::Error(line) if failure::is_in_doubt(line) => {
+            half_done("the new key may have been written, and the old key is unchanged", reply)
+        }
+        _ => reply,
     }
 }
 

@@ -1,8 +1,7 @@
 use super::*;
 use crate::command::arguments::target::test_support::{
-    NOW_MS, arguments, asks, asks_many, feed, object, one, replies, target_named, writes,
+    NOW_MS, arguments, asks, asks_many, error_line, feed, object, one, replies, target_named, writes,
 };
-use crate::domain::collection::Kind;
 use crate::domain::object::Name;
 use crate::dynamo::message::operation::{Failure, Put};
 
@@ -10,7 +9,7 @@ const REFUSED: Failure = Failure::NoReplicas { reachable: 1, needed: 2 };
 const UNSURE: Failure = Failure::WriteUnsure { acknowledged: 1, needed: 2 };
 
 fn transfer(moves: bool, replaces: bool) -> Transfer {
-    Transfer { moves, replaces, answers: Answers { missing: Reply::Null, done: Reply::Ok } }
+    Transfer { moves, replaces, missing: Reply::Null, done: Reply::Ok }
 }
 
 fn begun(transfer: Transfer, old: Object, new: Object) -> Step {
@@ -30,10 +29,7 @@ fn after_put(step: Step, outcome: Outcome) -> (Vec<u8>, Put, Step) {
 }
 
 fn line(step: Step) -> String {
-    match replies(step) {
-        Reply::Error(line) => line,
-        other => panic!("{other:?}"),
-    }
+    error_line(replies(step))
 }
 
 #[test]
