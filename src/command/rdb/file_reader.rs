@@ -130,12 +130,8 @@ pub fn read_payload(key: Bytes, payload: &[u8], expiry: Option<u64>) -> io::Resu
         return Err(invalid("the payload is too short"));
     };
     let version = u16::from_le_bytes([*low, *high]);
-    FileReader::headless(Input::new(value), version, version >= VALKEY_VERSION).value(
-        key,
-        *number,
-        expiry,
-        Some(Vec::new()),
-    )
+    let mut reader = FileReader::headless(Input::new(value), version, version >= VALKEY_VERSION);
+    reader.value(key, *number, expiry, Some(Vec::new()))
 }
 
 impl<R: BufRead> FileReader<R> {
@@ -338,7 +334,7 @@ impl<R: BufRead> FileReader<R> {
         loop {
             self.budget.0.store(0, Relaxed);
             fits = fits
-                && chunks.spooled_bytes() <= SPOOLED_BYTES_MAX
+                && chunks.members.spooled_bytes() <= SPOOLED_BYTES_MAX
                 && self.decode(what, |bytes, limits| chunks.add(read, bytes, limits))?.is_some();
             self.input.discard();
             count -= read;
@@ -351,7 +347,7 @@ impl<R: BufRead> FileReader<R> {
             self.input.stream_end(number)?;
             fits = fits && self.decode(what, |bytes, limits| chunks.end_stream(bytes, limits))?.is_some();
         }
-        let (held, rest) = chunks.finish();
+        let (held, rest) = chunks.members.finish(chunks.kind);
         Ok(fits.then_some((held, rest, None)))
     }
 }
@@ -396,14 +392,6 @@ impl Chunks {
     /// Decodes the part of a stream that follows its nodes.
     fn end_stream(&mut self, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<()> {
         std::mem::take(&mut self.stream).finish(self.number, bytes, limits, &mut |more| self.members.extend(more))
-    }
-
-    fn spooled_bytes(&self) -> usize {
-        self.members.spooled_bytes()
-    }
-
-    fn finish(self) -> (Held, Spool) {
-        self.members.finish(self.kind).map(|(first, rest)| (Held::Collection(first), rest)).unwrap_or_default()
     }
 }
 

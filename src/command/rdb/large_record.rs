@@ -208,18 +208,8 @@ fn shown(part: Object, kind: Kind, now_ms: u64) -> (Vec<Member>, Survey) {
     let count = members.len();
     let deadlines = if kind == Kind::Hash { part.field_deadlines(now_ms) } else { FieldDeadlines::default() };
     let earliest = expiring_hash::earliest(&deadlines);
-    (
-        members,
-        Survey {
-            count,
-            nodes: count.div_ceil(NODE_ENTRIES),
-            digests: part.digests(),
-            older,
-            deadlines,
-            earliest,
-            newest,
-        },
-    )
+    let (nodes, digests) = (count.div_ceil(NODE_ENTRIES), part.digests());
+    (members, Survey { count, nodes, digests, older, deadlines, earliest, newest })
 }
 
 /// A collection as readers see it.

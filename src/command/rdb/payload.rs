@@ -301,4 +301,4 @@ fn take_text_score(bytes: &mut Bytes) -> Option<f64> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -114,8 +114,7 @@ impl Record {
                 members.retain(|member| deadlines.get(&member.name).is_none_or(|at| at > now_ms));
                 live.extend(members);
             }
-            (self.held, self.rest) =
-                live.finish(hash.kind).map(|(first, rest)| (Held::Collection(first), rest)).unwrap_or_default();
+            (self.held, self.rest) = live.finish(hash.kind);
             return Ok(());
         }
         drop_expired(&mut self.held, now_ms);

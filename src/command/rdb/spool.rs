@@ -3,7 +3,7 @@
 //! A key is checked completely before any of it is written, and may have to be written twice. Both would otherwise need
 //! all members in memory. The file has no name, so it disappears with the process.
 
-use crate::domain::collection::{Collection, FieldDeadlines, Kind, MEMBER_BYTES, Member};
+use crate::domain::collection::{Collection, FieldDeadlines, Held, Kind, MEMBER_BYTES, Member};
 use crate::runtime::env::random_u64;
 use bytes::Bytes;
 use std::fs::File;
@@ -128,13 +128,16 @@ impl Collector {
         }
     }
 
-    /// Returns the first members and the others, or `None` if there are no members.
-    pub(super) fn finish(mut self, kind: Kind) -> Option<(Collection, Spool)> {
+    /// Returns the first members and the others, or [`Held::Nothing`] if there are no members.
+    pub(super) fn finish(mut self, kind: Kind) -> (Held, Spool) {
         self.end_piece();
-        let (mut members, deadlines) = self.first.filter(|(first, _)| !first.is_empty())?;
+        let (mut members, deadlines) = self.first.unwrap_or_default();
+        if members.is_empty() {
+            return Default::default();
+        }
         if kind == Kind::Stream {
             members.sort_by(|one, other| one.name.cmp(&other.name));
         }
-        Some((Collection { kind, members, deadlines }, self.rest))
+        (Held::Collection(Collection { kind, members, deadlines }), self.rest)
     }
 }

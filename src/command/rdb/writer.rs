@@ -54,15 +54,13 @@ pub(super) fn put_length(out: &mut Vec<u8>, length: u64) {
     match length {
         0..=0x3f => out.push(length as u8),
         0x40..=0x3fff => out.extend_from_slice(&(0x4000 | length as u16).to_be_bytes()),
-        _ => match u32::try_from(length) {
-            Ok(length) => {
-                out.push(0x80);
-                out.extend_from_slice(&length.to_be_bytes());
-            }
-            Err(_) => {
-                out.push(0x81);
-                out.extend_from_slice(&length.to_be_bytes());
-            }
-        },
+        0x4000..=0xffff_ffff => {
+            out.push(0x80);
+            out.extend_from_slice(&(length as u32).to_be_bytes());
+        }
+        _ => {
+            out.push(0x81);
+            out.extend_from_slice(&length.to_be_bytes());
+        }
     }
 }

@@ -1,13 +1,7 @@
+use crate::command::rdb::payload::tests::{LIMIT, from_hex, sealed};
 use crate::command::rdb::payload::{self, Unopened};
 use crate::domain::collection::{Collection, Held, Kind, Member, score_bytes};
 use bytes::Bytes;
-
-const LIMIT: u64 = 512 << 20;
-
-fn dumped(hex: &str) -> Bytes {
-    let digits: Vec<u8> = hex.bytes().map(|digit| (digit as char).to_digit(16).unwrap() as u8).collect();
-    digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<u8>>().into()
-}
 
 /// Members as `name=value`, or elements as `=value`.
 fn collection(kind: Kind, members: &[&str]) -> Held {
@@ -43,7 +37,7 @@ fn compact_redis_encodings_are_decoded() {
         ("0b0e0200000003000000fdff010002000a00d1b78ed9bc07c27f", collection(Kind::Set, &["-3", "1", "2"])),
         ("0b10040000000200000001000000701101000a002735436efd6656c4", collection(Kind::Set, &["1", "70000"])),
     ] {
-        assert_eq!(payload::open(&dumped(hex), LIMIT), Ok(held), "{hex}");
+        assert_eq!(payload::open(&from_hex(hex), LIMIT), Ok(held), "{hex}");
     }
 }
 
@@ -70,7 +64,7 @@ fn older_encodings_are_decoded() {
             collection(Kind::SortedSet, &["a=1.5", "b=2"]),
         ),
     ] {
-        assert_eq!(payload::open(&dumped(&hex), LIMIT), Ok(held), "{hex}");
+        assert_eq!(payload::open(&from_hex(&hex), LIMIT), Ok(held), "{hex}");
     }
 }
 
@@ -83,8 +77,8 @@ fn plain_encodings_match_redis() {
         (collection(Kind::SortedSet, &["a=1.5"]), "05010161000000000000f83f0a0045a3a88f44e959da"),
     ] {
         let Held::Collection(packed) = &held else { panic!("{held:?}") };
-        assert_eq!(Bytes::from(payload::pack_collection(packed)), dumped(hex));
-        assert_eq!(payload::open(&dumped(hex), LIMIT), Ok(held));
+        assert_eq!(Bytes::from(payload::pack_collection(packed)), from_hex(hex));
+        assert_eq!(payload::open(&from_hex(hex), LIMIT), Ok(held));
     }
 }
 
@@ -98,13 +92,6 @@ fn duplicate_names_and_empty_collections_are_rejected() {
     assert_eq!(refused(Kind::Hash, &[]), Err(Unopened::Content));
     assert_eq!(refused(Kind::SortedSet, &["a=NaN"]), Err(Unopened::Content));
     assert!(refused(Kind::List, &["=a", "=a"]).is_ok());
-}
-
-/// Appends a version and a valid checksum to `body`.
-fn sealed(body: &[u8], version: u16) -> Bytes {
-    let signed = [body, &version.to_le_bytes()].concat();
-    let checksum = crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(&signed);
-    [&signed[..], &checksum.to_le_bytes()].concat().into()
 }
 
 /// Tests the lengths at which an entry's trailer grows, in the encodings of both Redis 7 and later releases.

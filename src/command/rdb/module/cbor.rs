@@ -128,11 +128,10 @@ impl<'a> Converter<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::rdb::payload::tests::from_hex;
 
     fn converted(hex: &str) -> Result<String, Problem> {
-        let hex = hex.replace(' ', "");
-        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
-        to_text(&(0..hex.len()).step_by(2).map(byte).collect::<Vec<_>>()).map(|text| String::from_utf8(text).unwrap())
+        to_text(&from_hex(&hex.replace(' ', ""))).map(|text| String::from_utf8(text).unwrap())
     }
 
     #[test]

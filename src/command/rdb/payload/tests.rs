@@ -1,4 +1,5 @@
 use super::*;
+use proptest::prelude::*;
 
 /// Decodes a payload that must hold a string.
 fn open(payload: &Bytes, limit: u64) -> Result<Bytes, Unopened> {
@@ -7,17 +8,16 @@ fn open(payload: &Bytes, limit: u64) -> Result<Bytes, Unopened> {
         other => panic!("{other:?}"),
     })
 }
-use proptest::prelude::*;
 
-const LIMIT: u64 = 512 << 20;
+pub const LIMIT: u64 = 512 << 20;
 
-fn bytes(hex: &str) -> Bytes {
+pub fn from_hex(hex: &str) -> Bytes {
     let digits: Vec<u8> = hex.bytes().map(|digit| (digit as char).to_digit(16).unwrap() as u8).collect();
     digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<u8>>().into()
 }
 
 /// Appends a version and a valid checksum to `body`.
-fn sealed(body: &[u8], version: u16) -> Bytes {
+pub fn sealed(body: &[u8], version: u16) -> Bytes {
     let mut out = [body, &version.to_le_bytes()].concat();
     out.extend_from_slice(&CRC.checksum(&out).to_le_bytes());
     out.into()
@@ -37,19 +37,19 @@ fn payloads_match_redis() {
         ("007", "00033030370a007258e27b4c69bad9"),
         ("9223372036854775807", "0013393232333337323033363835343737353830370a003a657e9481e85f22"),
     ] {
-        assert_eq!(Bytes::from(pack(value.as_bytes())), bytes(payload), "{value}");
-        assert_eq!(open(&bytes(payload), LIMIT).unwrap(), value);
+        assert_eq!(Bytes::from(pack(value.as_bytes())), from_hex(payload), "{value}");
+        assert_eq!(open(&from_hex(payload), LIMIT).unwrap(), value);
     }
 }
 
 #[test]
 fn compressed_redis_payloads_are_decoded() {
-    let hundred = bytes("00c3094064016161e057000161610a00e8a3b507b06df271");
+    let hundred = from_hex("00c3094064016161e057000161610a00e8a3b507b06df271");
     assert_eq!(open(&hundred, LIMIT).unwrap(), "a".repeat(100));
     let fox = "00c33841951f74686520717569636b2062726f776e20666f78206a756d7073206f7665722074201e086c617a7920646f672c600de0ff2c\
                e1510d012c200a00e769a6e2411ac39d";
-    assert_eq!(open(&bytes(fox), LIMIT).unwrap(), "the quick brown fox jumps over the lazy dog, ".repeat(9));
-    let long = bytes("00c313432302616261e0ff01e0ff01e0ff0160010278797a0a00d31fc0993b3b5702");
+    assert_eq!(open(&from_hex(fox), LIMIT).unwrap(), "the quick brown fox jumps over the lazy dog, ".repeat(9));
+    let long = from_hex("00c313432302616261e0ff01e0ff01e0ff0160010278797a0a00d31fc0993b3b5702");
     assert_eq!(open(&long, LIMIT).unwrap(), "ab".repeat(400) + "xyz");
 }
 
