@@ -89,6 +89,11 @@ impl Target {
         self.read(OperationKind::GetString, then)
     }
 
+    /// Reads the key's [`string`] in the command's last step, and builds the reply from it.
+    pub fn reply_from_string(self, reply: impl FnOnce(Option<Bytes>) -> Result<Reply, Reply> + Send + 'static) -> Step {
+        self.get_string(move |object, now_ms| reply(string(&object, now_ms)?).map(Step::Reply)).into_last()
+    }
+
     fn read(self, kind: OperationKind, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         let then =
             move |outcomes: Outcomes, now_ms| or_reply(got_one(outcomes).and_then(|object| then(object, now_ms)));

@@ -15,8 +15,7 @@ use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::types::string::bit_updates::offset;
 use crate::command::types::string::substrings::{clamped_range, value_bytes_max};
 use crate::domain::object::Object;
-use crate::dynamo::message::operation::{Basis, OperationKind};
-use crate::dynamo::message::operation::{Edit, Work};
+use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Work};
 use crate::resp::reply::Reply;
 use bitmap::Join;
 use bytes::Bytes;
@@ -49,12 +48,7 @@ pub fn bitop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, 
 
 fn getbit_at(target: Target, arguments: &[Bytes], limit: u64) -> Result<Step, Reply> {
     let at = offset(&arguments[2], None, limit)?;
-    Ok(target
-        .get_string(move |object, now_ms| {
-            let value = string(&object, now_ms)?.unwrap_or_default();
-            Ok(Step::Reply(Reply::Integer(bitmap::bit(&value, at).into())))
-        })
-        .into_last())
+    Ok(target.reply_from_string(move |value| Ok(Reply::Integer(bitmap::bit(&value.unwrap_or_default(), at).into()))))
 }
 
 /// Whether a range counts bits, not bytes.
@@ -73,24 +67,22 @@ fn bits_of(start: i64, end: i64, in_bits: bool, bytes: usize) -> Option<Range<u6
 }
 
 fn bitcount_at(target: Target, arguments: Vec<Bytes>) -> Step {
-    target
-        .get_string(move |object, now_ms| {
-            let Some(value) = string(&object, now_ms)? else { return Ok(Step::Reply(Reply::Integer(0))) };
-            let counted = match &arguments[..] {
-                [] => Some(0..value.len() as u64 * 8),
-                [start, end, unit @ ..] if unit.len() <= 1 => {
-                    let (start, end) = (integer(start)?, integer(end)?);
-                    // Redis parses the unit only after its check for an empty range.
-                    let is_empty = start < 0 && end < 0 && start > end;
-                    let in_bits = !is_empty && unit.first().map_or(Ok(false), |unit| counts_bits(unit))?;
-                    bits_of(start, end, in_bits, value.len()).filter(|_| !is_empty)
-                }
-                _ => return Err(syntax_error()),
-            };
-            let count = counted.map_or(0, |bits| bitmap::count(&value, bits));
-            Ok(Step::Reply(Reply::Integer(count as i64)))
-        })
-        .into_last()
+    target.reply_from_string(move |value| {
+        let Some(value) = value else { return Ok(Reply::Integer(0)) };
+        let counted = match &arguments[..] {
+            [] => Some(0..value.len() as u64 * 8),
+            [start, end, unit @ ..] if unit.len() <= 1 => {
+                let (start, end) = (integer(start)?, integer(end)?);
+                // Redis parses the unit only after its check for an empty range.
+                let is_empty = start < 0 && end < 0 && start > end;
+                let in_bits = !is_empty && unit.first().map_or(Ok(false), |unit| counts_bits(unit))?;
+                bits_of(start, end, in_bits, value.len()).filter(|_| !is_empty)
+            }
+            _ => return Err(syntax_error()),
+        };
+        let count = counted.map_or(0, |bits| bitmap::count(&value, bits));
+        Ok(Reply::Integer(count as i64))
+    })
 }
 
 fn bitpos_at(target: Target, arguments: &[Bytes]) -> Result<Step, Reply> {
@@ -100,28 +92,26 @@ fn bitpos_at(target: Target, arguments: &[Bytes]) -> Result<Step, Reply> {
         _ => return Err(Reply::error("ERR The bit argument must be 1 or 0.")),
     };
     let arguments = arguments[3..].to_vec();
-    Ok(target
-        .get_string(move |object, now_ms| {
-            let Some(value) = string(&object, now_ms)? else {
-                return Ok(Step::Reply(Reply::Integer(if wanted { -1 } else { 0 })));
-            };
-            let searched = match &arguments[..] {
-                [] => bits_of(0, -1, false, value.len()),
-                [start] => bits_of(integer(start)?, -1, false, value.len()),
-                [start, end, unit @ ..] if unit.len() <= 1 => {
-                    let start = integer(start)?;
-                    let in_bits = unit.first().map_or(Ok(false), |unit| counts_bits(unit))?;
-                    bits_of(start, integer(end)?, in_bits, value.len())
-                }
-                _ => return Err(syntax_error()),
-            };
-            // All bits after the last byte are clear. A range without an end includes them, provided that it starts within
-            // the value.
-            let beyond = (!wanted && arguments.len() < 2).then_some(value.len() as u64 * 8);
-            let found = searched.and_then(|bits| bitmap::first(&value, bits, wanted).or(beyond));
-            Ok(Step::Reply(Reply::Integer(found.map_or(-1, |at| at as i64))))
-        })
-        .into_last())
+    Ok(target.reply_from_string(move |value| {
+        let Some(value) = value else {
+            return Ok(Reply::Integer(if wanted { -1 } else { 0 }));
+        };
+        let searched = match &arguments[..] {
+            [] => bits_of(0, -1, false, value.len()),
+            [start] => bits_of(integer(start)?, -1, false, value.len()),
+            [start, end, unit @ ..] if unit.len() <= 1 => {
+                let start = integer(start)?;
+                let in_bits = unit.first().map_or(Ok(false), |unit| counts_bits(unit))?;
+                bits_of(start, integer(end)?, in_bits, value.len())
+            }
+            _ => return Err(syntax_error()),
+        };
+        // All bits after the last byte are clear. A range without an end includes them, provided that it starts within
+        // the value.
+        let beyond = (!wanted && arguments.len() < 2).then_some(value.len() as u64 * 8);
+        let found = searched.and_then(|bits| bitmap::first(&value, bits, wanted).or(beyond));
+        Ok(Reply::Integer(found.map_or(-1, |at| at as i64)))
+    }))
 }
 
 /// Reads the destination and every source, then writes the destination.

@@ -2,7 +2,7 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::integer;
-use crate::command::arguments::target::{Target, or_reply, string};
+use crate::command::arguments::target::{Target, or_reply};
 use crate::command::step::Step;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 /// `GETRANGE key start end`: the bytes between two indexes, both included; negative ones count from the end.
 /// `SUBSTR` is its old name.
 pub fn getrange(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments))).into_last()
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments)))
 }
 
 /// The maximum size of a value that a command may create, in bytes (`proto-max-bulk-len`).
@@ -20,11 +20,10 @@ pub fn value_bytes_max(context: &CommandContext) -> u64 {
 
 fn getrange_at(target: Target, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (start, end) = (integer(&arguments[2])?, integer(&arguments[3])?);
-    Ok(target.get_string(move |object, now_ms| {
-        let value = string(&object, now_ms)?.unwrap_or_default();
+    Ok(target.reply_from_string(move |value| {
+        let value = value.unwrap_or_default();
         let piece = range(start, end, value.len() as u64);
-        let bytes = piece.map_or(Bytes::new(), |(from, to)| value.slice(from as usize..to as usize));
-        Ok(Step::Reply(Reply::Bulk(bytes)))
+        Ok(Reply::Bulk(piece.map_or(Bytes::new(), |(from, to)| value.slice(from as usize..to as usize))))
     }))
 }
 

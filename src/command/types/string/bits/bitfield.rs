@@ -52,20 +52,11 @@ mod tests {
         or_reply(operations(&arguments(text), LIMIT).and_then(|operations| bitfield_ro_at(target(), operations)))
     }
 
-    fn numbers(reply: Reply) -> Vec<Option<i64>> {
-        let Reply::Array(replies) = reply else { panic!("{reply:?}") };
-        let number = |reply| match reply {
-            Reply::Integer(number) => Some(number),
-            Reply::Null => None,
-            other => panic!("{other:?}"),
-        };
-        replies.into_iter().map(number).collect()
-    }
-
     #[test]
     fn get_subcommands_write_nothing() {
-        assert_eq!(numbers(replies(after_get(step("GET u8 0 GET i8 #9"), one("a")))), [Some(97), Some(0)]);
-        assert_eq!(numbers(replies(after_get(step("OVERFLOW FAIL"), one("a")))), []);
+        let read = |text| replies(after_get(step(text), one("a")));
+        assert_eq!(read("GET u8 0 GET i8 #9"), Reply::Array(vec![Reply::Integer(97), Reply::Integer(0)]));
+        assert_eq!(read("OVERFLOW FAIL"), Reply::Array(Vec::new()));
     }
 
     #[test]

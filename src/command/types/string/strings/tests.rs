@@ -1,16 +1,12 @@
 use super::*;
 use crate::command::arguments::target::test_support::{
-    NOW_MS, arguments, asks, asks_many, feed, object, one, replies, target, target_named, writes,
+    NOW_MS, arguments, asks, asks_many, error_line, feed, object, one, replies, target, target_named, writes,
 };
 use crate::command::failure;
 use crate::domain::causality::Context;
 use crate::dynamo::message::operation::{Failure, Outcome};
 
 const UNSURE: Failure = Failure::WriteUnsure { acknowledged: 1, needed: 2 };
-
-fn bulk(text: &str) -> Reply {
-    Reply::Bulk(Bytes::copy_from_slice(text.as_bytes()))
-}
 
 #[test]
 fn plain_set_is_one_overwrite_and_reports_its_outcome() {
@@ -39,7 +35,7 @@ fn setex_and_psetex_are_blind_writes() {
 fn mget_returns_all_values_or_fails() {
     let outcomes = || vec![Outcome::Got(one("a")), Outcome::Got(Object::default()), Outcome::Got(one("a"))];
     let answer = mget_answer(outcomes().into(), NOW_MS);
-    assert_eq!(answer, Reply::Array(vec![bulk("a"), Reply::Null, bulk("a")]));
+    assert_eq!(answer, Reply::Array(vec![Reply::text("a"), Reply::Null, Reply::text("a")]));
     let short = Failure::ReadShort { answered: 1, needed: 2 };
     let mut failing = outcomes();
     failing[1] = Outcome::Failed(short.clone());
@@ -50,9 +46,7 @@ fn mget_returns_all_values_or_fails() {
 fn mset_returns_ok_only_if_every_key_is_acknowledged() {
     let written = || Outcome::Written(Context::new());
     assert_eq!(mset_answer(smallvec![written(), written()], NOW_MS), Reply::Ok);
-    let Reply::Error(line) = mset_answer(smallvec![written(), Outcome::Failed(UNSURE)], NOW_MS) else {
-        panic!("no error")
-    };
+    let line = error_line(mset_answer(smallvec![written(), Outcome::Failed(UNSURE)], NOW_MS));
     assert!(line.starts_with("NOQUORUM ") && line.contains("1 of 2 keys of this command were acknowledged"), "{line}");
 }
 
@@ -92,6 +86,6 @@ fn msetnx_reports_failed_writes() {
     assert_eq!(replies(feed(step, [Outcome::Failed(refused.clone())])), expected);
     let step = msetnx_of(&[("a", "1"), ("b", "2")], [Object::default(), Object::default()]);
     let step = feed(step, [Outcome::Written(Context::new()), Outcome::Failed(refused)]);
-    let Reply::Error(line) = replies(step) else { panic!("no error") };
+    let line = error_line(replies(step));
     assert!(line.starts_with("NOQUORUM ") && line.contains("1 of 2 keys of this command were acknowledged"), "{line}");
 }
