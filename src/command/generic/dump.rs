@@ -18,8 +18,7 @@ use crate::command::step::Step;
 use crate::command::types::string::substrings::value_bytes_max;
 use crate::domain::allowance::{Allowance, Claim, Refused};
 use crate::domain::collection::Held;
-use crate::dynamo::message::operation::Basis;
-use crate::dynamo::message::operation::{Edit, Work};
+use crate::dynamo::message::operation::{Basis, Edit, Work};
 use crate::resp::reply::Reply;
 use crate::runtime::offload;
 use bytes::Bytes;
@@ -146,18 +145,17 @@ fn restore_at(target: Target, arguments: &[Bytes], now_ms: u64, limit: u64) -> R
             Ok(restored.put(writer, true))
         }));
     }
-    match Restored::open(arguments, options.absolute, now_ms, limit, &target.allowance) {
+    let restored = match Restored::open(arguments, options.absolute, now_ms, limit, &target.allowance) {
         // A command can wait for memory and restart only after it has read something.
-        Err(reply) if reply == Refused::Deferred.into() => Ok(target.probe(|_, _| Err(Refused::Deferred.into()))),
-        restored => replace(target, restored?, now_ms),
+        Err(reply) if reply == Refused::Deferred.into() => {
+            return Ok(target.probe(|_, _| Err(Refused::Deferred.into())));
+        }
+        restored => restored?,
+    };
+    if restored.is_past(now_ms) {
+        return Ok(target.change(Edit::kind(Work::deletion()), Reply::Ok));
     }
-}
-
-fn replace(writer: Target, restored: Restored, now_ms: u64) -> Result<Step, Reply> {
-    if !restored.is_past(now_ms) {
-        return Ok(restored.put(writer, false));
-    }
-    Ok(writer.change(Edit::kind(Work::deletion()), Reply::Ok))
+    Ok(restored.put(target, false))
 }
 
 #[cfg(test)]

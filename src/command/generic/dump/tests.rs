@@ -1,6 +1,8 @@
 use super::*;
 use crate::command::arguments::target::or_reply;
-use crate::command::arguments::target::test_support::{NOW_MS, after_get, edits, object, one, replies, target, writes};
+use crate::command::arguments::target::test_support::{
+    NOW_MS, after_get, edits, error_line, object, one, replies, target, writes,
+};
 use crate::domain::collection::Write;
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::OperationKind;
@@ -44,10 +46,7 @@ fn an_expiry_in_the_past_leaves_no_key() {
 
 #[test]
 fn invalid_payloads_and_ttls_change_nothing() {
-    let refused = |arguments: &[&[u8]]| match replies(after_get(restore_of(arguments), Object::default())) {
-        Reply::Error(line) => line,
-        other => panic!("{other:?}"),
-    };
+    let refused = |arguments: &[&[u8]]| error_line(replies(after_get(restore_of(arguments), Object::default())));
     assert_eq!(refused(&[b"restore", b"k", b"-1", b""]), "ERR Invalid TTL value, must be >= 0");
     let footer = "ERR DUMP payload version or checksum are wrong";
     assert_eq!(refused(&[b"restore", b"k", b"0", b"nonsense"]), footer);

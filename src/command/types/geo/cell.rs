@@ -19,17 +19,9 @@ pub struct Point {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Shape {
     /// A circle around the center.
-    Circle {
-        /// The maximum distance from the center.
-        radius: f64,
-    },
-    /// A box whose sides run along the meridians and parallels.
-    Rectangle {
-        /// From west to east.
-        width: f64,
-        /// From north to south.
-        height: f64,
-    },
+    Circle { radius: f64 },
+    /// A box whose width runs from west to east, and whose height runs from north to south.
+    Rectangle { width: f64, height: f64 },
 }
 
 /// The largest absolute longitude that can be encoded.

@@ -13,11 +13,8 @@ use bytes::Bytes;
 /// The property by which a range selects members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
-    /// Positions.
     Rank,
-    /// Scores.
     Score,
-    /// Member names.
     Name,
 }
 
@@ -196,12 +193,8 @@ pub fn needs(arguments: &[Bytes], order: Order) -> AccessPattern {
         let (min, max) = if is_reverse { (second, first) } else { (first, second) };
         let bounds = match by {
             By::Rank => {
-                return Some(AccessPattern::Ranks {
-                    start: integer(first).ok()?,
-                    end: integer(second).ok()?,
-                    is_reverse,
-                    arguments: 2,
-                });
+                let (start, end) = (integer(first).ok()?, integer(second).ok()?);
+                return Some(AccessPattern::Ranks { start, end, is_reverse, arguments: 2 });
             }
             By::Score => Bounds::scores(min, max).ok()?,
             By::Name => Bounds::names(min, max).ok()?,

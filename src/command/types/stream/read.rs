@@ -8,7 +8,7 @@ use super::id::Id;
 use super::lag::Progress;
 use super::layout::{Group, Pending, Stream, first};
 use super::redelivery;
-use crate::command::arguments::{integer, is, parse_integer, syntax_error};
+use crate::command::arguments::{integer, integer_from, is, syntax_error, timeout_ms};
 use crate::command::types::Call;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -38,14 +38,15 @@ pub struct Read<'a> {
 impl<'a> Read<'a> {
     /// Parses everything except the IDs.
     pub fn parse(arguments: &'a [Bytes]) -> Result<Read<'a>, Reply> {
-        let has_group = is(&arguments[0], "XREADGROUP");
+        let command = &arguments[0];
+        let has_group = is(command, "XREADGROUP");
         let (mut block_ms, mut count, mut reader, mut needs_ack) = (None, usize::MAX, None, true);
         let (mut rest, mut min_idle_ms) = (&arguments[1..], None);
         let streams = loop {
             rest = match rest {
                 [option, streams @ ..] if is(option, "STREAMS") && !streams.is_empty() => break streams,
                 [option, value, after @ ..] if is(option, "BLOCK") => {
-                    block_ms = Some(timeout(value)?);
+                    block_ms = Some(timeout_ms(value)?.as_millis() as u64);
                     after
                 }
                 [option, value, after @ ..] if is(option, "COUNT") => {
@@ -80,17 +81,7 @@ impl<'a> Read<'a> {
         }
         let (keys, ids) = streams.split_at(streams.len() / 2);
         let claiming_streams = ids.iter().take_while(|id| **id == ">").count();
-        Ok(Read {
-            command: &arguments[0],
-            keys,
-            ids,
-            block_ms,
-            min_idle_ms,
-            claiming_streams,
-            count,
-            reader,
-            needs_ack,
-        })
+        Ok(Read { command, keys, ids, block_ms, min_idle_ms, claiming_streams, count, reader, needs_ack })
     }
 
     /// The arguments of the same request for only one of its streams, with additional options.
@@ -118,14 +109,8 @@ fn needs_group(option: &str) -> Reply {
     Reply::error(format!("ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."))
 }
 
-fn timeout(argument: &[u8]) -> Result<u64, Reply> {
-    let ms = parse_integer(argument).ok_or_else(|| Reply::error("ERR timeout is not an integer or out of range"))?;
-    u64::try_from(ms).map_err(|_| Reply::error("ERR timeout is negative"))
-}
-
 fn idle_time(argument: &[u8]) -> Result<u64, Reply> {
-    let ms =
-        parse_integer(argument).ok_or_else(|| Reply::error("ERR min-idle-time is not an integer or out of range"))?;
+    let ms = integer_from(i64::MIN, argument, "ERR min-idle-time is not an integer or out of range")?;
     u64::try_from(ms).map_err(|_| Reply::error("ERR min-idle-time must be a positive integer"))
 }
 
