@@ -345,8 +345,8 @@ pub fn text(argument: &[u8]) -> std::borrow::Cow<'_, str> {
     String::from_utf8_lossy(argument)
 }
 
-/// Builds the reply of a HELP subcommand, which is an array of simple strings.
-pub fn help_lines(title: &'static str, lines: &[&'static str]) -> Step {
-    let lines = [title].into_iter().chain(lines.iter().copied()).chain(["HELP", "    Print this help."]);
+/// Replies to a HELP subcommand with the lines of `text`, as an array of simple strings.
+pub fn help(text: &'static str) -> Step {
+    let lines = text.lines().chain(["HELP", "    Print this help."]);
     done(Reply::Array(lines.map(Reply::Simple).collect()))
 }

@@ -16,7 +16,7 @@ pub mod redirect;
 
 use super::arguments::integer;
 use super::step::Step;
-use super::{CommandContext, done, failure, help_lines, text};
+use super::{CommandContext, done, failure, text};
 use crate::domain::key;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::view::Node;
@@ -30,9 +30,9 @@ use std::net::SocketAddr;
 /// `CLUSTER INFO`
 pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let cluster_map = context.server.cluster_map();
-    let view = cluster_map.view();
+    let view = &cluster_map.view;
     let slots = key::SLOTS;
-    let (state, ok, failed) = if cluster_map.is_cut_off() { ("fail", 0, slots) } else { ("ok", slots, 0) };
+    let (state, ok, failed) = if cluster_map.is_cut_off { ("fail", 0, slots) } else { ("ok", slots, 0) };
     done(Reply::Verbatim(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{ok}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:{failed}\r\ncluster_known_nodes:{}\r\ncluster_size:{}\r\n\
@@ -41,7 +41,7 @@ pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         view.nodes.len(),
         cluster_map.masters(),
         view.epoch,
-        cluster_map.own_epoch(),
+        cluster_map.own_epoch,
     )))
 }
 
@@ -129,7 +129,7 @@ pub fn count_failure_reports(context: &mut CommandContext, arguments: &[Bytes]) 
 }
 
 fn named<'a>(cluster_map: &'a ClusterMap, id: &[u8]) -> Result<&'a Node, Reply> {
-    let found = cluster_map.view().nodes.iter().find(|node| node.id.to_string().as_bytes() == id);
+    let found = cluster_map.view.nodes.iter().find(|node| node.id.to_string().as_bytes() == id);
     found.ok_or_else(|| Reply::Error(format!("ERR Unknown node {}", text(id))))
 }
 
@@ -184,11 +184,6 @@ fn read_local(
     }))
 }
 
-/// `CLUSTER SAVECONFIG`: does nothing, because the membership list is always saved before it is used.
-pub fn saveconfig(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Ok)
-}
-
 /// Rejects the subcommands that assign slots manually, change a node's role, or reset a node.
 pub fn refused(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(Reply::Error(format!(
@@ -198,43 +193,38 @@ pub fn refused(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     )))
 }
 
-/// `CLUSTER HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "COUNT-FAILURE-REPORTS <node-id>",
-            "    Return 0 if this node can reach the given node, and 1 otherwise.",
-            "COUNTKEYSINSLOT <slot>",
-            "    Count the keys of a slot that this node holds.",
-            "FORGET (<node-id> [<node-id> ...] | ZONE <name> | REGION <name>) [FORCE]",
-            "    Declare unreachable nodes permanently dead; the other nodes take over their data.",
-            "GETKEYSINSLOT <slot> <count>",
-            "    Return some of the keys that this node holds in a slot.",
-            "INFO",
-            "    Return information about the state of the cluster.",
-            "KEYSLOT <key>",
-            "    Return the hash slot of a key.",
-            "LINKS",
-            "    List this node's links to other nodes.",
-            "MEET <ip> <port> [<bus-port>]",
-            "    Join this node and another one into one cluster; one of them must hold no data.",
-            "MYID",
-            "    Return this node's ID.",
-            "MYSHARDID",
-            "    Return this node's ID, because each node is its own shard.",
-            "NODES",
-            "    List the nodes and the slots for which each is the master.",
-            "REPLICAS <node-id>",
-            "    Return an empty list, because every node is a master.",
-            "SAVECONFIG",
-            "    Do nothing, because the cluster state is always saved on disk.",
-            "SHARDS",
-            "    List the nodes with their slots and health.",
-            "SLOTS",
-            "    List the slot ranges and the master of each.",
-            "ADDSLOTS, BUMPEPOCH, FAILOVER, REPLICATE, RESET, SETSLOT ...",
-            "    Not supported: slots are assigned automatically, and nodes join through their seeds.",
-        ],
-    )
-}
+/// The reply to `CLUSTER HELP`.
+pub const HELP: &str = "\
+CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+COUNT-FAILURE-REPORTS <node-id>
+    Return 0 if this node can reach the given node, and 1 otherwise.
+COUNTKEYSINSLOT <slot>
+    Count the keys of a slot that this node holds.
+FORGET (<node-id> [<node-id> ...] | ZONE <name> | REGION <name>) [FORCE]
+    Declare unreachable nodes permanently dead; the other nodes take over their data.
+GETKEYSINSLOT <slot> <count>
+    Return some of the keys that this node holds in a slot.
+INFO
+    Return information about the state of the cluster.
+KEYSLOT <key>
+    Return the hash slot of a key.
+LINKS
+    List this node's links to other nodes.
+MEET <ip> <port> [<bus-port>]
+    Join this node and another one into one cluster; one of them must hold no data.
+MYID
+    Return this node's ID.
+MYSHARDID
+    Return this node's ID, because each node is its own shard.
+NODES
+    List the nodes and the slots for which each is the master.
+REPLICAS <node-id>
+    Return an empty list, because every node is a master.
+SAVECONFIG
+    Do nothing, because the cluster state is always saved on disk.
+SHARDS
+    List the nodes with their slots and health.
+SLOTS
+    List the slot ranges and the master of each.
+ADDSLOTS, BUMPEPOCH, FAILOVER, REPLICATE, RESET, SETSLOT ...
+    Not supported: slots are assigned automatically, and nodes join through their seeds.";

@@ -15,7 +15,8 @@ use super::run::update;
 use super::step::Step;
 use super::table::{Entry, table};
 use super::types::string::{bits, counters, lcs, strings, substrings};
-use super::{CommandContext, acl, cluster, connection, dynamis, function, script};
+use super::{CommandContext, acl, cluster, connection, dynamis, function, help, script};
+use crate::resp::reply::Reply;
 use crate::session::subscriptions::Kind;
 use bytes::Bytes;
 use std::sync::LazyLock;
@@ -28,6 +29,10 @@ macro_rules! fallible {
     ($function:path) => {
         |context: &mut CommandContext<'_>, arguments: &[Bytes]| or_reply($function(context, arguments))
     };
+}
+
+fn no_effect(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    Step::Reply(Reply::Ok)
 }
 
 /// Commands with an evaluator are not listed, because [`collection::run`] and [`stream::run`] run them all.
@@ -60,8 +65,8 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("bitfield", fallible!(bits::bitfield::bitfield)),
     ("bitfield_ro", fallible!(bits::bitfield::bitfield_ro)),
     // streams
-    ("xgroup|help", stream::xgroup_help),
-    ("xinfo|help", stream::xinfo_help),
+    ("xgroup|help", |_, _| help(stream::XGROUP_HELP)),
+    ("xinfo|help", |_, _| help(stream::XINFO_HELP)),
     // keys
     ("exists", fallible!(keys::exists)),
     ("touch", fallible!(keys::exists)),
@@ -109,10 +114,11 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("quit", connection::quit),
     ("reset", connection::reset),
     ("client|caching", connection::client::tracking::caching),
-    ("client|capa", connection::client::capa),
+    // Valkey acts only on `redirect`, which lets a replica send the client to its primary. Every node accepts writes here.
+    ("client|capa", no_effect),
     ("client|getname", connection::client::getname),
     ("client|getredir", connection::client::tracking::getredir),
-    ("client|help", connection::client::help),
+    ("client|help", |_, _| help(connection::client::HELP)),
     ("client|id", connection::client::id),
     ("client|info", connection::client::info),
     ("client|kill", fallible!(connection::client::kill)),
@@ -137,7 +143,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("publish", |context, arguments| pubsub::publish(context, arguments, Kind::Channel)),
     ("spublish", |context, arguments| pubsub::publish(context, arguments, Kind::Shard)),
     ("pubsub|channels", |context, arguments| pubsub::channels(context, arguments, Kind::Channel)),
-    ("pubsub|help", pubsub::help),
+    ("pubsub|help", |_, _| help(pubsub::HELP)),
     ("pubsub|numpat", pubsub::numpat),
     ("pubsub|numsub", |context, arguments| pubsub::numsub(context, arguments, Kind::Channel)),
     ("pubsub|shardchannels", |context, arguments| pubsub::channels(context, arguments, Kind::Shard)),
@@ -149,26 +155,26 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("flushall", fallible!(flush::flushall)),
     ("command", command_info::all),
     ("config|get", config::get),
-    ("config|help", config::help),
+    ("config|help", |_, _| help(config::HELP)),
     ("config|resetstat", config::resetstat),
     ("config|rewrite", config::rewrite),
-    ("config|set", config::set),
+    ("config|set", fallible!(config::set)),
     ("command|count", command_info::count),
     ("command|docs", command_info::docs),
     ("command|getkeys", fallible!(command_info::getkeys)),
     ("command|getkeysandflags", fallible!(command_info::getkeysandflags)),
-    ("command|help", command_info::help),
+    ("command|help", |_, _| help(command_info::HELP)),
     ("command|info", command_info::info),
     ("command|list", command_info::list),
     // monitoring
     ("monitor", monitor::monitor),
     ("slowlog|get", fallible!(slowlog::get)),
-    ("slowlog|help", slowlog::help),
+    ("slowlog|help", |_, _| help(slowlog::HELP)),
     ("slowlog|len", slowlog::len),
     ("slowlog|reset", slowlog::reset),
     ("latency|doctor", latency::doctor),
     ("latency|graph", latency::graph),
-    ("latency|help", latency::help),
+    ("latency|help", |_, _| help(latency::HELP)),
     ("latency|histogram", latency::histogram),
     ("latency|history", latency::history),
     ("latency|latest", latency::latest),
@@ -186,12 +192,12 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("shutdown", fallible!(shutdown::shutdown)),
     ("debug", debug::debug),
     ("memory|doctor", memory::doctor),
-    ("memory|help", memory::help),
+    ("memory|help", |_, _| help(memory::HELP)),
     ("memory|malloc-stats", memory::malloc_stats),
-    ("memory|purge", memory::purge),
+    ("memory|purge", no_effect), // The allocator releases unused memory automatically.
     ("memory|stats", memory::stats),
     ("memory|usage", fallible!(memory::usage)),
-    ("module|help", server::module_help),
+    ("module|help", |_, _| help(server::MODULE_HELP)),
     ("module|list", server::module_list),
     ("eval", script::eval),
     ("eval_ro", script::eval),
@@ -199,7 +205,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("evalsha_ro", script::eval),
     ("script|exists", script::exists),
     ("script|flush", script::flush),
-    ("script|help", script::help),
+    ("script|help", |_, _| help(script::HELP)),
     ("script|kill", script::kill),
     ("script|load", script::load),
     ("script|show", script::show),
@@ -208,7 +214,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("function|delete", function::delete),
     ("function|dump", function::dump),
     ("function|flush", function::flush),
-    ("function|help", function::help),
+    ("function|help", |_, _| help(function::HELP)),
     ("function|kill", script::kill),
     ("function|list", function::list),
     ("function|load", function::load),
@@ -220,7 +226,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("acl|dryrun", acl::dryrun),
     ("acl|genpass", fallible!(acl::genpass)),
     ("acl|getuser", acl::getuser),
-    ("acl|help", acl::help),
+    ("acl|help", |_, _| help(acl::HELP)),
     ("acl|list", acl::list),
     ("acl|load", fallible!(acl::load)),
     ("acl|log", fallible!(acl::log)),
@@ -232,7 +238,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("cluster|count-failure-reports", fallible!(cluster::count_failure_reports)),
     ("cluster|countkeysinslot", fallible!(cluster::countkeysinslot)),
     ("cluster|getkeysinslot", fallible!(cluster::getkeysinslot)),
-    ("cluster|help", cluster::help),
+    ("cluster|help", |_, _| help(cluster::HELP)),
     ("cluster|info", cluster::info),
     ("cluster|keyslot", cluster::keyslot),
     ("cluster|links", cluster::links),
@@ -240,7 +246,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("cluster|myshardid", cluster::myid),
     ("cluster|nodes", cluster::nodes),
     ("cluster|replicas", fallible!(cluster::replicas)),
-    ("cluster|saveconfig", cluster::saveconfig),
+    ("cluster|saveconfig", no_effect), // The membership list is always saved before it is used.
     ("cluster|shards", cluster::shards),
     ("cluster|slaves", fallible!(cluster::replicas)),
     ("cluster|slots", cluster::slots),
@@ -257,14 +263,14 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("cluster|reset", cluster::refused),
     ("cluster|set-config-epoch", cluster::refused),
     ("cluster|setslot", cluster::refused),
-    ("asking", connection::asking),
+    ("asking", no_effect), // Slots are never migrated manually.
     ("readonly", connection::readonly),
     ("readwrite", connection::readwrite),
     // transactions
     ("multi", connection::transaction::multi),
     ("exec", connection::transaction::exec),
     ("discard", connection::transaction::discard),
-    ("watch", connection::transaction::watch),
+    ("watch", fallible!(connection::transaction::watch)),
     ("unwatch", connection::transaction::unwatch),
     // dynamis
     ("dyn.get", fallible!(dynamis::get)),
@@ -299,7 +305,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.background", background::list),
     ("dyn.background|client", background::client),
     ("dyn.background|compact", background::compact),
-    ("dyn.background|help", background::help),
+    ("dyn.background|help", |_, _| help(background::HELP)),
     ("dyn.background|pause", fallible!(background::pause)),
     ("dyn.background|rate", fallible!(background::rate)),
     ("dyn.background|resume", fallible!(background::resume)),

@@ -77,7 +77,7 @@ struct Rule<'a> {
 impl Coordinator {
     /// Runs forever.
     pub async fn replace_expired_values(self: Arc<Self>) {
-        let (replica, caller) = (&self.replica, CallerState::default());
+        let (replica, eviction, caller) = (&self.replica, &self.eviction, CallerState::default());
         caller.set_background();
         let mut handed_off_at = [Instant::now(); DATABASES as usize];
         let mut must_evict = false;
@@ -87,8 +87,8 @@ impl Coordinator {
             self.clear_former_expiries(&caller).await;
             let view = self.view();
             let absent = absent_nodes(&view);
-            let lacks_space = replica.store().is_low_on_space() || self.eviction.is_over_limit();
-            let had_to_evict = std::mem::replace(&mut must_evict, lacks_space && self.eviction.is_enabled());
+            let lacks_space = replica.store().is_low_on_space() || eviction.is_over_limit.load(Relaxed);
+            let had_to_evict = std::mem::replace(&mut must_evict, lacks_space && eviction.is_enabled.load(Relaxed));
             if must_evict && !had_to_evict {
                 // The values that were kept for the absent nodes may not be due for hours.
                 replica.rewind(Consumer::Replacer);
@@ -214,11 +214,8 @@ impl Coordinator {
             match (confirming_r(&view, &copy.key), large_summary(&view, &copy)) {
                 (Some(_), _) if !copy.fields.is_empty() => {
                     let changes = copy.fields.into_iter().map(Change::RemoveExpired).collect();
-                    let work = Work::Write {
-                        writes: vec![Write::Change(Kind::Hash, changes)],
-                        expiry: None,
-                        if_absent: false,
-                    };
+                    let removal = Write::Change(Kind::Hash, changes);
+                    let work = Work::Write { writes: vec![removal], expiry: None, if_absent: false };
                     purges.push(Operation::new(copy.key, Edit::kind(work)));
                 }
                 (Some(r), None) => {
@@ -284,10 +281,8 @@ impl Coordinator {
 }
 
 fn reachable_homes(view: &View, key: &StorageKey) -> Vec<usize> {
-    homes(view, key, view.policy_of(key).n)
-        .map(usize::from)
-        .filter(|home| view.nodes[*home].standing().is_heard())
-        .collect()
+    let all = homes(view, key, view.policy_of(key).n).map(usize::from);
+    all.filter(|home| view.nodes[*home].standing().is_heard()).collect()
 }
 
 /// This node's position among the key's reachable home nodes.

@@ -47,7 +47,6 @@ use super::{Caller, Coordinator};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::dynamo::ledger::REPLY_BYTES_MAX;
-use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::failover::RecordedReplies;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::transaction::{GroupHeader, Record, encode};
@@ -105,18 +104,12 @@ impl Transaction {
 
     /// Whether other transactions of its group are waiting for it.
     pub async fn shares_group(&self) -> bool {
-        match &mut *self.open.state.lock().await {
-            State::Member(turn, _) => turn.group().is_shared,
-            _ => false,
-        }
+        self.open.state.lock().await.group().is_some_and(|group| group.is_shared)
     }
 
     /// Whether only a commit would show that the transaction has read the committed state of its keys.
     pub async fn has_unconfirmed_reads(&self) -> bool {
-        match &mut *self.open.state.lock().await {
-            State::Member(turn, _) => turn.group().is_shared || turn.group().is_draft(),
-            _ => false,
-        }
+        self.open.state.lock().await.group().is_some_and(|group| group.is_shared || group.is_draft())
     }
 
     /// Ends the transaction's group after this turn. The members that have not run return to the queue.
@@ -164,11 +157,8 @@ impl Transaction {
     ) {
         let Some(ticket) = &self.open.ticket else { return };
         let messages = self.open.messages.lock().iter().map(|(published, _)| published.clone()).collect();
-        let reply = RecordedReplies {
-            messages,
-            replies: replies.collect(),
-            popped: popped.map(|popped| encode(popped).into()),
-        };
+        let popped = popped.map(|popped| encode(popped).into());
+        let reply = RecordedReplies { messages, replies: replies.collect(), popped };
         let reply = Some(encode(&(reply, lookups))).filter(|reply| reply.len() <= REPLY_BYTES_MAX).map(Bytes::from);
         self.records = vec![Record { id: ticket.id, reply }];
     }
@@ -348,14 +338,8 @@ impl Coordinator {
         if !self.is_single_node() {
             return Ok(None);
         }
-        let declared = self
-            .locks
-            .acquire(
-                Owner::Transaction,
-                options.keys.iter().map(StorageKey::token).collect(),
-                self.peers.queue_wait_max(),
-            )
-            .await?;
+        let tokens = options.keys.iter().map(StorageKey::token).collect();
+        let declared = self.locks.acquire(tokens, self.peers.queue_wait_max()).await?;
         // The order matters: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
         let workspace = Some((Workspace::new(&self.replica), epoch));

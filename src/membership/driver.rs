@@ -6,7 +6,7 @@ use crate::domain::key::databases::Shown;
 use crate::domain::ring_config::desired_state::RequestedPosition;
 use crate::dynamo::gossip::detector::{Detector, Effect};
 use crate::dynamo::gossip::identity::Dismissal;
-use crate::dynamo::gossip::state::{ClusterState, NotMerged};
+use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::membership::call::LongRequest;
 use crate::membership::change_state::Changes;
@@ -383,9 +383,13 @@ impl Driver {
             }
             Command::Flush { databases, done } => self.begin_flush(databases, done),
             Command::Collected { databases, collected, done } => {
-                self.apply_flush_vector(databases, collected, done).await
+                let saved = self.flush(databases, collected).await;
+                self.broadcast(saved, done);
             }
-            Command::Swap { pair, done } => self.swap(pair, done).await,
+            Command::Swap { pair, done } => {
+                let saved = self.swap(pair).await;
+                self.broadcast(saved, done);
+            }
             Command::Announce { announced_address, done } => {
                 // The caller may have stopped waiting.
                 drop(done.send(self.announce(announced_address).await.map_err(|refusal| refusal.to_string())));
@@ -460,10 +464,7 @@ impl Driver {
     pub(super) async fn merge(&mut self, from: Option<NodeId>, bytes: &[u8]) -> Result<(), Refusal> {
         let theirs = ClusterState::decode(bytes).map_err(|error| Refusal::Malformed(error.to_string()))?;
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
-        let changed = state.merge(&theirs).map_err(|error| match error {
-            NotMerged::OtherCluster { ours, theirs } => Refusal::OtherCluster { ours, theirs },
-            NotMerged::Forked { version } => Refusal::Forked(version),
-        })?;
+        let changed = state.merge(&theirs)?;
         if is_broken(Mutation::DropDesiredState)
             && let Some(known) = &self.state
         {

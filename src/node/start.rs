@@ -2,11 +2,11 @@
 
 use super::cluster::{CLUSTER_FILE, peer_settings, shared_registers, start_membership};
 use super::error::{Exit, StartError};
-use super::listen::{ListenError, listen};
+use super::listen::listen;
 use super::logging::LogHandle;
 use super::lone_node::{self, LoneNode};
 use super::protection::{self, Protection, is_exposed};
-use super::recovery::{engine, open_storage, restore_clock, take_gc_watermark, take_sums};
+use super::recovery::{engine, open_storage, restore_clock, saved_timestamp, take_sums};
 use super::settings::{apply_settings, hint_limits};
 use super::{Node, disk_watch, dismissal, notify, roll_call, upgrade};
 use crate::command::admin::shared_settings;
@@ -233,7 +233,7 @@ async fn open_replica(config: &Config, opened: &Opened, checkpoint: &Checkpoint)
     }
     replica.report_log_damage()?;
     replica.watch_reopening();
-    take_gc_watermark(&replica, &opened.data_dir)?;
+    replica.raise_gc_watermark(saved_timestamp(&opened.data_dir, stability::GC_WATERMARK_FILE)?);
     take_sums(&replica, opened, checkpoint).await?;
     Ok(replica)
 }
@@ -516,7 +516,7 @@ async fn open_to_clients(
 }
 
 /// Opens the listening sockets for clients.
-async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
+async fn entrances(config: &Config) -> Result<Vec<Entrance>, StartError> {
     let wanted = [
         (config.has_plain_port().then_some(config.port), PortKind::Plain, false),
         (config.view_port(), PortKind::ClusterView, false),
@@ -531,8 +531,11 @@ async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
         }
     }
     if !config.unixsocket.is_empty() {
-        let socket = UnixSocket::listen(&config.unixsocket, config.unixsocket_mode().unwrap_or(0), config.tcp_backlog)
-            .map_err(|why| ListenError::Unix { path: config.unixsocket.clone(), why })?;
+        let (path, mode) = (&config.unixsocket, config.unixsocket_mode().unwrap_or(0));
+        let socket = UnixSocket::listen(path, mode, config.tcp_backlog).map_err(|why| {
+            let remedy = "choose an unused path in a directory that the node may write to";
+            StartError::Listen(format!("cannot listen on unixsocket {path}: {why}; {remedy}"))
+        })?;
         entrances.push(Entrance {
             listeners: Vec::new(),
             unix_socket: Some(socket),
@@ -545,7 +548,7 @@ async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
 
 /// Checks that the Sentinel port, if one is configured, is free, and returns its addresses. The port stays closed until
 /// the node serves clients.
-async fn sentinel_addresses(config: &Config) -> Result<Option<Vec<SocketAddr>>, ListenError> {
+async fn sentinel_addresses(config: &Config) -> Result<Option<Vec<SocketAddr>>, StartError> {
     if config.sentinel_port == 0 {
         return Ok(None);
     }
@@ -584,19 +587,17 @@ async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
             _ = ticks.tick() => {}
             () = replica.clock.lease_wanted() => {}
         }
-        let lease = replica.clock.next_lease();
-        let data_dir = data_dir.clone();
-        match spawn_blocking(move || data_dir.write_lease(lease)).await {
-            Ok(Ok(())) => replica.clock.extend(lease),
-            Ok(Err(error)) => {
+        match persist_lease(&replica, &data_dir).await {
+            Ok(()) => {}
+            Err(StartError::Interrupted(error)) if error.is_panic() => {
+                tracing::error!("saving the clock lease panicked; will retry")
+            }
+            Err(StartError::Interrupted(_)) => return,
+            Err(error) => {
                 replica.clock.renewal_failed();
                 tracing::error!(%error, "could not renew the clock lease; if this continues, writes will be refused within seconds; check \
                      this node's disk")
             }
-            Err(error) if error.is_panic() => {
-                tracing::error!("saving the clock lease panicked; will retry")
-            }
-            Err(_) => return,
         }
     }
 }

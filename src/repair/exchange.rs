@@ -19,7 +19,7 @@
 //!   data.
 //! - No comparison runs while either node is in one of these states: rebuilding, which copies everything anyway;
 //!   having a failed disk, in which case the nodes are compared as soon as that ends; purging flushed data, which is
-//!   not worth comparing; or recomputing its Merkle sums .
+//!   not worth comparing; or recomputing its Merkle sums.
 //! - A node whose disk is full still compares, because garbage collection waits for that. The comparison ends at the
 //!   first copy that [does not fit](crate::replica::gc::reserve), and is retried later.
 //!
@@ -287,14 +287,8 @@ async fn send_missed_to(
             repairs.push(async {
                 for same in keys.chunk_by(|one, other| one.database() == other.database()) {
                     let (database, conflict) = (same[0].database(), view.policy_of(&same[0]).conflict);
-                    let peer = Peer {
-                        link,
-                        replica,
-                        database,
-                        conflict,
-                        direction: Direction::Both,
-                        urgency: Urgency::Missed,
-                    };
+                    let (direction, urgency) = (Direction::Both, Urgency::Missed);
+                    let peer = Peer { link, replica, database, conflict, direction, urgency };
                     replica.stats.keys_repaired.fetch_add(repair_keys(&peer, same.to_vec()).await?, Ordering::Relaxed);
                 }
                 Ok(())

@@ -11,7 +11,6 @@ use super::merge::Merge;
 use super::repository::Repository;
 use super::segment::{Entry, SegmentWriter};
 use crate::cli::cluster::{Cluster, RetryBudget};
-use crate::cli::connection::Shapes;
 use crate::cli::dump::Dumped;
 use crate::cli::progress::{Progress, shown};
 use crate::command::dynamis::backup::cursor_at;
@@ -66,7 +65,7 @@ fn digest(reply: &Reply) -> Option<Digest> {
 pub fn back_up(shared: &Shared<'_>, cluster: &mut Cluster, part: Part) -> Result<(), String> {
     let from = part.unread.as_ref().and_then(|token| u64::from_str_radix(token, 16).ok()).unwrap_or(0);
     let earlier: Vec<Segment> = part.segments.iter().filter(|segment| segment.backup != shared.id).cloned().collect();
-    let mut earlier = Merge::new(shared.repository, &earlier, false);
+    let mut earlier = Merge::new(shared.repository, &earlier);
     let mut next_old = move || loop {
         match earlier.next_entry() {
             Ok(Some(entry)) if entry.key.token < from => {}

@@ -12,7 +12,7 @@ pub mod tracking;
 use super::{BAD_NAME, is_printable};
 use crate::command::arguments::{integer, is, parse_integer, syntax_error, timeout_ms, wrong_subcommand};
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, help_lines, text};
+use crate::command::{CommandContext, done, text};
 use crate::config::ClientListScope;
 use crate::dynamo::message::status::{ListedClient, StatusRequest};
 use crate::membership::view::Node;
@@ -69,12 +69,6 @@ pub fn setinfo(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 pub fn no_evict(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     context.session.client.no_evict.store(on_or_off(&arguments[2]).ok_or_else(syntax_error)?, Relaxed);
     Ok(done(Reply::Ok))
-}
-
-/// Valkey's `CLIENT CAPA capability [capability …]`. Valkey ignores all but `redirect`, which lets a replica send the
-/// client to its primary. Every node accepts writes here, so that one has no effect either.
-pub fn capa(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Ok)
 }
 
 /// `CLIENT NO-TOUCH ON|OFF`
@@ -256,52 +250,47 @@ pub fn kill(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     }
 }
 
-/// `CLIENT HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "CACHING (YES|NO)",
-            "    Control tracking for the next command.",
-            "CAPA <capability> [<capability> ...]",
-            "    Declare the client's capabilities. None of them has an effect.",
-            "GETNAME",
-            "    Return this connection's name.",
-            "GETREDIR",
-            "    Return the ID of the connection that receives invalidation messages, 0 for this one, or -1.",
-            "ID",
-            "    Return this connection's ID.",
-            "INFO",
-            "    Describe this connection.",
-            "KILL <ip:port>",
-            "    Close the connection from that address.",
-            "KILL <option> <value> [<option> <value> ...]",
-            "    Close connections: ID, TYPE, USER, ADDR, LADDR, SKIPME (yes|no), MAXAGE.",
-            "LIST [TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID <id> ...]",
-            "    Describe connections.",
-            "NO-EVICT (ON|OFF)",
-            "    Protect this connection from eviction when clients use too much memory.",
-            "NO-TOUCH (ON|OFF)",
-            "    Set whether this connection's reads count as key accesses.",
-            "PAUSE <milliseconds> [WRITE|ALL]",
-            "    Suspend all commands, or only the writes, of this node's clients.",
-            "REPLY (ON|OFF|SKIP)",
-            "    Control which replies are sent to this connection.",
-            "SETINFO (LIB-NAME|LIB-VER) <value>",
-            "    Set the name or version of this connection's client library.",
-            "SETNAME <name>",
-            "    Name this connection.",
-            "TRACKING (ON|OFF) [<option> ...]",
-            "    Control key tracking for client-side caching.",
-            "TRACKINGINFO",
-            "    Return this connection's tracking status.",
-            "UNBLOCK <client-id> [TIMEOUT|ERROR]",
-            "    Unblock a connection that is waiting in a blocking command.",
-            "UNPAUSE",
-            "    End the pause.",
-        ],
-    )
-}
+/// The reply to `CLIENT HELP`.
+pub const HELP: &str = "\
+CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CACHING (YES|NO)
+    Control tracking for the next command.
+CAPA <capability> [<capability> ...]
+    Declare the client's capabilities. None of them has an effect.
+GETNAME
+    Return this connection's name.
+GETREDIR
+    Return the ID of the connection that receives invalidation messages, 0 for this one, or -1.
+ID
+    Return this connection's ID.
+INFO
+    Describe this connection.
+KILL <ip:port>
+    Close the connection from that address.
+KILL <option> <value> [<option> <value> ...]
+    Close connections: ID, TYPE, USER, ADDR, LADDR, SKIPME (yes|no), MAXAGE.
+LIST [TYPE (NORMAL|MASTER|REPLICA|PUBSUB)] [ID <id> ...]
+    Describe connections.
+NO-EVICT (ON|OFF)
+    Protect this connection from eviction when clients use too much memory.
+NO-TOUCH (ON|OFF)
+    Set whether this connection's reads count as key accesses.
+PAUSE <milliseconds> [WRITE|ALL]
+    Suspend all commands, or only the writes, of this node's clients.
+REPLY (ON|OFF|SKIP)
+    Control which replies are sent to this connection.
+SETINFO (LIB-NAME|LIB-VER) <value>
+    Set the name or version of this connection's client library.
+SETNAME <name>
+    Name this connection.
+TRACKING (ON|OFF) [<option> ...]
+    Control key tracking for client-side caching.
+TRACKINGINFO
+    Return this connection's tracking status.
+UNBLOCK <client-id> [TIMEOUT|ERROR]
+    Unblock a connection that is waiting in a blocking command.
+UNPAUSE
+    End the pause.";
 
 /// The maximum size of one node's lines, which is enough for about 50,000 clients.
 const NODE_BYTES_MAX: usize = 16 << 20;
@@ -382,7 +371,7 @@ fn read_unblock(arguments: &[Bytes]) -> Result<(i64, Unblock), Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::arguments;
+    use crate::command::arguments::target::test_support::{arguments, error_line};
 
     #[test]
     fn all_filters_must_match_and_the_caller_is_skipped_by_default() {
@@ -427,10 +416,7 @@ mod tests {
         assert_eq!(read_pause(&arguments("5")), Ok((Duration::from_millis(5), Held::All)));
         assert_eq!(read_pause(&arguments("5 write")), Ok((Duration::from_millis(5), Held::Writes)));
         assert_eq!(read_pause(&arguments("9223372036854775807 ALL")).map(|read| read.1), Ok(Held::All));
-        let refused = |text: &str| match read_pause(&arguments(text)) {
-            Err(Reply::Error(line)) => line,
-            other => panic!("{other:?}"),
-        };
+        let refused = |text: &str| error_line(read_pause(&arguments(text)).unwrap_err());
         assert_eq!(refused("x"), "ERR timeout is not an integer or out of range");
         assert_eq!(refused("-1"), "ERR timeout is negative");
         assert_eq!(refused("x foo"), "ERR CLIENT PAUSE mode must be WRITE or ALL");

@@ -8,12 +8,12 @@
 //!   same figure is reported for the allocator, because there is no separate accounting.
 
 use super::process;
-use crate::command::arguments::target::{Target, got, reply_or_error};
+use crate::command::arguments::target::{Target, got};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Outcomes, Step, Then};
-use crate::command::{CommandContext, Server, done, help_lines};
+use crate::command::{CommandContext, Server, done};
 use crate::domain::key::DATABASES;
 use crate::domain::key::databases::Databases;
 use crate::domain::object::encode::member_bytes;
@@ -116,10 +116,10 @@ pub fn usage(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, 
     let key_bytes = target.key().as_bytes().len();
     let read = excerpt::sample(&context.server.coordinator, target, SAMPLES);
     let then = move |mut outcomes: Outcomes, now_ms| {
-        let bytes = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| bytes(outcome, now_ms));
-        reply_or_error(bytes.map(|bytes| bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64))))
+        let bytes = bytes(outcomes.pop().ok_or_else(failure::out_of_step)?, now_ms)?;
+        Ok(bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64)))
     };
-    Ok(Step::Ask(smallvec![read], Then::Answer(Box::new(then))))
+    Ok(Step::Ask(smallvec![read], Then::try_answer(then)))
 }
 
 /// The size of the object that was read, or `None` if the key does not exist.
@@ -218,34 +218,24 @@ pub fn doctor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `MEMORY PURGE`: does nothing, because the allocator releases unused memory automatically.
-pub fn purge(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Ok)
-}
-
 /// `MEMORY MALLOC-STATS`
 pub fn malloc_stats(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Verbatim("Stats not supported for the current allocator".to_owned()))
 }
 
-/// `MEMORY HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "DOCTOR",
-            "    Report memory problems on this node.",
-            "MALLOC-STATS",
-            "    Show the allocator's statistics.",
-            "PURGE",
-            "    Ask the allocator to release unused memory.",
-            "STATS",
-            "    Show a breakdown of this node's memory usage.",
-            "USAGE <key> [SAMPLES <count>]",
-            "    Return the size in bytes of one replica of a key. SAMPLES has no effect.",
-        ],
-    )
-}
+/// The reply to `MEMORY HELP`.
+pub const HELP: &str = "\
+MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+DOCTOR
+    Report memory problems on this node.
+MALLOC-STATS
+    Show the allocator's statistics.
+PURGE
+    Ask the allocator to release unused memory.
+STATS
+    Show a breakdown of this node's memory usage.
+USAGE <key> [SAMPLES <count>]
+    Return the size in bytes of one replica of a key. SAMPLES has no effect.";
 
 #[cfg(test)]
 mod tests {

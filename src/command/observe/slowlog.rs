@@ -17,7 +17,7 @@ use super::phases::Phase;
 use super::redact::shown;
 use crate::command::arguments::{parse_integer, syntax_error, wrong_subcommand};
 use crate::command::step::Step;
-use crate::command::{CommandContext, Server, done, help_lines};
+use crate::command::{CommandContext, Server, done};
 use crate::coordinator::request::waits::Waits;
 use crate::dynamo::gossip::state::address;
 use crate::membership::view::View;
@@ -73,20 +73,15 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
     Ok(done(Reply::Array(log.newest().take(count).map(|(id, slow)| entry_reply(id, slow)).collect())))
 }
 
-/// Parses the number of entries to return, where -1 means all.
-fn parse_count(count: &[u8]) -> Result<usize, Reply> {
-    match parse_integer(count) {
-        Some(-1) => Ok(usize::MAX),
-        Some(count) if count >= 0 => Ok(count as usize),
-        _ => Err(Reply::error("ERR count should be greater than or equal to -1")),
-    }
-}
-
-/// The number of entries that the arguments of `SLOWLOG GET` or `DYN.SLOWLOG` ask for.
+/// The number of entries that the arguments of `SLOWLOG GET` or `DYN.SLOWLOG` ask for, where -1 means all.
 pub(super) fn count(arguments: &[Bytes]) -> Result<usize, Reply> {
     match arguments {
         [] => Ok(DEFAULT_COUNT),
-        [count] => parse_count(count),
+        [count] => match parse_integer(count) {
+            Some(-1) => Ok(usize::MAX),
+            Some(count) if count >= 0 => Ok(count as usize),
+            _ => Err(Reply::error("ERR count should be greater than or equal to -1")),
+        },
         _ => Err(syntax_error()),
     }
 }
@@ -143,46 +138,28 @@ pub fn reset(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
-/// `SLOWLOG HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "GET [<count>]",
-            "    Return top <count> entries from the slowlog (default: 10, -1 mean all).",
-            "    Entries are made of:",
-            "    id, timestamp, time in microseconds, arguments array, client IP and port,",
-            "    client name",
-            "LEN",
-            "    Return the length of the slowlog.",
-            "RESET",
-            "    Reset the slowlog.",
-        ],
-    )
-}
+/// The reply to `SLOWLOG HELP`.
+pub const HELP: &str = "\
+SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+GET [<count>]
+    Return top <count> entries from the slowlog (default: 10, -1 mean all).
+    Entries are made of:
+    id, timestamp, time in microseconds, arguments array, client IP and port,
+    client name
+LEN
+    Return the length of the slowlog.
+RESET
+    Reset the slowlog.";
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::table::table;
+    use crate::command::arguments::target::test_support::{self, session};
     use crate::command::text;
-    use crate::session::clients::Clients;
 
     fn kept(arguments: &[&str]) -> Vec<String> {
-        let session = Session::new(Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap(), true);
-        let arguments: Vec<Bytes> =
-            arguments.iter().map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
-        let entry = super::entry(
-            &Executed {
-                entry: table().named(b"mget").unwrap(),
-                arguments: &arguments,
-                database: 0,
-                took_us: 7,
-                waits: Waits::default(),
-            },
-            &session,
-            2500,
-        );
+        let arguments = test_support::arguments(&arguments.join(" "));
+        let entry = entry(&Executed { arguments: &arguments, ..Executed::named("mget", 7) }, &session(true), 2500);
         assert_eq!((entry.at_s, entry.took_us, &*entry.address), (2, 7, "a:1"));
         entry.arguments.iter().map(|argument| text(argument).into_owned()).collect()
     }
@@ -191,14 +168,7 @@ mod tests {
     fn entry_reports_its_phases_and_the_slowest_replica() {
         let view = View::five();
         let waits = Waits { turn_us: 0, peers_us: 60, fsync_us: 10, slowest: Some(view.nodes[2].tag) };
-        let slow = |waits| Slow {
-            at_s: 1,
-            took_us: 100,
-            waits,
-            arguments: vec![],
-            address: String::new(),
-            name: Bytes::new(),
-        };
+        let slow = |waits| Slow { at_s: 1, took_us: 100, waits, ..Slow::default() };
         let entries = |waits| match explanation(7, &slow(waits), &view) {
             Reply::Map(entries) => entries,
             other => panic!("{other:?}"),

@@ -8,13 +8,13 @@
 
 use super::collection::{evaluate_request, request};
 use super::encoded_reply;
-use crate::command::arguments::target::{got, or_reply, reply_or_error};
+use crate::command::arguments::target::{got, reply_or_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Entry, Found, find, flag};
 use crate::command::types::stream::idempotency::LIMITS_OPTION;
 use crate::command::types::stream::producers::Idempotency;
 use crate::command::types::stream::read::Read;
-use crate::command::{CommandContext, failure, help_lines};
+use crate::command::{CommandContext, failure};
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{AccessPattern, Request};
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
@@ -45,10 +45,8 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
         return Ok(Step::Ask(smallvec![write(context, entry, key, arguments)?], Then::Plain(answer)));
     }
     let (operation, request) = read(context, entry, key, arguments)?;
-    let answer = move |mut outcomes: Outcomes, now_ms| {
-        reply_or_error(was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded))
-    };
-    Ok(Step::Ask(smallvec![operation], Then::Answer(Box::new(answer))))
+    let answer = move |mut outcomes: Outcomes, now_ms| was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded);
+    Ok(Step::Ask(smallvec![operation], Then::try_answer(answer)))
 }
 
 fn write(context: &CommandContext, entry: &Entry, key: &Bytes, arguments: &[Bytes]) -> Result<Operation, Reply> {
@@ -126,26 +124,22 @@ fn read_streams(context: &CommandContext, entry: &Entry, parsed: &Read<'_>) -> R
             return read_or_block(context, (entry, parsed), waiter);
         }
         let (reads, replies) = read_each(context, (entry, parsed), &[])?;
-        let answer =
-            move |outcomes, now_ms| reply_or_error(replies(outcomes, now_ms).map(|all| combine(keys, all, protocol)));
-        return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
+        let answer = move |outcomes, now_ms| replies(outcomes, now_ms).map(|all| combine(keys, all, protocol));
+        return Ok(Step::Ask(reads, Then::try_answer(answer)));
     }
     let writes = keys.iter().enumerate().map(|(index, key)| write(context, entry, key, &parsed.for_stream(index, &[])));
     let writes = writes.collect::<Result<Operations, Reply>>()?;
     let answer = move |outcomes: Outcomes, _: u64| {
         let replies = outcomes.into_iter().map(Some).map(encoded_reply).collect::<Result<Vec<Bytes>, Reply>>();
-        reply_or_error(replies.map(|all| combine(keys, all, protocol)))
+        replies.map(|all| combine(keys, all, protocol))
     };
-    let deliver = Step::Ask(writes, Then::Answer(Box::new(answer)));
+    let deliver = Step::Ask(writes, Then::try_answer(answer));
     if parsed.keys.len() == 1 {
         return Ok(deliver);
     }
     // An error for one stream must not leave entries of the others delivered, so every stream is tried first.
     let (trials, replies) = read_each(context, (entry, parsed), &["COUNT", "1"])?;
-    Ok(Step::Ask(
-        trials,
-        Then::With(Box::new(move |outcomes, now_ms| or_reply(replies(outcomes, now_ms).map(|_| deliver)))),
-    ))
+    Ok(Step::Ask(trials, Then::try_with(move |outcomes, now_ms| replies(outcomes, now_ms).map(|_| deliver))))
 }
 
 /// One attempt of an `XREAD` that may block. The first attempt looks up the last entry of each stream whose ID is `$`.
@@ -185,7 +179,7 @@ fn read_or_block(
         last_ids.get_or_init(|| ids);
         Ok(combine(keys, replies, protocol))
     };
-    Ok(Step::Ask(operations, Then::Answer(Box::new(move |outcomes, now_ms| reply_or_error(answer(outcomes, now_ms))))))
+    Ok(Step::Ask(operations, Then::try_answer(answer)))
 }
 
 /// Builds the reply of `XREAD` or `XREADGROUP` from the replies for its streams.
@@ -201,36 +195,26 @@ fn combine(keys: Vec<Bytes>, replies: Vec<Bytes>, protocol: Protocol) -> Reply {
     }
 }
 
-/// `XGROUP HELP`
-pub fn xgroup_help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD <entries_read>]",
-            "    Create a consumer group. MKSTREAM creates the stream if it does not exist.",
-            "CREATECONSUMER <key> <groupname> <consumer>",
-            "    Create a consumer in a group.",
-            "DELCONSUMER <key> <groupname> <consumer>",
-            "    Remove a consumer and its pending entries.",
-            "DESTROY <key> <groupname>",
-            "    Remove a group.",
-            "SETID <key> <groupname> <id|$> [ENTRIESREAD <entries_read>]",
-            "    Set the last delivered ID of a group.",
-        ],
-    )
-}
+/// The reply to `XGROUP HELP`.
+pub const XGROUP_HELP: &str = "\
+XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD <entries_read>]
+    Create a consumer group. MKSTREAM creates the stream if it does not exist.
+CREATECONSUMER <key> <groupname> <consumer>
+    Create a consumer in a group.
+DELCONSUMER <key> <groupname> <consumer>
+    Remove a consumer and its pending entries.
+DESTROY <key> <groupname>
+    Remove a group.
+SETID <key> <groupname> <id|$> [ENTRIESREAD <entries_read>]
+    Set the last delivered ID of a group.";
 
-/// `XINFO HELP`
-pub fn xinfo_help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    help_lines(
-        "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-        &[
-            "CONSUMERS <key> <groupname>",
-            "    Show the consumers of a group.",
-            "GROUPS <key>",
-            "    Show the consumer groups of a stream.",
-            "STREAM <key> [FULL [COUNT <count>]]",
-            "    Show information about a stream.",
-        ],
-    )
-}
+/// The reply to `XINFO HELP`.
+pub const XINFO_HELP: &str = "\
+XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+CONSUMERS <key> <groupname>
+    Show the consumers of a group.
+GROUPS <key>
+    Show the consumer groups of a stream.
+STREAM <key> [FULL [COUNT <count>]]
+    Show information about a stream.";

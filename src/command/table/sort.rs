@@ -1,15 +1,14 @@
 //! Command table rows for `SORT` and `SORT_RO`.
 
-use super::argument::{Argument, block, integer, key, one_of, pattern, token};
+use super::argument::{Argument, KEY, block, integer, key, one_of, pattern, token};
 use super::build::command;
 use super::event::{Emits, Event};
 use super::flag::{DENYOOM, READONLY, WRITE};
-use super::place::Options;
+use super::place::{Find, Options};
 use super::{Command, Group};
 use crate::command::types::sort;
 use bytes::Bytes;
 
-const KEY: Argument = key("key");
 const PATTERNS: &str = "For the optional BY/GET keyword. It is marked 'unknown' because the key names derive from the content of the key we sort";
 const ORDER: Argument = one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional();
 const LIMIT: Argument = block("offset_count", &[integer("offset"), integer("count")]).after("LIMIT").optional();
@@ -33,8 +32,10 @@ pub(super) const COMMANDS: &[Command] = &[
         .stores_in_last_key()
         .emits_as(Emits::Chosen(sort_event))
         .one_key(&["RO", "access"])
-        .hidden_keys(&["RO", "access"], PATTERNS)
-        .hidden_key_behind("STORE", OPTIONS, &["OW", "update"], DESTINATION)
+        .keys_found(0, Find::Hidden(None), &["RO", "access"])
+        .note(PATTERNS)
+        .keys_found(2, Find::Hidden(Some(("STORE", OPTIONS))), &["OW", "update"])
+        .note(DESTINATION)
         .categories(&["set", "sortedset", "list", "dangerous"])
         .costs("O(N log N) in the number of elements")
         .help("1.0.0", "Sorts the elements of a list, set or sorted set, and returns or stores the result.")
@@ -51,7 +52,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .evaluates(sort::sort)
         .reads_further_keys(sort::further_keys)
         .one_key(&["RO", "access"])
-        .hidden_keys(&["RO", "access"], PATTERNS)
+        .keys_found(0, Find::Hidden(None), &["RO", "access"])
+        .note(PATTERNS)
         .categories(&["set", "sortedset", "list", "dangerous"])
         .costs("O(N log N) in the number of elements")
         .help("7.0.0", "Sorts the elements of a list, set or sorted set, and returns the result.")

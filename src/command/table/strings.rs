@@ -1,10 +1,11 @@
 //! Command table rows for the string commands, including those for counters and substrings.
 
-use super::argument::{Argument, block, double, integer, key, one_of, string, token, unix_time};
+use super::argument::{Argument, KEY, block, double, integer, key, one_of, string, token, unix_time};
 use super::build::command;
 use super::event::{Emits, Event};
 use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
+use super::place::Find;
 use super::{Command, Group, lookups};
 use crate::command::arguments::has_option;
 use crate::command::types::string::comparison::Comparison;
@@ -13,7 +14,6 @@ use crate::command::types::string::{increx, updates};
 use bytes::Bytes;
 use std::ops::Range;
 
-const KEY: Argument = key("key");
 const VALUE: Argument = string("value");
 const CONDITIONS: &[Argument] = &[
     token("nx", "NX"),
@@ -108,7 +108,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .tips(&["request_policy:multi_shard"])
         .costs("O(N) in the number of keys")
         .help("1.0.0", "Returns the values of several keys.")
-        .takes_arguments(&[key("key").multiple()]),
+        .takes_arguments(&[KEY.multiple()]),
     command("mset", -3, WRITE | DENYOOM, Group::String)
         .blind()
         .multi_key(MultiKey::OneRound)
@@ -131,7 +131,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .conditional_if(|arguments| SetOptions::of_msetex(arguments).is_ok_and(|(_, options)| options.depends_on_key()))
         .multi_key(MultiKey::OneRound)
         .emits(b'$', "set")
-        .counted_pairs(1, &["OW", "update"])
+        .keys_found(1, Find::Counted { step: 2 }, &["OW", "update"])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .costs("O(N) in the number of keys")
         .help("8.4.0", "Sets several keys with one expiry, optionally only if all or none of them exist.")

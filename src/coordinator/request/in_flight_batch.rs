@@ -122,7 +122,7 @@ impl State {
     /// The position of the entry that ends an operation.
     fn continuation(&self, mut at: usize) -> usize {
         // A write that turns out to need all of a large collection is continued twice.
-        while let Some(next) = self.ops[at].continued_at() {
+        while let OpState::Continued(next) = self.ops[at].state {
             at = next as usize;
         }
         at
@@ -196,11 +196,8 @@ impl InFlightBatch {
         }
         let Dispatch { outbound, stored, hedge_after, .. } = dispatch;
         // Large values take time to transfer, and a replica may have to index a collection or catch up first.
-        let deadline = match caller
-            .read_budget
-            .map_or(0, |read_budget| read_budget.kept_bytes())
-            .max(MEMBERS_COST * longest as u64)
-        {
+        let kept_bytes = caller.read_budget.map_or(0, |read_budget| read_budget.kept_bytes());
+        let deadline = match kept_bytes.max(MEMBERS_COST * longest as u64) {
             0 => deadline,
             bytes => deadline + time_to_move(bytes),
         };

@@ -5,7 +5,7 @@ pub mod validated;
 use super::dispatch::Dispatch;
 use super::op::{Op, OpState};
 use super::outbound::{Next, Ready};
-use super::placement::{candidates, homes, policy, read_quorum, readable, typical_us};
+use super::placement::{candidates, is_home, policy, read_quorum, readable, typical_us};
 use super::plan::Readers;
 use super::read_op::{Purpose, ReadOp, ReadValue};
 use crate::domain::causality::Hlc;
@@ -65,8 +65,7 @@ impl Dispatch<'_> {
             }
             _ => false,
         };
-        let me = self.ctx.view.me as u16;
-        is_indexed && homes(self.ctx.view, &operation.key, n).any(|home| home == me)
+        is_indexed && is_home(self.ctx.view, &operation.key, n)
     }
 
     pub(super) fn read_again(
@@ -77,11 +76,8 @@ impl Dispatch<'_> {
         policy: Policy,
         allows_fallbacks: bool,
     ) -> Op {
-        let readers = Readers {
-            candidates: candidates(self.ctx.view, &key, policy.n, &[]),
-            allows_fallbacks,
-            ..Readers::default()
-        };
+        let candidates = candidates(self.ctx.view, &key, policy.n, &[]);
+        let readers = Readers { candidates, allows_fallbacks, ..Readers::default() };
         self.begin_get::<Bytes>(at, key, purpose, policy, readers)
     }
 
@@ -98,12 +94,9 @@ impl Dispatch<'_> {
         if self.ctx.coordinator.needs_comparison(self.ctx.view, &operation.key, policy, false) {
             return None;
         }
-        let readers = Readers {
-            candidates: candidates(self.ctx.view, &operation.key, policy.n, &[]),
-            allows_fallbacks: operation.local.allows_fallbacks,
-            slow: Some(slow),
-            ..Readers::default()
-        };
+        let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
+        let allows_fallbacks = operation.local.allows_fallbacks;
+        let readers = Readers { candidates, allows_fallbacks, slow: Some(slow), ..Readers::default() };
         let op = self.begin_read(at, operation.key.clone(), operation.kind.clone(), policy, readers);
         Some(op).filter(|op| !op.is_decided())
     }
@@ -145,10 +138,8 @@ impl Dispatch<'_> {
         let ((machine, mut asks), purpose) = match (get::Get::start(me, candidates, wanted), purpose) {
             (Ok(started), purpose) => (started, purpose),
             (Err(_), Purpose::Write(operation)) if operation.kind.overwrites() => {
-                return self.resume(
-                    Ready { at, operation: *operation, next: Next::Write { reading: None, agreed: None } },
-                    false,
-                );
+                let next = Next::Write { reading: None, agreed: None };
+                return self.resume(Ready { at, operation: *operation, next }, false);
             }
             (Err(few), _) => return self.refused(key, few),
         };
@@ -202,8 +193,7 @@ impl Dispatch<'_> {
             Purpose::Write(operation) => self.uses_index(operation, n),
             Purpose::Read(_) | Purpose::Confirm(_) => self.ctx.coordinator.replica.has_index(key),
         };
-        let me = self.ctx.view.me as u16;
-        let reads_here = is_indexed && homes(self.ctx.view, key, n).any(|home| home == me);
+        let reads_here = is_indexed && is_home(self.ctx.view, key, n);
         reads_here.then(|| self.ctx.coordinator.replica.summary_indexed(key, self.now_ms))?.map(Box::new)
     }
 

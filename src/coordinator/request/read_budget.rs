@@ -15,8 +15,7 @@
 use crate::domain::allowance::{Account, Allowance, Claim, Refused};
 use crate::domain::object::Object;
 use crate::domain::object::indexed::listing::Listing;
-use crate::dynamo::message::operation::Work;
-use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome, Work};
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, Memory, Share};
 use bytes::Bytes;
@@ -143,11 +142,6 @@ impl ReadBudget {
         self.most_bytes.store(first_bytes(&self.holder), Relaxed);
         self.small_bytes.store(0, Relaxed);
         self.is_last_try.store(false, Relaxed);
-        self.read_again();
-    }
-
-    /// Resets the counts, because the values that were read have been dropped.
-    pub(super) fn read_again(&self) {
         self.claimed_bytes.store(0, Relaxed);
         self.kept_bytes.store(0, Relaxed);
         self.wanted_bytes.store(0, Relaxed);

@@ -226,8 +226,9 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
         OperationKind::Probe => put_u8(out, 8),
         OperationKind::GetMetadata => put_u8(out, 4),
         OperationKind::Put(put) => {
-            put_u8(out, 1);
-            put_put(out, put);
+            out.extend([1, flags(put)]);
+            put.value.iter().for_each(|value| put_bytes(out, value));
+            put_after_value(out, put);
         }
         OperationKind::Increment(amounts) => {
             put_u8(out, 3);
@@ -326,12 +327,6 @@ fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
 fn flags(put: &Put) -> u8 {
     let flag = |bit: u8, on: bool| if on { bit } else { 0 };
     flag(VALUE, put.value.is_some()) | flag(EXPIRY, put.expiry.is_some()) | flag(ID, put.id.is_some())
-}
-
-fn put_put(out: &mut Vec<u8>, put: &Put) {
-    put_u8(out, flags(put));
-    put.value.iter().for_each(|value| put_bytes(out, value));
-    put_after_value(out, put);
 }
 
 fn put_after_value(out: &mut Vec<u8>, put: &Put) {
@@ -452,12 +447,8 @@ mod tests {
 
     fn put(basis: Basis, full: bool) -> OperationKind {
         let value = full.then(|| Bytes::from_static(b"v"));
-        OperationKind::Put(Put {
-            value,
-            expiry: full.then_some(5),
-            basis,
-            id: full.then(|| Box::new(Bytes::from_static(b"id"))),
-        })
+        let id = full.then(|| Box::new(Bytes::from_static(b"id")));
+        OperationKind::Put(Put { value, expiry: full.then_some(5), basis, id })
     }
 
     fn request(needs: AccessPattern) -> Request {
@@ -471,14 +462,8 @@ mod tests {
             let bytes = postcard::to_allocvec(&request(needs)).unwrap();
             postcard::from_bytes::<Request>(&bytes).unwrap().needs
         };
-        assert_eq!(
-            [read(AccessPattern::Number), read(AccessPattern::First(7))],
-            [AccessPattern::Number, AccessPattern::First(7)]
-        );
-        assert_eq!(
-            [read(AccessPattern::Least(1)), read(AccessPattern::Drawn(1))],
-            [AccessPattern::All, AccessPattern::All]
-        );
+        use AccessPattern::{All, Drawn, First, Least, Number};
+        assert_eq!([Number, First(7), Least(1), Drawn(1)].map(read), [Number, First(7), All, All]);
     }
 
     #[test]
@@ -524,10 +509,7 @@ mod tests {
             })),
         ];
         let key = StorageKey::new(1, b"key").unwrap();
-        let operations: Vec<Operation> = acts
-            .into_iter()
-            .map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2), local: Default::default() })
-            .collect();
+        let operations = acts.map(|kind| Operation { w: Some(2), ..Operation::new(key.clone(), kind) });
         let body = Bytes::from(request_body(operations.iter()));
         assert_eq!(shared_request_body(operations.iter()).into_bytes(), body);
         let read = read_request(&body.slice(2..)).unwrap();

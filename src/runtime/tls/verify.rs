@@ -4,7 +4,7 @@
 //! As in OpenSSL, a trusted CA certificate may also be presented itself. That is how the self-signed certificates of
 //! `openssl req -x509` are used, and it grants nothing new: the holder of that key could sign any certificate.
 
-use super::credentials::{CaCertificates, TlsError};
+use super::credentials::{CaCertificates, TlsError, refused};
 use super::{explain, x509};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -38,7 +38,7 @@ impl CaVerifier {
         is_optional: bool,
     ) -> Result<Arc<CaVerifier>, TlsError> {
         let clients = WebPkiClientVerifier::builder_with_provider(ca_certificates.roots.clone(), provider.clone());
-        let clients = clients.build().map_err(|error| TlsError::Refused(error.to_string()))?;
+        let clients = clients.build().map_err(refused)?;
         let algorithms = provider.signature_verification_algorithms;
         Ok(Arc::new(CaVerifier { ca_certificates: ca_certificates.clone(), algorithms, clients, is_optional }))
     }
@@ -64,6 +64,33 @@ impl CaVerifier {
     }
 }
 
+/// The methods with which every verifier checks that the other side has its certificate's key, using `self.algorithms`.
+macro_rules! handshake_signature_methods {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls12_signature(message, certificate, signed, &self.algorithms)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(message, certificate, signed, &self.algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.algorithms.supported_schemes()
+        }
+    };
+}
+
 impl ClientCertVerifier for CaVerifier {
     fn client_auth_mandatory(&self) -> bool {
         !self.is_optional
@@ -85,27 +112,7 @@ impl ClientCertVerifier for CaVerifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.clients.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.clients.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.clients.supported_verify_schemes()
-    }
+    handshake_signature_methods!();
 }
 
 impl ServerCertVerifier for CaVerifier {
@@ -129,25 +136,26 @@ impl ServerCertVerifier for CaVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
+    handshake_signature_methods!();
+}
+
+/// The verifier of `--insecure`.
+#[derive(Debug)]
+pub(super) struct AnyCertificate {
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
         &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, certificate, signed, &self.algorithms)
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, signed, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
+    handshake_signature_methods!();
 }

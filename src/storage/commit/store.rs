@@ -38,7 +38,7 @@ use crate::domain::object::value::BlobValue;
 use super::batch::{Batch, Edit};
 use super::committer::Committer;
 use super::exemptions::Exemption;
-use super::hint_count::HintCount;
+use super::hint_count;
 use super::io_worker::THREADS;
 use super::paged::catalog;
 use super::paged::delta_chain;
@@ -46,6 +46,7 @@ use super::paged::indexes::Skip;
 use super::recovery::OnReopened;
 pub use super::settings::{Committed, Done, Fsync, StoreSettings};
 use super::shared::{ROOM_BYTES_MIN, Shared};
+use crate::runtime::env::OwnedThread;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::derived::note;
@@ -66,7 +67,7 @@ pub struct Store {
     pub(super) shared: Arc<Shared>,
     pub(super) committer: Arc<Committer>,
     threads: Mutex<Option<Threads>>,
-    hint_count: Mutex<Option<HintCount>>,
+    hint_count: Mutex<Option<OwnedThread>>,
 }
 
 impl Store {
@@ -89,7 +90,7 @@ impl Store {
                 shared.counters.hints_are(count_hints(&*shared.engine).map_err(std::io::Error::other)?);
                 None
             }
-            false => Some(HintCount::start(shared.clone())?),
+            false => Some(hint_count::start(shared.clone())?),
         };
         let has_threads = !inline && !is_simulated();
         let committer = Arc::new(Committer::new(shared.clone(), last, dirty, has_threads));
@@ -199,7 +200,7 @@ impl Store {
         let (answer, edit) = change(old);
         let keyed = match edit {
             Edit::Keep => {
-                uncommitted.into_iter().for_each(|entry_id| batch.parts.touch(entry_id, key.len()));
+                uncommitted.into_iter().for_each(|entry_id| batch.parts.touch(key.len(), entry_id));
                 if let Some(stored) = &stored {
                     shared.wait_for(batch, stored.blocks(key));
                     shared.wait_for_pages(batch, key, &stored.chain.layout);
@@ -218,10 +219,9 @@ impl Store {
         if let Some(stored) = &stored {
             self.leave_layout(batch, key, (&stored.chain.layout, None), &gone);
         }
-        let bytes = keyed.bytes();
         batch.parts.unchanged_bytes += keyed.unchanged_bytes() as u64;
         shared.indexes.changed(key, keyed.value().filter(|value| record::is_large_collection(value)).map(<[u8]>::len));
-        batch.parts.touch(changing.put_with(keyed, gone), bytes);
+        batch.parts.touch(keyed.bytes(), changing.put_with(keyed, gone));
         Ok(answer)
     }
 

@@ -35,8 +35,9 @@ use lsm_tree::SeqNo;
 use lsm_tree::table::filter::standard_bloom;
 use parking_lot::Mutex;
 
-use super::sstables::{Compactor, Settings, SsTables};
+use super::sstables::{Settings, SsTables};
 use super::{fjall_files, table_errors};
+use crate::runtime::env::OwnedThread;
 use crate::storage::damage::{HINTS_LOST_KEY, TableCheck};
 use crate::storage::data_dir::checksummed_file::{At, free_bytes_of};
 use crate::storage::data_dir::commit_id::COMMIT_ID_KEY;
@@ -65,13 +66,13 @@ pub(super) struct DiskTables {
     database: Database,
     hints: Views,
     meta: Views,
-    objects: Arc<SsTables>,
+    pub(super) objects: Arc<SsTables>,
     /// A copy of the entries under [`ESSENTIAL_KEYS`], for [`DiskTables::reset`]. Locked while hints or metadata are
     /// ingested.
     essential: Mutex<BTreeMap<Bytes, Bytes>>,
     /// Set when the tables of hints or metadata may be damaged.
     is_suspect: Arc<AtomicBool>,
-    _compactor: Compactor,
+    _compactor: OwnedThread,
 }
 
 /// A keyspace, and its tables as readers see them.
@@ -109,7 +110,7 @@ impl DiskTables {
             essential.extend(value.map(|value| (key, value)));
         }
         let objects = Arc::new(open_objects(&database, folder, settings, &meta)?);
-        let _compactor = Compactor::start(objects.clone(), Box::new(free_bytes_of(folder))).at(folder)?;
+        let _compactor = objects.start_compactor(free_bytes_of(folder)).at(folder)?;
         Ok(DiskTables {
             database,
             hints,
@@ -162,10 +163,6 @@ impl DiskTables {
         views.keyspace.tree.drop_range::<Vec<u8>, _>(..=last).map_err(StorageError::write)?;
         views.renew();
         Ok(())
-    }
-
-    pub(super) fn objects(&self) -> &SsTables {
-        &self.objects
     }
 
     /// The tables of hints or metadata, or `None` for objects.
@@ -425,7 +422,7 @@ mod tests {
         drop((objects, meta, database));
         for _ in 0..2 {
             let tables = DiskTables::open(folder.path(), SETTINGS).unwrap();
-            assert_eq!(pairs(tables.objects().snapshot().range(&[], None)), there);
+            assert_eq!(pairs(tables.objects.snapshot().range(&[], None)), there);
             assert!(!tables.database.keyspace_exists(Keyspace::Objects.name()));
         }
         std::fs::remove_file(folder.path().join(OBJECTS_FOLDER).join("manifest")).unwrap();

@@ -14,7 +14,7 @@ use crate::command::run::collection::report::Report;
 use crate::command::run::update::Facts;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::event::Emits;
-use crate::command::table::{Found, find};
+use crate::command::table::{Entry, Found, find};
 use crate::command::types::stream::event::Events;
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
 use crate::domain::key::StorageKey;
@@ -352,13 +352,10 @@ impl TracedOperation {
 
 /// Adds commands that count the members before and after the only request.
 fn surround(requests: &mut Vec<Request>) -> What {
-    let [request] = &mut requests[..] else {
-        return What::Counts { counts: false, notification: Notification::Itself };
-    };
+    let unchanged = What::Counts { counts: false, notification: Notification::Itself };
+    let [request] = &mut requests[..] else { return unchanged };
     let arguments = request.arguments.clone();
-    let Found::Command(entry) = find(&arguments) else {
-        return What::Counts { counts: false, notification: Notification::Itself };
-    };
+    let Found::Command(entry) = find(&arguments) else { return unchanged };
     if entry.command.writes_stream() {
         Events::ask_for(&mut request.arguments);
         return What::Reports;
@@ -377,7 +374,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         Some(Kind::Set) => "scard",
         Some(Kind::SortedSet) => "zcard",
         Some(Kind::List) => "llen",
-        _ => return What::Counts { counts: false, notification: Notification::Itself },
+        _ => return unchanged,
     };
     let key = entry.command.keys_in(&arguments).next().cloned().unwrap_or_default();
     let asks = |arguments: Vec<Bytes>| {
@@ -421,50 +418,26 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
             trace.came(plan, outcome, now_ms);
         }
     };
-    let then = match then {
-        Then::Plain(then) => Then::Answer(Box::new(move |mut outcomes, now_ms| {
-            note(&mut outcomes, now_ms);
-            then(outcomes, now_ms)
-        })),
-        Then::Answer(then) => Then::Answer(Box::new(move |mut outcomes, now_ms| {
-            note(&mut outcomes, now_ms);
-            then(outcomes, now_ms)
-        })),
-        Then::With(then) => Then::With(Box::new(move |mut outcomes, now_ms| {
-            note(&mut outcomes, now_ms);
-            listen(then(outcomes, now_ms), &after, false)
-        })),
-        Then::Committed(then) => Then::Committed(Box::new(move |mut outcomes, now_ms| {
-            note(&mut outcomes, now_ms);
-            listen(then(outcomes, now_ms), &after, false)
-        })),
-    };
-    Step::Ask(operations, then)
+    Step::Ask(operations, then.wrapped(note, move |next| listen(next, &after, false)))
 }
 
 /// Whether an operation's own outcome shows how many members the key had.
 fn is_counted(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Work::Run(requests) = &edit.work else { return matches!(edit.work, Work::Update(_)) };
-    let counted = |request: &Request| match find(&request.arguments) {
-        Found::Command(entry) => {
-            entry.command.group.kind().is_some()
-                || entry.command.group.module().is_some()
-                || entry.command.writes_stream()
-        }
-        _ => false,
+    let counted = |request: &Request| {
+        let Found::Command(Entry { command, .. }) = find(&request.arguments) else { return false };
+        command.group.kind().is_some() || command.group.module().is_some() || command.writes_stream()
     };
     requests.iter().all(counted)
 }
 
 /// Probes the keys of a step before running it.
 fn probe_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
-    let look = |operation: &Operation| Operation {
-        key: operation.key.clone(),
-        kind: OperationKind::Probe,
-        r: operation.r,
-        w: operation.w,
-        local: Default::default(),
+    let look = |Operation { key, r, w, .. }: &Operation| Operation {
+        r: *r,
+        w: *w,
+        ..Operation::new(key.clone(), OperationKind::Probe)
     };
     let looks: Operations = operations.iter().map(look).collect();
     let trace = trace.clone();
@@ -490,9 +463,9 @@ mod tests {
     use crate::command::arguments::target::test_support::{
         NOW_MS, arguments, asks, one, replies, target, target_named,
     };
+    use crate::command::text;
     use crate::domain::causality::Context;
     use crate::dynamo::message::operation::Edit;
-    use crate::resp::reply::Reply;
     use smallvec::smallvec;
 
     fn request(line: &str) -> Request {
@@ -514,14 +487,7 @@ mod tests {
         let (operation, then) = asks(listen(Step::Ask(smallvec![operation], Then::Plain(answer)), &trace, true));
         let OperationKind::Edit(edit) = operation.kind else { panic!("expected an edit that runs commands") };
         let Work::Run(requests) = edit.work else { panic!("expected an edit that runs commands") };
-        let line = |request: Request| {
-            request
-                .arguments
-                .iter()
-                .map(|argument| String::from_utf8_lossy(argument).into_owned())
-                .collect::<Vec<_>>()
-                .join(" ")
-        };
+        let line = |request: Request| request.arguments.iter().map(|word| text(word)).collect::<Vec<_>>().join(" ");
         let encoded = encoded.iter().map(|encoded| Ok(Bytes::from(format!("{encoded}\r\n")))).collect();
         let edited = Outcome::from_replies(encoded);
         let reply = replies(then.run(smallvec![edited], NOW_MS));
@@ -580,7 +546,7 @@ mod tests {
 
     #[test]
     fn the_remaining_member_count_is_derived_from_the_writes() {
-        let names = |text: &str| -> HashSet<Bytes> { arguments(text).into_iter().collect() };
+        let names = |line: &str| -> HashSet<Bytes> { arguments(line).into_iter().collect() };
         let remove =
             |name: &'static str| Write::Change(Kind::Set, vec![Change::Remove(Bytes::from_static(name.as_bytes()))]);
         assert_eq!(left(&mut names("a b"), &[remove("a"), remove("x")]), 1);

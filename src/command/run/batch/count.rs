@@ -25,15 +25,10 @@ pub fn count(stats: &Stats, tracks: bool, pending: &[PendingReply], microseconds
     let each = microseconds / answered.max(1);
     for run in pending.chunk_by(|a, b| a.found.map(|entry| entry.number) == b.found.map(|entry| entry.number)) {
         let (mut calls, mut rejected, mut failed) = (0, 0, 0);
-        for pending_reply in run {
-            match &pending_reply.reply {
-                _ if !pending_reply.is_due() => continue,
-                None => {}
-                Some(Reply::Error(line)) => {
-                    stats.error(line);
-                    failed += u64::from(!pending_reply.rejected);
-                }
-                Some(_) => {}
+        for pending_reply in run.iter().filter(|pending_reply| pending_reply.is_due()) {
+            if let Some(Reply::Error(line)) = &pending_reply.reply {
+                stats.error(line);
+                failed += u64::from(!pending_reply.rejected);
             }
             rejected += u64::from(pending_reply.rejected);
             calls += u64::from(!pending_reply.rejected);
@@ -113,10 +108,8 @@ impl Lookups {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::arguments;
+    use crate::command::arguments::target::test_support::{arguments, object};
     use crate::command::table::{Found, find, table};
-    use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
-    use crate::domain::object::{Object, Sibling};
     use crate::resp::encode::Protocol;
     use crate::resp::request::Request;
 
@@ -171,13 +164,8 @@ mod tests {
 
     /// Returns a command's hits and misses when its first key exists and its second has expired.
     fn lookups_of(line: &str) -> (u64, u64) {
-        let object = |expiry| {
-            let dot = Dot { hlc: Hlc(1), actor: Actor { node: NodeTag(1), actor_epoch: Hlc(1) } };
-            let mut object = Object::default();
-            object.overwrite(Sibling::new(dot, NodeTag(1), Some(Bytes::from_static(b"v")), expiry));
-            Outcome::Got(object)
-        };
-        let outcomes = [object(None), object(Some(10))].into_iter().collect();
+        let outcomes =
+            [None, Some(10)].into_iter().map(|expiry| Outcome::Got(object(&[(1, Some("v"), expiry)]))).collect();
         let arguments = arguments(line);
         let Found::Command(entry) = find(&arguments) else { panic!("{line} is not a command") };
         let mut lookups = Lookups::default();

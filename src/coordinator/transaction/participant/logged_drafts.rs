@@ -40,7 +40,6 @@ use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::{Committed, Fsync};
-use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -115,14 +114,8 @@ pub fn second_offers(view: &View, draft: &LoggedDraft, copies: impl Iterator<Ite
         };
         let (mark, is_dot) = mark_of(view, draft.id, &write).filter(|(mark, _)| !base.seen.covers(mark)).unzip();
         let records = if offers.is_empty() { draft.records.to_vec() } else { Vec::new() };
-        offers.push(Reoffer {
-            write,
-            base,
-            mark,
-            is_traceable: is_exact && is_dot == Some(true),
-            records,
-            sync: false,
-        });
+        let is_traceable = is_exact && is_dot == Some(true);
+        offers.push(Reoffer { write, base, mark, is_traceable, records, sync: false });
     }
     SecondOffers { drafter: draft.id.executor, offers, reads, cutoff_ms: draft.cutoff_ms }
 }
@@ -136,10 +129,6 @@ impl Participant {
             && !self.is_unsure()
             && !self.replica.clock.time.is_unchecked()
             && self.replica.store().fsync() != Fsync::Always
-    }
-
-    pub(in crate::coordinator) fn put_note(&self, batch: &mut Batch, key: Bytes, note: Option<Bytes>) {
-        self.replica.store().put_meta(batch, Keyspace::Meta, key, note);
     }
 
     /// Logs a note by itself, and then reports whether that has succeeded.

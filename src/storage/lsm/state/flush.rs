@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{EngineState, LoggedTable};
-use crate::runtime::env::Joined;
+use crate::runtime::env::OwnedThread;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use crate::storage::lsm::wal;
@@ -29,28 +29,6 @@ fn threads_for(bytes: u64) -> usize {
     (cores / 2).min((bytes / BYTES_PER_THREAD) as usize).clamp(1, THREADS_MAX)
 }
 
-/// Owns the thread that flushes memtables.
-pub struct Flusher {
-    state: Arc<EngineState>,
-    _thread: Joined,
-}
-
-impl Flusher {
-    pub fn start(state: Arc<EngineState>) -> std::io::Result<Flusher> {
-        let works_for = state.clone();
-        let thread = std::thread::Builder::new().name("flush".into()).spawn(move || run(&works_for))?;
-        Ok(Flusher { state, _thread: Joined(Some(thread)) })
-    }
-}
-
-impl Drop for Flusher {
-    /// Finishes the flush in progress. The other memtables remain in the log.
-    fn drop(&mut self) {
-        self.state.closing.store(true, Ordering::Release);
-        self.state.wake();
-    }
-}
-
 fn run(state: &EngineState) {
     loop {
         let deferred_closes = std::mem::take(&mut *state.deferred_closes.lock());
@@ -68,6 +46,17 @@ fn run(state: &EngineState) {
 }
 
 impl EngineState {
+    /// Starts the flush thread. When it is stopped, it finishes the flush in progress. The other memtables remain in
+    /// the log.
+    pub(in crate::storage::lsm) fn start_flusher(self: &Arc<Self>) -> std::io::Result<OwnedThread> {
+        let (state, stopped) = (self.clone(), self.clone());
+        let stop = move || {
+            stopped.closing.store(true, Ordering::Release);
+            stopped.wake();
+        };
+        OwnedThread::spawn("flush", move || run(&state), stop)
+    }
+
     /// Waits for the oldest full memtable. Returns `None` when the engine closes.
     fn next_full(&self) -> Option<Arc<LoggedTable>> {
         let mut waiting = self.waiting.lock();
@@ -75,7 +64,7 @@ impl EngineState {
             if self.closing.load(Ordering::Acquire) {
                 return None;
             }
-            let deferred = self.tables.objects().is_behind();
+            let deferred = self.tables.objects.is_behind();
             let oldest = self.memory.read().full.front().cloned();
             if oldest.is_some() {
                 // Waiting for compaction counts towards the duration of the flush.
@@ -152,7 +141,7 @@ impl EngineState {
                 self.memtable.of_table(full.number, threads_for(self.memtable.bytes().min(self.memtable_bytes)));
             // Compression takes two thirds of a flush, so one that has fallen behind leaves it to compaction.
             let compresses = self.memory.read().full.len() == 1;
-            self.tables.objects().ingest_in_parallel(parts, |entry| (entry.key(), entry.value()), compresses)
+            self.tables.objects.ingest_in_parallel(parts, |entry| (entry.key(), entry.value()), compresses)
         };
         if !self.save_checkpoint(full)
             || !self.keep_trying(|| self.derived.spill(&notes))
@@ -169,7 +158,7 @@ impl EngineState {
         }
         let forgotten = self.memory.write().full.pop_front();
         drop(forgotten);
-        self.memtable.lend(self.tables.objects().borrowed_bytes());
+        self.memtable.lend(self.tables.objects.borrowed_bytes());
         self.memtable.mark_flushed(full.number);
         self.wake();
         wal::delete(&self.log_folder, &full.segments).map_err(|error| error.to_string())?;
