@@ -5,6 +5,7 @@
 
 use super::outbox::Outbox;
 use crate::domain::causality::NodeId;
+use crate::dynamo::message::control::Incarnation;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -15,6 +16,7 @@ use std::sync::{Arc, OnceLock};
 const BULK_MARK_MS: u64 = 2000;
 
 struct Inbound {
+    incarnation: Option<Incarnation>,
     since_ms: u64,
     outbox: Arc<Outbox>,
     is_bulk: bool,
@@ -56,9 +58,23 @@ impl InboundConnections {
         self.accepted.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Registers a connection with its sequence number and the outbox for its responses.
-    pub(super) fn add(&self, node: NodeId, start_number: u64, number: u64, outbox: Arc<Outbox>, since_ms: u64) {
-        self.open.lock().insert((node, start_number, number), Inbound { since_ms, outbox, is_bulk: false });
+    /// Registers a connection with the outbox for its responses, and closes those of the node's other incarnations.
+    pub(super) fn add(
+        &self,
+        node: NodeId,
+        start_number: u64,
+        incarnation: Option<Incarnation>,
+        number: u64,
+        outbox: Arc<Outbox>,
+        since_ms: u64,
+    ) {
+        let mut open = self.open.lock();
+        for ((_, other_start_number, _), other) in open.range(all_of(node)) {
+            if (*other_start_number, other.incarnation) != (start_number, incarnation) {
+                other.outbox.close();
+            }
+        }
+        open.insert((node, start_number, number), Inbound { incarnation, since_ms, outbox, is_bulk: false });
     }
 
     /// Records that the connection with this outbox carries only bulk reads.
@@ -66,9 +82,12 @@ impl InboundConnections {
         self.open.lock().values_mut().for_each(|inbound| inbound.is_bulk |= Arc::ptr_eq(&inbound.outbox, outbox));
     }
 
+    /// Unregisters a connection and closes its outbox.
     pub(super) fn remove(&self, node: NodeId, start_number: u64, number: u64) {
         let mut open = self.open.lock();
-        open.remove(&(node, start_number, number));
+        if let Some(removed) = open.remove(&(node, start_number, number)) {
+            removed.outbox.close();
+        }
         let is_last = open.values().all(|inbound| inbound.is_bulk);
         drop(open);
         if is_last && let Some(callback) = self.on_last_closed.get() {
@@ -126,13 +145,14 @@ mod tests {
     #[test]
     fn older_incarnation_is_listed_until_its_last_connection_closes() {
         let (inbound, a, b) = (InboundConnections::default(), NodeId([1; 20]), NodeId([2; 20]));
-        let take = |node, incarnation, number| {
-            inbound.add(node, incarnation, number, Arc::new(Outbox::new(100, 100)), number * 10)
+        let take = |node, start_number, number| {
+            let outbox = Arc::new(Outbox::new(100, 100));
+            inbound.add(node, start_number, None, number, outbox.clone(), number * 10);
+            outbox
         };
-        take(a, 3, 1);
-        take(a, 3, 2);
-        take(a, 4, 3);
-        take(b, 1, 4);
+        let outboxes = [take(a, 3, 1), take(a, 3, 2), take(a, 4, 3), take(b, 1, 4)];
+        let is_open = |outbox: Arc<Outbox>| outbox.push(OutgoingFrame::new(Kind::Answer, 1, vec![0u8].into())).is_ok();
+        assert_eq!(outboxes.map(is_open), [false, false, true, true], "a new incarnation closes the old connections");
         assert!(inbound.has_older(a, 4) && !inbound.has_older(a, 3) && !inbound.has_older(b, 1));
         assert_eq!((inbound.count(a), inbound.count(b)), (3, 1));
         inbound.remove(a, 3, 1);
@@ -146,8 +166,8 @@ mod tests {
     fn latest_connection_reports_its_unsent_bytes() {
         let (inbound, node, outbox) = (InboundConnections::default(), NodeId([1; 20]), Arc::new(Outbox::new(100, 100)));
         assert_eq!(inbound.latest(node), None);
-        inbound.add(node, 7, 2, outbox.clone(), 20);
-        inbound.add(node, 6, 3, Arc::new(Outbox::new(100, 100)), 30);
+        inbound.add(node, 6, None, 3, Arc::new(Outbox::new(100, 100)), 30);
+        inbound.add(node, 7, None, 2, outbox.clone(), 20);
         assert_eq!(inbound.latest(node), Some(InboundStats { since_ms: 20, unsent_bytes: 0 }));
         outbox.push(OutgoingFrame::new(Kind::Answer, 1, b"four".to_vec().into())).unwrap();
         assert_eq!(inbound.latest(node), Some(InboundStats { since_ms: 20, unsent_bytes: HEAD_BYTES + 4 }));

@@ -14,20 +14,18 @@ use super::dial::{Connection, DialError, accept};
 use super::frame::{BULK_MARK, FrameError, FrameReader, HEAD_BYTES, Kind};
 use super::frame::{PROGRESS_INTERVAL, PROGRESS_MAX};
 use super::handshake::{HandshakeError, Hello, Refusal};
+use super::inbound_connections::InboundConnections;
 use super::long_frames::LongFrames;
 use super::outbox::{Hold, NotQueued, Outbox, OutgoingFrame, Size};
 use super::settings::{PeerSettings, PeerStats};
 use super::stream::Reader;
 use crate::domain::causality::NodeId;
-use crate::dynamo::message::control::Incarnation;
 use crate::runtime::env::net::{TcpListener, TcpStream};
 use crate::runtime::env::wall_ms;
 use crate::runtime::memory_budget::Share;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::util::codec::body::Body;
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Once};
@@ -135,8 +133,7 @@ impl Drop for Responder {
 /// closes the listener and every connection.
 pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: Arc<dyn Service>) {
     let handshakes = Arc::new(Semaphore::new(settings.limits.handshakes_max));
-    let shared =
-        Arc::new(ListenerState { settings, service, connections: Mutex::default(), old_release_warning: Once::new() });
+    let shared = Arc::new(ListenerState { settings, service, old_release_warning: Once::new() });
     let mut connections = JoinSet::new();
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
@@ -160,18 +157,9 @@ pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: 
     }
 }
 
-/// One connection that is past its handshake.
-struct Inbound {
-    node: NodeId,
-    start_number: u64,
-    incarnation: Option<Incarnation>,
-    outbox: Arc<Outbox>,
-}
-
 struct ListenerState {
     settings: Arc<PeerSettings>,
     service: Arc<dyn Service>,
-    connections: Mutex<BTreeMap<u64, Inbound>>,
     old_release_warning: Once,
 }
 
@@ -198,33 +186,18 @@ impl ListenerState {
         let limits = &self.settings.limits;
         // A dropped response costs its caller a timeout, so one large response must not fill the queue.
         let outbox = Arc::new(Outbox::new(limits.load_bytes_max, limits.queue_bytes_max + limits.frame_bytes_max));
-        let _registered = self.register(number, &line.hello, &outbox);
-        self.service.greeted(&line.hello);
+        let (inbound, hello) = (&self.settings.inbound, &line.hello);
+        inbound.add(hello.node_id, hello.start_number, hello.lineage.current(), number, outbox.clone(), wall_ms());
+        let _registered = InboundGuard { inbound, hello, number };
+        self.service.greeted(hello);
         let mut writer = JoinSet::new();
         writer.spawn(outbox.clone().write_out(line.writer));
         tokio::select! {
             biased;
             () = outbox.closed() => {}
             _ = writer.join_next() => {}
-            () = self.read(&line.hello, line.reader, line.buffer, &outbox) => {}
+            () = self.read(hello, line.reader, line.buffer, &outbox) => {}
         }
-    }
-
-    /// Registers a connection, and closes those of the node's other incarnations.
-    fn register<'a>(&'a self, number: u64, hello: &Hello, outbox: &Arc<Outbox>) -> InboundGuard<'a> {
-        let mut connections = self.connections.lock();
-        let incarnation = hello.lineage.current();
-        for connection in connections.values() {
-            if connection.node == hello.node_id
-                && (connection.start_number, connection.incarnation) != (hello.start_number, incarnation)
-            {
-                connection.outbox.close();
-            }
-        }
-        let (node, start_number, outbox) = (hello.node_id, hello.start_number, outbox.clone());
-        self.settings.inbound.add(node, start_number, number, outbox.clone(), wall_ms());
-        connections.insert(number, Inbound { node, start_number, incarnation, outbox });
-        InboundGuard { shared: self, number }
     }
 
     async fn read(&self, hello: &Hello, mut read: Reader, mut buffer: BytesMut, outbox: &Arc<Outbox>) {
@@ -292,15 +265,13 @@ impl ListenerState {
 
 /// Unregisters a connection and closes its outbox when it is dropped.
 struct InboundGuard<'a> {
-    shared: &'a ListenerState,
+    inbound: &'a InboundConnections,
+    hello: &'a Hello,
     number: u64,
 }
 
 impl Drop for InboundGuard<'_> {
     fn drop(&mut self) {
-        if let Some(connection) = self.shared.connections.lock().remove(&self.number) {
-            connection.outbox.close();
-            self.shared.settings.inbound.remove(connection.node, connection.start_number, self.number);
-        }
+        self.inbound.remove(self.hello.node_id, self.hello.start_number, self.number);
     }
 }
