@@ -60,7 +60,7 @@ impl std::fmt::Debug for NodeId {
 }
 
 /// The first 64 bits of a [`NodeId`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeTag(pub u64);
 
 impl std::fmt::Display for NodeTag {

@@ -174,7 +174,7 @@ struct Peer {
 }
 
 /// One node's leases. All times are measured from an arbitrary origin.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Leases {
     me: NodeTag,
     status: Status,
@@ -199,23 +199,7 @@ pub struct Leases {
 impl Leases {
     /// A node that holds no leases.
     pub fn new(me: NodeTag, incarnation: u64, timeout: Duration) -> Leases {
-        Leases {
-            me,
-            status: Status { incarnation, ..Status::default() },
-            availability_serial: 0,
-            is_ring_voted: false,
-            timeout,
-            peers: BTreeMap::new(),
-            generation: 0,
-            running: BTreeMap::new(),
-            to_probe: Vec::new(),
-            taken_over: Vec::new(),
-            in_use_until: Duration::ZERO,
-            renew_until: Duration::ZERO,
-            slow_peers: SlowPeers::default(),
-            step_back: StepBack::default(),
-            one_way: OneWayPeers::default(),
-        }
+        Leases { me, status: Status { incarnation, ..Status::default() }, timeout, ..Leases::default() }
     }
 
     /// Sets how long a node may be silent before it is skipped.

@@ -103,9 +103,10 @@ pub fn begins(own: NodeTag, other: NodeTag) -> bool {
     (own < other) == ((own.0 ^ other.0) & 1 == 0)
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum State {
     /// Waiting for the next cycle or, in a round, for old connections to close.
+    #[default]
     Resting,
     /// Waiting for the driver to read the clock.
     ReadingClock,
@@ -122,7 +123,7 @@ enum State {
 }
 
 /// The state machine that computes one node's watermark and the cluster watermark.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct StabilityTracker {
     me: NodeTag,
     tag: u64,
@@ -143,19 +144,7 @@ pub struct StabilityTracker {
 impl StabilityTracker {
     /// Creates the tracker for a new incarnation, with a watermark of zero.
     pub fn new(me: NodeTag) -> StabilityTracker {
-        StabilityTracker {
-            me,
-            tag: 0,
-            others: BTreeSet::new(),
-            round: true,
-            state: State::Resting,
-            generation: 0,
-            upto: Hlc(0),
-            missed: BTreeSet::new(),
-            watermark: Hlc(0),
-            settled: Hlc(0),
-            reports: BTreeMap::new(),
-        }
+        StabilityTracker { me, round: true, ..StabilityTracker::default() }
     }
 
     /// Records another node's report. Its watermarks never decrease, while its stage is replaced by each report.

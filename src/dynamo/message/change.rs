@@ -45,20 +45,13 @@ pub struct ChangeReport {
     pub progress: Progress,
 }
 
-/// The number of a proposal. A higher one takes precedence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The number of a proposal. A higher one takes precedence, and the default is the lowest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
     /// Increases with each attempt.
     pub round: u64,
     /// The proposer.
     pub by: NodeTag,
-}
-
-impl Default for Ballot {
-    /// The lowest ballot.
-    fn default() -> Ballot {
-        Ballot { round: 0, by: NodeTag(0) }
-    }
 }
 
 /// The subject of a vote: the next configuration, and the requested changes that it fulfils. They travel together,
