@@ -102,7 +102,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("object|freq", object::freq),
     ("object|idletime", object::idletime),
     ("object|refcount", object::refcount),
-    ("object|help", object::help),
+    ("object|help", |_, _| help(object::HELP)),
     ("dump", fallible!(dump::dump)),
     ("restore", fallible!(dump::restore)),
     // connection

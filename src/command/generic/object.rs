@@ -6,12 +6,12 @@
 //! - `IDLETIME` counts reads only under an LRU policy. Otherwise it is the time since the last write.
 //! - A missing key returns nil before any other check.
 
+use crate::command::CommandContext;
 use crate::command::arguments::parse_integer;
 use crate::command::arguments::target::{Target, or_reply, reply_or_error};
 use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Outcomes, Step, Then};
-use crate::command::{CommandContext, done};
 use crate::config::Config;
 use crate::domain::collection::{Collection, Held, Kind, Member};
 use crate::domain::object::value::Metadata;
@@ -105,29 +105,21 @@ fn report_score(
     }))
 }
 
-/// `OBJECT HELP`
-pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(Reply::Array(HELP.map(Reply::Simple).to_vec()))
-}
-
-/// Redis's text, except for IDLETIME.
-const HELP: [&str; 15] = [
-    "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
-    "ENCODING <key>",
-    "    Return the kind of internal representation used in order to store the value",
-    "    associated with a <key>.",
-    "FREQ <key>",
-    "    Return the access frequency index of the <key>. The returned integer is",
-    "    proportional to the logarithm of the recent access frequency of the key.",
-    "IDLETIME <key>",
-    "    Return the idle time of the <key>, that is the number of seconds elapsed",
-    "    since the last write to the key, or its last access under an LRU policy.",
-    "REFCOUNT <key>",
-    "    Return the number of references of the value associated with the specified",
-    "    <key>.",
-    "HELP",
-    "    Prints this help.",
-];
+/// The text of `OBJECT HELP`. It matches Redis, except for IDLETIME.
+pub const HELP: &str = "\
+OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:
+ENCODING <key>
+    Return the kind of internal representation used in order to store the value
+    associated with a <key>.
+FREQ <key>
+    Return the access frequency index of the <key>. The returned integer is
+    proportional to the logarithm of the recent access frequency of the key.
+IDLETIME <key>
+    Return the idle time of the <key>, that is the number of seconds elapsed
+    since the last write to the key, or its last access under an LRU policy.
+REFCOUNT <key>
+    Return the number of references of the value associated with the specified
+    <key>.";
 
 fn inspect_with(
     context: &mut CommandContext,
