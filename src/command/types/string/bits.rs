@@ -22,20 +22,20 @@ use bytes::Bytes;
 use std::ops::Range;
 
 /// `GETBIT key offset`: the bit, 0 beyond the end.
-pub fn getbit(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn getbit(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let limit = value_bytes_max(context);
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| getbit_at(target, arguments, limit)))
+    getbit_at(Target::named(context, &arguments[1])?, arguments, limit)
 }
 
 /// `BITCOUNT key [start end [BYTE|BIT]]`: how many bits are set.
-pub fn bitcount(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).map(|target| bitcount_at(target, arguments[2..].to_vec())))
+pub fn bitcount(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    Ok(bitcount_at(Target::named(context, &arguments[1])?, arguments[2..].to_vec()))
 }
 
 /// `BITPOS key bit [start [end [BYTE|BIT]]]`: the position of the first such bit, or -1. Without `end`, the string
 /// counts as padded with zeros, so a clear bit is always found.
-pub fn bitpos(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| bitpos_at(target, arguments)))
+pub fn bitpos(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    bitpos_at(Target::named(context, &arguments[1])?, arguments)
 }
 
 /// `BITOP AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE destkey key [key …]`: the length of the result, which replaces `destkey`.

@@ -12,7 +12,6 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::integer;
-use crate::command::arguments::target::or_reply;
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
@@ -21,34 +20,32 @@ use bytes::Bytes;
 use smallvec::smallvec;
 
 /// `INCR key`: returns the new value.
-pub fn incr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn incr(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     add(context, &arguments[1], 1)
 }
 
 /// `DECR key`: returns the new value.
-pub fn decr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn decr(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     add(context, &arguments[1], -1)
 }
 
 /// `INCRBY key increment`: returns the new value.
-pub fn incrby(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(integer(&arguments[2]).map(|amount| add(context, &arguments[1], amount)))
+pub fn incrby(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    add(context, &arguments[1], integer(&arguments[2])?)
 }
 
 /// `DECRBY key decrement`: returns the new value.
-pub fn decrby(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(decrement(&arguments[2]).map(|amount| add(context, &arguments[1], amount)))
+pub fn decrby(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    add(context, &arguments[1], decrement(&arguments[2])?)
 }
 
 fn decrement(argument: &[u8]) -> Result<i64, Reply> {
     integer(argument)?.checked_neg().ok_or_else(|| Reply::error("ERR decrement would overflow"))
 }
 
-fn add(context: &mut CommandContext, key: &Bytes, amount: i64) -> Step {
-    match context.operation(key, OperationKind::Increment(smallvec![amount])) {
-        Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(counted)),
-        Err(reply) => Step::Reply(reply),
-    }
+fn add(context: &mut CommandContext, key: &Bytes, amount: i64) -> Result<Step, Reply> {
+    let operation = context.operation(key, OperationKind::Increment(smallvec![amount]))?;
+    Ok(Step::Ask(smallvec![operation], Then::Plain(counted)))
 }
 
 /// The reply to an increment that resulted in this number, or that would have overflowed.

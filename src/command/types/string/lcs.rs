@@ -27,12 +27,12 @@ pub const CELLS_AT_ONCE: u64 = 1 << 20;
 const CELL_BYTES: u64 = 4;
 
 /// `LCS key1 key2 [LEN|IDX] [MINMATCHLEN n] [WITHMATCHLEN]`
-pub fn lcs(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn lcs(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let limit = value_bytes_max(context);
     let allowance = Allowance::deferring(context.session.read_budget.clone());
     let reads: Result<Operations, Reply> =
         arguments[1..3].iter().map(|key| context.operation(key, OperationKind::GetString)).collect();
-    or_reply(reads.and_then(|reads| Ok(read(reads, Options::read(&arguments[3..])?, limit, allowance))))
+    Ok(read(reads?, Options::read(&arguments[3..])?, limit, allowance))
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

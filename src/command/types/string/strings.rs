@@ -71,10 +71,12 @@ pub fn digest(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `MGET key [key …]`: each value or nil, in order. The command fails if any key cannot be read, because a partial
 /// reply would look like missing keys.
-pub fn mget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn mget(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let mut reads = Operations::with_capacity(arguments.len() - 1);
-    let named = arguments[1..].iter().try_for_each(|key| read_string(context, key).map(|read| reads.push(read)));
-    or_reply(named.map(|()| Step::Ask(reads, Then::Plain(mget_answer))))
+    for key in &arguments[1..] {
+        reads.push(read_string(context, key)?);
+    }
+    Ok(Step::Ask(reads, Then::Plain(mget_answer)))
 }
 
 fn mget_answer(outcomes: Outcomes, now_ms: u64) -> Reply {
@@ -86,14 +88,13 @@ fn mget_answer(outcomes: Outcomes, now_ms: u64) -> Reply {
 }
 
 /// `SET key value [NX|XX|IFEQ v|IFNE v|IFDEQ d|IFDNE d] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`.
-pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(SetOptions::read(&arguments[3..]).and_then(|options| {
-        let expiry = options.lifetime.moment(context.now_ms, "set")?;
-        if options.depends_on_key() {
-            return Ok(update::run(context, arguments));
-        }
-        Ok(write(Target::named(context, &arguments[1])?, arguments[2].clone(), expiry))
-    }))
+pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let options = SetOptions::read(&arguments[3..])?;
+    let expiry = options.lifetime.moment(context.now_ms, "set")?;
+    if options.depends_on_key() {
+        return Ok(update::run(context, arguments));
+    }
+    Ok(write(Target::named(context, &arguments[1])?, arguments[2].clone(), expiry))
 }
 
 /// `SETEX key seconds value`.
@@ -107,37 +108,36 @@ pub fn psetex(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step,
 }
 
 /// `MSET key value [key value …]`: OK once every key is acknowledged. A key named twice gets its last value.
-pub fn mset(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn mset(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     if arguments.len().is_multiple_of(2) {
-        return Step::Reply(wrong_number_of_arguments("mset"));
+        return Err(wrong_number_of_arguments("mset"));
     }
     let mut puts = Operations::with_capacity(arguments.len() / 2);
-    let named = last_values(&arguments[1..]).into_iter().try_for_each(|(key, value)| {
-        context.operation(key, put(Some(value.clone()), None, Basis::Local)).map(|put| puts.push(put))
-    });
-    or_reply(named.map(|()| Step::Ask(puts, Then::Plain(mset_answer))))
+    for (key, value) in last_values(&arguments[1..]) {
+        puts.push(context.operation(key, put(Some(value.clone()), None, Basis::Local))?);
+    }
+    Ok(Step::Ask(puts, Then::Plain(mset_answer)))
 }
 
 /// `MSETNX key value [key value …]`: writes all keys and returns 1 if none of them exists. Otherwise it writes nothing
 /// and returns 0.
-pub fn msetnx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+pub fn msetnx(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     if arguments.len().is_multiple_of(2) {
-        return Step::Reply(wrong_number_of_arguments("msetnx"));
+        return Err(wrong_number_of_arguments("msetnx"));
     }
-    or_reply(targets(context, &arguments[1..]).map(|pairs| read_and_set_all(pairs, Some(false), |_| None)))
+    Ok(read_and_set_all(targets(context, &arguments[1..])?, Some(false), |_| None))
 }
 
 /// `MSETEX numkeys key value [key value …] [NX|XX] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`: writes all keys and returns 1,
 /// unless one of them fails the condition. It then writes nothing and returns 0.
-pub fn msetex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(SetOptions::of_msetex(arguments).and_then(|(pairs, options)| {
-        let expiry = options.lifetime.moment(context.now_ms, "msetex")?;
-        let (pairs, keeps_expiry) = (targets(context, pairs)?, options.lifetime == Lifetime::Keep);
-        Ok(match options.depends_on_key() {
-            true => read_and_set_all(pairs, options.must_exist, move |old| if keeps_expiry { old } else { expiry }),
-            false => set_all(pairs, std::iter::repeat(expiry)),
-        })
-    }))
+pub fn msetex(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (pairs, options) = SetOptions::of_msetex(arguments)?;
+    let expiry = options.lifetime.moment(context.now_ms, "msetex")?;
+    let (pairs, keeps_expiry) = (targets(context, pairs)?, options.lifetime == Lifetime::Keep);
+    Ok(match options.depends_on_key() {
+        true => read_and_set_all(pairs, options.must_exist, move |old| if keeps_expiry { old } else { expiry }),
+        false => set_all(pairs, std::iter::repeat(expiry)),
+    })
 }
 
 /// The distinct keys of a command, each with its value.

@@ -2,15 +2,15 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::integer;
-use crate::command::arguments::target::{Target, or_reply};
+use crate::command::arguments::target::Target;
 use crate::command::step::Step;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `GETRANGE key start end`: the bytes between two indexes, both included; negative ones count from the end.
 /// `SUBSTR` is its old name.
-pub fn getrange(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments)))
+pub fn getrange(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    getrange_at(Target::named(context, &arguments[1])?, arguments)
 }
 
 /// The maximum size of a value that a command may create, in bytes (`proto-max-bulk-len`).

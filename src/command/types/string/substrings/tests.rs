@@ -1,4 +1,5 @@
 use super::*;
+use crate::command::arguments::target::or_reply;
 use crate::command::arguments::target::test_support::{after_get, arguments, one, replies, target};
 use crate::domain::object::Object;
 use proptest::prelude::*;
