@@ -161,7 +161,7 @@ impl NodeClock {
     /// which happens on the first such timestamp and on every thousandth after it.
     pub fn hear(&self, now_ms: u64, heard: Hlc) -> bool {
         let mut clock = self.timestamps.lock();
-        heard > clock.last() && clock.hear(now_ms, heard) && clock.drifts() % 1000 == 1
+        heard > clock.last() && clock.hear(now_ms, heard) && clock.drifts % 1000 == 1
     }
 
     /// Advances the clock to the present, unless the time is uncertain. All later timestamps are greater than the result.
@@ -174,7 +174,7 @@ impl NodeClock {
     /// greater than the result.
     pub fn follow(&self, settled: Hlc) -> Hlc {
         let (mut timestamps, now_ms) = (self.timestamps.lock(), self.now_ms());
-        let bound = Hlc::from_ms(now_ms + timestamps.drift_ms_max());
+        let bound = Hlc::from_ms(now_ms + timestamps.drift_ms_max);
         timestamps.follow(settled.min(bound))
     }
 
@@ -212,9 +212,9 @@ impl NodeClock {
         let (now_ms, mut clock) = (self.trusted_ms(), self.timestamps.lock());
         if self.was_unchecked.swap(self.time.is_unchecked(), Ordering::Relaxed) && self.time.is_compared() {
             // The refused timestamp may have come from a wrong clock. A write that still needs it asks again.
-            clock.forget_wanted();
+            clock.wanted = Hlc(0);
         }
-        let wanted_ms = Some(clock.wanted().ms()).filter(|ms| *ms <= self.now_ms() + STORED_FUTURE_MS_MAX);
+        let wanted_ms = Some(clock.wanted.ms()).filter(|ms| *ms <= self.now_ms() + STORED_FUTURE_MS_MAX);
         let enough = Hlc::from_ms(now_ms.max(clock.last().ms()).max(wanted_ms.unwrap_or(0)) + LEASE_AHEAD_MS);
         if self.time.is_compared() {
             clock.shorten(enough);
@@ -236,19 +236,19 @@ impl NodeClock {
 
     /// Returns `max-clock-drift-ms`.
     pub fn drift_ms_max(&self) -> u64 {
-        self.timestamps.lock().drift_ms_max()
+        self.timestamps.lock().drift_ms_max
     }
 
     /// Sets `max-clock-drift-ms`.
     pub fn set_drift_ms_max(&self, drift_ms_max: u64) {
-        self.timestamps.lock().set_drift_ms_max(drift_ms_max);
+        self.timestamps.lock().drift_ms_max = drift_ms_max;
         self.time.set_drift_ms_max(drift_ms_max);
     }
 
     /// The largest drift observed, in milliseconds. This covers both how far a received timestamp was ahead of this
     /// node's time, and how far any node's clock was from the cluster time.
     pub fn drift_ms_seen(&self) -> u64 {
-        self.timestamps.lock().drift_ms_seen().max(self.time.drift_ms_seen())
+        self.timestamps.lock().drift_ms_seen.max(self.time.drift_ms_seen())
     }
 }
 

@@ -29,11 +29,14 @@ impl Hlc {
 pub struct HybridClock {
     last: Hlc,
     lease: Hlc,
-    wanted: Hlc,
+    /// The highest timestamp that was refused for reaching the lease. The next lease should be above it.
+    pub wanted: Hlc,
     highest_heard: Hlc,
-    drift_ms_max: u64,
-    drift_ms_seen: u64,
-    drifts: u64,
+    pub drift_ms_max: u64,
+    /// The furthest that any observed HLC was ahead of the wall clock, in milliseconds.
+    pub drift_ms_seen: u64,
+    /// The number of observed HLCs that exceeded the drift bound.
+    pub drifts: u64,
     ended: bool,
 }
 
@@ -119,15 +122,6 @@ impl HybridClock {
         self.lease
     }
 
-    /// The highest timestamp that was refused for reaching the lease. The next lease should be above it.
-    pub fn wanted(&self) -> Hlc {
-        self.wanted
-    }
-
-    pub fn forget_wanted(&mut self) {
-        self.wanted = Hlc(0);
-    }
-
     /// Extends the lease after the driver has persisted it.
     pub fn extend(&mut self, lease: Hlc) {
         if !self.ended {
@@ -141,24 +135,6 @@ impl HybridClock {
         if lease > self.last {
             self.lease = self.lease.min(lease);
         }
-    }
-
-    pub fn drift_ms_max(&self) -> u64 {
-        self.drift_ms_max
-    }
-
-    pub fn set_drift_ms_max(&mut self, drift_ms_max: u64) {
-        self.drift_ms_max = drift_ms_max;
-    }
-
-    /// The furthest that any observed HLC was ahead of the wall clock, in milliseconds.
-    pub fn drift_ms_seen(&self) -> u64 {
-        self.drift_ms_seen
-    }
-
-    /// The number of observed HLCs that exceeded the drift bound.
-    pub fn drifts(&self) -> u64 {
-        self.drifts
     }
 }
 
@@ -217,7 +193,7 @@ mod tests {
         assert_eq!(clock.last(), Hlc::from_ms(1400));
         assert!(clock.hear(1000, Hlc::from_ms(9000)));
         assert_eq!(clock.last(), Hlc::from_ms(1500));
-        assert_eq!(clock.drift_ms_seen(), 8000);
+        assert_eq!(clock.drift_ms_seen, 8000);
     }
 
     proptest! {
