@@ -327,7 +327,7 @@ impl CommandContext<'_> {
             storable(key)?;
         }
         let key = StorageKey::any(self.session.stored(), key);
-        Ok(Operation { key, kind, r: self.session.r, w: self.session.w, local: Default::default() })
+        Ok(Operation { key, kind, r: self.session.scope.r, w: self.session.scope.w, local: Default::default() })
     }
 }
 

@@ -40,9 +40,10 @@ use waiters::Waiter;
 /// The session state that determines a command's operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scope {
-    /// The mapping from database indexes to stored databases.
+    /// The mapping from database indexes to stored databases. It is captured when a command starts, or when `EXEC`
+    /// checks the watched keys.
     pub databases: Databases,
-    /// Redis's SELECT index, below [`crate::domain::key::DATABASES`].
+    /// The `SELECT` index, below [`crate::domain::key::DATABASES`]. [`Session::stored`] maps it to the stored database.
     pub database: u8,
     /// The read quorum that `DYN.QUORUM` set for plain commands. `None` uses the database's.
     pub r: Option<u8>,
@@ -104,15 +105,8 @@ pub struct Session {
     pub cluster_session: ClusterSession,
     /// The state shared with other connections. Dropping the session removes it from the client table.
     pub client: Entry,
-    /// The mapping from database indexes to stored databases. It is captured when a command starts, or when `EXEC`
-    /// checks the watched keys.
-    pub databases: Databases,
-    /// The `SELECT` index. [`Session::stored`] maps it to the stored database.
-    pub database: u8,
-    /// The read quorum that `DYN.QUORUM` set for plain commands. `None` uses the database's.
-    pub r: Option<u8>,
-    /// The write quorum that `DYN.QUORUM` set for plain commands. `None` uses the database's.
-    pub w: Option<u8>,
+    /// The selected database and the quorums.
+    pub scope: Scope,
     /// RESP2 until HELLO says otherwise.
     pub protocol: Protocol,
     /// The user that the client is logged in as, or the default user before it logs in.
@@ -172,8 +166,7 @@ impl Session {
             self.caller.clone(),
             self.read_budget.clone(),
         );
-        session.swap_scope(self.scope());
-        (session.protocol, session.is_script) = (self.protocol, true);
+        (session.scope, session.protocol, session.is_script) = (self.scope, self.protocol, true);
         session.tracking = self.tracking.as_ref().map(|tracking| Box::new(tracking.for_script()));
         session
     }
@@ -188,10 +181,7 @@ impl Session {
             port_kind: PortKind::Plain,
             cluster_session: ClusterSession::default(),
             client,
-            databases: Databases::default(),
-            database: 0,
-            r: None,
-            w: None,
+            scope: Scope::default(),
             protocol: Protocol::Resp2,
             user,
             authenticated,
@@ -216,26 +206,14 @@ impl Session {
         }
     }
 
-    /// Captures the scope for a command that starts now.
-    pub fn scope(&self) -> Scope {
-        Scope { databases: self.databases, database: self.database, r: self.r, w: self.w }
-    }
-
     /// The stored database behind the index of SELECT.
     pub fn stored(&self) -> u8 {
-        self.databases.stored(self.database)
+        self.scope.databases.stored(self.scope.database)
     }
 
     /// The database mapping for backup reads, which is that of the connection's snapshot if it has one.
     pub fn backup_databases(&self) -> Databases {
-        self.caller.snapshot().map_or(self.databases, |snapshot| snapshot.layout.databases)
-    }
-
-    /// Restores the scope of a restarted command, and returns the previous scope.
-    pub fn swap_scope(&mut self, scope: Scope) -> Scope {
-        let before = self.scope();
-        (self.databases, self.database, self.r, self.w) = (scope.databases, scope.database, scope.r, scope.w);
-        before
+        self.caller.snapshot().map_or(self.scope.databases, |snapshot| snapshot.layout.databases)
     }
 
     /// Switches to `user`. `authenticated` is true if the client has logged in or needs no password.
@@ -251,7 +229,7 @@ impl Session {
 
     /// Restores the state of a new connection, for `RESET`. The id, library name and record of earlier writes are kept.
     pub fn reset(&mut self, default: Arc<User>) {
-        self.swap_scope(Scope::default());
+        self.scope = Scope::default();
         self.unlisten();
         self.switch_protocol(Protocol::Resp2);
         let is_open = default.rules().needs_no_password();
@@ -357,8 +335,8 @@ mod tests {
     fn reset_clears_client_options_but_keeps_the_id() {
         let mut session = session();
         let id = session.client.id;
-        session.database = 3;
-        session.w = Some(1);
+        session.scope.database = 3;
+        session.scope.w = Some(1);
         session.cluster_session = ClusterSession { since: 7, reads_anywhere: true, is_tls: true };
         session.protocol = Protocol::Resp3;
         session.client.facts.lock().name = "x".into();
@@ -366,7 +344,7 @@ mod tests {
         session.watches.fail();
         session.reset(User::anybody(false));
         assert!(session.transaction.is_none() && !session.watches.has_failed());
-        assert_eq!(session.scope(), Scope::default());
+        assert_eq!(session.scope, Scope::default());
         assert_eq!(session.cluster_session, ClusterSession { since: 7, reads_anywhere: false, is_tls: true });
         assert_eq!(session.protocol, Protocol::Resp2);
         assert!(!session.authenticated && !session.is_logged_in());

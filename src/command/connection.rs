@@ -51,7 +51,7 @@ pub fn select(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step,
     if context.session.port_kind == PortKind::ClusterView && integer(&arguments[1]).is_ok_and(elsewhere) {
         return Err(Reply::error("ERR SELECT is not allowed in cluster mode"));
     }
-    context.session.database = database(&arguments[1])?;
+    context.session.scope.database = database(&arguments[1])?;
     Ok(done(Reply::Ok))
 }
 

@@ -46,7 +46,8 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let Found::Command(entry) = table::find(arguments) else { return done(failure::out_of_step()) };
     let (server, session) = (context.server, &*context.session);
     if server.clients.is_watched() {
-        let executed = Executed { entry, arguments, database: session.database, took_us: 0, waits: Default::default() };
+        let executed =
+            Executed { entry, arguments, database: session.scope.database, took_us: 0, waits: Default::default() };
         monitor::show_always(server, &session.client.address, [executed].into_iter());
     }
     let (port_kind, request) = (session.port_kind, Arc::<[Bytes]>::from(arguments));

@@ -34,7 +34,7 @@ fn uses_link(server: &Server, session: &Session, request: &Request, view: &View,
     if command.publishes() {
         return coordinator.pubsub.may_send_to(&view.nodes[usize::from(node)], &arguments[1]);
     }
-    let database = coordinator.databases().stored(session.database);
+    let database = coordinator.databases().stored(session.scope.database);
     let is_sent = |name: &[u8]| StorageKey::new(database, name).is_ok_and(|key| is_written_to(view, &key, node));
     let mut keys = command.keys_in(arguments).peekable();
     (command.is(flag::WRITE) || command.runs_script()) && (keys.peek().is_none() || keys.any(|name| is_sent(name)))

@@ -269,7 +269,7 @@ impl Connection {
             tokio::select! {
                 biased;
                 () = backlog::cleared(&self.server, &self.session, &self.requests) => {}
-                () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
+                () = self.dismissal.quorum_lost(self.session.scope) => return Err(Ended::CutOff),
             }
         }
         let eviction = &self.server.coordinator.eviction;
@@ -297,12 +297,12 @@ impl Connection {
                     biased;
                     () = self.session.client.killed() => return Err(Ended::Asked),
                     admitted = self.server.concurrency_limit.admit(self.requests.len()) => permit = Some(admitted),
-                    () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
+                    () = self.dismissal.quorum_lost(self.session.scope) => return Err(Ended::CutOff),
                 }
             }
             let holder = self.session.read_budget.holder.clone();
             let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
-            let (count, scope) = (self.requests.len(), self.session.scope());
+            let (count, scope) = (self.requests.len(), self.session.scope);
             let mut has_waited = false;
             let ran = {
                 let mut running = pin!(batch::run(&self.server, &mut self.session, &mut self.requests, &presence));
@@ -324,7 +324,7 @@ impl Connection {
                 return Err(ended);
             }
             if let Some(failed) = self.dismissal.first_failure(&ran.answers)
-                && Box::pin(self.dismissal.confirm(self.session.scope())).await
+                && Box::pin(self.dismissal.confirm(self.session.scope)).await
             {
                 self.writer.part(&ran.answers[..failed]).await;
                 return Err(Ended::CutOff);
@@ -396,7 +396,7 @@ impl Connection {
                 },
                 () = client.called() => return check_open(client),
                 () = self.progress.stalled(), if self.incoming.is_some() => return Err(Ended::InTheWay),
-                () = self.dismissal.quorum_lost(self.session.scope()) => return Err(Ended::CutOff),
+                () = self.dismissal.quorum_lost(self.session.scope) => return Err(Ended::CutOff),
                 () = tokio::time::sleep(POLL_INTERVAL), if is_full => {
                     if is_gone(self.writer.stream.tcp()).await {
                         return Err(Ended::Closed);
@@ -479,7 +479,7 @@ impl Connection {
         let client = &self.session.client;
         check_open(client)?;
         let mut input = (&mut self.input).limit(READ_BYTES_MAX);
-        let (is_large, scope) = (self.incoming.is_some(), self.session.scope());
+        let (is_large, scope) = (self.incoming.is_some(), self.session.scope);
         let mut limits = (is_large || may_time_out || self.dismissal.is_watching()).then(|| {
             Box::pin(async {
                 let idle = async { tokio::time::sleep(Duration::from_secs(timeout_s)).await };

@@ -60,7 +60,7 @@ impl Dismissal {
         let commands = requests.iter().filter_map(|request| table::find(&request.arguments).entry());
         // Stop at `SELECT` or a `DYN.*` command, because these can choose other quorums.
         let mut commands = commands.take_while(|entry| entry.name != "select" && !entry.name.starts_with("dyn."));
-        self.lacks_quorum(session.scope())
+        self.lacks_quorum(session.scope)
             && commands.any(|Entry { command, .. }| {
                 command.is(flag::WRITE | flag::READONLY) || command.runs_script() || command.publishes()
             })
@@ -68,7 +68,7 @@ impl Dismissal {
 
     /// Whether the client is waiting for elements or messages that cannot arrive.
     pub(super) fn is_wait_futile(&self, session: &Session) -> bool {
-        (session.waiter.is_some() || session.is_subscribed()) && self.lacks_quorum(session.scope())
+        (session.waiter.is_some() || session.is_subscribed()) && self.lacks_quorum(session.scope)
     }
 
     /// The position of the first reply that an outage may have caused.

@@ -50,16 +50,16 @@ impl Target {
 
     /// The target for a key argument in `database` instead of the session's database.
     pub fn in_database(context: &mut CommandContext, database: u8, key: &Bytes) -> Result<Target, Reply> {
-        let here = std::mem::replace(&mut context.session.database, database);
+        let here = std::mem::replace(&mut context.session.scope.database, database);
         let target = Target::named(context, key);
-        context.session.database = here;
+        context.session.scope.database = here;
         target
     }
 
     /// The target of a [backup read](Operation::is_backup_read).
     pub fn for_backup(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
         let (target, session) = (Target::named(context, key)?, &context.session);
-        let key = target.key.in_database(session.backup_databases().stored(session.database));
+        let key = target.key.in_database(session.backup_databases().stored(session.scope.database));
         Ok(Target { key, r: Some(MAJORITY_OF_HOMES), ..target })
     }
 

@@ -86,7 +86,7 @@ pub fn watch(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, 
         .iter()
         .map(|key| context.operation(key, OperationKind::Get).map(|get| look.by_version(get)))
         .collect();
-    let (looks, index) = (looks.inspect_err(|_| context.session.watches.fail())?, context.session.database);
+    let (looks, index) = (looks.inspect_err(|_| context.session.watches.fail())?, context.session.scope.database);
     Ok(Step::try_wait(look.remember(looks, index)))
 }
 
@@ -141,7 +141,7 @@ impl WatchedState {
     /// Also updates the session's databases, so that EXEC runs its commands on the databases that it has checked.
     fn of(context: &mut CommandContext) -> WatchedState {
         let places = context.server.coordinator.view().places;
-        context.session.databases = places.databases();
+        context.session.scope.databases = places.databases();
         WatchedState {
             places,
             coordinator: context.server.coordinator.clone(),

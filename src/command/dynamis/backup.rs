@@ -90,7 +90,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
         };
     }
     let (server, snapshot) = (context.server.clone(), context.session.caller.snapshot());
-    let stored = context.session.backup_databases().stored(context.session.database);
+    let stored = context.session.backup_databases().stored(context.session.scope.database);
     let mut scan = Scan::new(&server.coordinator, stored, Some(MAJORITY_OF_HOMES), slots, 0)
         .starting_at(from)
         .in_snapshot(snapshot.clone());

@@ -40,13 +40,13 @@ fn of(policies: &[Policy], database: u8) -> Policy {
 /// database's. Without arguments, it returns the quorums in force.
 pub fn quorums(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let database = context.session.stored();
-    let now = Quorums { r: context.session.r, w: context.session.w };
+    let now = Quorums { r: context.session.scope.r, w: context.session.scope.w };
     if arguments.len() == 1 {
         return Ok(Step::Reply(now.shown(&in_force(context, database))));
     }
     let next = now.changed(&arguments[1..], configured(context, database).n)?;
-    context.session.r = next.r;
-    context.session.w = next.w;
+    context.session.scope.r = next.r;
+    context.session.scope.w = next.w;
     Ok(Step::Reply(Reply::Ok))
 }
 
@@ -85,7 +85,7 @@ impl Quorums {
 /// whole cluster.
 pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let index = index(&arguments[1])?;
-    let (stored, coordinator) = (context.session.databases.stored(index), context.server.coordinator.clone());
+    let (stored, coordinator) = (context.session.scope.databases.stored(index), context.server.coordinator.clone());
     let (policy, view) = (configured(context, stored), coordinator.view());
     if arguments.len() == 2 {
         let mut fields = fields_of(&policy, coordinator.best_effort(stored));

@@ -43,7 +43,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     }
     let (walk, session) = (walk_from(context, from), &context.session);
     let reader =
-        Reader { coordinator: context.server.coordinator.clone(), caller: session.caller.clone(), r: session.r };
+        Reader { coordinator: context.server.coordinator.clone(), caller: session.caller.clone(), r: session.scope.r };
     let database = session.stored();
     Ok(Step::try_wait(async move {
         let (cursor, names) = scan_until_full(walk, from, &options).await.map_err(failure::reply_to_read)?;

@@ -39,7 +39,7 @@ pub fn renamenx(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
 /// `COPY source destination [DB index] [REPLACE]`: 1, or 0 if the source is missing, or if the destination exists and
 /// `REPLACE` is not given.
 pub fn copy(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
-    let options = CopyOptions::read(&arguments[3..], context.session.database)?;
+    let options = CopyOptions::read(&arguments[3..], context.session.scope.database)?;
     let transfer =
         Transfer { moves: false, replaces: options.replaces, missing: Reply::Integer(0), done: Reply::Integer(1) };
     transfer.across(context, &arguments[1], &arguments[2], options.database)

@@ -89,7 +89,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
         coordinator: context.server.coordinator.clone(),
         caller: context.session.caller.clone(),
         database: context.session.stored(),
-        r: context.session.r,
+        r: context.session.scope.r,
         kind,
     });
     let walk = walk_from(context, from);
@@ -109,7 +109,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
 /// Continues the connection's scan at a cursor.
 pub fn walk_from(context: &CommandContext, from: Cursor) -> Scan {
     let session = &context.session;
-    Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start())
+    Scan::new(&context.server.coordinator, session.stored(), session.scope.r, cover_of_scan(context), from.start())
         .of_caller(&session.caller)
 }
 
@@ -196,7 +196,7 @@ fn answer<T>(found: Result<T, Failure>, reply: impl FnOnce(T) -> Reply) -> Reply
 }
 
 fn whole_scan(context: &CommandContext) -> Scan {
-    Scan::new(&context.server.coordinator, context.session.stored(), context.session.r, cover(context), 0)
+    Scan::new(&context.server.coordinator, context.session.stored(), context.session.scope.r, cover(context), 0)
         .of_caller(&context.session.caller)
 }
 

@@ -134,7 +134,7 @@ fn bytes(outcome: Outcome, now_ms: u64) -> Result<Option<usize>, Reply> {
 
 /// `MEMORY STATS`: waits while keys are still being counted after an unclean stop.
 pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    let (server, mapping) = (context.server.clone(), context.session.databases);
+    let (server, mapping) = (context.server.clone(), context.session.scope.databases);
     if !server.coordinator.replica().is_backfilling() {
         return done(stats_of(&server, mapping));
     }

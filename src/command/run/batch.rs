@@ -489,7 +489,7 @@ impl<'a, P> RequestBatch<'a, P> {
         if let Some(entry) = entry {
             client.last_command.store(entry.number, Relaxed);
         }
-        client.database.store(self.session.database, Relaxed);
+        client.database.store(self.session.scope.database, Relaxed);
     }
 }
 
@@ -512,12 +512,12 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         self.is_retry = again;
         if again {
             self.server.stats.races.add(1);
-            let now = self.session.swap_scope(self.pending[position].scope);
+            let now = std::mem::replace(&mut self.session.scope, self.pending[position].scope);
             // A later `MULTI` may already have started, and must not queue this command.
             let later_queue = self.session.transaction.take();
             let step = self.dispatch(number);
             self.session.transaction = later_queue;
-            self.session.swap_scope(now);
+            self.session.scope = now;
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
 
@@ -528,13 +528,13 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         let child = self.pending[position].child;
         if !child && self.proxied.is_none() {
             tracking::begin_command(self.session, self.pending[position].found);
-            self.session.databases = self.server.coordinator.databases();
+            self.session.scope.databases = self.server.coordinator.databases();
         } else if !child && self.proxied == Some(Shape::Mixed) && (number > 0 || !self.pending[0].opens_queue()) {
             // A leading `MULTI` has already begun in the client's own session.
             tracking::begin_command(self.session, self.pending[position].found);
         }
         let wanted = child || self.session.take_reply();
-        self.pending[position].scope = self.session.scope();
+        self.pending[position].scope = self.session.scope;
         self.pending[position].began = self.timings.now();
         self.show(self.pending[position].found);
         let step = self.dispatch(number);
@@ -543,7 +543,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         pending_reply.silent = !child && ((!wanted && !self.session.answered_anyway) || self.session.muted);
         pending_reply.protocol = self.session.protocol;
         pending_reply.after = self.session.after;
-        pending_reply.database = self.session.database;
+        pending_reply.database = self.session.scope.database;
         Begun { step, reads_only }
     }
 
@@ -613,7 +613,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         if self.pending[pending_reply].child
             && self.pending[pending_reply].found.is_some_and(|entry| entry.command.swaps_databases())
         {
-            self.session.databases = self.server.coordinator.databases();
+            self.session.scope.databases = self.server.coordinator.databases();
         }
         if let Some(watching) = &mut self.watching {
             let (found, arguments) = (self.pending[pending_reply].found, &self.requests[pending_reply].arguments);

@@ -293,7 +293,8 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
     match further_keys.filter(|_| command.uses_further_keys(arguments)) {
         Some(further) => {
             let read_budget = context.session.read_budget.clone();
-            let others = Others { further, database: context.session.stored(), r: context.session.r, read_budget };
+            let others =
+                Others { further, database: context.session.stored(), r: context.session.scope.r, read_budget };
             let (coordinator, caller) = (context.server.coordinator.clone(), context.session.caller.clone());
             Ok(Step::Wait(Box::pin(async move {
                 others.run(many, &coordinator, &caller).await.unwrap_or_else(|error| error)

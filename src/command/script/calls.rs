@@ -84,7 +84,7 @@ impl Calls {
 
     /// Resets the session for the job's next script.
     pub(super) fn begin_script(&mut self, scope: Scope, is_read_only: bool, follows_others: bool) {
-        self.session.swap_scope(scope);
+        self.session.scope = scope;
         self.is_read_only = is_read_only;
         self.follows_others |= follows_others;
         if let Place::Inline(budget) = &mut self.place {

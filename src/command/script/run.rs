@@ -229,11 +229,11 @@ impl Supervisor<'_> {
         first_attempt: Option<Instant>,
         writes_stream: bool,
     ) -> Result<(Transaction, Arc<Open>), Failure> {
-        let Session { caller, r, w, .. } = self.session;
+        let Session { caller, scope, .. } = self.session;
         let options = TransactionOptions {
             keys,
             kind,
-            quorums: (*r, *w),
+            quorums: (scope.r, scope.w),
             writes: true,
             writes_stream,
             may_repeat: kind == TransactionKind::OptimisticScripts,
@@ -450,7 +450,7 @@ const JOB_REPLY_BYTES_MAX: usize = 1 << 20;
 /// Runs a *job*: the first script of a transaction, and as many of the others as the limits allow. After an error, its
 /// writes have to be discarded.
 fn run_job(interpreter: &mut Interpreter, calls: Calls, invocations: &[Invocation]) -> Result<Vec<Reply>, Interrupted> {
-    let (scope, is_resp3) = (calls.session.scope(), calls.session.protocol == Protocol::Resp3);
+    let (scope, is_resp3) = (calls.session.scope, calls.session.protocol == Protocol::Resp3);
     let host = Rc::new(RefCell::new(calls));
     let (started, mut took, mut bytes) = (env::Instant::now(), Duration::ZERO, 0);
     let mut replies = Vec::with_capacity(invocations.len());

@@ -67,7 +67,7 @@ pub fn join(
     (entry, arguments): (&Entry, &[Bytes]),
     block: Block,
 ) -> Result<(), Reply> {
-    let database = server.coordinator.databases().stored(session.database);
+    let database = server.coordinator.databases().stored(session.scope.database);
     let places = entry.command.key_places(arguments).take(block.keys);
     let keys = places.map(|place| StorageKey::any(database, &arguments[place])).collect();
     session.waiter = match session.waiter.take() {

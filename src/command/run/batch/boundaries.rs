@@ -178,7 +178,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             }
             count += 1;
         }
-        self.session.databases = self.server.coordinator.databases();
+        self.session.scope.databases = self.server.coordinator.databases();
         self.timings.read();
         self.ready_replies =
             script::run_together(self.server, self.session, &self.requests[first..first + count]).await.into();
@@ -212,7 +212,7 @@ impl<P> RequestBatch<'_, P> {
             && command.takes(arguments.len())
             && session.is_logged_in()
             && coordinator.can_lock_plain_writes(
-                coordinator.session_policy(session.stored(), (session.r, session.w)),
+                coordinator.session_policy(session.stored(), (session.scope.r, session.scope.w)),
                 command.keys_in(arguments).map(|key| Token::of(key)),
             )
     }

@@ -47,8 +47,8 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
     pub(super) async fn delegate(&mut self, next: usize) -> bool {
         let (server, first) = (self.server, self.order[next]);
         let coordinator = &server.coordinator;
-        self.session.databases = coordinator.databases();
-        let policy = coordinator.session_policy(self.session.stored(), (self.session.r, self.session.w));
+        self.session.scope.databases = coordinator.databases();
+        let policy = coordinator.session_policy(self.session.stored(), (self.session.scope.r, self.session.scope.w));
         // Without overlapping quorums, a client sees its own writes only if they all run on its node.
         while policy.quorums_overlap()
             && let Some(segment) = self.segment(first)
@@ -197,9 +197,9 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         let header = Header {
             shape,
             keys: segment.keys.to_vec(),
-            databases: session.databases,
-            database: session.database,
-            quorums: (session.r, session.w),
+            databases: session.scope.databases,
+            database: session.scope.database,
+            quorums: (session.scope.r, session.scope.w),
             is_resp3: session.protocol == Protocol::Resp3,
             no_touch: session.client.no_touch.load(Relaxed),
             user: user.map(|user| user.name.clone()),

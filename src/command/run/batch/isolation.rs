@@ -68,7 +68,7 @@ pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, re
 /// Whether a single node can read all the collections of a request in one step, which needs no locks.
 fn is_joint_read(coordinator: &Coordinator, session: &Session, entry: &Entry, Request { arguments }: &Request) -> bool {
     entry.command.combines_collections() && coordinator.is_single_node() && {
-        let database = coordinator.databases().stored(session.database);
+        let database = coordinator.databases().stored(session.scope.database);
         !entry.command.keys_in(arguments).any(|key| coordinator.replica().has_index(&StorageKey::any(database, key)))
     }
 }
@@ -87,7 +87,7 @@ pub fn options(
     kind: Option<TransactionKind>,
     may_repeat: bool,
 ) -> Option<TransactionOptions> {
-    let (databases, mut index) = (coordinator.databases(), session.database);
+    let (databases, mut index) = (coordinator.databases(), session.scope.database);
     let mut keys = if kind.is_none() { session.watches.keys() } else { Vec::new() };
     let is_lone_command = requests.len() == 1 && keys.is_empty();
     let (mut has_script, mut needs_majority, mut writes, mut merges) = (false, false, false, keys.is_empty());
@@ -119,7 +119,7 @@ pub fn options(
     Some(TransactionOptions {
         keys,
         kind,
-        quorums: (session.r, session.w),
+        quorums: (session.scope.r, session.scope.w),
         writes: writes || has_script,
         writes_stream,
         // A script in an `EXEC` waits long for its undeclared keys, and writing in place needs the locks from the start.

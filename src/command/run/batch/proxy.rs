@@ -85,7 +85,7 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
         return None;
     }
     coordinator.routing.detect_collisions(&keys, stored);
-    session.swap_scope(Scope { databases, database, r, w });
+    session.scope = Scope { databases, database, r, w };
     session.user = user.unwrap_or_else(|| User::anybody(true));
     session.protocol = if header.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
     session.client.no_touch.store(header.no_touch, Relaxed);

@@ -106,10 +106,10 @@ pub async fn run(
     let Some((entries, queues, needs_isolation)) = admit(server, session, requests, is_single_node) else {
         return Vec::new();
     };
-    session.databases = server.coordinator.databases();
+    session.scope.databases = server.coordinator.databases();
     session.take_reply();
     session.client.last_command.store(entries[entries.len() - 1].number, Relaxed);
-    session.client.database.store(session.database, Relaxed);
+    session.client.database.store(session.scope.database, Relaxed);
     let (mut answers, protocol) = (Vec::with_capacity(requests.len()), session.protocol);
     answers.resize_with(requests.len(), || ClientReply { reply: Reply::Null, protocol, after: 0 });
     let (lookups, memory) = Default::default();
@@ -506,7 +506,7 @@ impl Pass<'_> {
         if config.latency_tracking && entries.iter().any(|entry| entry.command.keys[0].is_some()) {
             stats.phases.round(took_us, waits);
         }
-        let database = session.database;
+        let database = session.scope.database;
         let executed = entries.iter().zip(requests.iter());
         let executed =
             executed.map(|(entry, Request { arguments })| Executed { entry, arguments, database, took_us, waits });
