@@ -1,6 +1,6 @@
 //! The hash commands. A hash maps fields to values.
 
-use super::held::{bulks, change, field_deadline, members, number, scan};
+use super::held::{bulks, change, field_deadline, members, scan};
 use super::names::{Lookup, Names};
 use super::{Call, Effect};
 use crate::command::arguments::{integer, wrong_number_of_arguments};
@@ -15,7 +15,7 @@ const HASH: Kind = Kind::Hash;
 /// `HSET key field value [field value …]`: returns the number of fields added.
 pub fn hset(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let (new, changes) = set_fields(call, keys, "hset")?;
-    change(number(new), HASH, changes)
+    change(Reply::number(new), HASH, changes)
 }
 
 /// `HMSET key field value [field value …]`: like `HSET`, but returns `OK`.
@@ -88,12 +88,12 @@ pub fn hvals(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `HEXISTS key field`: 1 or 0.
 pub fn hexists(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(number(value(call, keys)?.iter().count()))
+    Effect::reply(Reply::number(value(call, keys)?.iter().count()))
 }
 
 /// `HSTRLEN key field`: the length of the value in bytes, or 0 if the field does not exist.
 pub fn hstrlen(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(number(value(call, keys)?.map_or(0, Bytes::len)))
+    Effect::reply(Reply::number(value(call, keys)?.map_or(0, Bytes::len)))
 }
 
 /// `HINCRBY key field increment`: returns the new value. Concurrent increments on different nodes all count.

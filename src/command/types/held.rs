@@ -29,10 +29,6 @@ pub fn field_deadline(keys: &[Held], name: &[u8]) -> Option<u64> {
     if let [Held::Collection(hash), ..] = keys { hash.deadlines.get(name) } else { None }
 }
 
-pub fn number(count: usize) -> Reply {
-    Reply::Integer(count as i64)
-}
-
 /// Resolves the inclusive indexes `start` and `end` for `length` elements. Negative indexes count from the end.
 pub fn places(start: i64, end: i64, length: usize) -> Range<usize> {
     let length = length as i64;
@@ -70,7 +66,7 @@ pub fn store(kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
 
 /// Like [`store`], for the key at index `place`.
 pub fn store_at(place: usize, kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
-    let reply = number(members.len());
+    let reply = Reply::number(members.len());
     // A key that looks absent is deleted too, because its expired value may have been renewed on another node.
     let held = if members.is_empty() { Held::Nothing } else { Held::Collection(Collection::new(kind, members)) };
     Ok(Effect { reply, writes: vec![(place, Write::Replace(held))] })
@@ -78,7 +74,7 @@ pub fn store_at(place: usize, kind: Kind, members: Vec<Member>) -> Result<Effect
 
 /// `HLEN`, `SCARD`, `ZCARD` and `LLEN key`: returns the number of members.
 pub fn length(keys: &[Held], kind: Kind) -> Result<Effect, Reply> {
-    Effect::reply(number(members(keys, 0, kind)?.len()))
+    Effect::reply(Reply::number(members(keys, 0, kind)?.len()))
 }
 
 /// `HDEL`, `SREM` and `ZREM key member [member …]`: removes the members, and returns the number removed.
@@ -91,7 +87,7 @@ pub fn remove(call: &Call<'_>, keys: &[Held], kind: Kind) -> Result<Effect, Repl
     }
     let changes: Vec<Change> =
         found.into_entries().into_iter().map(|(name, ())| Change::Remove(name.clone())).collect();
-    change(number(changes.len()), kind, changes)
+    change(Reply::number(changes.len()), kind, changes)
 }
 
 /// `HSCAN`, `SSCAN` and `ZSCAN`: returns all matching members in one reply. `append` adds one member to that reply.

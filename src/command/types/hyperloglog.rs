@@ -6,7 +6,7 @@
 //!   a concurrent deletion.
 //! - Commands see concurrent sketches as their union, and the next write replaces them with it.
 
-use super::held::{number, wrong_type};
+use super::held::wrong_type;
 use super::{Call, Effect};
 use crate::domain::collection::{Held, Write};
 use crate::domain::sketch::{Invalid, Registers, Sketch};
@@ -43,7 +43,7 @@ pub fn pfcount(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     for sketch in keys.iter().map(held) {
         sketch?.iter().for_each(|sketch| all.join(sketch));
     }
-    Effect::reply(number(all.estimate()))
+    Effect::reply(Reply::number(all.estimate()))
 }
 
 /// `PFMERGE destination [source …]`: adds everything that was added to the sources.

@@ -3,7 +3,7 @@
 pub mod search;
 pub mod transfer;
 
-use super::held::{bulks, change, members, number, places};
+use super::held::{bulks, change, members, places};
 use super::{Call, Effect};
 use crate::command::arguments::{count, integer, wrong_number_of_arguments};
 use crate::domain::collection::{Change, Held, Kind, Member};
@@ -51,7 +51,7 @@ pub fn values<'a>(elements: impl IntoIterator<Item = &'a Member>) -> Vec<Reply> 
 /// `LPUSH` and `RPUSH key element [element …]`: pushes the elements one by one, and returns the new length.
 pub fn push(call: &Call<'_>, keys: &[Held], end: End) -> Result<Effect, Reply> {
     let (list, new) = (members(keys, 0, LIST)?, &call.arguments[2..]);
-    change(number(list.len() + new.len()), LIST, new.iter().cloned().map(|element| end.push(element)).collect())
+    change(Reply::number(list.len() + new.len()), LIST, new.iter().cloned().map(|element| end.push(element)).collect())
 }
 
 /// `LPUSHX` and `RPUSHX key element [element …]`: like [`push`], but returns 0 if the list does not exist.

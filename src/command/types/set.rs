@@ -2,7 +2,7 @@
 
 pub mod algebra;
 
-use super::held::{bulks, change, members, number, scan};
+use super::held::{bulks, change, members, scan};
 use super::names::{Lookup, Names};
 use super::{Call, Effect};
 use crate::domain::collection::{Change, Held, Kind, Member, Write};
@@ -25,7 +25,7 @@ pub fn sadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
         new.insert(name, ());
     }
     let changes: Vec<Change> = new.into_entries().into_iter().map(|(name, ())| Change::Put(member(name))).collect();
-    change(number(changes.len()), SET, changes)
+    change(Reply::number(changes.len()), SET, changes)
 }
 
 /// `SMEMBERS key`: all members.
@@ -36,14 +36,14 @@ pub fn smembers(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 /// `SISMEMBER key member`: 1 or 0.
 pub fn sismember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let found = Lookup::new(members(keys, 0, SET)?, 1).get(&call.arguments[2]);
-    Effect::reply(number(found.iter().count()))
+    Effect::reply(Reply::number(found.iter().count()))
 }
 
 /// `SMISMEMBER key member [member …]`: 1 or 0 for each.
 pub fn smismember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, SET)?, names.len());
-    Effect::reply(Reply::Array(names.iter().map(|name| number(lookup.get(name).iter().count())).collect()))
+    Effect::reply(Reply::Array(names.iter().map(|name| Reply::number(lookup.get(name).iter().count())).collect()))
 }
 
 /// `SMOVE source destination member`: returns 1 if the source contained the member, and 0 otherwise.

@@ -5,7 +5,7 @@ pub mod algebra;
 pub mod pop;
 pub mod range;
 
-use super::held::{Scored, bulks, members, number, pairs, scan};
+use super::held::{Scored, bulks, members, pairs, scan};
 use super::names::Lookup;
 use super::{Call, Effect};
 use crate::command::arguments::{is, syntax_error, wrong_number_of_arguments};
@@ -101,7 +101,7 @@ fn rank(call: &Call<'_>, keys: &[Held], side: Ordering) -> Result<Effect, Reply>
     let Some(found) = Lookup::new(members, 1).get(&call.arguments[2]).map(Scored::of) else {
         return Effect::reply(if with_score { Reply::NullArray } else { Reply::Null });
     };
-    let rank = number(members.iter().filter(|member| Scored::of(member).order(&found) == side).count());
+    let rank = Reply::number(members.iter().filter(|member| Scored::of(member).order(&found) == side).count());
     Effect::reply(if with_score { Reply::Array(vec![rank, Reply::Double(found.score)]) } else { rank })
 }
 

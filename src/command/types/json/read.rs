@@ -7,7 +7,6 @@ use super::path::{Path, is_legacy};
 use super::select::Search;
 use super::text::{Node, Type, begin_entry, quote, string_end, unquote};
 use crate::command::arguments::is;
-use crate::command::types::held::number;
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::Held;
 use crate::resp::reply::Reply;
@@ -159,19 +158,19 @@ pub fn type_of(job: Job<'_>) -> Result<Effect, Reply> {
 
 /// `JSON.STRLEN key [path]`: the length in bytes.
 pub fn strlen(job: Job<'_>) -> Result<Effect, Reply> {
-    let length = |node: Node<'_>| job.budget.spend(node.text.len()).map(|()| number(unquote(node.text).len()));
+    let length = |node: Node<'_>| job.budget.spend(node.text.len()).map(|()| Reply::number(unquote(node.text).len()));
     inspect(job, Type::String, |_, node| wrong_value("string", node), length)
 }
 
 /// `JSON.ARRLEN key [path]`
 pub fn arrlen(job: Job<'_>) -> Result<Effect, Reply> {
-    let length = |node: Node<'_>| Ok(number(node.children(job.budget)?.count()));
+    let length = |node: Node<'_>| Ok(Reply::number(node.children(job.budget)?.count()));
     inspect(job, Type::Array, |path, _| path.not_found(" or not an array"), length)
 }
 
 /// `JSON.OBJLEN key [path]`
 pub fn objlen(job: Job<'_>) -> Result<Effect, Reply> {
-    let length = |node: Node<'_>| Ok(number(node.children(job.budget)?.count()));
+    let length = |node: Node<'_>| Ok(Reply::number(node.children(job.budget)?.count()));
     inspect(job, Type::Object, |_, node| wrong_value("object", node), length)
 }
 
@@ -236,9 +235,9 @@ pub fn memory(job: Job<'_>) -> Result<Effect, Reply> {
     let path = job.at_most(4)?.path(3)?;
     Effect::reply(match job.document()? {
         Some(root) => {
-            job.describe(root, &path, |node| Ok(number(node.text.len())))?.ok_or_else(|| path.not_found(""))?
+            job.describe(root, &path, |node| Ok(Reply::number(node.text.len())))?.ok_or_else(|| path.not_found(""))?
         }
-        None if path.is_legacy => number(0),
+        None if path.is_legacy => Reply::number(0),
         None => Reply::Array(Vec::new()),
     })
 }

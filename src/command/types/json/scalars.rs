@@ -5,7 +5,6 @@ use super::limits::VALUE_STEPS;
 use super::path::Path;
 use super::text::{Node, Number, Type, begin_entry, inside, unquote};
 use crate::command::types::Effect;
-use crate::command::types::held::number;
 use crate::resp::reply::Reply;
 
 /// `JSON.NUMINCRBY key path number`
@@ -86,7 +85,7 @@ pub fn append(job: Job<'_>) -> Result<Effect, Reply> {
         }
         job.budget.spend(node.text.len())?;
         edits.insert(node.end() - 1, inside(tail.text))?;
-        Ok(number(unquote(node.text).len() + added))
+        Ok(Reply::number(unquote(node.text).len() + added))
     })
 }
 

@@ -9,7 +9,6 @@ use super::splice::Edits;
 use super::text::{Members, Node, Type, begin_entry, inside};
 use crate::command::arguments::{is, syntax_error};
 use crate::command::types::Effect;
-use crate::command::types::held::number;
 use crate::domain::collection::{Held, Write};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -168,15 +167,15 @@ fn merge_member(old: Option<Node<'_>>, change: Node<'_>, out: &mut Vec<u8>, budg
 /// `JSON.DEL key [path]` and `JSON.FORGET`: the number of deleted values. Deleting the root deletes the key.
 pub fn del(job: Job<'_>) -> Result<Effect, Reply> {
     let path = job.at_most(3)?.path(2)?;
-    let Some(root) = job.document()? else { return Effect::reply(number(0)) };
+    let Some(root) = job.document()? else { return Effect::reply(Reply::number(0)) };
     let mut edits = Edits::new(root, job.budget);
     for node in job.select(root, &path)? {
         if node.depth == 0 {
-            return Ok(Effect { reply: number(1), writes: vec![(0, Write::Replace(Held::Nothing))] });
+            return Ok(Effect { reply: Reply::number(1), writes: vec![(0, Write::Replace(Held::Nothing))] });
         }
         edits.remove(node.entry())?;
     }
-    finish(number(edits.prune()), edits.apply()?)
+    finish(Reply::number(edits.prune()), edits.apply()?)
 }
 
 /// `JSON.CLEAR key [path]`: empties arrays and objects, sets numbers to 0, and returns the number of changed values.
@@ -193,5 +192,5 @@ pub fn clear(job: Job<'_>) -> Result<Effect, Reply> {
         };
         edits.replace(&node, cleared.as_bytes())?;
     }
-    finish(number(edits.prune()), edits.apply()?)
+    finish(Reply::number(edits.prune()), edits.apply()?)
 }

@@ -2,7 +2,7 @@
 
 use super::{LIST, removals};
 use crate::command::arguments::{integer, integer_from, is, syntax_error};
-use crate::command::types::held::{change, members, number};
+use crate::command::types::held::{change, members};
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::{Change, Elements, Held, Member};
 use crate::resp::reply::Reply;
@@ -88,7 +88,7 @@ fn find(options: Options, length: usize, positions: impl Fn(Range<usize>) -> Opt
             break;
         }
     }
-    let mut found = found.into_iter().skip(skipped).take(wanted).map(number);
+    let mut found = found.into_iter().skip(skipped).take(wanted).map(Reply::number);
     Some(if options.count.is_some() { Reply::Array(found.collect()) } else { found.next().unwrap_or(Reply::Null) })
 }
 
@@ -110,7 +110,7 @@ pub fn linsert(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let name = |element: &Member| element.name.clone();
     let after = place.checked_sub(1).and_then(|place| list.get(place)).map(name);
     let insert = Change::Insert { after, before: list.get(place).map(name), value: call.arguments[4].clone() };
-    change(number(list.len() + 1), LIST, vec![insert])
+    change(Reply::number(list.len() + 1), LIST, vec![insert])
 }
 
 /// `LREM key count element`: removes up to `count` matches, or all if it is 0, and returns the number removed. A
@@ -124,7 +124,7 @@ pub fn lrem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
         true => removals(list.iter().rev().filter(matches).take(wanted)),
         false => removals(list.iter().filter(matches).take(wanted)),
     };
-    change(number(changes.len()), LIST, changes)
+    change(Reply::number(changes.len()), LIST, changes)
 }
 
 #[cfg(test)]

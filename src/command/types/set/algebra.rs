@@ -2,7 +2,7 @@
 
 use super::member;
 use crate::command::arguments::{integer_from, is, syntax_error};
-use crate::command::types::held::{bulks, members, number, store};
+use crate::command::types::held::{bulks, members, store};
 use crate::command::types::names::{Lookup, Names};
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::{Held, Kind, Member, sort_integer_set};
@@ -28,7 +28,7 @@ pub fn sintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
         }
     }
     let wanted = if limit == 0 { usize::MAX } else { limit as usize };
-    Effect::reply(number(intersection(&sets(keys, 0)?, wanted).len()))
+    Effect::reply(Reply::number(intersection(&sets(keys, 0)?, wanted).len()))
 }
 
 /// `SINTER`, `SUNION` and `SDIFF key [key …]`

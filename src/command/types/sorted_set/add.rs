@@ -9,7 +9,7 @@
 use super::SORTED_SET;
 use crate::command::arguments::double::double;
 use crate::command::arguments::{is, syntax_error};
-use crate::command::types::held::{Scored, change, members, number};
+use crate::command::types::held::{Scored, change, members};
 use crate::command::types::names::{Lookup, Names};
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::{Change, Held};
@@ -124,7 +124,7 @@ fn add(call: &Call<'_>, keys: &[Held], options: Options, start: usize) -> Result
     });
     let reply = match options.adds {
         true => last.map_or(Reply::Null, Reply::Double),
-        false => number(if options.counts_changed { new + changed } else { new }),
+        false => Reply::number(if options.counts_changed { new + changed } else { new }),
     };
     change(reply, SORTED_SET, changes.collect())
 }

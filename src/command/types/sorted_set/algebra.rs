@@ -3,7 +3,7 @@
 use super::{SORTED_SET, members_reply};
 use crate::command::arguments::double::double_or;
 use crate::command::arguments::{integer, integer_from, is, syntax_error};
-use crate::command::types::held::{Scored, number, store, wrong_type};
+use crate::command::types::held::{Scored, store, wrong_type};
 use crate::command::types::names::{Lookup, Names};
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::{Held, Kind, Member};
@@ -155,7 +155,7 @@ pub fn combine(call: &Call<'_>, keys: &[Held], join: Join, output: Output) -> Re
         return store(SORTED_SET, found.iter().map(Scored::kept).collect());
     }
     if output == Output::Counted {
-        return Effect::reply(number(found.len()));
+        return Effect::reply(Reply::number(found.len()));
     }
     found.sort_unstable_by(Scored::order);
     Effect::reply(members_reply(&found, options.with_scores, call.resp3))

@@ -4,7 +4,7 @@
 use super::{SORTED_SET, members_reply, removals, scored, window};
 use crate::command::arguments::double::range_end;
 use crate::command::arguments::{integer, is, syntax_error};
-use crate::command::types::held::{Scored, change, number, places, store};
+use crate::command::types::held::{Scored, change, places, store};
 use crate::command::types::{Call, Effect};
 use crate::domain::collection::{AccessPattern, Ends, Held, score_order};
 use crate::resp::reply::Reply;
@@ -232,14 +232,14 @@ pub fn zlexcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 }
 
 fn count(bounds: Bounds<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(number(scored(keys, 0)?.iter().filter(|member| bounds.contains(member)).count()))
+    Effect::reply(Reply::number(scored(keys, 0)?.iter().filter(|member| bounds.contains(member)).count()))
 }
 
 /// `ZREMRANGEBYRANK`, `ZREMRANGEBYSCORE` and `ZREMRANGEBYLEX key min max`: returns the number of members removed.
 pub fn remove(call: &Call<'_>, keys: &[Held], by: By) -> Result<Effect, Reply> {
     let options = Options::read(&[], Order::Ascending(by), false)?;
     let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
-    change(number(found.len()), SORTED_SET, removals(&found))
+    change(Reply::number(found.len()), SORTED_SET, removals(&found))
 }
 
 #[cfg(test)]

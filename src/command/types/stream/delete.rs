@@ -5,7 +5,6 @@ use super::id::{self, Id};
 use super::layout::Stream;
 use crate::command::arguments::{is, syntax_error};
 use crate::command::types::Call;
-use crate::command::types::held::number;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -95,7 +94,7 @@ pub fn xdel(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
             deleted += usize::from(delete(stream, Id::parse(id)?));
         }
     }
-    Ok(number(deleted))
+    Ok(Reply::number(deleted))
 }
 
 /// `XDELEX key [KEEPREF|DELREF|ACKED] IDS numids id [id ...]`

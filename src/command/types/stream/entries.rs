@@ -8,7 +8,6 @@ use super::layout::{Fields, NODE_ENTRIES, Stream, first};
 use super::producers::{Idempotency, Message};
 use crate::command::arguments::{integer, is, syntax_error, wrong_number_of_arguments};
 use crate::command::types::Call;
-use crate::command::types::held::number;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -270,7 +269,7 @@ pub fn xadd(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
 
 /// `XTRIM key MAXLEN|MINID [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]`
 pub fn xtrim(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    Options::parse(&call.arguments[2..], false)?.trim.apply(stream, None).map(number)
+    Options::parse(&call.arguments[2..], false)?.trim.apply(stream, None).map(Reply::number)
 }
 
 /// `XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]`
@@ -313,7 +312,7 @@ pub fn xsetid(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
 
 /// `XLEN key`
 pub fn xlen(_call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
-    Ok(number(stream.length()))
+    Ok(Reply::number(stream.length()))
 }
 
 /// `XRANGE key start end [COUNT count]`

@@ -7,7 +7,6 @@ use super::layout::{Consumer, Group, Stream};
 use super::producers::Idempotency;
 use crate::command::arguments::{integer, is};
 use crate::command::types::Call;
-use crate::command::types::held::number;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -153,7 +152,7 @@ pub fn create_consumer(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply
 pub fn delete_consumer(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
     let (group, consumer) = (named(call.arguments, stream)?, &call.arguments[4]);
     if stream.consumer(group, consumer).is_none() {
-        return Ok(number(0));
+        return Ok(Reply::number(0));
     }
     let ranks = stream.all_pending_ranks(group, Some(&consumer[..]));
     for (id, _) in stream.pending_at(group, ranks.clone()) {
@@ -162,5 +161,5 @@ pub fn delete_consumer(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply
     }
     stream.remove_consumer(group, consumer);
     stream.emit(Event::DeleteConsumer);
-    Ok(number(ranks.len()))
+    Ok(Reply::number(ranks.len()))
 }

@@ -9,7 +9,6 @@ use super::layout::{Group, NODE_ENTRIES, Stream, first};
 use super::producers::{self, Idempotency};
 use crate::command::arguments::{integer, is};
 use crate::command::types::Call;
-use crate::command::types::held::number;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -39,16 +38,16 @@ pub fn stream(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> 
     // There is no radix tree, so these two fields estimate the one that Redis would have.
     let nodes = ranks.len().div_ceil(NODE_ENTRIES);
     let mut fields = vec![
-        ("length", number(ranks.len())),
-        ("radix-tree-keys", number(nodes)),
-        ("radix-tree-nodes", number(nodes + 1)),
+        ("length", Reply::number(ranks.len())),
+        ("radix-tree-keys", Reply::number(nodes)),
+        ("radix-tree-nodes", Reply::number(nodes + 1)),
         ("last-generated-id", stream.header.last_id.reply()),
         ("max-deleted-entry-id", stream.header.max_deleted_id.reply()),
         ("entries-added", Reply::Integer(stream.header.entries_added as i64)),
         ("recorded-first-entry-id", stream.first_id().reply()),
     ];
     let Some(count) = full_count else {
-        fields.push(("groups", number(stream.group_count())));
+        fields.push(("groups", Reply::number(stream.group_count())));
         for (name, entry) in [("first-entry", stream.entries(ranks).next()), ("last-entry", stream.last_entry())] {
             fields.push((name, entry.map_or(Ok(Reply::Null), |(id, entry)| stream.entry_reply(id, &entry))?));
         }
@@ -71,8 +70,8 @@ fn idempotency(stream: &Stream<'_>, now_ms: u64) -> Vec<Field> {
     vec![
         ("idmp-duration", Reply::Integer(duration_s as i64)),
         ("idmp-maxsize", Reply::Integer(max_size as i64)),
-        ("pids-tracked", number(producers)),
-        ("iids-tracked", number(ids)),
+        ("pids-tracked", Reply::number(producers)),
+        ("iids-tracked", Reply::number(ids)),
         ("iids-added", Reply::Integer(added as i64)),
         ("iids-duplicates", Reply::Integer(duplicates as i64)),
     ]
@@ -102,7 +101,7 @@ fn full_group(stream: &mut Stream<'_>, name: &Bytes, group: Group, count: usize)
     fields.extend(full_pending(stream, name, None, count)?);
     fields.push(("consumers", Reply::Array(consumers)));
     let released = stream.released_ranks(name).len();
-    fields.extend((released > 0).then(|| ("nacked-count", number(released))));
+    fields.extend((released > 0).then(|| ("nacked-count", Reply::number(released))));
     Ok(Reply::fields(fields))
 }
 
@@ -120,7 +119,7 @@ fn full_pending(
         parts.extend([pending.delivered_ms, pending.deliveries].map(|value| Reply::Integer(value as i64)));
         replies.push(counted(stream, Reply::Array(parts))?);
     }
-    Ok([("pel-count", number(ranks.len())), ("pending", Reply::Array(replies))])
+    Ok([("pel-count", Reply::number(ranks.len())), ("pending", Reply::Array(replies))])
 }
 
 /// `XINFO GROUPS key`
@@ -129,8 +128,8 @@ pub fn groups(_call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply>
     let replies = stream.groups().map(|(name, group)| {
         let fields = [
             ("name", Reply::Bulk(name.clone())),
-            ("consumers", number(stream.consumer_count(&name))),
-            ("pending", number(stream.all_pending_ranks(&name, None).len())),
+            ("consumers", Reply::number(stream.consumer_count(&name))),
+            ("pending", Reply::number(stream.all_pending_ranks(&name, None).len())),
         ];
         let reply = Reply::fields(fields.into_iter().chain(position(stream, group)));
         counted(stream, reply)
@@ -145,7 +144,7 @@ pub fn consumers(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Repl
     let replies = stream.consumers(group).map(|(name, consumer)| {
         let reply = Reply::fields([
             ("name", Reply::Bulk(name.clone())),
-            ("pending", number(stream.all_pending_ranks(group, Some(&name[..])).len())),
+            ("pending", Reply::number(stream.all_pending_ranks(group, Some(&name[..])).len())),
             ("idle", Reply::Integer(since(consumer.seen_ms))),
             ("inactive", Reply::Integer(consumer.active_ms.map_or(-1, since))),
         ]);

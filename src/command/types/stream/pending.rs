@@ -5,7 +5,6 @@ use super::id::Id;
 use super::layout::{Fields, Group, Pending, Stream, first};
 use crate::command::arguments::{integer, is, parse_integer, syntax_error};
 use crate::command::types::Call;
-use crate::command::types::held::number;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -25,7 +24,7 @@ pub fn xack(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
             acknowledged += usize::from(stream.remove_pending(group, Id::parse(id)?));
         }
     }
-    Ok(number(acknowledged))
+    Ok(Reply::number(acknowledged))
 }
 
 /// `XPENDING key group [[IDLE min-idle-time] start end count [consumer]]`
@@ -56,7 +55,7 @@ pub fn xpending(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply
 fn summary(stream: &mut Stream<'_>, group: &[u8]) -> Result<Reply, Reply> {
     let ranks = stream.all_pending_ranks(group, None);
     if ranks.is_empty() {
-        return Ok(Reply::Array(vec![number(0), Reply::Null, Reply::Null, Reply::NullArray]));
+        return Ok(Reply::Array(vec![Reply::number(0), Reply::Null, Reply::Null, Reply::NullArray]));
     }
     let mut consumers = Vec::new();
     for (name, _) in stream.consumers(group) {
@@ -67,7 +66,12 @@ fn summary(stream: &mut Stream<'_>, group: &[u8]) -> Result<Reply, Reply> {
         }
     }
     let id_at = |rank: usize| stream.pending_at(group, rank..rank + 1).next().map_or(Reply::Null, |(id, _)| id.reply());
-    Ok(Reply::Array(vec![number(ranks.len()), id_at(ranks.start), id_at(ranks.end - 1), Reply::Array(consumers)]))
+    Ok(Reply::Array(vec![
+        Reply::number(ranks.len()),
+        id_at(ranks.start),
+        id_at(ranks.end - 1),
+        Reply::Array(consumers),
+    ]))
 }
 
 /// How `XCLAIM` or `XAUTOCLAIM` transfers entries.

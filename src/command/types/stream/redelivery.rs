@@ -8,7 +8,6 @@ use super::id::{self, Id};
 use super::layout::{BY_TIME, DELIVERIES_MAX, Group, ID_BYTES, Pending, Queue, RELEASED, Stream, id_of, sized};
 use crate::command::arguments::{integer, is};
 use crate::command::types::Call;
-use crate::command::types::held::number;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -56,7 +55,7 @@ pub fn xnack(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
         stream.put_pending(group, id, &Pending::released(position, retry_count.unwrap_or(adjust(deliveries))))?;
         released += 1;
     }
-    Ok(number(released))
+    Ok(Reply::number(released))
 }
 
 /// The position after that of a group's last released entry.
