@@ -37,7 +37,7 @@ impl NodeId {
     /// Reads 40 hex digits.
     pub fn parse(text: &str) -> Option<NodeId> {
         let mut bytes = [0; 20];
-        if text.len() != 40 || !text.is_ascii() {
+        if text.len() != 40 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
         for (i, byte) in bytes.iter_mut().enumerate() {
@@ -87,4 +87,15 @@ pub struct Dot {
     pub hlc: Hlc,
     /// The writer.
     pub actor: Actor,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::NodeId;
+
+    #[test]
+    fn node_id_consists_of_hex_digits() {
+        assert_eq!(NodeId::parse(&"0f".repeat(20)), Some(NodeId([15; 20])));
+        assert_eq!(NodeId::parse(&"+f".repeat(20)), None);
+    }
 }
