@@ -8,7 +8,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 pub struct Flags {
     /// `no-writes`: the script only reads.
     pub no_writes: bool,
-    /// `allow-oom`: the script may run when the server is out of memory.
+    /// `allow-oom`: accepted, but it has no effect, because `maxmemory` never refuses a script.
     pub allow_oom: bool,
     /// `no-cluster`: the script must not run in cluster mode.
     pub no_cluster: bool,
