@@ -36,7 +36,7 @@ fn run(state: &EngineState) {
         state.preallocated.fill();
         let Some(full) = state.next_full() else { return };
         let written = catch_unwind(AssertUnwindSafe(|| state.flush_memtable(&full)));
-        if let Err(why) = written.unwrap_or_else(|_| Err("fjall panicked".to_owned())) {
+        if let Err(why) = written.unwrap_or_else(|_| Err("the flush panicked".to_owned())) {
             tracing::error!(why, "could not flush a memtable; its contents remain in the log; check this node's disk");
             state.fail(&why);
             return;
