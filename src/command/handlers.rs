@@ -38,7 +38,7 @@ fn no_effect(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 /// Commands with an evaluator are not listed, because [`collection::run`] and [`stream::run`] run them all.
 const HANDLERS: &[(&str, Handler)] = &[
     // strings
-    ("get", strings::get),
+    ("get", fallible!(strings::get)),
     ("set", fallible!(strings::set)),
     ("setex", fallible!(strings::setex)),
     ("psetex", fallible!(strings::psetex)),
@@ -46,8 +46,8 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("mset", fallible!(strings::mset)),
     ("msetnx", fallible!(strings::msetnx)),
     ("msetex", fallible!(strings::msetex)),
-    ("digest", strings::digest),
-    ("strlen", strings::strlen),
+    ("digest", fallible!(strings::digest)),
+    ("strlen", fallible!(strings::strlen)),
     // counters
     ("incr", fallible!(counters::incr)),
     ("decr", fallible!(counters::decr)),

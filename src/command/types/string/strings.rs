@@ -20,10 +20,11 @@ use indexmap::IndexMap;
 use smallvec::smallvec;
 
 /// `GET key`: the value, or nil.
-pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    ask(read_string(context, &arguments[1]), |mut outcomes, now_ms| {
+pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let then = Then::Plain(|mut outcomes, now_ms| {
         outcomes.pop().map_or_else(failure::out_of_step, |read| reply_or_error(value_in(read, now_ms, value_or_null)))
-    })
+    });
+    Ok(Step::Ask(smallvec![read_string(context, &arguments[1])?], then))
 }
 
 fn read_string(context: &CommandContext, key: &Bytes) -> Result<Operation, Reply> {
@@ -43,12 +44,11 @@ fn value_in(outcome: Outcome, now_ms: u64, decoded: fn(&Object, u64) -> Reply) -
 }
 
 /// `STRLEN key`: the value's length in bytes; 0 if the key is missing.
-pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let read = context.operation(&arguments[1], OperationKind::GetString).map(|mut read| {
-        read.local.needs_only_length = true;
-        read
-    });
-    ask(read, |outcomes, now_ms| reply_or_error(length(outcomes, now_ms).map(|bytes| Reply::Integer(bytes as i64))))
+pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let mut read = context.operation(&arguments[1], OperationKind::GetString)?;
+    read.local.needs_only_length = true;
+    let then = Then::Plain(|outcomes, now_ms| reply_or_error(length(outcomes, now_ms).map(Reply::number)));
+    Ok(Step::Ask(smallvec![read], then))
 }
 
 fn length(outcomes: Outcomes, now_ms: u64) -> Result<usize, Reply> {
@@ -62,11 +62,12 @@ fn length(outcomes: Outcomes, now_ms: u64) -> Result<usize, Reply> {
 }
 
 /// `DIGEST key`: a hash of the value, or nil.
-pub fn digest(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
+pub fn digest(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let then = Then::Plain(|outcomes, now_ms| {
         let value = got_one(outcomes).and_then(|object| string(&object, now_ms));
         reply_or_error(value.map(|value| value.map_or(Reply::Null, |value| Reply::text(comparison::digest(&value)))))
-    })
+    });
+    Ok(Step::Ask(smallvec![context.operation(&arguments[1], OperationKind::GetString)?], then))
 }
 
 /// `MGET key [key …]`: each value or nil, in order. The command fails if any key cannot be read, because a partial
@@ -186,13 +187,6 @@ fn mset_answer(outcomes: Outcomes, _now_ms: u64) -> Reply {
 /// Removes repeated keys. Each key keeps its first position and its last value.
 fn last_values(pairs: &[Bytes]) -> IndexMap<&Bytes, &Bytes, foldhash::fast::RandomState> {
     pairs.chunks_exact(2).map(|pair| (&pair[0], &pair[1])).collect()
-}
-
-fn ask(operation: Result<Operation, Reply>, then: fn(Outcomes, u64) -> Reply) -> Step {
-    match operation {
-        Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(then)),
-        Err(reply) => Step::Reply(reply),
-    }
 }
 
 pub fn value_or_null(object: &Object, now_ms: u64) -> Reply {
