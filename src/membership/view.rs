@@ -142,6 +142,11 @@ impl Node {
     pub fn address(&self) -> String {
         address(&self.host, self.cluster_port)
     }
+
+    /// The address at which clients reach the node.
+    pub fn client_address(&self) -> String {
+        address(&self.host, self.port)
+    }
 }
 
 impl View {

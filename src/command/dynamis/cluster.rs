@@ -20,7 +20,6 @@ use crate::domain::causality::{Dot, NodeTag};
 use crate::domain::key::Partition;
 use crate::domain::object::lifetime::Deadlines;
 use crate::domain::object::{Name, Sibling};
-use crate::dynamo::gossip::state::address;
 use crate::membership::view::View;
 use crate::repair::rebuild::report;
 use crate::resp::reply::Reply;
@@ -102,7 +101,7 @@ fn partitions(view: &View) -> impl Iterator<Item = Partition> {
 }
 
 fn ring_reply(view: &View, copies: u8, change: Reply) -> Reply {
-    let home = |place: usize| view.nodes.get(place).map(|node| Reply::text(address(&node.host, node.port)));
+    let home = |place: usize| view.nodes.get(place).map(|node| Reply::text(node.client_address()));
     let rows = partitions(view).map(|partition| {
         let (first, last) = view.ring.partitions().slots(partition);
         let homes = homes(view, partition, copies).filter_map(home).collect();
@@ -127,7 +126,7 @@ fn members_reply(view: &View, copies: u8, hinted_bytes: impl Fn(NodeTag) -> u64)
     let rows = view.nodes.iter().zip(home_of).enumerate().map(|(place, (node, home_of))| {
         Reply::fields([
             ("id", Reply::text(node.id.to_string())),
-            ("address", Reply::text(address(&node.host, node.port))),
+            ("address", Reply::text(node.client_address())),
             ("cluster-port", Reply::number(node.cluster_port)),
             ("zone", Reply::text(&*node.zone)),
             ("weight", Reply::number(node.weight)),

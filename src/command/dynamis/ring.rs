@@ -161,16 +161,11 @@ fn without_arguments(context: &CommandContext, arguments: &[Bytes], request: Rin
     if arguments.len() > 1 { Step::Reply(syntax_error()) } else { requested_change(context, request) }
 }
 
-/// The address at which clients reach `node`.
-pub fn client_address(node: &Node) -> String {
-    address(&node.host, node.port)
-}
-
 /// Describes the current ring change for `DYN.RING`: its phase, what the next step is waiting for, and the progress of
 /// each node that has work left.
 pub fn shown_change(view: &View, change: &ChangeStatus) -> Reply {
     let waits_for = waited_for(change.waits_for.as_ref());
-    let named = |id: &NodeId| view.index_of(id).map_or_else(|| id.to_string(), |at| client_address(&view.nodes[at]));
+    let named = |id: &NodeId| view.index_of(id).map_or_else(|| id.to_string(), |at| view.nodes[at].client_address());
     let busy = |progress: &&Progress| {
         progress.partitions > progress.partitions_done || progress.to_hand_over > 0 || !progress.trouble.is_empty()
     };
@@ -231,7 +226,7 @@ fn progress_reply(node: &Node, progress: &Progress) -> Reply {
     let seconds_left = left.div_ceil(progress.bytes_per_s.max(1));
     Reply::fields([
         ("id", Reply::text(node.id.to_string())),
-        ("address", Reply::text(client_address(node))),
+        ("address", Reply::text(node.client_address())),
         ("partitions", Reply::number(progress.partitions)),
         ("partitions-done", Reply::number(progress.partitions_done)),
         ("bytes", Reply::number(progress.bytes)),
@@ -320,7 +315,7 @@ fn plan_reply(view: &View, desired_state: &DesiredState, database: u8, copies: u
     let plan = Plan::between((&before, copies.into()), (&later, later_copies));
     let size = Sizes::of(replica, finest);
     let name = |at: u16| match view.index_of(&nodes[usize::from(at)]) {
-        Some(at) => client_address(&view.nodes[at]),
+        Some(at) => view.nodes[at].client_address(),
         None => "(new node)".to_owned(),
     };
     let moves = plan.moves.iter().map(|((from, to), partitions)| {

@@ -13,7 +13,6 @@ use crate::command::arguments::{integer, syntax_error};
 use crate::command::step::Step;
 use crate::command::{CommandContext, Server, done, text};
 use crate::config::value::memory;
-use crate::dynamo::gossip::state::address;
 use crate::repair::pauses;
 use crate::replica::Replica;
 use crate::resp::reply::Reply;
@@ -114,7 +113,7 @@ pub fn rows(server: &Server) -> Vec<Row> {
         bytes_per_s: pace.bytes_per_s(),
         backlog: pace.backlog(),
         seconds_left: pace.seconds_left(),
-        awaited: holder.filter(|_| task == Task::Reap).map(|node| address(&node.host, node.port)),
+        awaited: holder.filter(|_| task == Task::Reap).map(|node| node.client_address()),
     };
     Task::ALL.into_iter().zip(&paces.0).map(row).collect()
 }

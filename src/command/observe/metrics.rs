@@ -17,7 +17,6 @@ use crate::command::dynamis::regions::{self, Region};
 use crate::command::table::{Entry, table as commands};
 use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
 use crate::domain::key::DATABASES;
-use crate::dynamo::gossip::state::address;
 use crate::membership::view::Node;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::{Display, Write};
@@ -197,7 +196,7 @@ fn write_members(server: &Server, page: &mut Page) {
     );
     let stable = server.coordinator.stability().status();
     let is_awaited = |node: &Node| u64::from(stable.is_stalled && node.tag == stable.holder);
-    let with_address = |node: &Node| format!("{},address=\"{}\"", label(node), address(&node.host, node.port));
+    let with_address = |node: &Node| format!("{},address=\"{}\"", label(node), node.client_address());
     page.gauges(
         "dynamis_member_awaited",
         "Whether garbage collection is stalled, and waits for the node with this ID.",

@@ -19,7 +19,6 @@ use crate::command::arguments::{parse_integer, syntax_error, wrong_subcommand};
 use crate::command::step::Step;
 use crate::command::{CommandContext, Server, done};
 use crate::coordinator::request::waits::Waits;
-use crate::dynamo::gossip::state::address;
 use crate::membership::view::View;
 use crate::resp::reply::Reply;
 use crate::session::Session;
@@ -112,7 +111,7 @@ fn explanation(id: u64, slow: &Slow, view: &View) -> Reply {
 /// The client address of the replica that a command waited for, or its node tag if it has left the cluster.
 pub fn slowest(waits: &Waits, view: &View) -> Option<String> {
     let tag = waits.slowest.filter(|_| waits.peers_us > 0)?;
-    let known = view.index_of_tag(tag).map(|at| address(&view.nodes[at].host, view.nodes[at].port));
+    let known = view.index_of_tag(tag).map(|at| view.nodes[at].client_address());
     Some(known.unwrap_or_else(|| format!("{:016x}", tag.0)))
 }
 
@@ -179,7 +178,7 @@ mod tests {
         let fields = entries(waits);
         let phases = ["turn-us", "storage-us", "fsync-us", "peers-us"].map(|name| value(&fields, name));
         assert_eq!(phases, [0, 30, 10, 60].map(|us| Some(Reply::Integer(us))));
-        let third = address(&view.nodes[2].host, view.nodes[2].port);
+        let third = view.nodes[2].client_address();
         assert_eq!(value(&fields, "slowest-replica"), Some(Reply::text(third)));
         let alone = entries(Waits { peers_us: 0, ..waits });
         assert_eq!(value(&alone, "slowest-replica"), Some(Reply::Null));

@@ -12,7 +12,7 @@ use crate::command::admin::upgrade;
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::connection::client;
 use crate::command::dynamis::regions;
-use crate::command::dynamis::ring::{client_address, known_id};
+use crate::command::dynamis::ring::known_id;
 use crate::command::step::Step;
 use crate::command::{CommandContext, DYNAMIS_VERSION, Server, done};
 use crate::dynamo::message::status::{Interval, StatusRequest};
@@ -67,7 +67,7 @@ fn each_node(context: &CommandContext, field: &'static str, request: StatusReque
         let rows = nodes.iter().zip(coordinator.inquiries.ask_status(&nodes, request).await).map(|(node, response)| {
             Reply::fields([
                 ("id", Reply::text(node.id.to_string())),
-                ("address", Reply::text(client_address(node))),
+                ("address", Reply::text(node.client_address())),
                 response.map_or_else(|why| ("error", Reply::text(why)), |reply| (field, Reply::Encoded(reply))),
             ])
         });
@@ -195,7 +195,7 @@ fn problems(server: &Server, view: &View, rule: &Rule) -> impl Iterator<Item = S
         }
         _ => vec![None],
     };
-    let problem = rule.problem.replace("{node}", &client_address(view.own()));
-    let name = |at: Option<usize>| at.map_or_else(|| "A node".to_owned(), |at| client_address(&view.nodes[at]));
+    let problem = rule.problem.replace("{node}", &view.own().client_address());
+    let name = |at: Option<usize>| at.map_or_else(|| "A node".to_owned(), |at| view.nodes[at].client_address());
     culprits.into_iter().map(|at| problem.replace("{culprit}", &name(at))).collect::<Vec<_>>().into_iter()
 }
