@@ -29,12 +29,11 @@ pub mod ring;
 pub mod siblings;
 mod write;
 
-use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got_one, reply_or_error, string};
 use crate::command::arguments::{Lifetime, syntax_error};
-use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::types::json::normalize;
+use crate::command::{CommandContext, failure};
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::OperationKind;
 use crate::peer::handshake::Level;

@@ -11,8 +11,7 @@
 
 use super::chunks::chunk_bytes;
 use super::dial::{Connection, DialError, accept};
-use super::frame::{BULK_MARK, FrameError, FrameReader, HEAD_BYTES, Kind};
-use super::frame::{PROGRESS_INTERVAL, PROGRESS_MAX};
+use super::frame::{BULK_MARK, FrameError, FrameReader, HEAD_BYTES, Kind, PROGRESS_INTERVAL, PROGRESS_MAX};
 use super::handshake::{HandshakeError, Hello, Refusal};
 use super::inbound_connections::InboundConnections;
 use super::long_frames::LongFrames;

@@ -27,8 +27,7 @@ use std::time::Duration;
 use steering::{Steering, TaskStats};
 use task::Task;
 use tokio::task::JoinError;
-use tokio::time::timeout;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 /// The longest time that [`RepairThrottle::take_time`] charges for.
 const TIME_MAX: Duration = Duration::from_millis(60);

@@ -9,12 +9,11 @@
 //! - Keys are read only as fast as the client and the background budget allow.
 
 use super::reply_writer::ReplyWriter;
-use crate::command::Server;
-use crate::command::failure;
 use crate::command::rdb::file_writer::FileWriter;
 use crate::command::rdb::record::Record;
 use crate::command::rdb::{large_record, module};
 use crate::command::run::batch::ClientReply;
+use crate::command::{Server, failure};
 use crate::coordinator::scan::Scan;
 use crate::domain::collection::Kind;
 use crate::domain::key::{DATABASES, StorageKey};

@@ -9,8 +9,7 @@ use crate::membership::view::View;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::f64::consts::TAU;
-use std::time::Duration;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// `TIME`: the clock by which keys expire, which follows the other nodes if this machine's clock is wrong.
 pub fn time(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {

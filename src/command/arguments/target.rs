@@ -6,9 +6,8 @@
 //! - The runner supplies one outcome for each operation and handles [`Outcome::Raced`] itself. If it violates either
 //!   rule, nothing panics: the client receives an error that makes no claim about the state of the key.
 
-use crate::command::CommandContext;
-use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
+use crate::command::{CommandContext, failure};
 use crate::domain::allowance::Allowance;
 use crate::domain::causality::Context;
 use crate::domain::collection::{Held, Write};

@@ -23,10 +23,9 @@
 
 use crate::command::arguments::target::got;
 use crate::command::cluster::redirect;
-use crate::command::failure;
 use crate::command::run::collection::excerpt;
 use crate::command::step::Step;
-use crate::command::{CommandContext, done};
+use crate::command::{CommandContext, done, failure};
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
 use crate::domain::causality::Hlc;

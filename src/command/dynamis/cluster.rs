@@ -7,14 +7,13 @@
 //! - `DYN.EXPLAIN` queries every replica of one key. It performs no read repair, so the same state can be inspected
 //!   again.
 
-use crate::command::CommandContext;
 use crate::command::arguments::target::Target;
 use crate::command::arguments::{count, is, syntax_error};
 use crate::command::dynamis::options::context_of;
 use crate::command::dynamis::policy;
 use crate::command::dynamis::ring::shown_change;
-use crate::command::failure;
 use crate::command::step::Step;
+use crate::command::{CommandContext, failure};
 use crate::coordinator::explain::{Explanation, ReplicaView};
 use crate::domain::causality::{Dot, NodeTag};
 use crate::domain::key::Partition;

@@ -6,12 +6,11 @@
 //! - `IDLETIME` counts reads only under an LRU policy. Otherwise it is the time since the last write.
 //! - A missing key returns nil before any other check.
 
-use crate::command::CommandContext;
 use crate::command::arguments::parse_integer;
 use crate::command::arguments::target::{Target, or_reply, reply_or_error};
-use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Outcomes, Step, Then};
+use crate::command::{CommandContext, failure};
 use crate::config::Config;
 use crate::domain::collection::{Collection, Held, Kind, Member};
 use crate::domain::object::value::Metadata;

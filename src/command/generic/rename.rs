@@ -12,11 +12,10 @@
 //! - Where a command cannot be isolated, other clients may briefly see both keys, but never neither. If the old key
 //!   changes meanwhile it is kept, and the error says how far the command got.
 
-use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, acknowledged, got, or_reply, put, put_held};
 use crate::command::arguments::{database, is, syntax_error};
-use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::command::{CommandContext, failure};
 use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, Write};
 use crate::domain::object::Object;
 use crate::domain::object::watch_version::WatchVersion;

@@ -10,10 +10,9 @@
 use super::process;
 use crate::command::arguments::target::{Target, got};
 use crate::command::arguments::{integer, is, syntax_error};
-use crate::command::failure;
 use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Outcomes, Step, Then};
-use crate::command::{CommandContext, Server, done};
+use crate::command::{CommandContext, Server, done, failure};
 use crate::domain::key::DATABASES;
 use crate::domain::key::databases::Databases;
 use crate::domain::object::encode::member_bytes;

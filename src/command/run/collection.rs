@@ -10,10 +10,8 @@
 //!   members, so an element that is being moved is never missing from both keys.
 //! - A command with several keys reads only an [excerpt] of a large collection, if that is sufficient.
 
-use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got};
 use crate::command::arguments::{has_option, is};
-use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{Command, Entry, Found, Group, find, flag};
@@ -23,6 +21,7 @@ use crate::command::types::stream::event::Events;
 use crate::command::types::stream::id;
 use crate::command::types::stream::layout::{EvaluateStream, Stream};
 use crate::command::types::{Call, Effect, Evaluate, FurtherKeys};
+use crate::command::{CommandContext, failure};
 use crate::config::Config;
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;

@@ -85,8 +85,7 @@ impl Replica {
 mod tests {
     use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
     use crate::domain::key::StorageKey;
-    use crate::domain::object::Object;
-    use crate::domain::object::Sibling;
+    use crate::domain::object::{Object, Sibling};
     use crate::replica::summary::expired::filter::ExpiryFilter;
     use bytes::Bytes;
 

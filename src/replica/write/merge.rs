@@ -15,8 +15,6 @@ use super::keyed;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
-use crate::domain::object::delta;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::difference::{Difference, Outline};
 use crate::domain::object::indexed::encoded::Encoded;
@@ -25,6 +23,7 @@ use crate::domain::object::record::{Record, inline_collection_bytes_max, is_larg
 use crate::domain::object::summary::Summary;
 use crate::domain::object::tracked::has_tracked;
 use crate::domain::object::value::{Held, Metadata, Value};
+use crate::domain::object::{Object, delta};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
 use crate::replica::summary::share::Share;

@@ -9,13 +9,12 @@ use super::keyed;
 use super::packed::PackedChange;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::patch;
 use crate::domain::object::record::{
     Record, inline_collection_bytes_max, is_large_collection, is_slow_collection, is_whole, object_bytes, whole_bytes,
 };
 use crate::domain::object::value::Held;
+use crate::domain::object::{Object, patch};
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};

@@ -3,9 +3,8 @@
 use super::*;
 use bytes::Bytes;
 use proptest::prelude::*;
-use redis_protocol::resp2;
-use redis_protocol::resp3;
 use redis_protocol::resp3::types::VerbatimStringFormat;
+use redis_protocol::{resp2, resp3};
 
 type Frame2 = resp2::types::BytesFrame;
 type Frame3 = resp3::types::BytesFrame;

@@ -5,7 +5,6 @@
 
 use super::excerpt::{self, Excerpt};
 use super::many::{Changing, answer};
-use crate::command::CommandContext;
 use crate::command::arguments::double::double;
 use crate::command::arguments::target::Target;
 use crate::command::step::{Operations, Outcomes, Step, Then};
@@ -13,7 +12,7 @@ use crate::command::types::blocking::{BlockingPop, read_move};
 use crate::command::types::held::members;
 use crate::command::types::many::Pop;
 use crate::command::types::{Call, list, needs};
-use crate::command::{failure, storable};
+use crate::command::{CommandContext, failure, storable};
 use crate::coordinator::deliveries::Popped;
 use crate::domain::collection::{AccessPattern, Change, Held, Kind, Member, Request, Write, score_bytes};
 use crate::dynamo::message::operation::{Edit, Work};

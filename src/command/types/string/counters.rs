@@ -10,10 +10,9 @@
 //! - The key's first home computes the reply, so two clients get the same number only during a failure.
 //! - An increment that may have been applied is never retried. If the client retries it, it counts twice.
 
-use crate::command::CommandContext;
 use crate::command::arguments::integer;
-use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
+use crate::command::{CommandContext, failure};
 use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use bytes::Bytes;

@@ -17,9 +17,8 @@ use crate::domain::object::value::Held as StoredValue;
 use crate::domain::policy::Conflict;
 use crate::resp::encode::Protocol;
 use bytes::Bytes;
-use rand::RngExt;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeSet, HashMap};
 
 fn indexed(held: Held) -> Option<Indexed> {

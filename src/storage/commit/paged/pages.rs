@@ -15,9 +15,8 @@ use crate::util::btree::Pages;
 use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::Mutex;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 
 /// The maximum size of the removed pages that are retained for one transfer.
