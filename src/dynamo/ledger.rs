@@ -108,6 +108,15 @@ impl Ledger {
         records.iter().for_each(|record| self.end(record.id, None, has_run));
     }
 
+    /// Records that this node abstains from a draft, which may then be stored without its records. Returns false if it
+    /// has to refuse the draft instead, because all origins have fenced their requests and may be running them again.
+    pub fn abstain(&mut self, records: &[Record]) -> bool {
+        let open = Vec::from_iter(records.iter().filter(|record| !self.is_fenced(record.id)).cloned());
+        self.admit(&open, None).expect("these requests are not fenced");
+        self.end_draft(&open, None);
+        records.is_empty() || !open.is_empty()
+    }
+
     /// Records the outcome of a group. The writes of a committed one must be on a majority.
     pub fn end_group(&mut self, group: GroupId, is_committed: bool) {
         for id in self.groups.remove(&group).unwrap_or_default() {
@@ -250,6 +259,15 @@ mod tests {
             assert_eq!(conclude(Some(&target), &[Some(&not_run), None]), target);
         }
         assert_eq!(conclude(Some(&Fate::Unknown), &[Some(&not_run), Some(&ran)]), Fate::Unknown);
+    }
+
+    #[test]
+    fn a_node_never_abstains_from_a_request_that_it_reports_as_not_run() {
+        let (mut ledger, [first], [second]) = (Ledger::default(), record(1, 1), record(2, 1));
+        ledger.fence(7, 1);
+        assert!(!ledger.abstain(std::slice::from_ref(&first)));
+        assert!(ledger.abstain(std::slice::from_ref(&second)) && ledger.abstain(&[]));
+        assert_eq!(ledger.fates(second.id), [(2, Fate::Unknown)]);
     }
 
     #[test]

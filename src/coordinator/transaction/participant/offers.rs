@@ -89,10 +89,7 @@ impl Participant {
             written.chain(reads.iter().map(|(key, base)| (key, base))).map(|(key, base)| (key.clone(), base)).unzip();
         let Some(first) = offers.first() else { return Response::Abstained };
         if self.is_unsure() {
-            // An abstention would make the draft's node insist on a request that its origin may have reported as failed.
-            let has_lost_nothing = first.records.iter().any(|record| self.ledger.was_fenced_before_start(record.id))
-                && !is_broken(Mutation::FencedVoterAbstains);
-            return if has_lost_nothing { Response::Voted(Vote::Refused) } else { Response::Abstained };
+            return self.abstain_from(&first.records);
         }
         if self.replica.is_stalled() {
             return Response::Voted(Vote::Refused);
@@ -102,7 +99,7 @@ impl Participant {
             return Response::Voted(Vote::Deferred);
         }
         let Some(own) = self.inspect(&keys).await.summaries.into_iter().collect::<Option<Vec<_>>>() else {
-            return Response::Abstained;
+            return self.abstain_from(&first.records);
         };
         let view = self.peers.view();
         let parts = Vec::from_iter(keys.iter().zip(&own).map(|(key, own)| ordered_parts(&view, (key, from), own)));
@@ -150,6 +147,14 @@ impl Participant {
         let timestamp = oldest.unwrap_or(first.write.gc_watermark);
         let offer = Acceptance { from, keys: &keys, timestamp, cutoff_ms, sync: first.sync, is_second: true };
         Response::Voted(self.accept_writes(offer, (writes, &first.records), lock).await)
+    }
+
+    /// An abstention makes the draft's node insist, which is wrong if an origin may have reported its request as failed.
+    fn abstain_from(&self, records: &[Record]) -> Response {
+        let has_lost_nothing = records.iter().any(|record| self.ledger.was_fenced_before_start(record.id));
+        let abstains =
+            (!has_lost_nothing && self.ledger.lock().abstain(records)) || is_broken(Mutation::FencedVoterAbstains);
+        if abstains { Response::Abstained } else { Response::Voted(Vote::Refused) }
     }
 
     /// Stores the writes of a draft whose bases this node has, unless something else stands in its way.
