@@ -148,11 +148,11 @@ fn collection_requests(
     send: &mut dyn FnMut(&[&[u8]]) -> bool,
 ) -> Result<(), String> {
     let (key, kind, expiry) = (&record.key[..], collection.kind, record.expiry.unwrap_or(0).to_string());
-    if let Some(large) = module::format_of(kind).and_then(|format| format.large).filter(|_| !is_atomic(record)) {
+    if kind == Kind::Bloom && !is_atomic(record) {
         // The first request must fail in the usual way if the key exists.
         let _ = (replaces || send(&[b"SET", key, b"", b"NX"]))
             && send(&[b"DEL", key])
-            && (large.rebuild)(key, &collection.members, send)
+            && module::bloom::rebuild(key, &collection.members, send)
             && record.expiry.is_some()
             && send(&[b"PEXPIREAT", key, expiry.as_bytes()]);
         return Ok(());

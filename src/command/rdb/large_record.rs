@@ -288,19 +288,18 @@ async fn write_members(
 }
 
 async fn write_module(source: Source<'_>, format: &Format, out: &mut Output) -> Result<(), Failed> {
-    let mut parts = source.copies.parts(format.large.map(|large| large.header).unwrap_or_default());
+    let mut parts = source.copies.parts(if format.kind == Kind::Bloom { module::bloom::HEADER } else { &[] });
     let mut members = Vec::new();
     while let Some((more, _)) = source.next(&mut parts).await? {
         members.extend(more);
     }
     module::put_id(&mut out.bytes, format);
-    match format.large {
-        None => (format.write)(&mut out.bytes, &members),
-        Some(large) => {
-            for section in (large.sections)(&members) {
-                write_section(source, section, out).await?;
-            }
+    if format.kind == Kind::Bloom {
+        for section in module::bloom::sections(&members) {
+            write_section(source, section, out).await?;
         }
+    } else {
+        (format.write)(&mut out.bytes, &members);
     }
     out.bytes.push(END);
     Ok(())

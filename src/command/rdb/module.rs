@@ -7,13 +7,14 @@
 //! ```
 //! A type provides a [`Format`], and lists it in [`FORMATS`].
 
-mod bloom;
+pub mod bloom;
 pub mod cbor;
 pub mod format;
 pub mod json;
 
 use super::reader::{Limits, take_length};
 use super::writer::put_length;
+use crate::command::types::bloom::filter::Filter;
 use crate::domain::collection::{Collection, Held, Kind};
 use bytes::Bytes;
 use format::{END, Format, Items, Problem};
@@ -33,8 +34,8 @@ pub fn format_of(kind: Kind) -> Option<&'static Format> {
 
 /// The size of a value in RDB if its type can be much larger there than in storage, and otherwise 0.
 pub fn expanded_bytes(held: &Held) -> usize {
-    let Held::Collection(collection) = held else { return 0 };
-    format_of(collection.kind).and_then(|format| format.large).map_or(0, |large| (large.bytes)(&collection.members))
+    let Held::Collection(Collection { kind: Kind::Bloom, members, .. }) = held else { return 0 };
+    Filter::open(&members.as_slice()).bytes()
 }
 
 fn name_bits(kind: Kind) -> u64 {

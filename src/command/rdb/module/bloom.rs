@@ -5,19 +5,17 @@
 //! for each layer: capacity, error (f64), hashes, bits per item (f64), bits, exponent, bitmap (string), items
 //! ```
 
-use super::format::{Format, Items, Large, Problem, Section, SendRequest, begin_string, put_double, put_unsigned};
+use super::format::{Format, Items, Problem, Section, begin_string, put_double, put_unsigned};
 use crate::command::types::bloom::chunks::{self, Invalid, Loader};
 use crate::command::types::bloom::filter::{Filter, has_bits};
-use crate::command::types::bloom::layer::{HEADER, Layer, bits_per_item};
+pub use crate::command::types::bloom::layer::HEADER;
+use crate::command::types::bloom::layer::{Layer, bits_per_item};
 use crate::domain::collection::{Kind, Member, Ordered};
 use bytes::Bytes;
 
 const ENCODING: u64 = 4;
 
-pub(super) const FORMAT: Format =
-    Format { kind: Kind::Bloom, module: "RedisBloom", encoding: ENCODING, read, write, large: Some(&LARGE) };
-
-const LARGE: Large = Large { bytes: bitmap_bytes, header: HEADER, sections, rebuild };
+pub(super) const FORMAT: Format = Format { kind: Kind::Bloom, module: "RedisBloom", encoding: ENCODING, read, write };
 
 fn problem(invalid: Invalid) -> Problem {
     match invalid {
@@ -89,11 +87,8 @@ fn write(out: &mut Vec<u8>, members: &[Member]) {
     put_around_bitmaps(out, &filter, |out, layer| filter.read_bitmap(layer, 0..layer.bytes, out));
 }
 
-fn bitmap_bytes(members: &[Member]) -> usize {
-    Filter::open(&members).bytes()
-}
-
-fn sections(header: &[Member]) -> Vec<Section> {
+/// Describes the items of a large filter, given the members whose names start with [`HEADER`].
+pub fn sections(header: &[Member]) -> Vec<Section> {
     let (mut sections, mut encoded) = (Vec::new(), Vec::new());
     put_around_bitmaps(&mut encoded, &open(&header), |encoded, layer| {
         sections.push(Section::Encoded(std::mem::take(encoded)));
@@ -107,6 +102,7 @@ fn sections(header: &[Member]) -> Vec<Section> {
     sections
 }
 
-fn rebuild(key: &[u8], members: &[Member], send: SendRequest<'_>) -> bool {
+/// Sends the requests that build a filter under a key that does not exist. Returns whether `send` has taken them all.
+pub fn rebuild(key: &[u8], members: &[Member], send: &mut dyn FnMut(&[&[u8]]) -> bool) -> bool {
     chunks::all(&members).all(|(cursor, chunk)| send(&[b"BF.LOADCHUNK", key, cursor.to_string().as_bytes(), &chunk]))
 }

@@ -23,23 +23,6 @@ pub struct Format {
     pub read: fn(u64, &mut Items<'_, '_>) -> Result<Vec<Member>, Problem>,
     /// Appends the items of a value.
     pub write: fn(&mut Vec<u8>, &[Member]),
-    /// How to move a value that is too large to handle at once, if the type has such values.
-    pub large: Option<&'static Large>,
-}
-
-/// Sends a request, and returns whether to continue.
-pub type SendRequest<'a> = &'a mut dyn FnMut(&[&[u8]]) -> bool;
-
-/// Moves a large value in pieces.
-pub struct Large {
-    /// The approximate size of the value in RDB, which may be far more than that of its members.
-    pub bytes: fn(&[Member]) -> usize,
-    /// The prefix of the few members that `sections` needs.
-    pub header: &'static [u8],
-    /// Describes the items of the value.
-    pub sections: fn(&[Member]) -> Vec<Section>,
-    /// Sends the requests that build the value under a key that does not exist. Returns whether all were sent.
-    pub rebuild: fn(&[u8], &[Member], SendRequest<'_>) -> bool,
 }
 
 /// A part of a large value.

@@ -14,7 +14,7 @@ const TEXT: u64 = 3;
 /// The encoding of Redis 8.8.
 const BINARY: u64 = 4;
 
-pub const FORMAT: Format = Format { kind: Kind::Json, module: "RedisJSON", encoding: TEXT, read, write, large: None };
+pub const FORMAT: Format = Format { kind: Kind::Json, module: "RedisJSON", encoding: TEXT, read, write };
 
 fn read(encoding: u64, items: &mut Items<'_, '_>) -> Result<Vec<Member>, Problem> {
     match encoding {
