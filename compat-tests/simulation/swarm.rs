@@ -36,7 +36,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const FIXED_SEEDS: Range<u64> = 2..36;
 
 /// Seeds with rare events.
-const RARE_SEEDS: [u64; 10] = [
+const RARE_SEEDS: [u64; 11] = [
     905_835_824, // The voter of a lost draft returns after a power cut.
     905_911_557, // A paged hash is read while a transaction writes it in place.
     905_987_400, // A full disk gets room between two forwarded writes of one key.
@@ -47,6 +47,7 @@ const RARE_SEEDS: [u64; 10] = [
     908_248_851, // A node writes a checkpoint between a kill and a power cut.
     908_349_193, // The link is broken between the first two home nodes that grant a lock, and their copies differ.
     909_426_147, // A voter that is catching up after a power cut is asked about a draft that its origin has fenced.
+    909_426_539, // A region's first home writes a key while its grants do not count, after a power cut.
 ];
 
 /// A seed takes seconds, unless it blocks the simulation's only thread.

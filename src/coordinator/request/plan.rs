@@ -64,8 +64,9 @@ pub struct MajorityFacts {
     pub is_lost: bool,
     /// Whether the key's database is regional, so that a transaction would wait for other regions.
     pub is_regional: bool,
-    /// Whether the database is regional, and a home node in this region grants this node no lease.
-    pub lacks_local_lease: bool,
+    /// Whether the database is regional, and leases cannot order the write: a home node in this region grants none, or
+    /// this node has lost power, so that a transaction may go ahead without reading its copy.
+    pub needs_locks: bool,
 }
 
 /// How an operation runs.
@@ -196,7 +197,7 @@ fn needs_transaction(operation: &Operation, policy: Policy, majority: MajorityFa
         _ if !is_unconditional_write(&operation.kind) || operation.local.is_direct || !policy.uses_majorities() => {
             false
         }
-        MajorityFacts { is_regional: true, lacks_local_lease, is_lost, .. } => lacks_local_lease && !is_lost,
+        MajorityFacts { is_regional: true, needs_locks, is_lost, .. } => needs_locks && !is_lost,
         MajorityFacts { is_required, is_lost, .. } => is_required || !is_lost,
     }
 }
@@ -314,7 +315,7 @@ mod tests {
         let healthy = MajorityFacts::default();
         let (lost, regional) =
             (MajorityFacts { is_lost: true, ..healthy }, MajorityFacts { is_regional: true, ..healthy });
-        let contested = MajorityFacts { lacks_local_lease: true, ..regional };
+        let contested = MajorityFacts { needs_locks: true, ..regional };
         for (command, majority, expected) in [
             ("set", healthy, "transaction"),
             ("large set", healthy, "transaction"),

@@ -33,7 +33,8 @@ pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operat
                     key.token(),
                 )),
         is_regional,
-        lacks_local_lease: is_regional && homes(view, key, policy.n).any(lacks_lease),
+        needs_locks: is_regional
+            && (coordinator.participant.is_unsure() || homes(view, key, policy.n).any(lacks_lease)),
     }
 }
 
