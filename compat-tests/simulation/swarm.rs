@@ -29,6 +29,8 @@ use scenario::{Crash, Scenario, Setup, Step, Trouble};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::ops::Range;
+use std::path::Path;
+use std::process::Command;
 use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -49,6 +51,12 @@ const RARE_SEEDS: [u64; 11] = [
     909_426_147, // A voter that is catching up after a power cut is asked about a draft that its origin has fenced.
     909_426_539, // A region's first home writes a key while its grants do not count, after a power cut.
 ];
+
+/// The variable that tells a process of `fresh_seeds` to run one minute, and where to write its totals.
+const TOTALS_FILE: &str = "SWARM_TOTALS_FILE";
+
+/// The first seed grows by this much in a minute, so a later run repeats no seed of an earlier one.
+const SEEDS_PER_MINUTE_MAX: u64 = 6_000;
 
 /// A seed takes seconds, unless it blocks the simulation's only thread.
 const SEED_TIME_MAX: Duration = Duration::from_secs(600);
@@ -135,8 +143,8 @@ fn run_all(seeds: impl Iterator<Item = u64> + Send) -> BTreeMap<&'static str, u6
     totals
 }
 
-fn assert_most_are_checked(totals: &BTreeMap<&'static str, u64>) {
-    assert!(10 * totals["unchecked pairs"] <= totals["pairs"], "more than a tenth of the pairs met an exception");
+fn assert_most_are_checked(unchecked: u64, pairs: u64) {
+    assert!(10 * unchecked <= pairs, "more than a tenth of the pairs met an exception");
 }
 
 fn replay_command(seed: u64) -> String {
@@ -153,30 +161,57 @@ fn fixed_seeds() {
         return;
     }
     let totals = run_all(FIXED_SEEDS.chain(RARE_SEEDS));
-    assert_most_are_checked(&totals);
+    assert_most_are_checked(totals["unchecked pairs"], totals["pairs"]);
     assert!(totals["leased reads"] > 0, "no node read alone");
     assert!(totals["suspensions"] > 0, "no machine was suspended");
     assert!(totals["transactions in place"] > 0, "no transaction wrote in place");
     assert!(totals["collections with a node down"] > 0, "overlapping restarts stopped garbage collection");
 }
 
+/// Each minute runs in a process of its own, because a seed leaves about ten megabytes allocated.
 #[test]
 #[ignore = "runs for SWARM_MINUTES, or for an hour"]
 fn fresh_seeds() {
-    let end = Instant::now() + Duration::from_secs(60 * variable("SWARM_MINUTES").unwrap_or(60));
     let now = UNIX_EPOCH.elapsed().expect("it is after 1970");
     let first = variable("SIMULATION_FROM").unwrap_or(now.as_secs() % 10_000_000 * 100);
+    if let Some(path) = std::env::var_os(TOTALS_FILE) {
+        return run_one_minute(first, Path::new(&path));
+    }
     println!("The first seed is {first}.");
+    let (mut totals, mut failed_minutes) = (BTreeMap::<String, u64>::new(), Vec::new());
+    for minute in 0..variable("SWARM_MINUTES").unwrap_or(60) {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let status = Command::new(std::env::args().next().expect("the program has a name"))
+            .args(["swarm::fresh_seeds", "--ignored", "--nocapture"])
+            .env("SIMULATION_FROM", (first + minute * SEEDS_PER_MINUTE_MAX).to_string())
+            .env(TOTALS_FILE, file.path())
+            .status()
+            .expect("the program starts");
+        if !status.success() {
+            println!("Minute {minute} has FAILED: {status}");
+            failed_minutes.push(minute);
+            continue;
+        }
+        let counts: BTreeMap<String, u64> = serde_json::from_reader(file.as_file()).expect("the totals of a minute");
+        counts.into_iter().for_each(|(name, count)| *totals.entry(name).or_default() += count);
+    }
+    println!("\nIn all the minutes that passed: {totals:#?}");
+    assert!(failed_minutes.is_empty(), "these minutes failed: {failed_minutes:?}");
+    // The share of a few seeds says little.
+    if totals["seeds"] >= 100 {
+        assert_most_are_checked(totals["unchecked pairs"], totals["pairs"]);
+    }
+}
+
+fn run_one_minute(first: u64, totals_file: &Path) {
+    let end = Instant::now() + Duration::from_secs(60);
     let is_wanted = |seed: &u64| {
         let setup = Scenario::draw(*seed, &[]).setup;
         (variable("SWARM_REGIONS").is_none() || !setup.regions.is_empty())
             && (variable("SWARM_LEASES").is_none() || setup.lease_clocks.is_some())
     };
-    let totals = run_all((first..).filter(is_wanted).take_while(|_| Instant::now() < end));
-    // The share of a few seeds says little.
-    if totals["seeds"] >= 100 {
-        assert_most_are_checked(&totals);
-    }
+    let totals = run_all((first..first + SEEDS_PER_MINUTE_MAX).filter(is_wanted).take_while(|_| Instant::now() < end));
+    std::fs::write(totals_file, serde_json::to_vec(&totals).unwrap()).expect("the totals can be written");
 }
 
 fn run_script(judge: &mut Judge, setup: Setup, steps: Vec<Step>) -> Verdict {
