@@ -47,6 +47,8 @@ struct WriteTerms {
     conflict: Conflict,
     /// Whether the record is that of a home node.
     at_home: bool,
+    /// Whether the record is a draft. Its source was complete, even if it is borrowed by a node that is rebuilding.
+    is_draft: bool,
     /// The epoch of the actor to write under, unless it is the record's own.
     epoch: Option<Hlc>,
     now_ms: u64,

@@ -40,7 +40,7 @@ impl Replica {
         (conflict, home): (Conflict, Option<NodeTag>),
         now_ms: u64,
     ) -> Result<Stored, NotStored> {
-        let terms = WriteTerms { conflict, at_home: home.is_none(), epoch: None, now_ms };
+        let terms = WriteTerms { conflict, at_home: home.is_none(), is_draft: false, epoch: None, now_ms };
         batch.removing(kind.frees_space());
         if let Some(stored) = self.apply_to_index(batch, (key, kind), &others, terms) {
             return stored;

@@ -339,7 +339,7 @@ impl Draft {
     }
 
     fn terms(&self, now_ms: u64) -> WriteTerms {
-        WriteTerms { conflict: self.conflict, at_home: true, epoch: self.epoch, now_ms }
+        WriteTerms { conflict: self.conflict, at_home: true, is_draft: true, epoch: self.epoch, now_ms }
     }
 
     /// Runs many commands, all or none of them. A collection that grows large meanwhile gets an index for the remaining

@@ -91,7 +91,7 @@ impl Replica {
         key: &StorageKey,
         reading: &mut Reading,
         held: &Object<Held>,
-        WriteTerms { at_home, now_ms, .. }: WriteTerms,
+        WriteTerms { at_home, is_draft, now_ms, .. }: WriteTerms,
     ) -> Result<Option<Doubts>, NotStored> {
         if at_home {
             reading.object.drop_forgotten_past(self.gc_watermark(), held, now_ms);
@@ -101,7 +101,7 @@ impl Replica {
             {
                 return Err(NotStored::Raced);
             }
-            if !self.is_incomplete(key) {
+            if is_draft || !self.is_incomplete(key) {
                 return Ok(None);
             }
         }

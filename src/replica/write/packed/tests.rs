@@ -247,7 +247,7 @@ impl Twins {
 }
 
 fn terms(now_ms: u64) -> WriteTerms {
-    WriteTerms { conflict: Siblings, at_home: true, epoch: None, now_ms }
+    WriteTerms { conflict: Siblings, at_home: true, is_draft: false, epoch: None, now_ms }
 }
 
 /// The counters and Merkle sums that a replica derives from its records.
