@@ -71,3 +71,22 @@ fn five_voters_with_slow_disks_reach_a_decision() {
     cluster.connect(0).run("CONFIG SET weight 2");
     wait_for_version(&cluster, &[0, 1, 2, 3, 4], 1);
 }
+
+/// A home node asks the others about each such tombstone, which takes far longer than one request may.
+#[test]
+fn a_node_leaves_although_it_holds_many_tombstones_that_the_others_have_collected() {
+    let mut cluster = Cluster::start_linked(4, &[("request-timeout-ms", "400")], 2);
+    let mut connection = cluster.connect(0);
+    cluster.connect(3).done("DYN.BACKGROUND PAUSE reap");
+    for key in 0..600 {
+        connection.done(&format!("SET key:{key} value"));
+        connection.done(&format!("DEL key:{key}"));
+    }
+    wait::until("only the leaving node has tombstones", 60, || (0..3).all(|at| cluster.info(at, "tombstones") == 0));
+    assert!(cluster.info(3, "tombstones") > 300);
+
+    cluster.links().set_round_trip(&[0], &[1, 2], 60);
+    cluster.connect(3).done("DYN.LEAVE");
+    assert!(cluster.nodes[3].wait_until_ended().success());
+    assert_eq!(connection.run("DBSIZE"), Value::Integer(0));
+}

@@ -20,9 +20,13 @@ use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload::SLOW_COPY_BYTES;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::deltas::IndexState;
+use futures_util::stream::{self, StreamExt};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::{Instant, timeout_at};
+
+/// How many old copies of a frame are checked at once. Each check waits for the other home nodes and for the disk.
+const STALE_CHECKS_MAX: usize = 16;
 
 /// Serves a coordinator's frame once no transaction holds a key that it reads. Every read quorum overlaps the majority
 /// that a transaction has locked, so this also stops a first home that was down when the locks were taken.
@@ -258,17 +262,13 @@ fn serve(
 ///   having been stored.
 /// - The sender waits for at most the request timeout, so the check of a frame has the same limit.
 ///
-/// It checks the old copies of one frame in order, and stores each result in `answers`. Copies that are not checked
-/// by the deadline stay refused.
+/// It stores each result in `answers`. Copies that are not checked by the deadline stay refused.
 async fn check_stale_copies(peers: &Peers, replica: &Arc<Replica>, answers: &mut [Response], copies: Vec<OldCopy>) {
     let deadline = Instant::now() + peers.request_timeout();
-    for copy in copies {
-        let (at, view) = (copy.at, peers.view());
-        let Ok(evaluated) = timeout_at(deadline, check_stale_copy(replica, &view, copy)).await else { return };
-        answers[at] = match evaluated {
-            Ok(durable) => Response::Applied { durable },
-            Err(refusal) => Response::Refused(refusal),
-        };
+    let check = |copy: OldCopy| async move { (copy.at, check_stale_copy(replica, &peers.view(), copy).await) };
+    let mut checks = stream::iter(copies).map(check).buffer_unordered(STALE_CHECKS_MAX);
+    while let Ok(Some((at, checked))) = timeout_at(deadline, checks.next()).await {
+        answers[at] = checked.map_or_else(Response::Refused, |durable| Response::Applied { durable });
     }
 }
 

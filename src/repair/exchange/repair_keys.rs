@@ -232,24 +232,28 @@ async fn give(
     gc_watermark: Hlc,
     sync: bool,
 ) -> Result<u64, Broken> {
-    if give.is_empty() {
-        return Ok(0);
-    }
-    let mut requests = Requests::default();
+    let mut whole = Vec::new();
     let offer = if sync { Offer::HandOver } else { Offer::CatchUp(None) };
     for (key, copy, _) in &give {
         match copy {
-            Outgoing::Whole(object) => requests.write(key, object, sync, None, gc_watermark),
+            Outgoing::Whole(object) => whole.push((key, object)),
             Outgoing::InPieces => send(peer.replica, peer.link, key, offer).await?,
         }
     }
-    let count = requests.count();
-    let answers = read_responses(&peer.ask(requests.into_body()).await?, count)?;
-    if answers.contains(&Response::Refused(Refusal::Unwritable)) {
-        return Err(Broken::Unwritable);
-    }
-    if !answers.iter().all(|answer| matches!(answer, Response::Applied { durable } if *durable || !sync)) {
-        return Err(Broken::Refused);
+    // The peer checks only as many old copies as it has time for. Those that it drops still differ afterwards, so a new
+    // comparison would get no further. The others are therefore sent again for as long as the peer takes some.
+    while let count @ 1.. = whole.len() {
+        let mut requests = Requests::default();
+        whole.iter().for_each(|(key, object)| requests.write(key, object, sync, None, gc_watermark));
+        let answers = read_responses(&peer.ask(requests.into_body()).await?, count)?;
+        if answers.contains(&Response::Refused(Refusal::Unwritable)) {
+            return Err(Broken::Unwritable);
+        }
+        let mut answers = answers.into_iter();
+        whole.retain(|_| !matches!(answers.next(), Some(Response::Applied { durable }) if durable || !sync));
+        if whole.len() == count {
+            return Err(Broken::Refused);
+        }
     }
     Ok(give.iter().filter(|(_, _, changed)| !changed).count() as u64)
 }
