@@ -9,6 +9,8 @@ use crate::membership::view::Node;
 use foldhash::HashSet;
 use futures_util::future::join_all;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// The most feeds of one node.
 pub const FEEDS_MAX: usize = 8;
@@ -61,14 +63,21 @@ impl Feed {
 
     async fn catch_up_with(&self, node: &Node) -> Option<()> {
         let link = node.link.as_ref().filter(|_| node.is_reachable())?;
+        let progress = || self.interests.state.lock().subscriber.progress(&node.id);
+        let deadline = Instant::now() + self.interests.peers.request_timeout();
         for attempt in 0..ATTEMPTS_MAX {
             // The count is read before the request, so that a later report cannot make up for a lost one.
-            let (session, received) = self.interests.state.lock().subscriber.progress(&node.id)?;
+            let (session, received) = progress()?;
             let topics = if attempt == 0 { vec![Topic::Unsettled] } else { Vec::new() };
             let request = body(&Subscribe { session, is_first: false, is_complete: false, topics });
             let response = link.ask(request, self.interests.peers.request_timeout()).await.ok()?;
-            if decode::<Option<u64>>(&response)?? == received {
+            let sent = decode::<Option<u64>>(&response)??;
+            if sent == received {
                 return Some(());
+            }
+            // Reports arrive on another connection, which can lag behind many of these requests.
+            while progress()?.1 < sent && Instant::now() < deadline {
+                sleep(Duration::from_millis(1)).await;
             }
         }
         None
