@@ -108,12 +108,6 @@ pub struct PeerStats {
     pub frames_in: AtomicU64,
     /// Frames that failed a check; each closed its link.
     pub frames_corrupt: AtomicU64,
-    /// Times an outgoing link came up again after having been up before.
-    pub reconnects: AtomicU64,
-    /// Calls that timed out.
-    pub calls_late: AtomicU64,
-    /// Responses that arrived after their call had ended.
-    pub answers_late: AtomicU64,
     /// Responses that were dropped because the caller was not reading, or because they exceeded the frame limit.
     pub answers_dropped: AtomicU64,
     /// Calls and one-way messages that were refused because the peer was not reading, or because they exceeded the

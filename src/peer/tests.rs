@@ -270,8 +270,7 @@ async fn a_link_refuses_another_node_at_its_address() {
 
 #[tokio::test]
 async fn when_the_peer_dies_calls_are_lost_at_once_and_the_link_comes_back_by_itself() {
-    let ours = settings(identity(1));
-    let (test_node, link, mut changes) = pair(ours.clone()).await;
+    let (test_node, link, mut changes) = pair(settings(identity(1))).await;
     let asked = tokio::spawn({
         let link = link.clone();
         async move { link.ask(b"?".to_vec(), Duration::from_secs(60)).await }
@@ -287,21 +286,17 @@ async fn when_the_peer_dies_calls_are_lost_at_once_and_the_link_comes_back_by_it
     link.retry_now();
     assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
     assert_eq!(link.ask(vec![1], SOON).await, Ok(Bytes::from_static(&[1])));
-    assert_eq!(PeerStats::read(&ours.stats.reconnects), 1);
 }
 
 #[tokio::test]
-async fn unanswered_call_times_out_and_a_late_response_is_counted() {
-    let ours = settings(identity(1));
-    let (test_node, link, _changes) = pair(ours.clone()).await;
+async fn unanswered_call_times_out_and_a_late_response_is_dropped() {
+    let (test_node, link, _changes) = pair(settings(identity(1))).await;
     let timeout = Duration::from_millis(30);
     assert_eq!(link.ask(b"!".to_vec(), timeout).await, Err(CallError::Late));
     assert_eq!(link.ask(b"?".to_vec(), timeout).await, Err(CallError::Late));
     let answer = test_node.echo.kept.lock().pop().unwrap();
     answer.send(b"too late".to_vec());
     assert_eq!(link.ask(b"next".to_vec(), SOON).await, Ok(Bytes::from_static(b"next")));
-    assert_eq!(PeerStats::read(&ours.stats.answers_late), 1);
-    assert_eq!(PeerStats::read(&ours.stats.calls_late), 2);
 }
 
 #[tokio::test]

@@ -43,7 +43,6 @@ impl Link {
         let (pause_min, pause_max) = self.settings.limits.pause;
         let mut pause = pause_min;
         let mut trouble = String::new();
-        let mut was_up = false;
         loop {
             let started = Instant::now();
             match dial(&self.settings, &self.address, Some(self.peer)).await {
@@ -51,8 +50,6 @@ impl Link {
                     // The time to connect overestimates the round trip, which is safe until there is a better sample.
                     self.record_round_trip(started.elapsed());
                     trouble.clear();
-                    PeerStats::add(&self.settings.stats.reconnects, usize::from(was_up));
-                    was_up = true;
                     if self.serve_connection(line, up).await >= self.settings.limits.steady {
                         pause = pause_min;
                         continue;
@@ -199,12 +196,8 @@ impl Link {
         let mut found = Vec::with_capacity(answers.len());
         {
             let mut state = self.state.lock();
-            for (id, answer) in answers {
-                match state.end_call(id) {
-                    Some(done) => found.push((done, answer)),
-                    None => PeerStats::add(&self.settings.stats.answers_late, 1),
-                }
-            }
+            // A response to a call that has already ended is dropped.
+            found.extend(answers.into_iter().filter_map(|(id, answer)| Some((state.end_call(id)?, answer))));
         }
         for (done, answer) in found {
             end(done, Ok(answer));
@@ -226,7 +219,6 @@ impl Link {
         loop {
             sleep(self.settings.limits.sweep).await;
             let late = self.take_late();
-            PeerStats::add(&self.settings.stats.calls_late, late.len());
             let any = !late.is_empty();
             for done in late {
                 end(done, Err(CallError::Late));
