@@ -116,26 +116,31 @@ impl SharedLedger {
         Ok(())
     }
 
-    /// Whether a request was fenced here before this node started. The fence's fsync has then saved any write with its record.
-    pub(super) fn was_fenced_before_start(&self, id: RequestId) -> bool {
-        self.restored.get().into_iter().flatten().any(|(stream, number)| *stream == id.stream && *number >= id.number)
+    /// Calls [`Ledger::abstain`], unless a request was fenced here before this node started. The fence's fsync has then
+    /// saved any write with its record, so this node has lost nothing and can refuse the draft.
+    pub(super) fn abstain(&self, records: &[Record]) -> bool {
+        let covers = |(stream, number): &(u64, u64), id: RequestId| *stream == id.stream && *number >= id.number;
+        let mut fences = self.restored.get().into_iter().flatten();
+        !fences.any(|fence| records.iter().any(|record| covers(fence, record.id))) && self.with_room().abstain(records)
     }
 
     pub(super) fn lock(&self) -> MappedMutexGuard<'_, Ledger> {
         MutexGuard::map(self.state.lock(), |state| &mut state.0)
     }
 
-    /// Calls [`Ledger::admit`], and keeps the records within their memory limit.
+    /// Locks the ledger for new records, and keeps them within their memory limit.
+    fn with_room(&self) -> MappedMutexGuard<'_, Ledger> {
+        MutexGuard::map(self.state.lock(), |(ledger, complete_since)| {
+            if ledger.bytes() > BYTES_MAX {
+                ledger.forget_records();
+                *complete_since = Instant::now();
+            }
+            ledger
+        })
+    }
+
     pub(super) fn admit(&self, records: &[Record], attempt: Attempt) -> Result<(), RequestId> {
-        if records.is_empty() {
-            return Ok(());
-        }
-        let (ledger, complete_since) = &mut *self.state.lock();
-        if ledger.bytes() > BYTES_MAX {
-            ledger.forget_records();
-            *complete_since = Instant::now();
-        }
-        ledger.admit(records, attempt)
+        if records.is_empty() { Ok(()) } else { self.with_room().admit(records, attempt) }
     }
 
     pub(super) fn end_draft(&self, records: &[Record], has_run: Option<bool>) {

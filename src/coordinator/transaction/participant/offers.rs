@@ -151,9 +151,7 @@ impl Participant {
 
     /// An abstention makes the draft's node insist, which is wrong if an origin may have reported its request as failed.
     fn abstain_from(&self, records: &[Record]) -> Response {
-        let has_lost_nothing = records.iter().any(|record| self.ledger.was_fenced_before_start(record.id));
-        let abstains =
-            (!has_lost_nothing && self.ledger.lock().abstain(records)) || is_broken(Mutation::FencedVoterAbstains);
+        let abstains = self.ledger.abstain(records) || is_broken(Mutation::FencedVoterAbstains);
         if abstains { Response::Abstained } else { Response::Voted(Vote::Refused) }
     }
 
