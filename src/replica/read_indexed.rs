@@ -12,13 +12,13 @@ mod heavy;
 use super::Replica;
 use crate::domain::collection::{AccessPattern, CONTESTED_NAMES_MAX, EncodedReply, Evaluator, Kind, Request};
 use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
 use crate::domain::object::field_expiry::earlier;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::listing::Listing;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Metadata, Value};
-use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::data::{Refusal, Response};
 use crate::dynamo::quorum::draft::may_accept;
 use std::collections::BTreeSet;
@@ -61,7 +61,7 @@ impl Replica {
     /// Returns a listing that streams the reply to a read-only command. Returns `None` if the reply is short, or if it
     /// needs the whole collection.
     pub fn list_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<Listing> {
-        self.read_indexed(key, now_ms, |indexed| indexed.listing(request, now_ms).filter(|_| !has_shrunk(indexed)))?
+        self.read_indexed(key, now_ms, |indexed| indexed.listing(request, now_ms).filter(|_| !indexed.has_shrunk()))?
     }
 
     /// Whether [`Replica::list_indexed`] would return a listing.
@@ -154,7 +154,7 @@ pub(super) fn answer(
     match request.needs {
         AccessPattern::Version => Some(Ok(indexed.watch_version(key, now_ms).encoded())),
         AccessPattern::AllIfSmall => (indexed.bytes() > whole_bytes_max()).then(|| Ok(Default::default())),
-        AccessPattern::Page { from: 0, .. } if has_shrunk(indexed) => None,
+        AccessPattern::Page { from: 0, .. } if indexed.has_shrunk() => None,
         AccessPattern::Siblings => {
             let mut reply = Vec::new();
             let names = match request.arguments.get(2) {
@@ -169,11 +169,6 @@ pub(super) fn answer(
             reply.map(Ok).or_else(|| Some(indexed.evaluate(request, evaluator, now_ms)?.reply))
         }
     }
-}
-
-/// Whether a collection is small again, and has to be returned in the order of its writes. It keeps its index for a while.
-fn has_shrunk(indexed: &Indexed) -> bool {
-    indexed.bytes() < paged_bytes_min()
 }
 
 fn one_for_all(indexed: &Indexed) -> Option<Object> {

@@ -256,6 +256,11 @@ impl Indexed {
         self.bytes
     }
 
+    /// Whether the collection is small again, and has to be read in the order of its writes. Its index stays for a while.
+    pub fn has_shrunk(&self) -> bool {
+        self.bytes < super::paged_bytes_min()
+    }
+
     /// A counter that increases with each change.
     pub fn changes(&self) -> u64 {
         self.changes

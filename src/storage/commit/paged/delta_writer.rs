@@ -176,7 +176,7 @@ impl Open {
             && self.logged_bytes < self.indexed.dirty().bytes.min(IDLE_PATCH_COST_MAX);
         !(may_wait || self.is_cheap_to_rebuild())
             || self.layout.next_page == 0
-            || (self.has_shrunk() && self.logged_bytes > 0)
+            || (self.indexed.has_shrunk() && self.logged_bytes > 0)
     }
 
     /// Whether a write-back is running, or may start because the collection has been quiet since the last call.
@@ -216,17 +216,13 @@ impl Open {
         removed
     }
 
-    fn has_shrunk(&self) -> bool {
-        self.indexed.bytes() < paged_bytes_min()
-    }
-
     pub fn is_wasteful(&self) -> bool {
         self.logged_bytes > logged_bytes_min() + 2 * self.indexed.dirty().bytes
     }
 
     /// Returns the collection as a single record, if it is no longer large.
     pub fn short_record(&self, key: &[u8]) -> Option<KeyValue> {
-        let record = self.has_shrunk().then(|| self.indexed.record())??;
+        let record = self.indexed.has_shrunk().then(|| self.indexed.record())??;
         Some(KeyValue::new(record.encode_behind(key), key.len()))
             .filter(|keyed| !keyed.value().is_some_and(is_large_collection))
     }
