@@ -53,6 +53,10 @@ const RARE_SEEDS: [u64; 12] = [
     910_039_952, // A node that is rebuilding executes a transaction that increments a borrowed counter.
 ];
 
+/// The mutations that only the swarm detects, each with a seed that does. If a change of timing disarms that seed, run
+/// `fresh_seeds` with `DYNAMIS_MUTATION` to find another.
+pub const MUTATIONS: [(Mutation, u64); 1] = [(Mutation::UnsureRegionSkipsLocks, 909_426_539)];
+
 /// The variable that tells a process of `fresh_seeds` to run one minute, and where to write its totals.
 const TOTALS_FILE: &str = "SWARM_TOTALS_FILE";
 
@@ -167,6 +171,16 @@ fn fixed_seeds() {
     assert!(totals["suspensions"] > 0, "no machine was suspended");
     assert!(totals["transactions in place"] > 0, "no transaction wrote in place");
     assert!(totals["collections with a node down"] > 0, "overlapping restarts stopped garbage collection");
+}
+
+#[test]
+fn each_listed_seed_detects_its_mutation() {
+    let mut judge = Judge::start();
+    for (mutation, seed) in MUTATIONS {
+        let scenario = Scenario::draw(seed, &judge.kinds);
+        let Verdict { findings, .. } = run_seed(&mut judge, &scenario, Some(mutation));
+        assert!(!findings.is_empty(), "seed {seed} no longer detects {mutation:?}");
+    }
 }
 
 /// Each minute runs in a process of its own, because a seed leaves about ten megabytes allocated.

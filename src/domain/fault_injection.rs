@@ -257,6 +257,8 @@ mutations! {
     WithdrawsUnchanged,
     /// After a power failure, a node abstains from a draft although it had fenced its request before.
     FencedVoterAbstains,
+    /// After a power failure, a region's first home stores a write without locks.
+    UnsureRegionSkipsLocks,
     /// A transaction writes as a draft although one of its keys is about to expire.
     DraftsNearDeadline,
     /// The commands of a refused draft run again before an fsync has removed its note.

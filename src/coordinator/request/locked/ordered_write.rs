@@ -9,6 +9,7 @@ use crate::coordinator::request::plan::{MajorityFacts, is_unconditional_write};
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::scope::homes_of;
 use crate::coordinator::{Caller, Coordinator};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
@@ -23,6 +24,7 @@ use std::sync::Arc;
 pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operation, policy: Policy) -> MajorityFacts {
     let (key, is_regional) = (&operation.key, policy.n < voter_count(view, operation.key.database()));
     let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.contact(view, node) == Contact::Skipped;
+    let is_unsure = || coordinator.participant.is_unsure() && !is_broken(Mutation::UnsureRegionSkipsLocks);
     MajorityFacts {
         is_required: coordinator.needs_majority(operation, policy),
         is_lost: !homes_of(view, key).has_majority(|node| !view.node(node).standing().is_lost())
@@ -33,8 +35,7 @@ pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operat
                     key.token(),
                 )),
         is_regional,
-        needs_locks: is_regional
-            && (coordinator.participant.is_unsure() || homes(view, key, policy.n).any(lacks_lease)),
+        needs_locks: is_regional && (is_unsure() || homes(view, key, policy.n).any(lacks_lease)),
     }
 }
 
