@@ -37,6 +37,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::CompleteBeforeSync, a_new_home_loses_power_once_it_is_complete),
     (Mutation::CompleteForEver, a_former_home_becomes_a_home_again),
     (Mutation::StaysWithoutComparing, the_read_quorum_drops_to_one),
+    (Mutation::StaysWithoutComparing, the_ring_shrinks_to_two_nodes),
     (Mutation::StaleCopiesStay, a_new_home_has_a_stale_copy_of_a_deleted_key),
     (Mutation::StableBeforeAllKnow, two_old_homes_have_not_heard_of_the_switch),
     (Mutation::HandsOverToOne, a_former_home_has_what_a_home_missed),
@@ -494,6 +495,27 @@ fn the_read_quorum_drops_to_one() -> Result<(), String> {
     run.send(asked, &["DYN.DATABASE", "0", "N", "3", "R", "1", "W", "3"]);
     run.wait(CHANGE_MS / 2, |run| is_in(run, missed, Phase::Switched))?;
     shows(&mut run, missed, "k0", Some("new"))
+}
+
+/// A dead node had one of a write's two copies. Both survivors need the write, because a newcomer would copy from only one.
+fn the_ring_shrinks_to_two_nodes() -> Result<(), String> {
+    let mut run = filled(3, &[])?;
+    let [writer, missed, dead] = run.preference_list("k0")[..] else { unreachable!("three nodes") };
+    run.machines.iter().for_each(|machine| machine.lags.set(true));
+    let absence = Fault::Down(missed, End::Stopped);
+    run.begin(&absence);
+    run.pass(1_000)?;
+    run.ask(writer, &["SET", "k0", "new"])?;
+    // A restart keeps the writer from remembering which keys the other node has missed.
+    let restart = Fault::Down(writer, End::Crashed(0.0));
+    let forget = destroy(&mut run, &[dead])?;
+    run.begin(&restart);
+    run.pass(100)?;
+    [restart, absence].iter().for_each(|fault| run.end(fault));
+    run.pass(4_000)?;
+    run.ask(writer, &Vec::from_iter(forget.iter().map(String::as_str)))?;
+    reach(&mut run, "the ring is stable", |run| is_in(run, missed, Phase::Stable))?;
+    if holds(&run, missed, "k0", "new") { Ok(()) } else { Err("a write is on fewer than W nodes".to_owned()) }
 }
 
 /// A key's tombstone has been collected, but an old record reappears on another node's disk. That node then becomes a

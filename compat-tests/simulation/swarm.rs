@@ -38,7 +38,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const FIXED_SEEDS: Range<u64> = 2..36;
 
 /// Seeds with rare events.
-const RARE_SEEDS: [u64; 12] = [
+const RARE_SEEDS: [u64; 13] = [
     905_835_824, // The voter of a lost draft returns after a power cut.
     905_911_557, // A paged hash is read while a transaction writes it in place.
     905_987_400, // A full disk gets room between two forwarded writes of one key.
@@ -51,6 +51,7 @@ const RARE_SEEDS: [u64; 12] = [
     909_426_147, // A voter that is catching up after a power cut is asked about a draft that its origin has fenced.
     909_426_539, // A region's first home writes a key while its grants do not count, after a power cut.
     910_039_952, // A node that is rebuilding executes a transaction that increments a borrowed counter.
+    910_655_619, // The ring shrinks to two nodes, and a newcomer then copies from the one that has missed a write.
 ];
 
 /// The mutations that only the swarm detects, each with a seed that does. If a change of timing disarms that seed, run

@@ -10,7 +10,8 @@
 //!   write. Each share is compared with that many nodes. Dead nodes do not count; if fewer nodes remain, the share is
 //!   compared with all of them.
 //! - A home node that keeps its partition may lack writes that reached their quorum without it. It therefore compares
-//!   too, if R of the new ring and W of the old ring do not overlap on the old home nodes.
+//!   too, if R of the new ring and W of the old ring do not overlap on the old home nodes. It also does if N−W falls,
+//!   because the next change relies on every write being on W nodes of the new ring.
 //! - Data that is new to this node is first [streamed](Effect::Stream) from one source, so that the comparisons find
 //!   few differences. An interrupted stream resumes after its last key, from another source if necessary; the
 //!   comparisons supply whatever a source lacked.
@@ -61,23 +62,24 @@ pub struct Share {
 /// indexes. `tag` maps an index to its node's tag, or to `None` if the node is dead.
 pub fn shares(me: u16, old: Placement<'_>, next: Placement<'_>, tag: impl Fn(u16) -> Option<NodeTag>) -> Vec<Share> {
     // Databases with the same old and new quorum sizes can be copied together.
-    let mut alike: BTreeMap<[u8; 4], u16> = BTreeMap::new();
+    let mut alike: BTreeMap<[u8; 5], u16> = BTreeMap::new();
     for database in 0..DATABASES {
         let (old, next) = (old.policies[usize::from(database)], next.policies[usize::from(database)]);
-        *alike.entry([old.n, old.w, next.n, next.r]).or_default() |= 1 << database;
+        *alike.entry([old.n, old.w, next.n, next.r, next.w]).or_default() |= 1 << database;
     }
     let mut shares = Vec::new();
     for partition in (0..old.ring.partitions().count()).map(|partition| Partition(partition as u16)) {
-        for ([old_n, old_w, n, r], databases) in &alike {
+        for ([old_n, old_w, n, r, w], databases) in &alike {
             let homes = old.ring.homes(partition, usize::from(*old_n));
             if !next.ring.homes(partition, usize::from(*n)).contains(&me) {
                 continue;
             }
             let is_new = !homes.contains(&me);
-            let lacks = is_new || usize::from(*r) + usize::from(*old_w) <= homes.len();
+            let may_miss = homes.len().saturating_sub(usize::from(*old_w));
+            let lacks = is_new || usize::from(*r) <= may_miss || usize::from(n.saturating_sub(*w)) < may_miss;
             let sources: Nodes = homes.iter().filter(|home| **home != me).filter_map(|home| tag(*home)).collect();
             // A node that was already a home node counts as one of the N−W+1.
-            let needed = homes.len().saturating_sub(usize::from(*old_w)) + usize::from(is_new);
+            let needed = may_miss + usize::from(is_new);
             if lacks && needed > 0 && !sources.is_empty() {
                 let needed = needed.min(sources.len());
                 shares.push(Share { partition, databases: *databases, sources, needed, is_new });

@@ -60,9 +60,9 @@
 //! 11. Completeness applies to **one** version. A new home node that learns of a later version compares its data again.
 //!     A node that already serves reads stays complete. *Without this rule,* a change is cancelled and requested again,
 //!     and the node misses the writes in between.
-//! 12. If the new R plus the old W is at most the old N, home nodes that stay also compare their data as in rule 9
-//!     before they report completion. *Without this rule,* after R is lowered, a read goes only to a replica that
-//!     missed a write.
+//! 12. If the new R plus the old W is at most the old N, or if N − W falls, home nodes that stay also compare their
+//!     data as in rule 9 before they report completion. *Without this rule,* a read after R is lowered, or a node that
+//!     joins after the ring has shrunk, asks only a replica that missed a write.
 //! 13. A new home node adopts the highest garbage-collection watermark that its sources had before they read their
 //!     data. Once **all** complete old home nodes have responded, it drops any data that it held earlier, that is at or
 //!     below this watermark, and that none of them has. *Without this rule,* an old hinted copy revives a value whose

@@ -66,7 +66,8 @@ fn rule_9_new_home_node_compares_with_n_minus_w_plus_1_sources() {
 fn rule_12_existing_home_nodes_compare_if_old_and_new_quorums_do_not_overlap() {
     let ring = ring(3, None);
     let stays = |r, w| planned(0, (&ring, policies(3, 2, 2)), (&ring, policies(3, r, w)));
-    assert!(stays(2, 2).is_empty() && stays(2, 3).is_empty());
+    assert!(stays(2, 2).is_empty() && stays(3, 1).is_empty());
+    assert_eq!(stays(2, 3), stays(1, 3), "a later change of R would trust W = 3");
     let compares = stays(1, 3);
     assert_eq!(compares.len(), 16);
     assert!(compares.iter().all(|share| !share.is_new && share.needed == 1 && share.sources.len() == 2));
@@ -118,7 +119,7 @@ fn a_source_in_the_same_region_goes_first() {
 }
 
 proptest! {
-    /// Despite any failures, each new home node ends up with every write that W old home nodes acknowledged.
+    /// Despite any failures, every write that W old home nodes acknowledged ends up on each new home node, and on W in all.
     #[test]
     fn a_completed_transfer_has_every_acknowledged_write(
         members in 3u8..6,
@@ -147,7 +148,7 @@ proptest! {
                 held.entry(tag(home)).or_default().insert(number);
             }
         }
-        let mut failures = failures.into_iter();
+        let (mut failures, mut copies) = (failures.into_iter(), vec![0; writes.len()]);
         for me in 0..8 {
             let copied = planned(me, (&old, before), (&next, after));
             let mut transfer = Transfer::new(SETTINGS, copied.into());
@@ -177,11 +178,13 @@ proptest! {
             let n = usize::from(after[0].n);
             for (number, (partition, _)) in writes.iter().enumerate() {
                 let homes = next.homes(Partition(*partition), n);
+                copies[number] += u8::from(homes.contains(&me) && mine.contains(&number));
                 let is_read_alone = usize::from(r) == 1 || !old.homes(Partition(*partition), 3).contains(&me);
                 if homes.contains(&me) && is_read_alone {
                     prop_assert!(mine.contains(&number), "{} lacks write {} of partition {}", me, number, partition);
                 }
             }
         }
+        prop_assert!(copies.iter().all(|copies| *copies >= after[0].w), "a write has too few copies: {:?}", copies);
     }
 }
