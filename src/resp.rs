@@ -1,7 +1,7 @@
 //! RESP, the Redis protocol: parses requests, and encodes and decodes replies.
 //!
 //! # Contract
-//! - [`request_parser::RequestParser`] yields complete [`request::Request`]s in arrival order, however the stream was
+//! - [`request::RequestParser`] yields complete [`request::Request`]s in arrival order, however the stream was
 //!   split into packets.
 //! - [`reply::Reply::encode`] writes one complete reply that the `redis-protocol` crate can decode.
 //!
@@ -18,4 +18,3 @@ pub mod reply;
 pub mod request;
 pub mod encode;
 pub mod decode;
-pub mod request_parser;

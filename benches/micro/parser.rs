@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use dynamis::resp::encode::Protocol;
 use dynamis::resp::reply::Reply;
-use dynamis::resp::request_parser::{Limits, RequestParser};
+use dynamis::resp::request::{Limits, RequestParser};
 use dynamis::util::codec::body::Body;
 use inputs::PIPELINE;
 use redis_protocol::resp2::decode::decode_bytes_mut;

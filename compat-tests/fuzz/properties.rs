@@ -31,8 +31,7 @@ use dynamis::dynamo::message::{data, forward, reconcile};
 use dynamis::peer::frame::FrameReader;
 use dynamis::peer::seal::Opener;
 use dynamis::resp::decode::decode;
-use dynamis::resp::request::Request;
-use dynamis::resp::request_parser::{Limits, RequestParser};
+use dynamis::resp::request::{Limits, Request, RequestParser};
 use dynamis::util::codec;
 
 /// The maximum frame size that these tests accept.

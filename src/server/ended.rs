@@ -1,6 +1,6 @@
 //! The reasons why a client connection ends.
 
-use crate::resp::request_parser::ProtocolError;
+use crate::resp::request::ProtocolError;
 use std::io;
 
 /// Why a connection ended.

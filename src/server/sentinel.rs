@@ -22,7 +22,7 @@ use crate::command::sentinel::roster::{Probation, Roster, Sentinel};
 use crate::config::Config;
 use crate::membership::view::Node;
 use crate::resp::reply::Reply;
-use crate::resp::request_parser::{Limits, RequestParser};
+use crate::resp::request::{Limits, RequestParser};
 use crate::runtime::env::boxed;
 use crate::runtime::env::net::{self, TcpListener, TcpStream, listen_at};
 use crate::runtime::tls::stream::Stream;

@@ -17,8 +17,8 @@ use crate::resp::request::Request;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-/// A request of this many bytes already has its own allocation ([`crate::resp::request_parser::KEPT_ROOM`]).
-const OWN_MEMORY_BYTES: usize = crate::resp::request_parser::KEPT_ROOM;
+/// A request of this many bytes already has its own allocation ([`crate::resp::request::KEPT_ROOM`]).
+const OWN_MEMORY_BYTES: usize = crate::resp::request::KEPT_ROOM;
 
 /// The memory that EXEC takes for each command in addition to its arguments: the scheduler's state, an operation and a
 /// small reply.
