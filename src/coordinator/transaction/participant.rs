@@ -51,7 +51,7 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use tokio::sync::{Notify, OnceCell};
+use tokio::sync::{Notify, OnceCell, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 /// How long a lock request waits before it reports that it is queued.
@@ -67,6 +67,8 @@ pub struct Participant {
     pub(super) first_homes: Arc<FirstHomes>,
     memory: Arc<Memory>,
     catch_ups: Arc<CatchUps>,
+    /// One permit for each byte that commits may still hold while they wait for a catch-up.
+    waiting_room: Semaphore,
     pub(in crate::coordinator) locks: Arc<Locks>,
     pub(in crate::coordinator) write_gate: Arc<WriteGate>,
     pub(in crate::coordinator) ledger: Arc<SharedLedger>,
@@ -113,6 +115,7 @@ impl Participant {
             first_homes,
             memory,
             catch_ups,
+            waiting_room: Semaphore::new(applying::WAITING_BYTES_MAX),
             locks,
             write_gate: Arc::default(),
             own_groups: OwnGroups::default(),

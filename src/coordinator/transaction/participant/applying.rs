@@ -27,6 +27,11 @@ use std::sync::Arc;
 /// The approximate size of a slice.
 const SLICE_BYTES: usize = 128 << 10;
 
+/// The memory for commits that wait for a catch-up. Further ones are refused, and a later catch-up brings their writes.
+pub(super) const WAITING_BYTES_MAX: usize = 8 << 20;
+/// What a waiting commit holds apart from its writes: its task, and the channel of its calls.
+const WAITER_BYTES: usize = 16 << 10;
+
 /// One of the replica's ways to merge a write.
 type Merge = fn(&Replica, &mut Batch, &Write, Conflict) -> Result<(), Refusal>;
 
@@ -69,6 +74,8 @@ impl Participant {
             if !slices.store(false).await || !(self.replica.is_writable() || exemption.is_some()) {
                 return Response::Refused;
             }
+            let bytes = (size_of_writes(writes) + WAITER_BYTES).min(WAITING_BYTES_MAX / 8);
+            let Ok(_room) = self.waiting_room.try_acquire_many(bytes as u32) else { return Response::Refused };
             let keys: Vec<StorageKey> = refused.iter().map(|write| write.key.clone()).collect();
             let is_complete =
                 |key| homes_of(&view, key).read.contains(&(view.me as u16)) && !self.replica.is_incomplete(key);
