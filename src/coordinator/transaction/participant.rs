@@ -60,6 +60,9 @@ pub const QUEUE_WAIT: Duration = Duration::from_millis(50);
 /// The number of aborted groups that are remembered.
 const ABORTED_MAX: usize = 4096;
 
+/// The memory for commits that wait for a catch-up. Further ones are refused, and a later catch-up brings their writes.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+
 /// The groups in which this node takes part.
 pub struct Participant {
     pub(super) peers: Peers,
@@ -115,7 +118,7 @@ impl Participant {
             first_homes,
             memory,
             catch_ups,
-            waiting_room: Semaphore::new(applying::WAITING_BYTES_MAX),
+            waiting_room: Semaphore::new(WAITING_BYTES_MAX),
             locks,
             write_gate: Arc::default(),
             own_groups: OwnGroups::default(),

@@ -8,7 +8,7 @@
 //!   only a look at the collection's summary.
 //! - If a large request is repeated while the original is still running, the repeat waits for the original's result.
 
-use super::Participant;
+use super::{Participant, WAITING_BYTES_MAX};
 use crate::coordinator::transaction::scope::{Scope, homes_of};
 use crate::domain::key::StorageKey;
 use crate::domain::object::changes::{encode_changes, split_changes};
@@ -27,8 +27,6 @@ use std::sync::Arc;
 /// The approximate size of a slice.
 const SLICE_BYTES: usize = 128 << 10;
 
-/// The memory for commits that wait for a catch-up. Further ones are refused, and a later catch-up brings their writes.
-pub(super) const WAITING_BYTES_MAX: usize = 8 << 20;
 /// What a waiting commit holds apart from its writes: its task, and the channel of its calls.
 const WAITER_BYTES: usize = 16 << 10;
 
