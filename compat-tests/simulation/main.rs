@@ -37,6 +37,7 @@ mod gathering;
 mod harness;
 mod histories;
 mod latency_histories;
+mod lease_waivers;
 mod machine;
 mod model_node;
 mod moves;

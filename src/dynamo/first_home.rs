@@ -136,7 +136,7 @@ struct Peer {
     status: Option<Status>,
     /// Cleared when either node's availability or incarnation changes.
     lease: Option<Lease>,
-    /// Whether the latest lease also holds for moving keys. Cleared when either node's status changes.
+    /// Whether the latest lease also holds for moving keys. A change of only the peer's availability keeps it set.
     shares_ring: bool,
     is_ring_voted: bool,
     renewal: Renewal,
@@ -610,7 +610,7 @@ impl Leases {
         if known == Some(status) {
             return true;
         }
-        peer.shares_ring = false;
+        peer.shares_ring &= known.is_some_and(|old| (old.ring, old.incarnation) == (status.ring, status.incarnation));
         if known.is_some_and(|known| {
             known.ring != status.ring
                 && (known.incarnation, known.is_available) == (status.incarnation, status.is_available)
