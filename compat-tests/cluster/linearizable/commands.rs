@@ -11,6 +11,7 @@
 //! | `$digit` | a number from 0 to 9 |
 //! | `$s`, `$ms`, `$at-s`, `$at-ms` | a time to live, or an expiry time, that is a multiple of `EXPIRY_STEP_S` away |
 //! | `$new-id`, `$id` | the ID for a new stream entry, and an ID that a recent entry may have |
+//! | `$last-id` | like `$id`, but never below the oldest entry's ID, `0-1` |
 //! | `$dump` | the serialized value of a freshly filled key |
 //! | `$text` | a string of the kind's size |
 //! | `$item` | one of 3,000 numbers |
@@ -212,7 +213,7 @@ pub const STREAM: &[&str] = &[
     // Only the oldest entry is deleted. Redis 7.0 lets XSETID go below a deleted ID, whereas Dynamis refuses that.
     "XDEL $key 0-1",
     "XTRIM $key MAXLEN 2",
-    "XSETID $key $id",
+    "XSETID $key $last-id",
     "XGROUP CREATE $key group 0 MKSTREAM",
     "XGROUP DESTROY $key group",
     "XGROUP SETID $key group 0",

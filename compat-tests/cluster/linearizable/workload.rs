@@ -255,6 +255,10 @@ impl Workload {
                 "$member" => return vec![*self.random.pick(b"abcd")],
                 "$new-id" => return format!("{}-*", self.round + 1).into_bytes(),
                 "$id" => return format!("{}-0", self.round + value % 2).into_bytes(),
+                "$last-id" => match self.round + value % 2 {
+                    0 => return b"0-1".to_vec(),
+                    time => return format!("{time}-0").into_bytes(),
+                },
                 "$text" => return format!("{value:07},").repeat(self.kind.bytes / 8).into_bytes(),
                 "$absent" => return format!("{}{value}", self.keys[0]).into_bytes(),
                 "$item" => value % 3000,
