@@ -38,7 +38,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const FIXED_SEEDS: Range<u64> = 2..36;
 
 /// Seeds with rare events.
-const RARE_SEEDS: [u64; 13] = [
+const RARE_SEEDS: [u64; 15] = [
     905_835_824, // The voter of a lost draft returns after a power cut.
     905_911_557, // A paged hash is read while a transaction writes it in place.
     905_987_400, // A full disk gets room between two forwarded writes of one key.
@@ -52,11 +52,14 @@ const RARE_SEEDS: [u64; 13] = [
     909_426_539, // A region's first home writes a key while its grants do not count, after a power cut.
     910_039_952, // A node that is rebuilding executes a transaction that increments a borrowed counter.
     910_655_619, // The ring shrinks to two nodes, and a newcomer then copies from the one that has missed a write.
+    913_759_573, // XSETID names the lowest ID after the oldest entry was deleted.
+    913_891_604, // Two nodes have lost drafts of one key, and the third has lost power.
 ];
 
 /// The mutations that only the swarm detects, each with a seed that does. If a change of timing disarms that seed, run
 /// `fresh_seeds` with `DYNAMIS_MUTATION` to find another.
-pub const MUTATIONS: [(Mutation, u64); 1] = [(Mutation::UnsureRegionSkipsLocks, 909_426_539)];
+pub const MUTATIONS: [(Mutation, u64); 2] =
+    [(Mutation::UnsureRegionSkipsLocks, 909_426_539), (Mutation::RivalDraftsWait, 913_891_604)];
 
 /// The variable that tells a process of `fresh_seeds` to run one minute, and where to write its totals.
 const TOTALS_FILE: &str = "SWARM_TOTALS_FILE";

@@ -255,6 +255,8 @@ mutations! {
     NeverInsists,
     /// A lost draft is withdrawn while a voter is silent, although none of its keys has changed.
     WithdrawsUnchanged,
+    /// Two lost drafts of one key wait for each other, because the third home node has lost its data.
+    RivalDraftsWait,
     /// After a power failure, a node abstains from a draft although it had fenced its request before.
     FencedVoterAbstains,
     /// After a power failure, a region's first home stores a write without locks.

@@ -258,13 +258,8 @@ async fn copy_gained(ctx: &Ctx, view: &View, mut progress: Progress) {
     *ctx.copied.lock() = Some(Pass { version: ctx.version, shares: transfer.shares().clone() });
     ctx.was_complete.store(true, Ordering::Relaxed);
     (progress.complete, progress.trouble) = (true, String::new());
-    let seconds = begun.elapsed().as_secs_f32();
-    tracing::info!(
-        version = ctx.version,
-        bytes = progress.bytes_done,
-        seconds,
-        "finished copying partitions to this node"
-    );
+    let (version, bytes, seconds) = (ctx.version, progress.bytes_done, begun.elapsed().as_secs_f32());
+    tracing::info!(version, bytes, seconds, "finished copying partitions to this node");
     ctx.membership.report(progress);
 }
 

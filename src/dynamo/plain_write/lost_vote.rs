@@ -73,14 +73,8 @@ impl LostVote {
         let (holds_reads, count) = (bytes.try_get_u8().ok()? == 1, bytes.try_get_u8().ok()?);
         let voters = (0..count).map(|_| bytes.try_get_u64_le().ok().map(NodeTag)).collect::<Option<_>>()?;
         let length = bytes.try_get_u16_le().ok().map(usize::from).filter(|length| *length <= bytes.len())?;
-        Some(LostVote {
-            key: StorageKey::from_bytes(bytes.split_to(length))?,
-            base,
-            timestamp,
-            holds_reads,
-            is_offered_again: false,
-            voters,
-        })
+        let key = StorageKey::from_bytes(bytes.split_to(length))?;
+        Some(LostVote { key, base, timestamp, holds_reads, is_offered_again: false, voters })
     }
 }
 
@@ -101,6 +95,9 @@ pub enum Recovery {
     WithdrawIfChanged,
     /// Merge the voters' copies, and store it unless a key has changed. Like [`Recovery::Insist`], but no voter can vote.
     StoreIfUnchanged,
+    /// Withdraw it, unless it was forwarded, because its origin may then have acknowledged it. One voter has lost its
+    /// data, and the other may be deferring to a lost draft that waits for this one. Two forwarded rivals keep waiting.
+    Yield,
     /// Offer it again later.
     Wait,
 }
@@ -110,7 +107,8 @@ pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insi
     let all_refuse = !votes.is_empty() && votes.iter().all(|vote| *vote == Vote::Refused);
     let is_one_silent = votes.len() + without_data < voters;
     // A voter may be deferring to a lost draft of its own. If all copies are at hand, nothing depends on its vote.
-    let are_at_hand = without_data == 0 && votes.len() == voters && !votes.contains(&Vote::Unknown);
+    let are_all_heard = !is_one_silent && !votes.contains(&Vote::Unknown);
+    let are_at_hand = are_all_heard && without_data == 0;
     match () {
         _ if votes.contains(&Vote::Accepted) => Recovery::Store,
         _ if votes.contains(&Vote::Superseded) => Recovery::Discard,
@@ -118,6 +116,7 @@ pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insi
         _ if all_refuse && is_one_silent && !is_broken(Mutation::WithdrawsUnchanged) => Recovery::WithdrawIfChanged,
         _ if without_data == voters && !is_broken(Mutation::NeverInsists) => Recovery::StoreIfUnchanged,
         _ if all_refuse || are_at_hand || without_data == voters => Recovery::Withdraw,
+        _ if are_all_heard && !is_broken(Mutation::RivalDraftsWait) => Recovery::Yield,
         _ => Recovery::Wait,
     }
 }
@@ -160,5 +159,6 @@ mod tests {
         assert_eq!(next(Vote::Refused, 0, false), Recovery::WithdrawIfChanged);
         let withdrawn = Obstacles { is_withdrawn: true, ..Obstacles::default() }.objection(true).unwrap();
         assert_eq!([next(withdrawn, 1, false), next(withdrawn, 1, true)], [Recovery::Insist, Recovery::Withdraw]);
+        assert_eq!([0, 1].map(|lost| next(Vote::Deferred, lost, false)), [Recovery::Wait, Recovery::Yield]);
     }
 }

@@ -260,7 +260,7 @@ impl Participant {
         let written = Vec::from_iter(votes().into_iter().filter(|vote| vote.holds_reads));
         let next = match next {
             // Only the origin of a forwarded request can have acknowledged it.
-            Recovery::StoreIfUnchanged if draft.records.is_empty() => Recovery::Withdraw,
+            Recovery::StoreIfUnchanged | Recovery::Yield if draft.records.is_empty() => Recovery::Withdraw,
             Recovery::StoreIfUnchanged | Recovery::WithdrawIfChanged => match self.has_changed(&written).await {
                 Some(true) => Recovery::Withdraw,
                 Some(false) if next == Recovery::StoreIfUnchanged => {
