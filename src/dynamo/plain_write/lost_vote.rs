@@ -95,8 +95,8 @@ pub enum Recovery {
     WithdrawIfChanged,
     /// Merge the voters' copies, and store it unless a key has changed. Like [`Recovery::Insist`], but no voter can vote.
     StoreIfUnchanged,
-    /// Withdraw it, unless it was forwarded, because its origin may then have acknowledged it. One voter has lost its
-    /// data, and the other may be deferring to a lost draft that waits for this one. Two forwarded rivals keep waiting.
+    /// Withdraw it, because one voter has lost its data and the other may have a lost draft that waits for this one.
+    /// A forwarded draft waits instead, because its origin may have acknowledged it. Two such rivals wait forever.
     Yield,
     /// Offer it again later.
     Wait,
@@ -106,8 +106,8 @@ pub enum Recovery {
 pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insisted: bool) -> Recovery {
     let all_refuse = !votes.is_empty() && votes.iter().all(|vote| *vote == Vote::Refused);
     let is_one_silent = votes.len() + without_data < voters;
-    // A voter may be deferring to a lost draft of its own. If all copies are at hand, nothing depends on its vote.
     let are_all_heard = !is_one_silent && !votes.contains(&Vote::Unknown);
+    // A voter may be deferring to a lost draft of its own. If all copies are at hand, nothing depends on its vote.
     let are_at_hand = are_all_heard && without_data == 0;
     match () {
         _ if votes.contains(&Vote::Accepted) => Recovery::Store,

@@ -9,7 +9,7 @@
 //!   before it takes a timestamp or reads, and keeps the guard until no more responses to its requests can arrive.
 //! - [`InFlightEpochs::advance`] returns [`EarlierEpochs`], which reports whether all previously issued guards have
 //!   been dropped. Later advances of the epoch, by any task, do not affect it.
-//! - Every guard is eventually dropped, because every wait under a guard has a deadline.
+//! - Every wait under a guard has a deadline, except that a lost draft keeps its guard until its outcome is known.
 //! - Nodes that missed a write are recorded before that write's guard is dropped ([`InFlightEpochs::miss`]).
 
 use crate::domain::causality::NodeTag;

@@ -9,6 +9,7 @@
 //! - A logged draft that was abandoned, or was open at a restart, is *lost*. Its keys then have
 //!   [lost votes](crate::dynamo::plain_write::lost_vote). Those of the written keys hold back reads too.
 //! - A lost draft is offered again until a voter has it. It is withdrawn only once no voter will accept it.
+//! - If the third home node has lost its data, a draft [yields](Recovery::Yield) to a rival, unless it was forwarded.
 //! - If every voter may have lost it, a forwarded draft is stored without a vote, unless one of its keys has changed.
 //! - A copy that contains one of its writes proves that it was accepted. The node then stores all of them.
 //! - A refused draft is void only once an fsync has removed it from its note. Until then a restart could offer it again,
