@@ -30,6 +30,8 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RefusedDraftKeepsNote, || power_fails_after_a_refused_draft(1, &["APPEND", "k", "refused"])),
     (Mutation::NeverInsists, || both_voters_lose_power(vec![split("SET k new")])),
     (Mutation::NeverInsists, || both_voters_lose_power(multi("SET k new, SET {k}2 new"))),
+    (Mutation::RepliesBeforeStore, the_first_home_cannot_store_an_accepted_draft),
+    (Mutation::RivalDraftsWait, rival_drafts_were_not_forwarded),
     (Mutation::FencedVoterAbstains, a_voter_loses_power_after_a_request_was_refused),
     (Mutation::WrongTimeCommitted, a_clock_is_corrected_while_a_script_waits),
     (Mutation::VotesAfterReboot, the_only_copy_of_a_lock_is_far_away),
@@ -204,6 +206,86 @@ fn both_voters_lose_power(write: Vec<Vec<String>>) -> Result<(), String> {
     settle(&mut run, &["k"])?;
     run.pass(3_000)?;
     ensure(run.ask(homes[2], &["GET", "k"])? != Value::Nil, "an acknowledged write was lost")
+}
+
+/// Waits until a node has logged a draft.
+fn await_draft(run: &mut Run, at: usize) -> Result<(), String> {
+    let has_note = |run: &Run| {
+        let mut has_note = false;
+        let mut visit = |key: &[u8], _: &[u8]| {
+            has_note = key.starts_with(b"draft/");
+            ControlFlow::Break(())
+        };
+        run.machines[at].disk.scan(Keyspace::Meta, b"draft/", None, &mut visit).is_ok() && has_note
+    };
+    ensure(run.wait(1_000, has_note)?, "setup failed: no draft was logged")
+}
+
+/// Only one voter has the write, and then both voters lose power. The first home is merely killed.
+fn the_first_home_cannot_store_an_accepted_draft() -> Result<(), String> {
+    let mut run = without_fsyncs(3)?;
+    let homes = run.preference_list("k");
+    run.begin(&Fault::Slow(homes[0], homes[1], 40));
+    cut_power(&mut run, homes[2], 0);
+    run.pass(4_000)?;
+    run.sync_disks()?;
+    let written = run.send_all(homes[0], multi("SET k new, SET {k}2 new"));
+    await_draft(&mut run, homes[0])?;
+    run.machines[homes[0]].disk.set_failing(true);
+    let is_acknowledged = !run.reply(&written)?.is_error();
+    run.begin(&Fault::Down(homes[0], End::Crashed(0.0)));
+    run.machines[homes[0]].disk.set_failing(false);
+    cut_power(&mut run, homes[1], usize::MAX);
+    settle(&mut run, &["k"])?;
+    run.pass(3_000)?;
+    ensure(!is_acknowledged || run.ask(homes[2], &["GET", "k"])? != Value::Nil, "an acknowledged write was lost")
+}
+
+/// Two home nodes are killed in turn, each with a draft of one key. The third then loses power.
+fn with_rival_drafts(are_forwarded: bool) -> Result<(Run, Vec<usize>), String> {
+    let mut run = without_fsyncs(3)?;
+    let homes = run.preference_list("k");
+    run.ask(homes[0], &["SET", "k", "old"])?;
+    [(0, 1), (0, 2), (1, 2)].into_iter().for_each(|(one, other)| run.begin(&Fault::Slow(homes[one], homes[other], 40)));
+    run.pass(2_000)?;
+    run.sync_disks()?;
+    // The origin is killed too, so that it does not repeat its request.
+    for &first in &homes[..2] {
+        let origin = if are_forwarded { homes[2] } else { first };
+        run.send_all(origin, multi(&format!("APPEND k {first}, SET {{k}}2 {first}")));
+        await_draft(&mut run, first)?;
+        [first, homes[2]].into_iter().for_each(|at| run.begin(&Fault::Down(at, End::Crashed(0.0))));
+        boot(&mut run, &homes[2..])?;
+        run.pass(4_000)?;
+    }
+    cut_power(&mut run, homes[2], usize::MAX);
+    boot(&mut run, &homes)?;
+    if are_forwarded {
+        run.pass(10_000)?;
+        ensure(run.ask(homes[2], &["GET", "k"]).is_err(), "a write that may have been acknowledged was given up")?;
+    }
+    Ok((run, homes))
+}
+
+/// Waits until both rivals are decided, and checks the values of their two keys.
+fn rivals_leave(mut run: Run, expected: [Option<&str>; 2]) -> Result<(), String> {
+    settle(&mut run, &["k", "{k}2"])?;
+    let is_decided = |run: &Run| (0..3).all(|at| !node(run, at).participant.has_lost_drafts());
+    ensure(run.wait(10_000, is_decided)?, "the drafts wait for each other")?;
+    run.pass(10_000)?;
+    ["k", "{k}2"].into_iter().zip(expected).try_for_each(|(key, expected)| {
+        let found = run.ask(0, &["GET", key])?;
+        ensure(found == expected.map_or(Value::Nil, |text| Value::Bulk(text.into())), &format!("{key} is {found}"))
+    })
+}
+
+/// Neither draft was acknowledged, so one gives way, and the other may then be stored.
+fn rival_drafts_were_not_forwarded() -> Result<(), String> {
+    let (mut run, homes) = with_rival_drafts(false)?;
+    run.pass(10_000)?;
+    let writer = run.ask(homes[2], &["GET", "{k}2"]).map_err(|why| format!("the drafts wait for each other: {why}"))?;
+    let writer = (writer != Value::Nil).then(|| writer.text());
+    rivals_leave(run, [Some(&format!("old{}", writer.as_deref().unwrap_or_default())), writer.as_deref()])
 }
 
 /// The first home dies with a draft that no voter has. Its origin cannot repeat the request, because the other voter is
@@ -477,6 +559,26 @@ fn rebooted_nodes_wait_longer_for_an_absent_one_if_it_may_have_the_only_durable_
         settle(&mut run, &["order"])?;
         ensure(run.ask(0, &["SETNX", "order", "new"])? == Value::Integer(0), "the write is lost")?;
         ensure(run.wait(20_000, |run| !node(run, 0).participant.is_unsure())?, "the node stays unsure")
+    });
+}
+
+#[test]
+fn forwarded_rival_drafts_wait_until_one_of_their_nodes_is_rebuilt() {
+    with_seeds(2, || {
+        let (mut run, homes) = with_rival_drafts(true)?;
+        run.begin(&Fault::Down(homes[1], End::Wiped));
+        run.pass(1_000)?;
+        let writer = homes[0].to_string();
+        rivals_leave(run, [Some(&format!("old{writer}")), Some(&writer)])
+    });
+}
+
+#[test]
+fn forwarded_rival_drafts_give_way_to_a_direct_write() {
+    with_seeds(2, || {
+        let (mut run, homes) = with_rival_drafts(true)?;
+        run.ask(homes[2], &["DYN.SET", "k", "chosen"])?;
+        rivals_leave(run, [Some("chosen"), None])
     });
 }
 

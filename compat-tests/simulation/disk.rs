@@ -25,6 +25,7 @@ struct State {
     log: VecDeque<(Vec<Write>, bool)>,
     derived: MemoryDerived,
     commits: u64,
+    is_failing: bool,
 }
 
 impl State {
@@ -59,6 +60,11 @@ impl Disk {
     /// How many commits the disk has received.
     pub fn commits(&self) -> u64 {
         self.state().commits
+    }
+
+    /// Makes all commits fail, or succeed again.
+    pub fn set_failing(&self, is_failing: bool) {
+        self.state().is_failing = is_failing;
     }
 
     /// How many commits are not synced.
@@ -115,6 +121,9 @@ impl Engine for Disk {
 
     fn commit(&self, writes: &[Write], sync: bool) -> Result<(), StorageError> {
         let mut state = self.state();
+        if state.is_failing {
+            return Err(StorageError::Write { why: "the simulated disk has failed".to_owned() });
+        }
         let undo = writes.iter().map(|write| state.apply(write)).collect();
         state.commits += 1;
         state.log.push_back((undo, false));

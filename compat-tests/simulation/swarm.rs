@@ -58,8 +58,7 @@ const RARE_SEEDS: [u64; 15] = [
 
 /// The mutations that only the swarm detects, each with a seed that does. If a change of timing disarms that seed, run
 /// `fresh_seeds` with `DYNAMIS_MUTATION` to find another.
-pub const MUTATIONS: [(Mutation, u64); 2] =
-    [(Mutation::UnsureRegionSkipsLocks, 909_426_539), (Mutation::RivalDraftsWait, 913_891_604)];
+pub const MUTATIONS: [(Mutation, u64); 1] = [(Mutation::UnsureRegionSkipsLocks, 909_426_539)];
 
 /// The variable that tells a process of `fresh_seeds` to run one minute, and where to write its totals.
 const TOTALS_FILE: &str = "SWARM_TOTALS_FILE";

@@ -257,6 +257,8 @@ mutations! {
     WithdrawsUnchanged,
     /// Two lost drafts of one key wait for each other, because the third home node has lost its data.
     RivalDraftsWait,
+    /// A transaction that was not forwarded replies before its node has logged that the draft was accepted.
+    RepliesBeforeStore,
     /// After a power failure, a node abstains from a draft although it had fenced its request before.
     FencedVoterAbstains,
     /// After a power failure, a region's first home stores a write without locks.

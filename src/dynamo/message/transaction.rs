@@ -166,16 +166,6 @@ pub enum Ending {
     Recovered { is_committed: bool },
 }
 
-impl Ending {
-    /// Whether a node may lack the group's writes.
-    pub fn may_have_missed(&self, node: NodeTag) -> bool {
-        match self {
-            Ending::Executed { missed } => missed.contains(&node),
-            Ending::Recovered { .. } => true,
-        }
-    }
-}
-
 /// A copy that a node is to merge into its own, unless it already includes that copy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Source {

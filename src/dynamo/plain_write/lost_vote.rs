@@ -96,7 +96,7 @@ pub enum Recovery {
     /// Merge the voters' copies, and store it unless a key has changed. Like [`Recovery::Insist`], but no voter can vote.
     StoreIfUnchanged,
     /// Withdraw it, because one voter has lost its data and the other may have a lost draft that waits for this one.
-    /// A forwarded draft waits instead, because its origin may have acknowledged it. Two such rivals wait forever.
+    /// A forwarded draft waits instead, because its origin may have acknowledged it. Two such rivals need an operator.
     Yield,
     /// Offer it again later.
     Wait,

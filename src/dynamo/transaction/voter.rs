@@ -508,7 +508,8 @@ impl<H> Voter<H> {
         }
         let Some(group) = self.groups.get_mut(&id) else { return (Next::Wait, outcome) };
         group.has_ended = true;
-        let may_lack_writes = ending.may_have_missed(me) && group.has_lock && !group.is_unlocked;
+        let has_writes = matches!(ending, Ending::Executed { missed } if !missed.contains(&me));
+        let may_lack_writes = !has_writes && group.has_lock && !group.is_unlocked;
         let next = match may_lack_writes && !is_broken(Mutation::UnlocksWithoutCatchUp) {
             true if group.is_unlocking => Next::Wait,
             true => Next::CatchUp,

@@ -95,9 +95,8 @@ impl Participant {
             return Response::Voted(Vote::Refused);
         }
         let Some(lock) = self.lock_to_vote(from, &keys, patience).await else { return Response::Voted(Vote::Deferred) };
-        if self.recover_votes(&keys).await.is_err() {
-            return Response::Voted(Vote::Deferred);
-        }
+        // A lost vote rules out only an acceptance. The other verdicts rest on writes that the copies already have.
+        let has_lost_vote = self.recover_votes(&keys).await.is_err();
         let Some(own) = self.inspect(&keys).await.summaries.into_iter().collect::<Option<Vec<_>>>() else {
             return self.abstain_from(&first.records);
         };
@@ -123,6 +122,7 @@ impl Participant {
                 let is_logged = self.merge_writes(Scope::at(from), writes, first.sync).await == Response::Done;
                 return Response::Voted(if is_logged { Vote::Accepted } else { Vote::Unknown });
             }
+            Verdict::Accept if has_lost_vote => return Response::Voted(Vote::Deferred),
             Verdict::Accept => {}
         }
         let oldest = offers.iter().filter_map(|offer| offer.mark).map(|mark| mark.hlc).min();

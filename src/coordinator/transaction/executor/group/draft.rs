@@ -40,6 +40,7 @@ use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// A draft that may have been offered. If it is dropped before its note is, this node keeps offering it.
@@ -139,7 +140,6 @@ impl RunningGroup {
         let (turn, voters) = (participant.first_homes.hold(), self.voters());
         let mut offered = self.log_draft(&workspace, &voters).await?;
         let (draft, id) = (offered.draft.clone(), self.header.id);
-
         let time = participant.peers.time_for(size_of_writes(&draft.writes));
         let mut calls = Calls::new(&participant, &view, time).extended(participant.peers.lock_wait_max());
         let effect = if draft.writes.is_empty() { Effect::None } else { Effect::Computes };
@@ -151,9 +151,8 @@ impl RunningGroup {
         drop(turn);
 
         if decision != Decision::Commit || effect == Effect::None {
-            participant
-                .own_groups
-                .note_applied(id, if decision == Decision::Abandon { &self.header.acceptors } else { &[] });
+            let missed = if decision == Decision::Abandon { &self.header.acceptors[..] } else { &[] };
+            participant.own_groups.note_applied(id, missed);
             if decision == Decision::Retry && offered.epoch.take().is_some() {
                 return Err(self.withdraw_note(&draft).await);
             }
@@ -163,14 +162,22 @@ impl RunningGroup {
                 _ => Err(Failure::Aborted),
             };
         }
-        self.store(workspace, offered).await;
+        let mut logged = self.store(workspace, offered).await;
         self.has_written = true;
         self.publish().await;
         self.unlock_draft();
-        // The note counts as this node's copy, so nothing has to wait for its store.
-        report_early(Ok(Replication::Logged(id)));
-        let missed = self.replicate(&draft, &mut machine, calls).await;
+        // Only the note of a forwarded draft counts as this node's copy, because a recovery may withdraw any other.
+        let note_counts = !draft.records.is_empty() || is_broken(Mutation::RepliesBeforeStore);
+        let has_copy = note_counts || timeout(participant.peers.straggler_wait(), &mut logged).await == Ok(Ok(true));
+        if has_copy {
+            report_early(Ok(Replication::Logged(id)));
+        }
+        let mut missed = self.replicate(&draft, &mut machine, calls).await;
         participant.own_groups.note_applied(id, &missed);
+        let patience = if missed.is_empty() { Duration::ZERO } else { time };
+        if !has_copy && (logged.is_terminated() || timeout(patience, logged).await != Ok(Ok(true))) {
+            missed.push(view.own().tag);
+        }
         Ok(missed)
     }
 
@@ -309,8 +316,8 @@ impl RunningGroup {
         if is_broken(Mutation::VotesWithoutAcceptance) { Vote::Accepted } else { vote_in(&response) }
     }
 
-    /// Makes an accepted draft visible here, and deletes its note.
-    async fn store(&self, workspace: Workspace, mut offered: Offered) {
+    /// Makes an accepted draft visible here, and deletes its note. The receiver learns whether both were logged.
+    async fn store(&self, workspace: Workspace, mut offered: Offered) -> oneshot::Receiver<bool> {
         let (participant, draft, mut batch) = (self.participant.clone(), offered.draft.clone(), Batch::new());
         participant.ledger.end_draft(&draft.records, Some(true));
         // A region's transactions share an actor, which must not become this node's own.
@@ -318,7 +325,7 @@ impl RunningGroup {
             true => workspace.apply(&participant.replica, &mut batch, participant.replica.clock.now_ms()).is_ok(),
             false => participant.merge_writes(self.scope, draft.writes.to_vec(), false).await == Response::Done,
         };
-        let epoch = offered.epoch.take_if(|_| is_stored);
+        let (epoch, (report, logged)) = (offered.epoch.take_if(|_| is_stored), oneshot::channel());
         if is_stored {
             participant.put_note(&mut batch, note_key(&draft), None);
         }
@@ -327,8 +334,10 @@ impl RunningGroup {
                 participant.replica.retire_all_actors();
                 participant.lose_votes(&draft, false);
             }
+            let _ = report.send(is_stored && result.is_ok());
             drop(epoch);
         });
+        logged
     }
 
     /// Sends a stored draft to the home nodes that have not accepted it, and returns those that still lack it.
