@@ -162,13 +162,13 @@ impl RunningGroup {
                 _ => Err(Failure::Aborted),
             };
         }
-        let mut logged = self.store(workspace, offered).await;
+        let (is_logged, mut logged) = self.store(workspace, offered).await;
         self.has_written = true;
         self.publish().await;
         self.unlock_draft();
         // Only the note of a forwarded draft counts as this node's copy, because a recovery may withdraw any other.
-        let note_counts = !draft.records.is_empty() || is_broken(Mutation::RepliesBeforeStore);
-        let has_copy = note_counts || timeout(participant.peers.straggler_wait(), &mut logged).await == Ok(Ok(true));
+        let is_kept = is_logged || !draft.records.is_empty() || is_broken(Mutation::RepliesBeforeStore);
+        let has_copy = is_kept || timeout(participant.peers.straggler_wait(), &mut logged).await == Ok(Ok(true));
         if has_copy {
             report_early(Ok(Replication::Logged(id)));
         }
@@ -316,8 +316,8 @@ impl RunningGroup {
         if is_broken(Mutation::VotesWithoutAcceptance) { Vote::Accepted } else { vote_in(&response) }
     }
 
-    /// Makes an accepted draft visible here, and deletes its note. The receiver learns whether both were logged.
-    async fn store(&self, workspace: Workspace, mut offered: Offered) -> oneshot::Receiver<bool> {
+    /// Stores an accepted draft, and deletes its note. Returns whether its writes are logged now, and in the end.
+    async fn store(&self, workspace: Workspace, mut offered: Offered) -> (bool, oneshot::Receiver<bool>) {
         let (participant, draft, mut batch) = (self.participant.clone(), offered.draft.clone(), Batch::new());
         participant.ledger.end_draft(&draft.records, Some(true));
         // A region's transactions share an actor, which must not become this node's own.
@@ -337,7 +337,7 @@ impl RunningGroup {
             let _ = report.send(is_stored && result.is_ok());
             drop(epoch);
         });
-        logged
+        (is_stored && !self.keys[0].homes.learners.is_empty(), logged)
     }
 
     /// Sends a stored draft to the home nodes that have not accepted it, and returns those that still lack it.
