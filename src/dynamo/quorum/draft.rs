@@ -77,11 +77,15 @@ impl Votes {
         Votes(nodes.map(voter).collect())
     }
 
-    /// Adds a home node that got no first offer, unless it votes already. It may get a second one.
+    /// The current home nodes that got no first offer, if no voter can decide because each is late or has refused.
+    pub fn late_nodes(&self, homes: impl Iterator<Item = u16>, is_current: impl Fn(u16) -> bool) -> SmallVec<[u16; 2]> {
+        let can_decide = self.0.iter().any(|voter| voter.vote != Vote::Refused && is_current(voter.node));
+        homes.filter(|node| !can_decide && is_current(*node) && self.nodes().all(|voter| voter != *node)).collect()
+    }
+
+    /// Adds one of the [late nodes](Votes::late_nodes), which may then get a second offer.
     pub fn invite(&mut self, node: u16) {
-        if self.nodes().all(|voter| voter != node) {
-            self.0.push(Voter { node, vote: Vote::Deferred, has_responded: true, may_have_stored: false });
-        }
+        self.0.push(Voter { node, vote: Vote::Deferred, has_responded: true, may_have_stored: false });
     }
 
     pub fn nodes(&self) -> impl Iterator<Item = u16> {

@@ -104,16 +104,14 @@ impl Round {
         }
     }
 
-    /// Adds the home nodes that got no first offer. They may have been merely late, and the only voter may be the one
-    /// that has failed. Returns `None` if the draft is decided.
+    /// Logs and adds the home nodes that got no first offer, if they are needed. Returns `None` if the draft is decided.
     fn invite_late_nodes(self: &Arc<Self>, at: u32) -> Option<()> {
-        let is_current = |node: &u16| self.coordinator.first_homes.voter_contact(&self.view, *node) == Contact::Current;
-        let (mut invited, mut records) = (Vec::new(), Records::default());
-        self.if_open(at, |proposal| {
-            if !proposal.draft.votes().nodes().any(|node| is_current(&node)) {
-                invited.extend(homes(&self.view, &proposal.key, proposal.policy.n).filter(is_current));
-                records.add(&proposal.vote(&self.view, invited.iter().copied()));
-            }
+        let (view, mut records) = (&*self.view, Records::default());
+        let is_current = |node| self.coordinator.first_homes.voter_contact(view, node) == Contact::Current;
+        let invited = self.if_open(at, |proposal| {
+            let late = proposal.draft.votes().late_nodes(homes(view, &proposal.key, proposal.policy.n), is_current);
+            records.add(&proposal.vote(view, late.iter().copied()));
+            late
         })?;
         if !invited.is_empty() && self.try_log(&records) == Some(true) {
             invited.into_iter().for_each(|node| drop(self.step(at, Event::Invited(node))));

@@ -278,11 +278,9 @@ impl RunningGroup {
                 None => {
                     sleep_until(poll_at).await;
                     machine.step(Event::Overdue);
-                    let is_current = |node: &u16| self.contact(*node) == Contact::Current;
-                    if !machine.votes().nodes().any(|node| is_current(&node)) {
-                        let late = self.keys[0].homes.read.iter().copied().filter(is_current);
-                        late.for_each(|node| drop(machine.step(Event::Invited(node))));
-                    }
+                    let is_current = |node| self.contact(node) == Contact::Current;
+                    let late = machine.votes().late_nodes(self.keys[0].homes.read.iter().copied(), is_current);
+                    late.into_iter().for_each(|node| drop(machine.step(Event::Invited(node))));
                     machine.step(Event::Polled(Poll {
                         elapsed: sent.elapsed(),
                         limits: peers.limits(),
