@@ -295,6 +295,14 @@ fn one_fault_is_invisible_for_the_keys_that_one_region_writes() {
     check_seeds(7, |seed, failure| survives(seed, failure, TWO_COPIES, false));
 }
 
+/// An overloaded first home regains its leases between its pauses, although writes that it has refused run elsewhere.
+#[test]
+fn a_write_that_skips_an_overloaded_first_home_repeats_no_reply() {
+    check(&Vec::from_iter((52..=101).step_by(7)), |seed| {
+        survives(seed, Failure::Overload, "regional", false).map(drop)
+    });
+}
+
 /// The returning node reaches the distant voter before its neighbour, which still takes it for lost.
 #[test]
 fn a_node_that_reconnects_link_by_link_repeats_no_reply() {

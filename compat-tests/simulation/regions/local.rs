@@ -194,11 +194,10 @@ fn one_fault_is_invisible_in_a_region_of_two_nodes() {
 /// A draft stays in doubt while its node cannot send. If its only voter then refuses it, the spare voter has to decide.
 #[test]
 fn a_draft_in_doubt_frees_its_keys_soon_after_a_one_way_fault() {
-    for seed in (25..=116).step_by(7) {
-        let pause = crate::panics::forbid(|| survives(seed, Failure::NoSending, (&[3, 2], 70), false));
-        dynamis::runtime::env::simulation::leave();
-        assert!(pause.as_ref().is_ok_and(|pause| pause.as_millis() < 1_800), "seed {seed}: {pause:?}");
-    }
+    check(&Vec::from_iter((25..=116).step_by(7)), |seed| {
+        let pause = survives(seed, Failure::NoSending, (&[3, 2], 70), false)?;
+        if pause.as_millis() < 1_800 { Ok(()) } else { Err(format!("a request took {pause:?}")) }
+    });
 }
 
 #[test]

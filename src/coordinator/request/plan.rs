@@ -37,7 +37,7 @@ pub struct KeyFacts {
     pub first_home: Option<u16>,
     /// Whether the operation is to run on a draft, unless it has to go to another node.
     pub uses_draft: bool,
-    /// Present if the write gets no draft, and its caller is able to run a transaction.
+    /// Present if the write gets no draft or a draft may not be enough, and its caller is able to run a transaction.
     pub majority: Option<MajorityFacts>,
     /// Whether the operation is a forwarded write that its origin may repeat unless it finds a record.
     pub needs_record: bool,
@@ -64,8 +64,8 @@ pub struct MajorityFacts {
     pub is_lost: bool,
     /// Whether the key's database is regional, so that a transaction would wait for other regions.
     pub is_regional: bool,
-    /// Whether the database is regional, and leases cannot order the write: a home node in this region grants none, or
-    /// this node has lost power, so that a transaction may go ahead without reading its copy.
+    /// Whether the database is regional, and leases cannot order the write: a home node in this region grants none or
+    /// has refused it, or this node has lost power, so that a transaction may go ahead without reading its copy.
     pub needs_locks: bool,
 }
 
@@ -130,13 +130,12 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     let (key, policy, me) = (&operation.key, policy(view, operation), view.me as u16);
     let is_read = operation.kind.is_read();
     let first = facts.first_home;
+    let is_locked = facts.majority.is_some_and(|majority| needs_transaction(operation, policy, majority));
     match first.or(facts.followed).filter(|node| *node != me) {
-        None if facts.uses_draft => return Plan::Commit(Commit::Voted),
+        None if facts.uses_draft && !is_locked => return Plan::Commit(Commit::Voted),
         Some(node) if !facts.needs_record => return Plan::Forward(node),
         // A transaction is safe on any node, so a request with a record needs no second forward.
-        _ if facts.majority.is_some_and(|majority| needs_transaction(operation, policy, majority)) => {
-            return Plan::Commit(Commit::Locked);
-        }
+        _ if is_locked => return Plan::Commit(Commit::Locked),
         _ if facts.needs_record => return Plan::Claim,
         _ => {}
     }

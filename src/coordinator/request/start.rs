@@ -5,7 +5,7 @@ use super::dispatch::Dispatch;
 use super::locked::ordered_write;
 use super::op::{Ended, Op, OpState};
 use super::outbound::{Next, Ready, UNPLACED};
-use super::placement::{Forwarding, candidates, policy};
+use super::placement::{Forwarding, candidates, policy, voter_count};
 use super::plan::{Commit, KeyFacts, Plan, Readers, Source, is_unconditional_write, may_be_isolated, plan};
 use super::read_op::Purpose;
 use super::switch;
@@ -55,9 +55,11 @@ impl Dispatch<'_> {
             && !self.order.undrafted.contains(&key.token())
             && (first_home.is_some() || joins_draft());
         let needs_record = self.routes.needs_records && !operation.kind.is_read();
+        // A node that has refused may still have its lease, and no draft excludes the regional writes that rely on it.
+        let is_contested = !avoid.is_empty() && policy.n < voter_count(view, key.database());
+        let runs_here = first_home.is_none_or(|first| usize::from(first) == view.me);
         // The common routes do not need the facts about the majority, which take locks.
-        let may_isolate =
-            if first_home.is_none_or(|first| usize::from(first) == view.me) { !uses_draft } else { needs_record };
+        let may_isolate = if runs_here { !uses_draft || is_contested } else { needs_record };
         let facts = KeyFacts {
             uses_draft,
             needs_record,
@@ -66,7 +68,7 @@ impl Dispatch<'_> {
                 && !operation.kind.is_read()
                 && replica.takes(&operation.kind)
                 && !are_writes_direct())
-            .then(|| ordered_write::majority_facts(coordinator, view, &operation, policy)),
+            .then(|| ordered_write::majority_facts(&self.ctx, &operation, policy, is_contested)),
             first_home,
             is_current,
             followed: if is_clients && first_home.is_none() { self.followed(&operation, avoid) } else { None },

@@ -4,6 +4,7 @@
 //! whether the write will turn up later. That route is therefore left to weak quorums, regional databases and network
 //! partitions.
 
+use crate::coordinator::request::ctx::Ctx;
 use crate::coordinator::request::placement::{homes, policy, voter_count};
 use crate::coordinator::request::plan::{MajorityFacts, is_unconditional_write};
 use crate::coordinator::transaction::mode::TransactionKind;
@@ -13,7 +14,6 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::policy::Policy;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::membership::view::View;
 use crate::runtime::offload;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
@@ -21,21 +21,19 @@ use std::pin::pin;
 use std::sync::Arc;
 
 /// Gathers the facts from which the [plan](crate::coordinator::request::plan) decides whether a write runs as a transaction.
-pub fn majority_facts(coordinator: &Coordinator, view: &View, operation: &Operation, policy: Policy) -> MajorityFacts {
-    let (key, is_regional) = (&operation.key, policy.n < voter_count(view, operation.key.database()));
+pub fn majority_facts(ctx: &Ctx<'_>, operation: &Operation, policy: Policy, is_contested: bool) -> MajorityFacts {
+    let (coordinator, view, key) = (ctx.coordinator, ctx.view, &operation.key);
+    let is_regional = policy.n < voter_count(view, key.database());
     let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.contact(view, node) == Contact::Skipped;
     let is_unsure = || coordinator.participant.is_unsure() && !is_broken(Mutation::UnsureRegionSkipsLocks);
+    let default_policy = || coordinator.session_policy(key.database(), (None, None));
     MajorityFacts {
         is_required: coordinator.needs_majority(operation, policy),
         is_lost: !homes_of(view, key).has_majority(|node| !view.node(node).standing().is_lost())
             || (coordinator.locks.is_locked(key.token())
-                && coordinator.participant.may_overtake(
-                    view,
-                    coordinator.session_policy(key.database(), (None, None)),
-                    key.token(),
-                )),
+                && coordinator.participant.may_overtake(view, default_policy(), key.token())),
         is_regional,
-        needs_locks: is_regional && (is_unsure() || homes(view, key, policy.n).any(lacks_lease)),
+        needs_locks: is_regional && (is_contested || is_unsure() || homes(view, key, policy.n).any(lacks_lease)),
     }
 }
 
