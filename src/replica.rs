@@ -162,7 +162,7 @@ pub struct Replica {
     damaged_values: DamagedValues,
     suspects: Suspects,
     /// Striped locks, held while an index is loaded, so that concurrent readers load it only once.
-    index_loads: [tokio::sync::Mutex<()>; 8],
+    index_loads: [tokio::sync::Mutex<()>; 32],
     /// Striped locks, taken before any other, that serialize the slow merges when several home nodes send the same
     /// collection at once. The first copy becomes the record, and the others are merged into it as differences.
     slow_merges: [parking_lot::Mutex<()>; 32],

@@ -2,14 +2,14 @@
 //! seconds, and must not block the thread that serves all clients.
 //!
 //! # Contract
-//! - At most eight indexes are loaded at a time. Each is loaded once, however many requests wait for it, and those
-//!   requests resume in arrival order.
+//! - At most 32 indexes are loaded at a time, and eight that may be large. Each is loaded once, however many requests
+//!   wait for it, and those requests resume in arrival order.
 //! - Correctness does not depend on the loader: a caller that finds no index builds it synchronously.
 
 use super::Replica;
 use crate::domain::key::StorageKey;
 use crate::runtime::env::spawn_blocking;
-use crate::storage::commit::paged::deltas::IndexState;
+use crate::storage::commit::paged::deltas::{IndexState, QUICK_BYTES_MAX};
 
 impl Replica {
     /// Whether a key holds a large collection, and whether its index should be [loaded](Replica::load_index). May read
@@ -36,7 +36,8 @@ impl Replica {
         if self.index_state(key) != IndexState::Cold {
             return;
         }
-        let _turn = self.index_loads[key.token().0 as usize % self.index_loads.len()].lock().await;
+        let turns = if (1..=QUICK_BYTES_MAX).contains(&self.paged_bytes(key)) { self.index_loads.len() } else { 8 };
+        let _turn = self.index_loads[key.token().0 as usize % turns].lock().await;
         if self.index_state(key) == IndexState::Cold {
             let (store, key) = (self.store.clone(), key.clone());
             // The next read of the key gets the same error and reports it.

@@ -177,6 +177,11 @@ pub trait Engine: Send + Sync + 'static {
         None
     }
 
+    /// Whether many recent reads have waited for the disk.
+    fn has_slow_reads(&self) -> bool {
+        false
+    }
+
     /// Writes a record's large values ahead of its commit, without blocking other commits. `sync` says whether that
     /// commit will be durable. If this fails, the commit retries the write.
     fn write_blobs_ahead(&self, _record: &KeyValue, _sync: bool) {}

@@ -354,6 +354,10 @@ impl Engine for DiskEngine {
         self.state.fetch_ahead(keys)
     }
 
+    fn has_slow_reads(&self) -> bool {
+        self.state.slow_reads.are_common()
+    }
+
     fn write_blobs_ahead(&self, record: &KeyValue, sync: bool) {
         if self.blob_edits.prepare(&self.state, record) {
             return;

@@ -102,6 +102,7 @@ impl Engine for Reopenable {
         fn can_commit_inline() -> bool;
         fn is_full() -> bool;
         fn is_behind() -> bool;
+        fn has_slow_reads() -> bool;
         fn background() -> Background;
         fn is_in_doubt() -> bool;
         fn lacks_commits() -> bool;

@@ -366,11 +366,6 @@ impl Coordinator {
         caller.read_budget.inspect(|read_budget| set_allowances(&mut operations, read_budget));
         if let Some(reading) = self.replica.fetch_ahead(operations.iter().map(|operation| &operation.key)) {
             let _ = reading.await;
-            if self.is_single_node() {
-                let begun = Instant::now();
-                Box::pin(self.load_from_slow_disk(&operations)).await;
-                deadline += begun.elapsed();
-            }
         }
         if operations.iter().any(|operation| self.needs_loading(operation)) {
             // Another home node may take as long to load its own indexes.
@@ -432,9 +427,9 @@ impl Coordinator {
 
     pub(in crate::coordinator) fn needs_loading(&self, operation: &Operation) -> bool {
         let has_index = || self.replica.has_index(&operation.key);
-        // In a cluster, it is worth checking whether the record is a paged collection, except for commands that nearly
-        // always find a string.
-        let may_be_long = || has_index() || !self.is_single_node();
+        // In a cluster or on a slow disk, it is worth checking whether the record is a paged collection, except for
+        // commands that nearly always find a string. Each load would otherwise take its own thread.
+        let may_be_long = || has_index() || !self.is_single_node() || self.replica.store().has_slow_reads();
         let uses_index = match &operation.kind {
             kind if kind.overwrites() => has_index() && !self.is_single_node(),
             kind if kind.updates().is_some_and(|requests| requests.iter().any(|request| request.needs_value)) => {
@@ -446,17 +441,6 @@ impl Coordinator {
             _ => false,
         };
         uses_index && self.replica.index_state(&operation.key) == IndexState::Cold
-    }
-
-    /// Queues the loads that [`Coordinator::needs_loading`] does not look for. Each would otherwise take its own thread.
-    async fn load_from_slow_disk(&self, operations: &[Operation]) {
-        for operation in operations {
-            match &operation.kind {
-                OperationKind::Edit(edit) if !edit.uses_index() => {}
-                OperationKind::Edit(_) | OperationKind::Query(_) => self.replica.load_index(&operation.key).await,
-                _ => {}
-            }
-        }
     }
 
     /// Loads the indexes of paged collections, and returns how long that took.

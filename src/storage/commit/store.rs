@@ -146,6 +146,11 @@ impl Store {
         self.shared.engine.fetch_ahead(keys)
     }
 
+    /// Whether many recent reads have waited for the disk.
+    pub fn has_slow_reads(&self) -> bool {
+        self.shared.engine.has_slow_reads()
+    }
+
     /// Returns the committed value of a hint or metadata key.
     pub fn get_other(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.shared.engine.get(space, key)

@@ -18,7 +18,7 @@ use super::catalog;
 use super::delta_chain::{note_key, page_key};
 use super::delta_writer::{Open, Written, piece_bytes};
 use super::indexes::{CHANGES_UNFIT, Slot};
-pub use super::indexes::{IndexState, Skip};
+pub use super::indexes::{IndexState, QUICK_BYTES_MAX, Skip};
 use super::pages::Failure;
 use super::whole::Stored;
 use crate::domain::object::delta::Delta;
@@ -134,7 +134,7 @@ impl Store {
 
     /// Returns how quickly a key's index can be used. Reads the record if the cache does not know the key.
     pub fn index_state(&self, key: &[u8]) -> IndexState {
-        self.shared.indexes.state(key).unwrap_or_else(|| match self.shared.newest(key) {
+        self.shared.indexes.state(key, || self.has_slow_reads()).unwrap_or_else(|| match self.shared.newest(key) {
             Ok(Some(record)) if is_large_collection(&record) => IndexState::Cold,
             _ => IndexState::None,
         })

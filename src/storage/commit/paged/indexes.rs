@@ -37,7 +37,7 @@ const QUEUED_MAX: usize = 1 << 16;
 pub(in crate::storage::commit) const CHANGES_UNFIT: u8 = 64;
 
 /// A collection of up to this size can be indexed in a few milliseconds.
-pub(in crate::storage::commit) const QUICK_BYTES_MAX: usize = 256 << 10;
+pub const QUICK_BYTES_MAX: usize = 256 << 10;
 
 /// The number of locks in [`Indexes::loading`].
 const LANES: usize = 64;
@@ -319,14 +319,15 @@ impl Indexes {
         self.may_have(key) && !matches!(self.slots.lock().get(key), None | Some(Slot::Unfit(_)))
     }
 
-    /// Returns `None` if the key is not in the cache.
-    pub fn state(&self, key: &[u8]) -> Option<IndexState> {
+    /// Returns `None` if the key is not in the cache. On a slow disk, even a small index takes long to load.
+    pub fn state(&self, key: &[u8], is_disk_slow: impl FnOnce() -> bool) -> Option<IndexState> {
         if !self.may_have(key) {
             return None;
         }
         Some(match self.slots.lock().get(key)? {
             Slot::Open(open) => IndexState::Warm(open.indexed.bytes()),
-            Slot::InUse(bytes, _) | Slot::Known(bytes @ ..=QUICK_BYTES_MAX) => IndexState::Warm(*bytes),
+            Slot::InUse(bytes, _) => IndexState::Warm(*bytes),
+            Slot::Known(bytes @ ..=QUICK_BYTES_MAX) if !is_disk_slow() => IndexState::Warm(*bytes),
             Slot::Known(_) | Slot::Loading(_) => IndexState::Cold,
             Slot::Unfit(_) => IndexState::None,
         })
