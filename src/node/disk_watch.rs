@@ -22,11 +22,11 @@ pub(super) async fn run(
         ticks.tick().await;
         let unfinished = Unfinished { lease: data_dir.unfinished_lease(), log: replica.store().unfinished_io() };
         let is_unwritable = !replica.is_writable() && !replica.is_stalled();
+        // This comes before the comparison, or nodes that fill up together would all leave transactions to each other.
+        is_unwritable.then(|| membership.set_disk(DiskState::Unwritable));
         let is_replaceable = (watch.observe(unfinished) || is_unwritable) && membership.compare_disks().await;
-        let state = match watch.decide(is_replaceable) {
-            DiskState::Responsive if is_unwritable => DiskState::Unwritable,
-            state => state,
-        };
+        let decided = watch.decide(is_replaceable);
+        let state = if decided == DiskState::Responsive && is_unwritable { DiskState::Unwritable } else { decided };
         membership.set_disk(state);
         let is_stalled = state == DiskState::Stalled;
         if is_stalled == replica.is_stalled() {
