@@ -3,7 +3,7 @@
 //!
 //! # Contract
 //! - At most 32 indexes are loaded at a time, and eight that may be large. Each is loaded once, however many requests
-//!   wait for it, and those requests resume in arrival order.
+//!   wait for it. Those requests resume in arrival order, unless the collection's size becomes known between them.
 //! - Correctness does not depend on the loader: a caller that finds no index builds it synchronously.
 
 use super::Replica;
