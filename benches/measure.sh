@@ -12,9 +12,9 @@ while (($#)); do
             [[ -f ${2:-} && -x $2 ]] || { echo "--binary needs the path of a dynamis-server" >&2; exit 2; }
             COMPAT_BINARY=$(realpath "$2")
             export COMPAT_BINARY
-            # Cargo builds this checkout's server with every benchmark, so use the optimized profile that takes least time.
+            # Cargo builds this checkout's server with every benchmark, so use the profile that takes least time.
             # The load generator itself has to be fast.
-            profile=quick config=(--config profile.quick.package.dynamis-server.opt-level=2)
+            profile=checked config=(--config profile.checked.package.dynamis-server.opt-level=2)
             shift 2
             ;;
         *) options+=("$1"); shift ;;

@@ -23,7 +23,7 @@ scaleDownGuard:
 # While you replace "secret", keep the old one in "previous-secret".
 secretName: ""
 
-# Further settings of config/dynamis.toml, such as { appendfsync: always }. They are visible in the pod's arguments.
+# Further settings of config/dynamis.toml, such as { loglevel: warning }. They are visible in the pod's arguments.
 settings: {}
 
 # A node sizes its caches and buffers to fit the memory limit; 256Mi is the minimum.

@@ -389,12 +389,11 @@ settings! {
              named after the fjall library, whose database holds only hints and metadata. memory loses its data when \
              the process exits, which suits tests and clusters that are only a cache. All nodes of a cluster should \
              use the same engine.";
-        appendfsync("appendfsync"): AppendFsync = "everysec", "", Range::OneOf(AppendFsync::WORDS), mutable,
-            "When the write-ahead log is fsynced. always: before each acknowledgement, so a slow disk makes writes \
-             slow. everysec: once a second. A power failure can lose this node's last second of writes (up to three \
-             seconds on a slow disk, after which writes wait for it), but the other replicas still have them unless \
-             they lose power too. no: when the operating system decides to. Killing the process loses nothing in any \
-             mode.";
+        appendfsync("appendfsync"): AppendFsync = "always", "", Range::OneOf(AppendFsync::WORDS), mutable,
+            "When the write-ahead log is fsynced. always: before each reply, so OK means that the write is on the \
+             disks of W nodes. everysec: once a second, and no: when the operating system decides to. With these two, \
+             a power failure of two home nodes, or of a single node, can lose acknowledged writes, and a node that has \
+             lost power must first merge the other copies. Killing the process loses nothing in any mode.";
         free_space_min_bytes("free-space-min-bytes"): u64 = "256mb", "bytes", Range::Memory(0, 1 << 50), mutable,
             "The minimum free space on the file system of dir. Below it the node refuses writes from clients and from \
              other nodes, and fallback nodes take its place. Reads continue, and writes resume once there is space \
@@ -600,9 +599,8 @@ settings! {
              write depends on one node until the others have it. With N a write fails as soon as one home node is \
              down, unless sloppy finds a fallback node.";
         dw("dw"): u8 = "0", "replicas", Range::Between(0, 16), by_database,
-            "DW: how many of the W acknowledgements must come from replicas that have fsynced the write. With 1 a \
-             write survives a power failure of all nodes, at the cost of one fsync per batch. With 0, appendfsync \
-             decides.";
+            "DW: with any value above 0, all W replicas fsync a write before they acknowledge it, even on nodes \
+             whose appendfsync is not always. With 0, appendfsync decides.";
         sloppy("sloppy"): bool = "yes", "", Range::YesNo, by_database,
             "Whether to use sloppy quorums. yes: while home nodes are down, fallback nodes take their place and hand \
              the writes back later, so SET and additions to collections continue. no: only home nodes count, so fewer \

@@ -38,21 +38,20 @@ use subtle::ConstantTimeEq;
 /// The protocol this program speaks.
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// The messages that a release understands. Each level sets one more bit, because older releases test the bits
-/// separately. Release 0.1 sends no level.
+/// The messages that a release understands. Each level sets one more bit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Level(pub u32);
 
 impl Level {
-    /// The level of release 0.7, which is the oldest that this release accepts.
-    const V7: Level = Level((1 << 19) - 1);
-    /// The level of release 0.8.
+    /// The level of release 0.8, which is the oldest that this release accepts.
     pub const V8: Level = Level((1 << 20) - 1);
+    /// The level of release 0.9.
+    pub const V9: Level = Level((1 << 21) - 1);
 }
 
 /// The level of this release. A check for a feature must name the level that introduced it instead, so that the check
 /// stays correct when this one rises.
-pub const PROTOCOL_LEVEL: Level = Level::V8;
+pub const PROTOCOL_LEVEL: Level = Level::V9;
 
 type Seal = [u8; 32];
 
@@ -74,7 +73,7 @@ pub struct Hello {
     /// The node's protocol level, which is sent after the other fields.
     #[serde(skip)]
     pub level: Level,
-    /// The history of the node's directory, which follows the level from release 0.6 on.
+    /// The history of the node's directory, which follows the level.
     #[serde(skip)]
     pub lineage: Arc<Lineage>,
 }
@@ -118,8 +117,8 @@ pub enum Refusal {
     /// The node with this address has too old a protocol level. That node could not decode this variant, so [`refuse`]
     /// sends [`Refusal::Version`] instead.
     #[error(
-        "the node at {0:?} runs a release older than 0.7, which cannot share a cluster with this release; nothing was \
-         changed; upgrade every node to release 0.7 first, then to this release"
+        "the node at {0:?} runs a release older than 0.8, which cannot share a cluster with this release; nothing was \
+         changed; upgrade every node to release 0.8 first, then to this release"
     )]
     OldRelease(String),
     /// The refused node is not the current one with its id.
@@ -279,7 +278,7 @@ fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
     }
     let (level, rest) = postcard::take_from_bytes::<u32>(rest).unwrap_or_default();
     let level = Level(level);
-    if level < Level::V7 {
+    if level < Level::V8 {
         return Err(Refusal::OldRelease(format!("{}:{}", hello.host, hello.cluster_port)));
     }
     let lineage = Arc::new(postcard::from_bytes::<Lineage>(rest).unwrap_or_default());
@@ -362,18 +361,18 @@ mod tests {
     }
 
     #[test]
-    fn the_hello_extends_that_of_release_0_7_and_later_levels_are_accepted() {
-        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0xfffffu32)));
+    fn the_hello_extends_that_of_release_0_8_and_later_levels_are_accepted() {
+        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x1fffffu32)));
         let level = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().level;
-        assert_eq!([0x7ffff, 0xfffff, 0x1fffff].map(level), [Level::V7, Level::V8, Level(0x1fffff)]);
-        assert!(read_hello(&identity(1), &released_hello(&encode(&0x3ffffu32))).is_err());
+        assert_eq!([0xfffff, 0x1fffff, 0x3fffff].map(level), [Level::V8, Level::V9, Level(0x3fffff)]);
+        assert!(read_hello(&identity(1), &released_hello(&encode(&0x7ffffu32))).is_err());
     }
 
     #[test]
     fn release_0_1_is_refused_in_both_directions() {
         let (new, old) = (identity(1), released_hello(&[]));
         let refusal = Refusal::OldRelease("127.0.0.1:17000".into());
-        assert!(refusal.to_string().contains("upgrade every node to release 0.7 first"));
+        assert!(refusal.to_string().contains("upgrade every node to release 0.8 first"));
 
         let accepted = Acceptor::start(&new, [1; 16], &encode(&Handshake::Hello(&old)));
         assert_eq!(accepted.err(), Some(HandshakeError::Ours(refusal.clone())));

@@ -42,7 +42,7 @@ use crate::util::simulated::is_simulated;
 
 use super::error::OpenError;
 use super::io_gauge::IoGauge;
-use checksummed_file::{At, FORMAT, FileError, RAISED_FORMAT, if_present};
+use checksummed_file::{At, FileError, PREVIOUS_FORMAT, RAISED_FORMAT, if_present};
 use commit_id::CommitId;
 use double_buffered_file::DoubleBufferedFile;
 
@@ -85,7 +85,7 @@ impl DataDir {
         let (format, identity, lease, lease_found) = match read_identity(dir)? {
             Some((format, identity)) => {
                 let (lease, found) = open_lease(dir)?;
-                (format, identity, lease, found)
+                (format.max(PREVIOUS_FORMAT), identity, lease, found)
             }
             None => {
                 refuse_orphans(dir)?;
@@ -99,7 +99,7 @@ impl DataDir {
                 };
                 checksummed_file::write(dir, PROTECTED, &[])?;
                 checksummed_file::write(dir, IDENTITY, &identity.encode())?;
-                (FORMAT, identity, lease, Hlc(0))
+                (PREVIOUS_FORMAT, identity, lease, Hlc(0))
             }
         };
         if identity.cluster != cluster {

@@ -3,14 +3,14 @@
 //! # Layout
 //! ```text
 //! 0..8    "dynfile\n"
-//! 8..10   format, big-endian u16: 1, or 7 or 8 in the file `identity` of a node that has confirmed its upgrade
+//! 8..10   format, big-endian u16: 1, or from 7 to 9 in the file `identity`
 //! 10..14  length of the body, big-endian u32
 //! 14..    body
 //! then    CRC32 of the file's name and all preceding bytes, big-endian u32
 //! ```
 //! A file below 4 MiB holds these bytes twice, one copy after the other, because no other node can supply a node's
-//! identity, its vote or the list of its tables. [`read`] repairs a damaged copy from the intact one. Releases up to
-//! 0.2 wrote a single copy.
+//! identity, its vote or the list of its tables. [`read`] repairs a damaged copy from the intact one. A file with a
+//! single copy is valid too.
 //!
 //! # Contract
 //! [`write`](fn@write) writes a temporary file, fsyncs it, renames it and fsyncs the directory, so a crash leaves
@@ -29,10 +29,12 @@ use crate::storage::uncached_file::evict_from_page_cache;
 
 const MAGIC: &[u8; 8] = b"dynfile\n";
 /// The format that every release reads.
-pub(super) const FORMAT: u16 = 1;
+const FORMAT: u16 = 1;
+/// The format of the file `identity` until the upgrade is confirmed. The previous release is the oldest that opens it.
+pub(super) const PREVIOUS_FORMAT: u16 = 8;
 /// This release's format version. The layout is the same, but earlier releases refuse the file.
-pub(super) const RAISED_FORMAT: u16 = 8;
-/// The formats with the same layout, from that of release 0.7 on.
+pub(super) const RAISED_FORMAT: u16 = 9;
+/// The formats with the same layout.
 const RAISED_FORMATS: RangeInclusive<u16> = 7..=RAISED_FORMAT;
 const HEADER_BYTES: usize = 14;
 
