@@ -36,6 +36,7 @@ pub mod redis_conf;
 pub mod rewrite;
 mod secret_files;
 pub mod table;
+pub mod text;
 pub mod value;
 
 #[cfg(test)]
