@@ -14,8 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The packages need the builder's glibc or a later one, so these are the oldest runners.
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     defaults:
@@ -24,10 +23,11 @@ jobs:
     steps:
       - uses: actions/checkout@v4
 
+      # The packages need the builder's glibc or a later one, so they are built on Debian 12 and not on the runner.
       - name: Build the packages
         run: |
-          rustup toolchain install stable --profile minimal
-          RUSTUP_TOOLCHAIN=stable config/package/build
+          docker run --rm --user "$(id -u):$(id -g)" --volume "$PWD:/source" --workdir /source \
+              rust:1-bookworm config/package/build
 
       - name: Build the image
         run: |
