@@ -5,7 +5,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `connection`, `cluster`, `pace` | one connection; failover among nodes; the rate limit |
+//! | `connection`, `clock`, `cluster`, `pace` | one connection; a server's time; failover among nodes; the rate limit |
 //! | `progress`, `arguments`, `selection`, `skipped` | what the operator sees and types |
 //! | `loader` | writes keys so that retries and crashes neither lose nor double them |
 //! | `side`, `source` | lists and reads the keys of a cluster, and of any Redis |
@@ -19,6 +19,7 @@
 //! | [`watch`] | `--watch` |
 
 mod connection;
+mod clock;
 mod pace;
 mod cluster;
 mod progress;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The values of `--skip`.
-pub const KINDS: [&str; 6] = ["streams", "functions", "modules", "arrays", "oversized", "field-expiry"];
+pub const KINDS: [&str; 7] = ["streams", "functions", "modules", "arrays", "oversized", "field-expiry", "siblings"];
 
 fn option(name: &'static str, value: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).value_name(value).help(help)
@@ -37,7 +37,7 @@ fn logging_in() -> Vec<Arg> {
         option("cacert", "FILE", "The CA that signs the servers' certificates [default: those of the system]"),
         option("cert", "FILE", "The client certificate").requires("key"),
         option("key", "FILE", "The key of the client certificate").requires("cert"),
-        option("sni", "HOST", "The name that the servers' certificates must have"),
+        option("sni", "HOST", "The name that the servers' certificates must have [default: the host in the URL]"),
         flag("insecure", "Do not verify the servers' certificates"),
     ]
 }
@@ -66,6 +66,8 @@ fn selecting() -> Vec<Arg> {
 fn loading() -> Vec<Arg> {
     vec![
         flag("replace", "Overwrite existing keys and function libraries"),
+        flag("keep-existing", "Succeed even if existing keys and function libraries have other values")
+            .conflicts_with("replace"),
         option("state-dir", "DIR", "Where the checkpoint, the list of skipped keys and temporary data are kept")
             .value_parser(value_parser!(PathBuf))
             .default_value("."),
@@ -107,7 +109,8 @@ pub fn command() -> Command {
         .args(selecting())
         .args(loading())
         .arg(option("id", "ID", "This backup instead of the newest"))
-        .arg(flag("settings", "Overwrite the database policies and the users"));
+        .arg(flag("settings", "Overwrite the database policies and the users"))
+        .arg(option("skip", "KIND", "What to leave out").value_parser(["siblings"]));
     let skip = option("skip", "KINDS", "What to leave out, separated by commas")
         .value_delimiter(',')
         .action(ArgAction::Append)
@@ -158,7 +161,7 @@ pub fn command() -> Command {
             .args(selecting())
     };
     let migrate =
-        with_source("migrate", "Copy a running Redis, Valkey or Redis Cluster into a cluster, or back", "600")
+        with_source("migrate", "Copy a running Redis, Valkey or other cluster into a cluster, or back", "600")
             .arg(flag("follow", "Follow the source's changes until Enter or SIGUSR1 asks for the cut-over"))
             .arg(flag("mirror", "Allow a target that is not empty, and DELETE the keys that the source lacks"))
             .arg(skip);
@@ -263,11 +266,7 @@ fn endpoint(options: &ArgMatches, side: &str, url: &str, password: Option<String
         own.map(String::as_str).or_else(|| text(options, name))
     };
     let tls = (scheme == "rediss").then(|| {
-        let verified = match setting("sni") {
-            _ if options.get_flag("insecure") => Verified::Nothing,
-            Some(_) => Verified::Name,
-            None => Verified::Signature,
-        };
+        let verified = if options.get_flag("insecure") { Verified::Nothing } else { Verified::Name };
         let config = tls::client::config(setting("cacert"), setting("cert").zip(setting("key")), verified);
         let name = setting("sni").unwrap_or(host.trim_matches(['[', ']']));
         config.map(|config| (config, name.to_owned())).map_err(|error| error.to_string())

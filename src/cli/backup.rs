@@ -15,6 +15,7 @@ mod manifest;
 mod repository;
 mod damage;
 mod lineage;
+mod flushes;
 pub mod index;
 mod segment;
 mod merge;

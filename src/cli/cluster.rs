@@ -1,9 +1,11 @@
 //! A client of a Dynamis cluster, which takes turns among the nodes that the operator has named and avoids those that
 //! fail.
 
+use super::clock::Clock;
 use super::connection::{Connection, Endpoint, is_permanent};
 use super::pace::Pace;
 use super::progress::notice;
+use crate::command::rdb::record::Record;
 use crate::domain::key::DATABASES;
 use crate::dynamo::snapshot::Coverage;
 use crate::resp::reply::Reply;
@@ -90,6 +92,9 @@ pub struct Cluster {
     snapshot: Option<Arc<Snapshot>>,
     /// The N of each database that has been selected.
     replicas: [u8; DATABASES as usize],
+    /// Whether each of those databases has the policy `CONFLICT newest`.
+    keeps_newest: [bool; DATABASES as usize],
+    pub clock: Clock,
     /// The latest `INFO`, and when it was read.
     info: (BTreeMap<String, String>, Option<Instant>),
 }
@@ -129,6 +134,7 @@ impl Cluster {
         let mut cluster = Cluster::of(endpoints, Duration::ZERO, Arc::new(pace), Arc::default());
         cluster.connection(0)?;
         cluster.timeout = timeout;
+        cluster.clock = Clock::of(&cluster.call(0, &["INFO", "server"])?.info_fields());
         cluster.poll()?;
         Ok(cluster)
     }
@@ -144,6 +150,8 @@ impl Cluster {
             id,
             snapshot: None,
             replicas: Default::default(),
+            keeps_newest: Default::default(),
+            clock: Clock::local(),
             info: Default::default(),
         }
     }
@@ -154,6 +162,7 @@ impl Cluster {
         Cluster {
             current: first % self.nodes.len(),
             snapshot: self.snapshot.clone(),
+            clock: self.clock,
             ..Cluster::of(endpoints, self.timeout, self.pace.clone(), self.id.clone())
         }
     }
@@ -209,7 +218,8 @@ impl Cluster {
             call(connection, &["DYN.BACKGROUND", "CLIENT"])?;
         }
         let index = database.to_string();
-        let replicas = call(connection, &["DYN.DATABASE", &index])?.field("n").integer() as u8;
+        let policy = call(connection, &["DYN.DATABASE", &index])?;
+        let replicas = policy.field("n").integer() as u8;
         if is_new {
             let id = call(connection, &["INFO", "dynamo"])?.info_fields().remove("cluster_id").unwrap_or_default();
             if *self.id.get_or_init(|| id.clone()) != id {
@@ -227,7 +237,17 @@ impl Cluster {
         let majority = (replicas / 2 + 1).to_string();
         call(connection, &["DYN.QUORUM", "R", &majority, "W", &majority])?;
         (*selected, self.replicas[usize::from(database)]) = (Some(database), replicas);
+        self.keeps_newest[usize::from(database)] = policy.field("conflict").to_text() == "newest";
         Ok(())
+    }
+
+    /// Whether a database would keep all siblings of a record. `CONFLICT newest` drops those of strings.
+    pub fn holds_siblings(&mut self, database: u8, record: &Record) -> Result<bool, String> {
+        if record.older.is_empty() || record.kind().is_some() {
+            return Ok(true);
+        }
+        self.connection(database)?;
+        Ok(!self.keeps_newest[usize::from(database)])
     }
 
     /// Sends an idempotent request, and retries until it succeeds or fails permanently.

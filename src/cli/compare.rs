@@ -8,7 +8,6 @@ use super::progress::{StatusLine, Summary, seconds, shown};
 use super::side::Side;
 use super::source::Source;
 use super::source::identity::require_one_data_set;
-use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use clap::ArgMatches;
 use serde_json::json;
@@ -55,9 +54,11 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         for (keys, bytes) in Source::batches(&sized) {
             pace.take(bytes);
             count += keys.len();
-            for (ours, theirs) in first.read(databases.0, &keys)?.iter().zip(&second.read(databases.1, &keys)?) {
+            let (ours, theirs) = (first.read(databases.0, &keys)?, second.read(databases.1, &keys)?);
+            let now_ms = first.now_ms().max(second.now_ms());
+            for (ours, theirs) in ours.iter().zip(&theirs) {
                 let found =
-                    difference::between(ours, theirs).filter(|_| !difference::is_expiring(ours, theirs, wall_ms()));
+                    difference::between(ours, theirs).filter(|_| !difference::is_expiring(ours, theirs, now_ms));
                 match found {
                     None | Some(Difference::Rounding) => continue,
                     Some(Difference::Missing) => missing += 1,

@@ -2,14 +2,16 @@
 
 use super::side::Value;
 use crate::command::rdb::expiring_hash::drop_expired;
+use crate::command::rdb::record::{Older, Record};
 use crate::command::types::stream::layout::{self, is_consumer, is_pending};
 use crate::domain::collection::{Collection, Held, Kind, Member, score};
 use bytes::Bytes;
 use foldhash::HashMap;
 use serde_json::Value as Json;
+use std::collections::BTreeSet;
 
 /// The tolerance for expiry times, which covers clock skew and the delay between two reads.
-const TOLERANCE_MS: u64 = 2000;
+pub const TOLERANCE_MS: u64 = 2000;
 
 /// The tolerance for the floats of a JSON document, in units in the last place.
 const TOLERANCE_ULPS: u64 = 4;
@@ -55,6 +57,7 @@ pub fn between(first: &Value, second: &Value) -> Option<Difference> {
     match (first.exists(), second.exists()) {
         (true, false) => Some(Difference::Missing),
         (false, true) => Some(Difference::Extra),
+        _ if siblings(&first.record, 0) != siblings(&second.record, 0) => Some(Difference::Value),
         _ if !has_same_value && has_same_expiry && are_replicas(first, second) => Some(Difference::Deliveries),
         _ if !has_same_value && has_same_expiry && are_rounded(first, second) => Some(Difference::Rounding),
         _ if !has_same_value || first.unsupported.is_some() != second.unsupported.is_some() => Some(Difference::Value),
@@ -62,15 +65,23 @@ pub fn between(first: &Value, second: &Value) -> Option<Difference> {
     }
 }
 
-/// Whether two values may differ only because a key, or some hash fields, have expired on one side.
+/// A record's older siblings that have not expired by `at_ms`, each with its member's name and its deadline.
+pub fn siblings(record: &Record, at_ms: u64) -> BTreeSet<(&Bytes, &Bytes, Option<u64>)> {
+    let live = record.older.iter().filter(|older| older.expiry.is_none_or(|expiry| expiry > at_ms));
+    live.map(|Older { name, value, expiry }| (name, value, *expiry)).collect()
+}
+
+/// Whether two values may differ only because a key, or some hash fields or siblings, have expired on one side.
 pub fn is_expiring(first: &Value, second: &Value, now_ms: u64) -> bool {
     let soon = now_ms + TOLERANCE_MS;
     let lasting = |value: &Value| {
         let mut value = value.clone();
         drop_expired(&mut value.record.held, soon);
+        value.record.older.retain(|older| older.expiry.is_none_or(|at| at > soon));
         if value.exists() { value } else { Value::absent(&value.record.key) }
     };
-    let has_deadlines = first.record.field_deadlines() + second.record.field_deadlines() > 0;
+    let has_deadlines =
+        [first, second].iter().any(|value| value.record.field_deadlines() + value.record.older.len() > 0);
     [first, second].iter().all(|value| !value.exists() || value.record.expiry.is_some_and(|at| at <= soon))
         || (has_deadlines && between(&lasting(first), &lasting(second)).is_none())
 }
@@ -115,9 +126,9 @@ fn lasting(members: &[Member]) -> impl Iterator<Item = &Member> {
     members.iter().filter(|member| !layout::is_expiring(&member.name))
 }
 
-/// Redis does not replicate the times at which a consumer was seen.
-fn without_times(Member { name, value }: &Member) -> (&Bytes, Option<&Bytes>) {
-    (name, (!is_consumer(name)).then_some(value))
+/// The names and values that two equal streams share. Redis does not replicate the times at which a consumer was seen.
+pub fn stream_records(members: &[Member]) -> impl Iterator<Item = (&Bytes, Option<&Bytes>)> {
+    lasting(members).map(|Member { name, value }| (name, (!is_consumer(name)).then_some(value)))
 }
 
 fn are_equal(first: &Collection, second: &Collection) -> bool {
@@ -126,7 +137,7 @@ fn are_equal(first: &Collection, second: &Collection) -> bool {
         && (first.members.len() == second.members.len() || first.kind == Kind::Stream)
         && match first.kind {
             Kind::List => pairs.all(|(first, second)| first.value == second.value),
-            Kind::Stream => lasting(&first.members).map(without_times).eq(lasting(&second.members).map(without_times)),
+            Kind::Stream => stream_records(&first.members).eq(stream_records(&second.members)),
             _ => edits(first, second).0.is_empty(),
         }
 }

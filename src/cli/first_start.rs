@@ -1,6 +1,7 @@
 //! Imports the data that Redis has left in `dir`, before a node that replaces it starts for the first time.
 //!
 //! # Contract
+//! - A new node never serves an empty database beside Redis's files. It imports them, or refuses to start.
 //! - The import goes through a [`LocalNode`] on the same directory, so no client can see a part of the data.
 //! - The marker directory exists from before the first write until all data is durable. While it does, every start
 //!   repeats the import, and a start that cannot do so is refused.
@@ -9,9 +10,11 @@
 
 use super::import::Import;
 use super::import::aof::RedisFile;
-use super::loader::Loader;
+use super::loader::{IfDifferent, Loader};
 use super::local_node::{LocalNode, ORPHAN_WAIT};
+use super::skipped::Skipped;
 use crate::command::rdb::file_writer;
+use crate::config::directives::RedisFiles;
 use crate::config::load::Loaded;
 use crate::config::value::StorageEngine;
 use crate::storage::data_dir::DataDir;
@@ -37,7 +40,7 @@ pub fn import(loaded: &Loaded) -> Result<(), String> {
     if !marker.exists() && DataDir::is_used(&config.dir) {
         return refuse_newer_data(loaded);
     }
-    let Some(path) = configured_file(loaded) else {
+    let Some(path) = file_to_import(loaded)? else {
         if marker.exists() {
             return Err(format!(
                 "the import of Redis's data into {} is incomplete; start the node again with the same files and settings, or \
@@ -46,14 +49,15 @@ pub fn import(loaded: &Loaded) -> Result<(), String> {
                 marker.display()
             ));
         }
-        warn_of_unimported(&config.dir);
+        if !loaded.given.contains("dir") {
+            warn_of_working_directory();
+        }
         if loaded.redis.files.is_some() && config.dir.is_dir() {
             Origin::default().save(&config.dir)?;
         }
         return Ok(());
     };
-    let by_hand =
-        format!("move {} away, start the node, and load the file with `dynamis-server import`", path.display());
+    let by_hand = by_hand(&path);
     if !config.seeds.is_empty() || config.storage_engine == StorageEngine::Memory {
         return Err(format!(
             "a node with seeds or without a disk store cannot import Redis's data as it starts; {by_hand}"
@@ -72,10 +76,42 @@ pub fn import(loaded: &Loaded) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the file that Redis would load with the same configuration, if it exists.
+fn by_hand(path: &Path) -> String {
+    format!("move {} away, start the node, and load the file with `dynamis-server import`", path.display())
+}
+
+fn existing_file(files: &RedisFiles, dir: &Path) -> Option<PathBuf> {
+    // A file that cannot be checked may hold data, unless the whole directory is unusable, which the node reports.
+    files.candidates(dir).into_iter().find(|path| path.try_exists().unwrap_or_else(|_| dir.read_dir().is_ok()))
+}
+
+/// Returns the file that Redis would load with the same configuration, if that names one and it exists.
 fn configured_file(loaded: &Loaded) -> Option<PathBuf> {
-    let candidates = loaded.redis.files.as_ref()?.candidates(&loaded.config.dir);
-    candidates.into_iter().find(|path| path.try_exists().unwrap_or(true))
+    existing_file(loaded.redis.files.as_ref()?, &loaded.config.dir)
+}
+
+/// The dump and the append-only file that exist under these names.
+fn dump_and_log(names: &RedisFiles, dir: &Path) -> [Option<PathBuf>; 2] {
+    [false, true].map(|is_append_only| existing_file(&RedisFiles { is_append_only, ..names.clone() }, dir))
+}
+
+/// Returns the file that Redis would load. Fails if Redis has left data that the configuration does not clearly select.
+fn file_to_import(loaded: &Loaded) -> Result<Option<PathBuf>, String> {
+    let dir = &loaded.config.dir;
+    let [dump, log] = dump_and_log(&RedisFiles::default(), dir);
+    let unselected = match (&loaded.redis.files, configured_file(loaded)) {
+        (_, Some(path)) => return Ok(Some(path)),
+        (None, _) if log.is_none() => return Ok(dump),
+        (None, _) => log,
+        (Some(names), _) => dump_and_log(names, dir).into_iter().chain([log, dump]).flatten().next(),
+    };
+    let Some(path) = unselected else { return Ok(None) };
+    Err(format!(
+        "{} holds data of Redis, but the settings do not select that file\nThe node has not started, and nothing was \
+         changed. Give it the appendonly and dbfilename that Redis had, or {}.",
+        path.display(),
+        by_hand(&path)
+    ))
 }
 
 /// Fails if a directory that a node has used also holds data of Redis that the node has not imported.
@@ -84,10 +120,12 @@ fn refuse_newer_data(loaded: &Loaded) -> Result<(), String> {
     let imported = Origin::load(dir)?;
     // A configuration that was converted to TOML no longer names Redis's files.
     let recorded_file = || Some(dir.join(&imported.as_ref()?.path)).filter(|path| path.is_file());
-    let Some(path) = configured_file(loaded).or_else(recorded_file) else { return Ok(()) };
-    let is_newer = match imported {
+    let named = configured_file(loaded).or_else(recorded_file);
+    let usual_dump = || existing_file(&RedisFiles::default(), dir).filter(|_| loaded.redis.files.is_none());
+    let Some(path) = named.clone().or_else(usual_dump) else { return Ok(()) };
+    let is_newer = match imported.filter(|_| named.is_some()) {
         Some(imported) => Origin::of(dir, &path).map(|current| current != imported),
-        // No import was recorded: the first start did not replace a Redis, or that release did not record imports.
+        // No record says what this file held at the first start.
         None => modified_at(&path).map(|modified| modified > DataDir::last_started_at(dir)),
     };
     let (is_export, path) = (is_export(&path), path.display());
@@ -132,7 +170,9 @@ fn run(loaded: &Loaded, path: &Path, marker: &Path) -> Result<String, String> {
         discard_partial_import(&node, marker)?;
     }
     origin.save(&config.dir)?;
-    let summary = import.load(Loader::open_in(node.client()?, marker, true, &import.description)?, started)?;
+    let loader =
+        Loader::open_in(node.client()?, marker, IfDifferent::Replace, &Skipped::default(), &import.description)?;
+    let summary = import.load(loader, started)?;
     if summary.status != 0 {
         return Err(summary.text);
     }
@@ -142,12 +182,10 @@ fn run(loaded: &Loaded, path: &Path, marker: &Path) -> Result<String, String> {
     node.stop().map(|()| summary.text)
 }
 
-/// Redis would not have loaded these files either, but the operator may expect their data.
-fn warn_of_unimported(dir: &Path) {
-    for path in
-        ["dump.rdb", "appendonly.aof", "appendonlydir"].map(|name| dir.join(name)).iter().filter(|path| path.exists())
-    {
-        tracing::warn!(path = %path.display(), "this file of Redis was not imported; load it with `dynamis-server import`");
+/// Without `dir`, Redis uses the working directory, and a node uses a folder of its own.
+fn warn_of_working_directory() {
+    for path in dump_and_log(&RedisFiles::default(), Path::new(".")).into_iter().flatten() {
+        tracing::warn!(path = %path.display(), "this file of Redis is outside dir, so it was not imported; load it with `dynamis-server import`");
     }
 }
 

@@ -143,6 +143,8 @@ pub struct Import<'a> {
     selection: Selection,
     skipped: Skipped<'a>,
     source: LogSource,
+    /// The time from which the relative expiry times in a log count.
+    now_ms: u64,
     bytes: u64,
     state_dir: PathBuf,
     /// Identifies the keys and their order, for the checkpoint.
@@ -156,6 +158,7 @@ impl<'a> Import<'a> {
         selection: Selection,
         skipped: Skipped<'a>,
         source: LogSource,
+        now_ms: u64,
         state_dir: &Path,
     ) -> Result<Import<'a>, String> {
         let (mut description, mut bytes, mut inputs) =
@@ -168,22 +171,30 @@ impl<'a> Import<'a> {
         for file in files {
             inputs.push(match file {
                 RedisFile::Dump(path) => Input::Dump(path),
-                RedisFile::Log(paths) => {
-                    Input::Log(paths[paths.len() - 1].clone(), Replayed::new(&paths, state_dir, &skipped, &source)?)
-                }
+                RedisFile::Log(paths) => Input::Log(
+                    paths[paths.len() - 1].clone(),
+                    Replayed::new(&paths, state_dir, &skipped, &source, now_ms)?,
+                ),
             });
         }
-        Ok(Import { inputs, selection, skipped, source, bytes, state_dir: state_dir.to_owned(), description })
+        Ok(Import { inputs, selection, skipped, source, now_ms, bytes, state_dir: state_dir.to_owned(), description })
     }
 
     /// An import that leaves nothing out, from the server whose configuration this is.
     pub fn of_everything(file: RedisFile, config: &Config) -> Result<Import<'a>, String> {
-        Import::new(vec![file], Selection::default(), Skipped::default(), LogSource::of_config(config), &config.dir)
+        Import::new(
+            vec![file],
+            Selection::default(),
+            Skipped::default(),
+            LogSource::of_config(config),
+            wall_ms(),
+            &config.dir,
+        )
     }
 
     /// Reads everything, and fails if some of it cannot be stored.
     pub fn check(&mut self) -> Result<Findings, String> {
-        let Import { inputs, selection, skipped, source, bytes, state_dir, .. } = self;
+        let Import { inputs, selection, skipped, source, now_ms, bytes, state_dir, .. } = self;
         let (mut findings, progress) = (Findings::default(), Progress::new("checking", *bytes));
         for input in inputs {
             let earlier = findings.clone();
@@ -194,8 +205,10 @@ impl<'a> Import<'a> {
             let ending = examine(input)?;
             let Input::Dump(path) = input else { continue };
             if ending.has_tail {
-                *input =
-                    Input::Log(path.clone(), Replayed::new(std::slice::from_ref(path), state_dir, skipped, source)?);
+                *input = Input::Log(
+                    path.clone(),
+                    Replayed::new(std::slice::from_ref(path), state_dir, skipped, source, *now_ms)?,
+                );
                 examine(input)?;
             } else if let Some(version) = ending.unknown_version {
                 notice(&format!(
@@ -250,7 +263,7 @@ fn load(loader: &mut Loader, item: Item, skipped: &Skipped<'_>) -> Result<(), St
     match skipped.obstacle(&record, unsupported.as_ref()) {
         Some(kind @ "field-expiry") => {
             loader.skip(database, &record.key, kind)?;
-            record.drop_field_deadlines(wall_ms())?;
+            record.drop_field_deadlines(loader.cluster.clock.now_ms())?;
             // A key that holds nothing counts as expired, and keeps its place in the checkpoint's numbering.
             record.expiry = if record.held == Held::Nothing { Some(0) } else { record.expiry };
             loader.add(database, record)
@@ -267,9 +280,10 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let files = paths.map(|path| RedisFile::open(path)).collect::<Result<_, _>>()?;
     // Connect first, so that a wrong address is reported before the long check.
     let cluster = (!options.get_flag("check")).then(|| arguments::cluster(options, "to")).transpose()?;
+    let now_ms = cluster.as_ref().map_or_else(wall_ms, |cluster| cluster.clock.now_ms());
     let unwritten = |error| format!("{error}\nNothing was written.");
     let mut import =
-        Import::new(files, selection, skipped, LogSource::of_options(options), arguments::state_dir(options))
+        Import::new(files, selection, skipped, LogSource::of_options(options), now_ms, arguments::state_dir(options))
             .map_err(unwritten)?;
     let found = import.check().map_err(unwritten)?;
     let Some(cluster) = cluster else {

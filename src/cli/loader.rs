@@ -1,21 +1,23 @@
 //! Loads a sequence of keys into a running cluster, for `restore` and `import`.
 //!
 //! # Contract
-//! - Without `--replace`, the loader writes only keys that do not exist.
+//! - Without `--replace`, the loader writes only keys that do not exist, and [compares](existing) the others.
+//! - It reports success only if each key has arrived, was already there, or is left out by an option.
 //! - A key whose write is in doubt is set aside, and written again after `DYN.STABLE`.
 //! - The checkpoint advances only after `DYN.STABLE`, and success is reported only after it.
 //! - A key that takes several requests is [listed in the cluster](unfinished) first, and any later run replaces it. Otherwise
 //!   half a collection would pass for a client's value, and be kept.
 
+mod existing;
 pub mod steps;
 pub mod unfinished;
 pub mod writer;
 
 use super::cluster::{Cluster, RetryBudget, STABLE_SOON};
 use super::progress::{Summary, notice, seconds, shown};
+use super::skipped::Skipped;
 use crate::command::rdb::record::Record;
 use crate::resp::reply::Reply;
-use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use clap::ArgMatches;
 use serde_json::json;
@@ -48,10 +50,24 @@ struct Pending {
     was_in_doubt: bool,
 }
 
+/// What happens to a key or a function library that the cluster already has with another value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfDifferent {
+    /// It is kept and listed, and the load ends with a failure.
+    Fail,
+    /// It is kept and listed.
+    Keep,
+    Replace,
+}
+
 #[derive(Default)]
 struct Counts {
     written: u64,
     existing: u64,
+    /// The existing keys that have another value.
+    differing: u64,
+    /// Kept apart from the keys, because a resumed load checks all libraries again.
+    differing_libraries: u64,
     expired: u64,
     skipped: u64,
     failed: u64,
@@ -63,7 +79,11 @@ pub struct Loader {
     pub cluster: Cluster,
     pub checkpoint: Checkpoint,
     unfinished: Unfinished,
-    replaces: bool,
+    if_different: IfDifferent,
+    skips_siblings: bool,
+    /// The generation of each database when the load began, and the databases that it has keys for.
+    generations: Vec<String>,
+    databases: BTreeSet<u8>,
     /// The number of the next key.
     next: u64,
     /// Atomic records of one database, and their size.
@@ -72,27 +92,42 @@ pub struct Loader {
     /// When the last checkpoint was tried, and the time until the next.
     checkpointed: (Instant, Duration),
     counts: Counts,
-    /// The file that lists the skipped and refused keys, once there is one.
+    /// The file that lists the skipped, refused and differing keys, once there is one.
     report: Option<File>,
 }
 
 impl Loader {
     /// Starts or resumes a load. `input` identifies the keys and their order, and must change whenever they do.
     pub fn open(cluster: Cluster, options: &ArgMatches, input: &str) -> Result<Loader, String> {
-        Loader::open_in(cluster, super::arguments::state_dir(options), options.get_flag("replace"), input)
+        let if_different = match (options.get_flag("replace"), options.get_flag("keep-existing")) {
+            (true, _) => IfDifferent::Replace,
+            (_, true) => IfDifferent::Keep,
+            _ => IfDifferent::Fail,
+        };
+        Loader::open_in(cluster, super::arguments::state_dir(options), if_different, &Skipped::of(options), input)
     }
 
     /// As [`Loader::open`], with the checkpoint in `folder`.
-    pub fn open_in(mut cluster: Cluster, folder: &Path, replaces: bool, input: &str) -> Result<Loader, String> {
+    pub fn open_in(
+        mut cluster: Cluster,
+        folder: &Path,
+        if_different: IfDifferent,
+        skipped: &Skipped<'_>,
+        input: &str,
+    ) -> Result<Loader, String> {
+        let (generations, skips_siblings) = (cluster.generations()?, skipped.contains("siblings"));
         // After a flush, or in another cluster, the keys before the checkpoint are missing.
-        let identity = xxh3_64(format!("{input} {replaces} {:?}", cluster.generations()?).as_bytes());
+        let identity = xxh3_64(format!("{input} {if_different:?} {skips_siblings} {generations:?}").as_bytes());
         let checkpoint = Checkpoint::open(folder.join(format!("dynamis-{identity:016x}.checkpoint")))?;
         let mut loader = Loader {
             unfinished: Unfinished::read(&mut cluster)?,
             cluster,
-            counts: Counts { failed: checkpoint.failed, ..Counts::default() },
+            counts: Counts { failed: checkpoint.failed, differing: checkpoint.differing, ..Counts::default() },
             checkpoint,
-            replaces,
+            if_different,
+            skips_siblings,
+            generations,
+            databases: BTreeSet::new(),
             next: 0,
             batch: Default::default(),
             aside: Default::default(),
@@ -110,6 +145,10 @@ impl Loader {
         Ok(loader)
     }
 
+    fn replaces(&self) -> bool {
+        self.if_different == IfDifferent::Replace
+    }
+
     /// Takes the number of the next key; `None` if an earlier run has loaded it.
     fn take_number(&mut self) -> Option<u64> {
         self.next += 1;
@@ -119,13 +158,14 @@ impl Loader {
     /// Loads the next key.
     pub fn add(&mut self, database: u8, record: Record) -> Result<(), String> {
         let number = self.next;
+        self.databases.insert(database);
         // Skip the keys before the checkpoint, unless another run has begun to replace one and left it unfinished.
         if self.take_number().is_none() && !self.unfinished.contains(database, &record.key) {
             return Ok(());
         }
         let key = record.key.clone();
-        match steps::unexpired(record, wall_ms()) {
-            Some(record) => self.enqueue(Pending { number, database, record, was_in_doubt: false })?,
+        match steps::unexpired(record, self.cluster.clock.now_ms()) {
+            Some(record) => self.add_live(Pending { number, database, record, was_in_doubt: false })?,
             None => {
                 if self.unfinished.contains(database, &key) {
                     // Delete the partial key, because pieces written after it expired have recreated it without an
@@ -148,6 +188,20 @@ impl Loader {
         Ok(())
     }
 
+    fn add_live(&mut self, mut pending: Pending) -> Result<(), String> {
+        if self.skips_siblings && !pending.record.older.is_empty() {
+            pending.record.older.clear();
+            self.counts.skipped += 1;
+            self.report(pending.database, &pending.record.key, "skipped: siblings")?;
+        }
+        if self.cluster.holds_siblings(pending.database, &pending.record)? {
+            return self.enqueue(pending);
+        }
+        let why = "it has siblings, which CONFLICT newest would drop; change the database's policy, or load only the \
+                   value that readers see with --skip siblings";
+        self.refuse(&pending, "refused", why)
+    }
+
     /// Lists the next key as skipped.
     pub fn skip(&mut self, database: u8, key: &[u8], why: &str) -> Result<(), String> {
         self.counts.skipped += 1;
@@ -157,11 +211,16 @@ impl Loader {
     /// Loads a function library.
     pub fn add_library(&mut self, source: &Bytes) -> Result<(), String> {
         let request: &[&[u8]] =
-            if self.replaces { &[b"FUNCTION", b"LOAD", b"REPLACE", source] } else { &[b"FUNCTION", b"LOAD", source] };
+            if self.replaces() { &[b"FUNCTION", b"LOAD", b"REPLACE", source] } else { &[b"FUNCTION", b"LOAD", source] };
+        let name = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
         match self.cluster.try_call(0, request)? {
-            Reply::Error(line) if line.starts_with("ERR Library") && line.ends_with("already exists") => {}
+            Reply::Error(line) if line.starts_with("ERR Library") && line.ends_with("already exists") => {
+                if !self.cluster.functions()?.contains(source) {
+                    self.counts.differing_libraries += 1;
+                    self.report(0, name, "function library kept: it has other code")?;
+                }
+            }
             Reply::Error(line) => {
-                let name = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
                 self.counts.failed += 1;
                 self.report(0, name, &format!("function library refused: {line}"))?;
             }
@@ -188,7 +247,7 @@ impl Loader {
     fn enqueue(&mut self, pending: Pending) -> Result<(), String> {
         if !steps::is_atomic(&pending.record) || self.unfinished.contains(pending.database, &pending.record.key) {
             let outcome = self.write_in_steps(&pending)?;
-            return self.count(pending, outcome);
+            return self.count_all(vec![(pending, outcome)]);
         }
         if self.batch.0.first().is_some_and(|first| first.database != pending.database) {
             self.flush()?;
@@ -199,8 +258,9 @@ impl Loader {
     }
 
     fn write_in_steps(&mut self, Pending { number, database, record, .. }: &Pending) -> Result<Outcome, String> {
-        let replaces =
-            self.replaces || self.checkpoint.begun.contains(number) || self.unfinished.contains(*database, &record.key);
+        let replaces = self.replaces()
+            || self.checkpoint.begun.contains(number)
+            || self.unfinished.contains(*database, &record.key);
         if !replaces {
             // Check before recording the key as begun. Otherwise, a run after a crash would replace the existing key.
             self.cluster.wait_for_majority(*database)?;
@@ -217,8 +277,26 @@ impl Loader {
         let (batch, _) = std::mem::take(&mut self.batch);
         let Some(first) = batch.first() else { return Ok(()) };
         let records: Vec<&Record> = batch.iter().map(|pending| &pending.record).collect();
-        let outcomes = writer::write_batch(&mut self.cluster, first.database, &records, self.replaces)?;
-        batch.into_iter().zip(outcomes).try_for_each(|(pending, outcome)| self.count(pending, outcome))
+        let replaces = self.replaces();
+        let outcomes = writer::write_batch(&mut self.cluster, first.database, &records, replaces)?;
+        self.count_all(batch.into_iter().zip(outcomes).collect())
+    }
+
+    /// Counts the outcomes of some keys of one database, and compares those that exist.
+    fn count_all(&mut self, mut outcomes: Vec<(Pending, Outcome)>) -> Result<(), String> {
+        let found = outcomes.iter_mut().filter(|(_, outcome)| *outcome == Outcome::Exists);
+        let found: Vec<&mut Pending> = found.map(|(pending, _)| pending).collect();
+        if let Some(first) = found.first() {
+            let records: Vec<&Record> = found.iter().map(|pending| &pending.record).collect();
+            let are_present = existing::are_present(&mut self.cluster, first.database, &records)?;
+            for (pending, _) in found.into_iter().zip(are_present).filter(|(_, is_present)| !is_present) {
+                // The value is a client's, so an earlier attempt of this load has not written it.
+                pending.was_in_doubt = false;
+                self.counts.differing += 1;
+                self.report(pending.database, &pending.record.key, "kept: it has another value or deadline")?;
+            }
+        }
+        outcomes.into_iter().try_for_each(|(pending, outcome)| self.count(pending, outcome))
     }
 
     fn count(&mut self, pending: Pending, outcome: Outcome) -> Result<(), String> {
@@ -233,16 +311,20 @@ impl Loader {
                 self.aside.0.push(Pending { was_in_doubt: true, ..pending });
             }
             Outcome::Refused(line) | Outcome::Unchanged(line) | Outcome::Fatal(line) => {
-                if self.counts.failed == 0 {
-                    notice(&format!("the cluster refuses the key {}: {line}", shown(&pending.record.key)));
-                }
-                self.counts.failed += 1;
                 let state =
                     if steps::is_atomic(&pending.record) { "refused" } else { "refused, and may be incomplete" };
-                self.report(pending.database, &pending.record.key, &format!("{state}: {line}"))?;
+                self.refuse(&pending, state, &line)?;
             }
         }
         Ok(())
+    }
+
+    fn refuse(&mut self, Pending { database, record, .. }: &Pending, state: &str, why: &str) -> Result<(), String> {
+        if self.counts.failed == 0 {
+            notice(&format!("the cluster refuses the key {}: {why}", shown(&record.key)));
+        }
+        self.counts.failed += 1;
+        self.report(*database, &record.key, &format!("{state}: {why}"))
     }
 
     /// Call this after a successful `DYN.STABLE`. If any writes were in doubt, it repeats them and returns false.
@@ -256,6 +338,7 @@ impl Loader {
             self.cluster.require_stable()?;
         }
         self.checkpoint.record("failed", self.counts.failed)?;
+        self.checkpoint.record("differing", self.counts.differing)?;
         self.checkpoint.record("position", self.next.max(self.checkpoint.position)).map(|()| true)
     }
 
@@ -266,34 +349,52 @@ impl Loader {
             self.flush()?;
             self.cluster.require_stable()?;
             if self.use_stability()? {
-                return Ok(());
+                return self.require_no_flush();
             }
             patience.wait("the nodes keep failing to confirm some writes; check their logs")?;
         }
     }
 
-    /// Whether no key has been refused or left incomplete.
+    /// Fails if a flush or a swap has taken away keys of this load.
+    fn require_no_flush(&mut self) -> Result<(), String> {
+        let generations = self.cluster.generations()?;
+        let mut databases = self.databases.iter().copied().map(usize::from);
+        let Some(database) = databases.find(|at| generations[*at] != self.generations[*at]) else { return Ok(()) };
+        self.checkpoint.remove()?;
+        Err(format!("database {database} was flushed or swapped during the load, so it lacks some keys"))
+    }
+
+    /// Whether the cluster has every key, apart from those that the operator's options leave out or keep.
     pub fn is_complete(&self) -> bool {
-        self.counts.failed == 0 && self.unfinished.count() == 0
+        let differs =
+            self.if_different == IfDifferent::Fail && self.counts.differing + self.counts.differing_libraries > 0;
+        self.counts.failed == 0 && self.unfinished.count() == 0 && !differs
     }
 
     /// Ends a load that has [settled](Loader::settle).
     pub fn finish(self, started: Instant) -> Result<Summary, String> {
         self.checkpoint.remove()?;
-        let (Counts { written, existing, expired, skipped, failed, functions }, seconds) =
-            (&self.counts, seconds(started));
+        let Counts { written, existing, differing, differing_libraries, expired, skipped, failed, functions } =
+            &self.counts;
+        let (differing, seconds) = (differing + differing_libraries, seconds(started));
         let mut fields = json!({
             "written": written, "existing": existing, "expired": expired, "skipped": skipped, "failed": failed,
-            "functions": functions, "resumed": self.checkpoint.is_resumed, "seconds": seconds,
+            "differing": differing, "functions": functions, "resumed": self.checkpoint.is_resumed, "seconds": seconds,
         });
         let mut text = format!("Wrote {written} keys and {functions} function libraries in {seconds} s.");
         let others = [
-            (existing, "already existed and were kept"),
+            (existing, "already existed"),
             (expired, "had expired"),
             (skipped, "were skipped"),
             (failed, "were refused"),
         ];
         others.iter().filter(|(count, _)| **count > 0).for_each(|(count, what)| text += &format!(" {count} {what}."));
+        if differing > 0 {
+            text += &format!("\n{differing} existing keys or function libraries have other values, and were kept.");
+            if self.if_different == IfDifferent::Fail {
+                text += " Overwrite them with --replace, or accept them with --keep-existing.";
+            }
+        }
         if let count @ 1.. = self.unfinished.count() {
             fields["incomplete"] = json!(count);
             text += &format!(
@@ -302,11 +403,11 @@ impl Loader {
                 unfinished::SET
             );
         }
-        if skipped + failed > 0 {
+        if skipped + failed + differing > 0 {
             fields["report"] = json!(self.report_path().to_string_lossy());
-            text += &format!("\n{} lists the skipped and refused ones.", self.report_path().display());
+            text += &format!("\n{} lists the skipped, refused and differing ones.", self.report_path().display());
         }
-        Ok(Summary { text, fields, status: u8::from(*failed > 0 || self.unfinished.count() > 0) })
+        Ok(Summary { text, fields, status: u8::from(!self.is_complete()) })
     }
 }
 
@@ -320,7 +421,8 @@ pub fn interrupted(error: String) -> String {
 /// ```text
 /// position N    the first N keys are done, and on the disks of all their home nodes
 /// failed N      the cluster has refused N of them
-/// empty 1       the cluster had no keys when the load began
+/// differing N   N of them exist with another value
+/// empty 1       the cluster was new when the load began
 /// begun N       key N may have been written in part
 /// ```
 /// Later lines override earlier ones.
@@ -331,6 +433,7 @@ pub struct Checkpoint {
     is_resumed: bool,
     position: u64,
     failed: u64,
+    differing: u64,
     pub was_empty: bool,
     begun: BTreeSet<u64>,
 }
@@ -358,6 +461,7 @@ impl Checkpoint {
             is_resumed: text.is_some(),
             position: 0,
             failed: 0,
+            differing: 0,
             was_empty: false,
             begun: BTreeSet::new(),
         };
@@ -371,6 +475,7 @@ impl Checkpoint {
         match name {
             "position" => (self.position, self.begun) = (number, self.begun.split_off(&number)),
             "failed" => self.failed = number,
+            "differing" => self.differing = number,
             "empty" => self.was_empty = true,
             "begun" => _ = self.begun.insert(number),
             _ => {}
@@ -387,6 +492,6 @@ impl Checkpoint {
     /// Deletes the file, so that the same command starts from the beginning.
     fn remove(&self) -> Result<(), String> {
         fs::remove_file(&self.path)
-            .map_err(|error| format!("the load is complete, but {} cannot be deleted: {error}", self.path.display()))
+            .map_err(|error| format!("the load has ended, but {} cannot be deleted: {error}", self.path.display()))
     }
 }

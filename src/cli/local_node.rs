@@ -29,7 +29,7 @@ pub struct LocalNode {
 
 /// Generates a random 128-bit secret.
 pub fn random_secret() -> String {
-    format!("{:032x}", u128::from_le_bytes(random_bytes()))
+    hex::encode(random_bytes::<16>())
 }
 
 fn free_ports() -> io::Result<[String; 2]> {

@@ -1,7 +1,8 @@
-//! `migrate`: copies a live Redis into a cluster, or a cluster into Redis, and follows the changes until the cut-over.
+//! `migrate`: copies a live Redis or cluster into a cluster, or a cluster into Redis, and follows the changes until the
+//! cut-over.
 //!
 //! Replaying the source's commands would apply some twice after a failure. The source therefore only says which keys
-//! are *dirty*, and their current values are copied, which is safe to repeat. The two directions differ in their [ends].
+//! are *dirty*, and their current values are copied, which is safe to repeat. The directions differ in their [ends].
 //!
 //! # Contract
 //! - A pass starts only while the source is being followed, and starts again whenever changes may have been missed.
@@ -9,6 +10,7 @@
 //!   whose pending entries were delivered again, which Redis does not replicate. The cut-over checks such streams.
 //! - The cut-over needs a verifying pass that has found no other difference, and no second primary among the
 //!   named servers. It compares a sample of keys again, in case the target has been emptied since.
+//! - Without `--follow`, it succeeds only after a verifying pass during which no key has changed.
 
 mod changes;
 mod copier;
@@ -31,17 +33,14 @@ use bytes::Bytes;
 use changes::{Keys, contains, count};
 use clap::ArgMatches;
 use copier::Copier;
-use ends::{SHORT_WAIT, SourceEnd, TargetEnd};
-use from_dynamis::FromDynamis;
-use from_redis::FromRedis;
+use direction::Ends;
+use ends::SHORT_WAIT;
 use listener::Shared;
 use prompt::Prompt;
 use serde_json::json;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use to_dynamis::ToDynamis;
-use to_redis::ToRedis;
 
 /// A changed key above `LARGE_BYTES` is queued. After copying one, the copier spends `LARGE_PAUSE_FACTOR` times as long
 /// on other keys.
@@ -57,8 +56,11 @@ const QUIET: Duration = Duration::from_secs(1);
 /// Once this many keys are set aside, the migration waits for the node that is down.
 const ASIDE_KEYS_MAX: usize = 100_000;
 
-/// A cut-over fails after this many consecutive verifying passes have had to repair keys.
+/// A migration that should end fails after this many consecutive verifying passes have not confirmed the copy.
 const FAILED_PASSES_MAX: u32 = 3;
+
+/// How often a verifying pass without `--follow` asks the source for its writes, so that its list does not overflow.
+const WRITES_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the migration is doing in addition to copying the dirty keys.
 enum Phase {
@@ -101,17 +103,9 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let prompt = if follows { Prompt::listen().map_err(|error| error.to_string())? } else { Arc::default() };
     let shared =
         Shared { changes: Arc::default(), history: Arc::default(), selection, timeout: arguments::timeout(options) };
-    let (sources, targets) = (arguments::source_endpoints(options)?, arguments::endpoints(options, "to")?);
-    let is_way_back = direction::is_way_back(&sources, &targets)?;
-    let (from, to) = (sources[0].to_string(), targets[0].to_string());
-    let source: Box<dyn SourceEnd> = match is_way_back {
-        true => Box::new(FromDynamis::connect(sources, shared.clone())?),
-        false => Box::new(FromRedis::connect(sources, shared.clone())?),
-    };
-    let target: Box<dyn TargetEnd> = match is_way_back {
-        true => Box::new(ToRedis::connect(targets, shared.timeout, arguments::pace(options))?),
-        false => Box::new(ToDynamis(arguments::cluster(options, "to")?)),
-    };
+    let (from, to) =
+        (arguments::source_endpoints(options)?[0].to_string(), arguments::endpoints(options, "to")?[0].to_string());
+    let Ends { source, target, is_way_back } = Ends::connect(options, &shared)?;
     let mut copier = Copier {
         source,
         target,
@@ -149,8 +143,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     };
     let result = match follows {
         true => migration.follow(),
-        false if is_way_back => migration.copy_once().and_then(|()| migration.verify_once()),
-        false => migration.copy_once(),
+        false => migration.copy_once().and_then(|()| migration.verify_once()),
     };
     result.map_err(|error| {
         format!("{error}\nThe source is unchanged, and the target is incomplete. To continue, run the command again with --mirror.")
@@ -182,31 +175,55 @@ impl Migration<'_> {
             self.status.show(|| format!("copying: {} keys checked", self.listed));
         }
         self.copier.require_none_refused()?;
+        if self.copier.aside.is_empty() { Ok(()) } else { self.settle_all() }
+    }
+
+    /// Compares all keys, and fails if one has changed since it was copied.
+    fn verify_once(&mut self) -> Result<(), String> {
+        // The pass sees the writes before this call, so only the later ones matter.
+        self.copier.source.may_have_unreported_writes()?;
+        for _ in 0..FAILED_PASSES_MAX {
+            if self.try_to_verify()? {
+                return self.copier.require_none_refused();
+            }
+        }
+        Err("the source may have changed during the copy; stop all writers, or use --follow".to_owned())
+    }
+
+    /// Fails at the first difference. Returns false if a key may have changed after the pass had compared it.
+    fn try_to_verify(&mut self) -> Result<bool, String> {
+        let require_equal = |differing: Option<Bytes>| match differing.as_deref().map(shown) {
+            Some(key) => Err(format!("the key {key} changed during the copy; stop all writers, or use --follow")),
+            None => Ok(()),
+        };
+        let (mut pass, mut may_have_changed, mut checked_at) = (self.new_pass()?, false, Instant::now());
+        while let Some((_, mut differing)) = self.copy_page(&mut pass)? {
+            require_equal(differing.pop())?;
+            if checked_at.elapsed() >= WRITES_CHECK_INTERVAL {
+                may_have_changed |= self.copier.source.may_have_unreported_writes()?;
+                checked_at = Instant::now();
+            }
+            self.status.show(|| format!("verifying: {} keys checked", self.listed));
+        }
         self.copier.copy_functions(true)?;
+        self.settle_all()?;
+        if self.copier.target.may_have_lost_writes()? {
+            return Err("the target has restarted, failed over or moved slots during the copy".to_owned());
+        }
+        self.copier.source.require_no_split()?;
+        may_have_changed |= self.copier.source.may_have_unreported_writes()?;
+        let (reported, _) = self.shared.changes.lock().take();
+        require_equal(self.copier.copy_all(reported, true)?)?;
+        Ok(!may_have_changed && self.copier.aside.is_empty())
+    }
+
+    /// Waits until the target is stable and no key is set aside.
+    fn settle_all(&mut self) -> Result<(), String> {
         let mut patience = RetryBudget::new(self.shared.timeout);
         while !self.settle()? {
             patience.wait("the nodes keep failing to confirm some writes; check their logs")?;
         }
-        self.copier.source.require_no_split()
-    }
-
-    /// Compares all keys, and fails at the first difference.
-    fn verify_once(&mut self) -> Result<(), String> {
-        let mut pass = self.new_pass()?;
-        while let Some((_, differing)) = self.copy_page(&mut pass)? {
-            if let Some(key) = differing.first() {
-                return Err(format!(
-                    "the key {} changed during the copy; stop all writers, or use --follow",
-                    shown(key)
-                ));
-            }
-            self.status.show(|| format!("verifying: {} keys checked", self.listed));
-        }
-        self.copier.target.require_stable()?;
-        if self.copier.target.may_have_lost_writes()? {
-            return Err("the target has restarted, failed over or moved slots during the copy".to_owned());
-        }
-        self.copier.require_none_refused()
+        Ok(())
     }
 
     fn follow(&mut self) -> Result<(), String> {
@@ -355,7 +372,7 @@ impl Migration<'_> {
 
     fn copy_aside(&mut self) -> Result<(), String> {
         let aside = std::mem::take(&mut self.copier.aside);
-        self.copier.copy_all(aside, false)
+        self.copier.copy_all(aside, false).map(drop)
     }
 
     fn new_pass(&mut self) -> Result<Pass, String> {

@@ -53,6 +53,11 @@ impl Selection {
         self.databases.is_empty() || self.databases.values().any(|to| u64::from(*to) == database)
     }
 
+    /// Whether a selected database has the index of a target, so that both sides must not be the same server.
+    pub fn reads_a_target(&self) -> bool {
+        self.databases.is_empty() || self.named_databases().any(|database| self.has_target(database))
+    }
+
     /// Warns if the options have selected no key of `source`, which usually means that they have a typo.
     pub fn warn_if_none(&self, selected: u64, source: &str) {
         if selected > 0 || self.is_everything() {

@@ -83,6 +83,9 @@ pub trait Side {
     fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String>;
 
     fn libraries(&mut self) -> Result<Libraries, String>;
+
+    /// The server's time, in Unix milliseconds.
+    fn now_ms(&self) -> u64;
 }
 
 /// Splits items into runs whose sizes add up to at most `bytes_max`. A larger item is a run of its own.
@@ -220,5 +223,9 @@ impl Side for Cluster {
 
     fn libraries(&mut self) -> Result<Libraries, String> {
         Ok(self.functions()?.into_iter().map(|code| (library_name(&code), BTreeSet::from([code]))).collect())
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
     }
 }

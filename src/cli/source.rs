@@ -3,12 +3,14 @@
 //! # Contract
 //! - Only [`writing`] changes anything there.
 //! - A failed read is retried or is an error. It never counts as an absent key.
+//! - A Redis Cluster is read only while all its hash slots have an owner.
 //! - With a [`History`], it reads only from primaries that continue that history, and checks this on every connection.
 
 pub mod history;
 pub mod identity;
 pub mod writing;
 
+use super::clock::Clock;
 use super::cluster::RetryBudget;
 use super::connection::{Connection, Endpoint, encode, is_permanent};
 use super::progress::shown;
@@ -18,9 +20,8 @@ use crate::command::rdb::libraries;
 use crate::command::rdb::module::format::Problem;
 use crate::command::rdb::module::json::members;
 use crate::domain::collection::{Collection, Held, Kind};
-use crate::domain::key::{DATABASES, slot};
+use crate::domain::key::{DATABASES, SLOTS, slot};
 use crate::resp::reply::Reply;
-use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use history::History;
 use parking_lot::Mutex;
@@ -89,6 +90,7 @@ struct Server {
     database: u64,
     is_cluster: bool,
     has_expiry_time: bool,
+    clock: Clock,
     /// Whether the connection has been prepared for writes.
     is_writer: bool,
 }
@@ -109,6 +111,8 @@ pub struct Source {
     epoch: u64,
     /// How often the topology has changed.
     reshardings: u64,
+    /// The clock of the server that was connected last.
+    clock: Clock,
 }
 
 impl Source {
@@ -120,8 +124,19 @@ impl Source {
     ) -> Result<Source, String> {
         let (servers, topology, run_ids, writers) = Default::default();
         let reported = (seeds[0].address.clone(), None);
-        let mut source =
-            Source { seeds, timeout, history, servers, topology, reported, run_ids, writers, epoch: 0, reshardings: 0 };
+        let mut source = Source {
+            seeds,
+            timeout,
+            history,
+            servers,
+            topology,
+            reported,
+            run_ids,
+            writers,
+            epoch: 0,
+            reshardings: 0,
+            clock: Clock::local(),
+        };
         source.discover().map_err(|error| match error.to_string() {
             error if error.contains("NOAUTH") => format!("cannot use {error} See --help for the password options."),
             error => format!("cannot use {error}"),
@@ -152,11 +167,13 @@ impl Source {
             self.writers.remove(address);
         }
         let major: u32 = field("redis_version").split('.').next().and_then(|major| major.parse().ok()).unwrap_or(0);
+        self.clock = Clock::of(&info);
         Ok(Server {
             connection,
             database: 0,
             is_cluster: field("cluster_enabled") == "1",
             has_expiry_time: major >= 7,
+            clock: self.clock,
             is_writer: false,
         })
     }
@@ -186,10 +203,12 @@ impl Source {
     fn ask_for_topology(&mut self, address: &str) -> io::Result<Topology> {
         let of_cluster = |connection: &mut Connection| {
             let topology = Topology::of_cluster(&accepted(connection.call(&["CLUSTER", "NODES"])?)?.to_text(), address);
-            if topology.primaries.is_empty() {
-                Err(io::Error::other("its cluster has no primary"))
-            } else {
-                Ok(topology)
+            match topology.unowned_slots() {
+                0 => Ok(topology),
+                count => Err(io::Error::other(format!(
+                    "it knows no owner for {count} of the {SLOTS} hash slots, so it shows only a part of the cluster's \
+                     data; repair the cluster, for example with CLUSTER MEET or redis-cli --cluster fix"
+                ))),
             }
         };
         let needs_primary = self.history.is_some();
@@ -345,7 +364,9 @@ impl Server {
                 // Hosted services often forbid `MEMORY USAGE`, and the size is only a hint.
                 ("MEMORY", Reply::Error(_)) => Ok(Reply::Null),
                 ("JSON.GET", Reply::Error(line)) if is_other_type(&line) => Ok(Reply::Null),
-                ("PTTL", Reply::Integer(left @ 0..)) => Ok(Reply::Array(vec![Reply::Integer(wall_ms() as i64 + left)])),
+                ("PTTL", Reply::Integer(left @ 0..)) => {
+                    Ok(Reply::Array(vec![Reply::Integer(self.clock.now_ms() as i64 + left)]))
+                }
                 (_, reply) => accepted(reply),
             }
         };
@@ -407,6 +428,10 @@ impl Side for Source {
             }
         }
         Ok(all)
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
     }
 }
 
@@ -505,6 +530,11 @@ impl Topology {
         topology.primaries.sort();
         topology.ranges.sort_by_key(|(range, _)| *range.start());
         topology
+    }
+
+    /// The number of a cluster's hash slots that no known primary serves.
+    fn unowned_slots(&self) -> usize {
+        usize::from(SLOTS).saturating_sub(self.ranges.iter().map(|(range, _)| range.len()).sum())
     }
 
     /// The primary to ask first for a key in this slot.

@@ -46,6 +46,8 @@ READERS = {
     "hash": (["HGETALL"], [], pairs),
     "zset": (["ZRANGE"], [0, -1, "WITHSCORES"], lambda reply: [(member, float(score)) for member, score in pairs(reply).items()]),
     "stream": (["XINFO", "STREAM"], ["FULL", "COUNT", 0], stream),
+    "ReJSON-RL": (["JSON.GET"], [], bytes),
+    "MBbloom--": (["DUMP"], [], bytes),
     "array": (["EXISTS"], [], bool),
 }
 

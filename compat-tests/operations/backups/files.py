@@ -149,14 +149,15 @@ def skipped_keys(stage: Stage) -> None:
 
 
 def several_files(stage: Stage) -> None:
-    """The first file that has a key wins, or the last one with --replace."""
+    """Files that disagree about a key need an option: the first one wins with --keep-existing, and the last with --replace."""
     cluster, paths, loaded = Cluster(stage, 3), [], []
     for name in ("first", "second"):
         _, redis = real_servers.start(stage, REDIS_7)
         redis.pipeline([("RPUSH", "shared", name, name), ("SET", name, "own"), ("SAVE",)])
         paths.append(Path(redis("CONFIG", "GET", "dir")[1].decode()) / "dump.rdb")
         loaded.append(contents.read(redis))
-    expect(import_files(cluster, paths).summary(), written=3, existing=1)
+    expect(import_files(cluster, paths).summary(1), written=3, existing=1, differing=1)
+    expect(import_files(cluster, paths, "--keep-existing").summary(), written=0, existing=4, differing=1)
     contents.assert_same(contents.read(cluster.connect()), loaded[1] | loaded[0], "the import of two files")
     expect(import_files(cluster, paths, "--replace", "--match", "sh*").summary(), written=2)
     mistaken = import_files(cluster, paths, "--match", "hs*")

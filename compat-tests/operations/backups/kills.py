@@ -61,7 +61,14 @@ def change(connection: Connection) -> None:
 
 
 def clear(cluster: Cluster) -> None:
-    cluster.connect().pipeline([("FLUSHALL",), ("FUNCTION", "FLUSH"), ("ACL", "DELUSER", "reader")])
+    cluster.connect().pipeline([("FLUSHALL",), ("FUNCTION", "FLUSH")])
+
+
+def replace(cluster: Cluster) -> None:
+    """Only a new cluster gets the users of a backup unasked."""
+    cluster.destroy()
+    cluster.start(*range(len(cluster.nodes)))
+    cluster.wait_until_healthy()
 
 
 def new_cluster(stage: Stage) -> Cluster:
@@ -127,7 +134,7 @@ def check_load(target: Cluster, command: list, expected: contents.Contents, user
     stage = target.stage
 
     def start(relay: Relay) -> subprocess.Popen:
-        clear(target)
+        replace(target)
         return Subcommand(stage, *command, "--to", relay.url).process
 
     for number, what in enumerate(kills(stage, target.nodes[0].port, start)):

@@ -97,8 +97,9 @@ def rerun_without_checkpoint(stage: Stage) -> None:
     expect(restore(target).summary(), resumed=False, written=1, settings=True)
     contents.assert_same(contents.read(connection), contents.read(source.connect()), "the restored cluster")
     assert b"app" in connection("ACL", "USERS")
-    connection("LPOP", "list")
-    expect(restore(target).summary(), written=0, existing=1, settings=False)
+    expect(restore(target).summary(), written=0, existing=1, differing=0, settings=False)
+    connection("LSET", "list", -1, "changed")
+    expect(restore(target).summary(1), written=0, existing=1, differing=1)
 
 
 SCENARIOS = [large_collections, large_collections_of_redis, key_beyond_request_limit, rerun_without_checkpoint]

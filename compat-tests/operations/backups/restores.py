@@ -1,8 +1,18 @@
 """Restores into clusters of other sizes, and into a cluster that has data."""
 
+import re
+
 from operations.backups import contents, data
 from operations.backups.contents import FUNCTIONS, Entry
-from operations.backups.subcommands import backup, expect, restore
+from operations.backups.subcommands import (
+    Subcommand,
+    backup,
+    expect,
+    export,
+    import_files,
+    manage,
+    restore,
+)
 from operations.cluster import Cluster
 from operations.lab import wait_until
 from operations.stage import Stage
@@ -107,7 +117,11 @@ def live_cluster(stage: Stage) -> None:
     check(["--match", "large:[l]*"], only(b"large:list"), written=1, existing=0, functions=0)
     moved = {(7, key): entry for (database, key), entry in saved.items() if database == 3}
     check(["--db", "3:7", "--db", 15], moved, written=len(moved), existing=1, functions=0)
-    check([], only(b"set", b"large:set"), written=2, existing=keys - 2, settings=False)
+    summary = restore(cluster).summary(1)
+    expect(summary, written=2, existing=keys - 2, differing=7)
+    listed = re.findall('key "(.*)"', (stage.folder / summary["report"]).read_text())
+    assert sorted(listed) == ["#!lua name=greetings", "expiring", "large:hash", "list", "siblings:string", "stream", "zset"], listed
+    check(["--keep-existing"], only(b"set", b"large:set"), written=0, existing=keys, differing=7, settings=False)
     check(["--db", 0, "--match", "l*t", "--replace"], only(b"list", b"large:list", b"large:set", b"large:zset"), written=4)
     assert expected[FUNCTIONS, b"greetings"] != saved[FUNCTIONS, b"greetings"]
     check(["--replace"], saved, written=keys, existing=0, functions=1, settings=False)
@@ -132,4 +146,75 @@ def lost_keys(stage: Stage) -> None:
     assert restored[0, b"plain"] == Entry("string", b"value") and (0, b"brief") not in restored
 
 
-SCENARIOS = [other_sizes, same_cluster, database_options, live_cluster, lost_keys]
+def flushed_cluster(stage: Stage) -> None:
+    """Undoing a flush neither chooses a backup that was taken after it, nor undoes later settings."""
+    original, replacement = Cluster(stage, 1), Cluster(stage, 1)
+    connection = original.connect()
+    data.write_strings(connection, 20)
+    data.write_settings(connection)
+    original.connect(database=2)("SET", "elsewhere", 1)
+    good = backup(original).summary()["id"]
+    expect(restore(replacement).summary(), settings=True)
+    connection.pipeline([("FLUSHDB",), ("SET", "later", 1)])
+    for options in ([], ["--full"]):
+        backup(original, *options).summary()
+        assert good in restore(original).error()
+    assert [each["emptied_databases"] for each in manage(stage, "list").summary()["backups"]] == [[], [0], []]
+    expect(restore(original, "--db", 2).summary(), existing=1)
+    for cluster in (original, replacement):
+        connection = cluster.connect()
+        connection.pipeline([("ACL", "DELUSER", "reader"), ("DYN.DATABASE", 5, "CONFLICT", "siblings"), ("FLUSHALL",)])
+        settings = data.read_settings(connection)
+        expect(restore(cluster, "--id", good).summary(), written=21, settings=False)
+        contents.assert_same(data.read_settings(connection), settings, "the settings of a flushed cluster")
+
+
+def chosen_policies(stage: Stage) -> None:
+    """A new cluster keeps the options that its operator has set, even if siblings cannot be restored under them."""
+    source, target = Cluster(stage, 1), Cluster(stage, 1)
+    source.connect().pipeline([("DYN.DATABASE", 0, "R", 1, "W", 3), ("DYN.SET", "cart", "milk"), ("DYN.SET", "cart", "bread")])
+    backup(source).summary()
+    connection = target.connect()
+    connection.pipeline([("DYN.DATABASE", 0, "DW", 1, "CONFLICT", "newest"), ("DYN.DATABASE", 1, "W", 1)])
+    run = restore(target)
+    expect(run.summary(1), failed=1, settings=True)
+    assert "database 0 keeps dw 1 conflict newest" in run.messages() and "--skip siblings" in run.messages(), run.messages()
+    first, second = (contents.pairs(connection("DYN.DATABASE", database)) for database in (0, 1))
+    assert [first[name] for name in (b"r", b"w", b"dw", b"conflict")] == [1, 3, 1, b"newest"] and second[b"w"] == 1
+    expect(restore(target, "--skip", "siblings").summary(), written=1, skipped=1)
+    assert connection("GET", "cart") == b"bread"
+
+
+def flush_during_restore(stage: Stage) -> None:
+    cluster = Cluster(stage, 1)
+    connection = cluster.connect()
+    data.write_strings(connection, 2000)
+    backup(cluster).summary()
+    connection("FLUSHALL")
+    running = restore(cluster, "--rate", 500 * data.VALUE_BYTES)
+    running.run_until("some keys are restored", lambda: connection("DBSIZE"))
+    connection("FLUSHALL")
+    assert "was flushed" in running.error()
+    restore(cluster).summary()
+    assert connection("DBSIZE") == 2000
+
+
+def wrong_clock(stage: Stage) -> None:
+    """The nodes' clocks are a day behind that of the subcommands, for which every deadline has therefore passed."""
+    source, target = Cluster(stage, 1), Cluster(stage, 1)
+    for cluster in (source, target):
+        cluster.destroy()
+        cluster.nodes[0].start(stage.binary, prefix=["env", "DYNAMIS_REPLAY_CLOCK_BEHIND_MS=86400000"])
+        cluster.wait_until_healthy()
+    source.connect().pipeline([("SET", "session", 1, "EX", 3600), ("HSETEX", "hash", "EX", 3600, "FIELDS", 1, "token", 1)])
+    expected, file = contents.read(source.connect()), export(source, is_for_redis_7=False)
+    backup(source).summary()
+    migration = ["migrate", *source.urls("--from"), *target.urls("--to")]
+    for load in (lambda: restore(target), lambda: import_files(target, [file]), lambda: Subcommand(stage, *migration)):
+        target.connect()("FLUSHALL")
+        expect(load().summary(), written=2)
+        contents.assert_same(contents.read(target.connect()), expected, "the keys with deadlines")
+
+
+SCENARIOS = [other_sizes, same_cluster, database_options, live_cluster, lost_keys, flushed_cluster, chosen_policies]
+SCENARIOS += [flush_during_restore, wrong_clock]

@@ -106,6 +106,25 @@ def named_files(stage: Stage) -> None:
         assert_imports_once(lambda flags=flags: Server(stage, *flags), folder, expected)
 
 
+def without_flags(stage: Stage) -> None:
+    """Redis loads dump.rdb without any flag. A file that the flags do not select must not lead to an empty node either."""
+    folder, expected = leave_files(stage)
+    for flags in (["--appendonly", "yes"], ["--dbfilename", "other.rdb"]):
+        assert "dump.rdb" in Server(stage, "--dir", folder, *flags).refusal()
+    assert_imports_once(lambda: Server(stage, "--dir", folder), folder, expected)
+
+    used = new_folder(stage)
+    server = Server(stage, "--dir", used)
+    server.connect()
+    server.stop()
+    shutil.copyfile(folder / "dump.rdb", used / "dump.rdb")
+    assert "dump.rdb" in Server(stage, "--dir", used).refusal()
+
+    # The dump is older than the append-only file.
+    folder, _ = leave_files(stage, "--appendonly", "yes")
+    assert "appendonlydir" in Server(stage, "--dir", folder).refusal()
+
+
 def crash_and_restart(stage: Stage, mode: str) -> None:
     folder, expected = leave_files(stage, "--appendonly", mode, strings=20_000)
     before, size = fingerprints(folder.rglob("*")), disk_use(folder)
@@ -152,4 +171,4 @@ def refused_starts(stage: Stage) -> None:
     assert "dump.rdb" in error and re.search(r"\b20\b", error), error
 
 
-SCENARIOS = [stock_file, stock_file_with_aof, newer_stock_files, named_files, killed_import, refused_starts]
+SCENARIOS = [stock_file, stock_file_with_aof, newer_stock_files, named_files, without_flags, killed_import, refused_starts]

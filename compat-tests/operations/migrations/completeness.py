@@ -4,8 +4,10 @@ import signal
 import subprocess
 
 from operations.backups.data import LIBRARY
+from operations.backups.real_servers import REDIS_7
 from operations.backups.subcommands import Subcommand, expect
 from operations.cluster import Cluster
+from operations.lab import wait_until
 from operations.migrations.faults import wait_until_replicating
 from operations.migrations.migration import READY, Migration, compare, new_target
 from operations.migrations.sources import Server, Shards
@@ -106,6 +108,24 @@ def several_nodes(stage: Stage) -> None:
     assert "neither" in Migration(source, target, "--mirror", "--from", Shards(stage).url()).error()
 
 
+def late_write(stage: Stage) -> None:
+    """Without --follow, a writer fails the migration even if no comparison ever sees a difference."""
+    source, target = Server(stage), new_target(stage)
+    source("SET", "state", "same")
+    migration = Migration(source, target)
+    wait_until("the migration has ended", lambda: source("SET", "state", "same") and migration.process.poll() is not None, 180)
+    assert "stop all writers" in migration.error()
+    expect(Migration(source, target, "--mirror").summary(), written=0)
+
+
+def partial_cluster(stage: Stage) -> None:
+    """The named node does not know the other shard, as after a wrong CLUSTER FORGET."""
+    shard, target = Server(stage, REDIS_7, "--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"), new_target(stage)
+    shard("CLUSTER", "ADDSLOTSRANGE", 0, 8191)
+    for run in (Migration(shard, target), Migration(shard, target, "--follow"), compare(stage, shard.url(), target.url())):
+        assert "no owner for 8192 of the 16384 hash slots" in run.error()
+
+
 def compared_libraries(stage: Stage) -> None:
     source, target = Server(stage), new_target(stage)
     sides = [(source.connection, {"equal": 1, "value": 1, "missing": 1}), (target.connect(), {"equal": 1, "value": 2, "extra": 1})]
@@ -118,4 +138,5 @@ def compared_libraries(stage: Stage) -> None:
         expect(compare(stage, source.url(), target.url(), *options).summary(), functions=[])
 
 
-SCENARIOS = [early_input, retrying_consumer, several_sources, promoted_replica, several_nodes, compared_libraries]
+SCENARIOS = [early_input, retrying_consumer, several_sources, promoted_replica, several_nodes, late_write, partial_cluster]
+SCENARIOS += [compared_libraries]

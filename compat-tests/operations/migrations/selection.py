@@ -11,7 +11,7 @@ from operations.migrations.migration import (
     wait_until_expired,
 )
 from operations.migrations.sources import Server
-from operations.migrations.writers import Writer, fill
+from operations.migrations.writers import GROUPS, Writer, fill
 from operations.stage import Stage
 
 
@@ -25,8 +25,11 @@ def selected_keys(stage: Stage) -> None:
     target.connect(database=5)("SET", "unselected name", 1)
     unselected = contents.read(target.connect())
     selection = ("--db", "0:5", "--match", "{1*")
-    writer = Writer(source)
+    Writer(source).stop()
+    unselected_writer = Writer(source, groups=GROUPS[2:10])
     assert Migration(source, target, *selection).summary()["written"] > 0
+    unselected_writer.stop()
+    writer = Writer(source)
     target.connect(database=5)("SET", "{1}:extra", 1)
     migration = Migration(source, target, "--follow", "--mirror", *selection)
     migration.wait_until_ready()

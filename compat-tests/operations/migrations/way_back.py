@@ -24,7 +24,7 @@ from operations.migrations.writers import Writer, fill
 from operations.stage import Skipped, Stage
 
 
-def migrate(source: Cluster, target: Server | Shards, *options) -> Subcommand:
+def migrate(source: Cluster, target: Server | Shards | Cluster, *options) -> Subcommand:
     return Subcommand(source.stage, "migrate", *source.urls("--from"), "--to", target.url(), *options)
 
 
@@ -62,7 +62,7 @@ def back_with_faults(stage: Stage) -> None:
     cluster, target = Cluster(stage, 3), Server(stage)
     source, writer = cluster.connect(2), start_writer(cluster)
     data.write_every_type(source)
-    first = migrate(cluster, target, "--follow")
+    first = migrate(cluster, target, "--follow", "--skip", "siblings")
     first.run_until("a key is copied", lambda: target("EXISTS", "list"))
     first.kill()
     source("DEL", "list")
@@ -72,7 +72,7 @@ def back_with_faults(stage: Stage) -> None:
     target("ACL", "SETUSER", "writer", "on", f">{PASSWORD}", *documentation.rules("writer"))
     urls = [*(word.replace("//", "//reader@") for word in cluster.urls("--from")), "--to", target.url("writer")]
     passwords = dict.fromkeys(["DYNAMIS_PASSWORD", "DYNAMIS_SOURCE_PASSWORD"], PASSWORD)
-    migration = Subcommand(stage, "migrate", *urls, "--follow", "--mirror", environment=passwords)
+    migration = Subcommand(stage, "migrate", *urls, "--follow", "--mirror", "--skip", "siblings", environment=passwords)
     wait_until_ready(migration)
     assert target("CLIENT", "KILL", "USER", "writer")
     cluster.kill(0)
@@ -112,6 +112,19 @@ def unfit_target(stage: Stage) -> None:
     assert "has evicted keys" in migration.error()
 
 
+def siblings(stage: Stage) -> None:
+    """Neither Redis nor a database with CONFLICT newest can hold siblings, so only --skip may leave them behind."""
+    cluster, redis, newest = Cluster(stage, 1), Server(stage), Cluster(stage, 1, ("--conflict", "newest"))
+    cluster.connect().pipeline([("SET", "plain", 1), ("DYN.SET", "cart", "milk"), ("DYN.SET", "cart", "bread")])
+    for target, options in ((redis, []), (redis, ["--follow", "--mirror"]), (newest, [])):
+        error = migrate(cluster, target, *options).error()
+        assert re.findall('siblings of the key "(.*?)"', error) == ["cart"] and "--skip siblings" in error, error
+    migration = migrate(cluster, redis, "--mirror", "--skip", "siblings")
+    expect(migration.summary(), keys_with_siblings=1)
+    assert redis("GET", "cart") == b"bread" and '"cart"' in migration.messages()
+    assert "the same cluster" in migrate(cluster, cluster, "--mirror").error()
+
+
 def expiring_fields(number: int) -> list[tuple]:
     return [("HSETEX", "fields", "EX", 86_400, "FIELDS", 1, number % 20, number), ("SADD", "numbers", number % 100)]
 
@@ -121,8 +134,8 @@ def back_to_valkey(stage: Stage) -> None:
     cluster, target = Cluster(stage, 3), Server(stage, real_servers.VALKEY)
     source, writer = cluster.connect(), start_writer(cluster, expiring_fields)
     data.write_every_type(source)
-    assert "changed during the copy" in migrate(cluster, target).error()
-    migration = migrate(cluster, target, "--follow", "--mirror")
+    assert "changed during the copy" in migrate(cluster, target, "--skip", "siblings").error()
+    migration = migrate(cluster, target, "--follow", "--mirror", "--skip", "siblings")
     wait_until_ready(migration)
     migration.process.send_signal(signal.SIGUSR1)
     writer.advance(200)
@@ -202,4 +215,4 @@ def there_and_back(stage: Stage) -> str:
     return f"{application.journals().count('added')} jobs and {new('DBSIZE')} keys; there: {there}; back: {back}"
 
 
-SCENARIOS = [there_and_back, back_with_faults, unfit_target, back_to_valkey, back_to_shards]
+SCENARIOS = [there_and_back, back_with_faults, unfit_target, siblings, back_to_valkey, back_to_shards]

@@ -50,7 +50,8 @@ def requests(group: str, number: int) -> list[tuple]:
 class Writer:
     """Writes until it is stopped. Set `port` to send it to another server."""
 
-    def __init__(self, source: Server | Shards, more=lambda _number: []):
+    def __init__(self, source: Server | Shards, more=lambda _number: [], groups: list[str] = GROUPS):
+        self.groups = groups
         self.port, self.more, self.rounds, self.stopping = source.port, more, 0, Event()
         self.pause = 0.04 if source.stage.is_short else 0.01
         self.running = ThreadPoolExecutor(1).submit(self.write)
@@ -60,7 +61,7 @@ class Writer:
     def write(self) -> None:
         router = Router(self.port)
         while not self.stopping.wait(self.pause):
-            group = GROUPS[self.rounds % len(GROUPS)]
+            group = self.groups[self.rounds % len(self.groups)]
             for request in requests(group, self.rounds) + self.more(self.rounds):
                 try:
                     reply = router(*request)

@@ -248,6 +248,7 @@ fn unread_parts(earlier: &Manifest, id: &str) -> Vec<Part> {
 fn complete(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manifest) -> Result<(), String> {
     repository.save(UNFINISHED, manifest)?;
     capture(repository, cluster, manifest)?;
+    manifest.generations = manifest.parts.iter().filter_map(|part| part.generation.clone()).collect();
     manifest.parts.retain(|part| !part.segments.is_empty());
     manifest.finished_ms = wall_ms();
     repository.save(COPIES, manifest)?;

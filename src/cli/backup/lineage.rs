@@ -1,8 +1,8 @@
 //! Decides which clusters a repository belongs to, so that the empty replacement of a lost cluster cannot displace the
 //! real backups.
 //!
-//! Release 0.3 accepted the backups of any cluster. Such a backup is a *stray* if it comes from a new cluster and
-//! has less than half the keys of the backup before it, because that cluster was evidently not restored.
+//! A repository may hold backups whose cluster was never checked. Such a backup is a *stray* if it comes from a new
+//! cluster and has less than half the keys of the backup before it, because that cluster was evidently not restored.
 
 use super::manifest::Manifest;
 use super::names::BACKUPS;

@@ -1,6 +1,7 @@
 //! `backup list`. The size of a backup is that of the files which it has added.
 
-use super::manifest::{Segment, format_time};
+use super::flushes::emptied_databases;
+use super::manifest::{Manifest, Segment, format_time};
 use super::names::{BACKUPS, DAMAGED};
 use super::repository::Repository;
 use crate::cli::progress::{Summary, notice};
@@ -14,7 +15,7 @@ fn line([id, started, keys, size, kind]: [&str; 5]) -> String {
 
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let repository = Repository::open(options)?;
-    let (ids, marks, mut previous_cluster) = (repository.ids(BACKUPS)?, repository.list(DAMAGED)?, None);
+    let (ids, marks, mut previous) = (repository.ids(BACKUPS)?, repository.list(DAMAGED)?, None::<Manifest>);
     let (mut lines, mut backups, mut status) = (vec![line(["ID", "Started", "Keys", "Size", "Kind"])], Vec::new(), 0);
     for id in ids {
         let Ok(manifest) = repository.backup(&id).map_err(String::from).inspect_err(|error| notice(error)) else {
@@ -27,15 +28,18 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         let mut remarks = vec![kind.to_owned()];
         remarks.extend(manifest.degraded.as_ref().map(|why| format!("degraded ({why})")));
         remarks.extend(is_damaged.then(|| "damaged".to_owned()));
-        if previous_cluster.replace(manifest.cluster_id.clone()).is_some_and(|other| other != manifest.cluster_id) {
+        let emptied = previous.as_ref().map(|previous| emptied_databases(previous, &manifest)).unwrap_or_default();
+        remarks.extend(emptied.iter().map(|database| format!("database {database} was emptied")));
+        if previous.as_ref().is_some_and(|previous| previous.cluster_id != manifest.cluster_id) {
             remarks.push(format!("now of the cluster {}", manifest.cluster_id));
         }
         lines.push(line([&id, &started, &keys.to_string(), &HumanBytes(bytes).to_string(), &remarks.join(", ")]));
         backups.push(json!({
             "id": id, "kind": kind, "started": started, "keys": keys, "bytes": bytes, "cluster_id": manifest.cluster_id,
             "degraded": manifest.degraded.is_some(), "degraded_reason": manifest.degraded, "damaged": is_damaged,
-            "point_in_time": manifest.point_in_time,
+            "point_in_time": manifest.point_in_time, "emptied_databases": emptied,
         }));
+        previous = Some(manifest);
     }
     let text = if backups.is_empty() { "There is no complete backup.".to_owned() } else { lines.join("\n") };
     Ok(Summary { text, fields: json!({"backups": backups}), status })

@@ -17,7 +17,8 @@ pub const FORMAT: u32 = 1;
 /// The number of slot ranges in a database.
 pub const RANGES: u8 = 16;
 
-/// The format of a manifest with [chunks](Segment::chunks). Earlier releases refuse it, instead of pruning those files.
+/// The format of a manifest with [chunks](Segment::chunks). A reader that does not know them refuses it, instead of
+/// pruning those files.
 const FORMAT_WITH_CHUNKS: u32 = 2;
 
 /// A backup.
@@ -34,7 +35,7 @@ pub struct Manifest {
     pub interrupted: BTreeSet<String>,
     pub cluster_name: String,
     pub cluster_id: String,
-    /// Whether the repository had admitted the cluster. Release 0.3 did not check that.
+    /// Whether the repository had admitted the cluster. It is absent from backups that were taken without that check.
     #[serde(default)]
     pub is_cluster_checked: bool,
     /// The start time, in Unix milliseconds.
@@ -45,6 +46,9 @@ pub struct Manifest {
     /// Whether all keys of the backup are from one snapshot of the cluster.
     #[serde(default)]
     pub point_in_time: bool,
+    /// The generations of all databases, including the empty ones, which have no parts.
+    #[serde(default)]
+    pub generations: BTreeSet<String>,
     pub settings: Settings,
     pub parts: Vec<Part>,
 }
@@ -113,7 +117,7 @@ pub struct Needed<'a> {
 
 /// The SHA-256 hash of some bytes, in hexadecimal.
 pub fn hash(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(bytes))
 }
 
 /// A time in UTC, in one of chrono's formats.
@@ -208,6 +212,16 @@ impl Manifest {
 
     pub fn keys(&self) -> u64 {
         self.parts.iter().map(|part| part.keys).sum()
+    }
+
+    pub fn keys_in(&self, database: u8) -> u64 {
+        self.parts.iter().filter(|part| part.database == database).map(|part| part.keys).sum()
+    }
+
+    /// Whether one of the databases had this generation when it was read.
+    pub fn has_generation(&self, generation: &String) -> bool {
+        self.generations.contains(generation)
+            || self.parts.iter().any(|part| part.generation.as_ref() == Some(generation))
     }
 
     pub fn kind(&self) -> &'static str {

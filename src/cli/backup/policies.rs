@@ -2,12 +2,14 @@
 //!
 //! # Contract
 //! - A local or regional database is restored by its kind, because its N depends on the cluster's regions.
-//! - A database that already has a kind keeps it, unless the operator asks for the backup's settings.
+//! - A database keeps every option that differs from the default, because an operator has set it, unless the operator
+//!   asks for the backup's settings.
 //! - The restore prints a notice whenever a kind, of the backup or of the cluster, is given up or cannot keep its promise.
 
 use crate::cli::cluster::Cluster;
 use crate::cli::progress::notice;
 use crate::cli::selection::Selection;
+use crate::domain::policy::Policy;
 use crate::domain::ring_config::regions::DatabaseKind;
 use crate::resp::reply::Reply;
 
@@ -34,6 +36,35 @@ fn options<'a>(policy: &'a str, names: &[&'a str]) -> Vec<&'a str> {
     names.iter().filter_map(|name| Some([*name, value(policy, name)?])).flatten().collect()
 }
 
+/// The options that a kind chooses, and that are therefore valid only together.
+const QUORUM_OPTIONS: [&str; 6] = ["n", "r", "w", "sloppy", "best-effort", "kind"];
+
+/// The options that a database can keep one by one.
+const OTHER_OPTIONS: [&str; 4] = ["dw", "conflict", "first-homes", "reads"];
+
+/// Returns the saved policy with the options that an operator has set in the current one.
+fn keeping_chosen_options(saved: &str, current: &str) -> String {
+    let Policy { n, r, w, dw, .. } = Policy::default();
+    let default = format!("n {n} r {r} w {w} dw {dw} sloppy yes conflict siblings best-effort auto kind other");
+    let is_chosen = |name: &str| value(current, name).is_some_and(|own| Some(own) != value(&default, name));
+    let number = |policy: &str, name: &str| value(policy, name).and_then(|text| text.parse::<u8>().ok());
+    // DW must not exceed W.
+    let keeps_quorums =
+        QUORUM_OPTIONS.into_iter().any(is_chosen) || (is_chosen("dw") && number(current, "dw") > number(saved, "w"));
+    let keeps_dw = keeps_quorums && number(saved, "dw") > number(current, "w");
+    let mut merged = options(if keeps_quorums { current } else { saved }, &QUORUM_OPTIONS);
+    for name in OTHER_OPTIONS {
+        let is_kept = is_chosen(name) || (name == "dw" && keeps_dw);
+        merged.extend(options(if is_kept { current } else { saved }, &[name]));
+    }
+    merged.join(" ")
+}
+
+/// The options in which two policies differ.
+fn differing_options(first: &str, second: &str) -> Vec<&'static str> {
+    QUORUM_OPTIONS.into_iter().chain(OTHER_OPTIONS).filter(|name| value(first, name) != value(second, name)).collect()
+}
+
 /// Restores the policies of the selected databases. This comes before the keys, or `CONFLICT newest` could discard
 /// siblings.
 pub fn restore(
@@ -45,8 +76,18 @@ pub fn restore(
     for (database, saved) in (0..).zip(policies) {
         let Some(target) = selection.target(database) else { continue };
         let current = read(cluster, target)?;
-        if current != *saved {
-            restore_one(cluster, &target.to_string(), (saved, &current), overwrites)?;
+        let wanted = if overwrites { saved.clone() } else { keeping_chosen_options(saved, &current) };
+        let kept = differing_options(&wanted, saved);
+        if let Some(own) = kind(&wanted).filter(|own| Some(*own) != kind(saved)).map(DatabaseKind::word) {
+            notice(&format!(
+                "database {target} stays {own}, which it was not in the backup; --settings would change that"
+            ));
+        } else if !kept.is_empty() {
+            let own = options(&wanted, &kept).join(" ");
+            notice(&format!("database {target} keeps {own}, unlike the backup; --settings would change that"));
+        }
+        if !differing_options(&wanted, &current).is_empty() {
+            restore_one(cluster, &target.to_string(), (&wanted, &current))?;
             // Changing N changes both the ring and the size of a majority.
             cluster.require_stable()?;
             *cluster = cluster.duplicate(0);
@@ -61,27 +102,19 @@ pub fn restore(
     Ok(())
 }
 
-fn restore_one(
-    cluster: &mut Cluster,
-    index: &str,
-    (saved, current): (&str, &str),
-    overwrites: bool,
-) -> Result<(), String> {
+fn restore_one(cluster: &mut Cluster, index: &str, (saved, current): (&str, &str)) -> Result<(), String> {
     let command =
         |options: &[&str]| Vec::from_iter(["DYN.DATABASE", index].iter().chain(options).map(|word| word.to_string()));
     if let Some(own) = kind(current).filter(|own| Some(*own) != kind(saved)).map(DatabaseKind::word) {
-        if !overwrites {
-            notice(&format!(
-                "database {index} stays {own}, which it was not in the backup; --settings would change that"
-            ));
-            return cluster.call(0, &command(&options(saved, &["conflict"]))).map(drop);
-        }
         notice(&format!("database {index} stops being {own}, because --settings restores the policy of the backup"));
     }
     let mut quorums = options(saved, &["n", "r", "w", "dw"]);
     // An operator may have chosen larger quorums than those of the kind.
     let is_custom = options(saved, &["r", "w"]) != ["r", "2", "w", "2"] && has_regions(current);
-    if let Some(word) = kind(saved).filter(|kind| kind.has_local_quorums() && !is_custom).map(DatabaseKind::word) {
+    if options(saved, &QUORUM_OPTIONS) == options(current, &QUORUM_OPTIONS) {
+        quorums = options(saved, &["dw"]);
+    } else if let Some(word) = kind(saved).filter(|kind| kind.has_local_quorums() && !is_custom).map(DatabaseKind::word)
+    {
         quorums = vec!["dw", value(saved, "dw").filter(|dw| ["0", "1"].contains(dw)).unwrap_or("2")];
         if let Reply::Error(why) = cluster.try_call(0, &command(&["KIND", word]))? {
             let keeps_quorums = kind(current).is_some_and(DatabaseKind::has_local_quorums);

@@ -7,8 +7,9 @@ use super::lineage::Lineage;
 use super::manifest::{Manifest, Part};
 use super::merge::Merge;
 use super::repository::Repository;
-use super::{policies, settings};
+use super::{flushes, policies, settings};
 use crate::cli::arguments::{self, text};
+use crate::cli::cluster::Cluster;
 use crate::cli::loader::unfinished::{is_restoring, set_restoring};
 use crate::cli::loader::{Loader, interrupted, steps};
 use crate::cli::progress::{Progress, Summary, notice};
@@ -20,10 +21,13 @@ use std::time::Instant;
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, repository, selection) = (Instant::now(), Repository::open(options)?, arguments::selection(options)?);
     let id = repository.chosen(text(options, "id"))?.pop().unwrap_or_default();
-    let unusable = |error: String| format!("{error}\nNothing was written. Choose another backup with --id.");
+    let unusable = |error: String| format!("{error}\nNothing was written. Choose a backup with --id.");
     let mut manifest = repository.backup(&id).map_err(|error| unusable(error.into()))?;
-    if text(options, "id").is_none() && !manifest.is_cluster_checked {
-        Lineage::read(&repository)?.check_newest().map_err(unusable)?;
+    if text(options, "id").is_none() {
+        if !manifest.is_cluster_checked {
+            Lineage::read(&repository)?.check_newest().map_err(unusable)?;
+        }
+        flushes::check_newest(&repository, &manifest, &selection).map_err(unusable)?;
     }
     manifest.parts.retain(|part| selection.target(part.database.into()).is_some());
     let cluster = arguments::cluster(options, "to")?;
@@ -38,7 +42,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let mut loader = Loader::open(cluster, options, &input)?;
     if selection.is_everything()
         && !loader.checkpoint.was_empty
-        && (loader.cluster.key_count()? == 0 || is_restoring(&mut loader.cluster, &id)?)
+        && (is_new(&mut loader.cluster, &manifest)? || is_restoring(&mut loader.cluster, &id)?)
     {
         set_restoring(&mut loader.cluster, &id)?;
         loader.checkpoint.record("empty", 1)?;
@@ -76,6 +80,15 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     summary.text = format!("Restored {extent} backup {id}, {what} its policies and users.\n{}", summary.text);
     report_shortfalls(&mut summary, &manifest, &damage, missing);
     Ok(summary)
+}
+
+/// Whether the cluster is an unused replacement, which gets the backup's settings unasked. An empty cluster may instead
+/// have been flushed, and the settings would then undo later changes, such as the deletion of a user.
+fn is_new(cluster: &mut Cluster, manifest: &Manifest) -> Result<bool, String> {
+    let has_history = cluster.info("cluster_id") == manifest.cluster_id
+        || !cluster.info("restored_from").is_empty()
+        || cluster.info("last_backup_age_s") != "-1";
+    Ok(!has_history && cluster.key_count()? == 0)
 }
 
 /// Adds to the summary whether the backup was degraded, and which data was lost to damaged files.

@@ -78,15 +78,17 @@ pub struct Replayed {
 }
 
 impl Replayed {
-    /// Replays the parts of an append-only file in a directory below `state_dir`.
+    /// Replays the parts of an append-only file in a directory below `state_dir`. Relative expiry times count from
+    /// `now_ms`.
     pub fn new(
         paths: &[PathBuf],
         state_dir: &Path,
         skipped: &Skipped<'_>,
         source: &LogSource,
+        now_ms: u64,
     ) -> Result<Replayed, String> {
         let dir = state_dir.join(format!("dynamis-{:016x}.replay", xxh3_64(paths[0].as_os_str().as_encoded_bytes())));
-        let (now_ms, knows_capacity) = (wall_ms(), source.settings.contains_key("bf-initial-size"));
+        let knows_capacity = source.settings.contains_key("bf-initial-size");
         let facts = |version| Facts { now_ms, version, knows_capacity, ..Facts::default() };
         let mut first = Replayed::start(dir.clone(), source, facts(source.version))?;
         let played = first.play(paths, skipped);

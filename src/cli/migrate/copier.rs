@@ -6,7 +6,7 @@
 use super::changes::{Keys, contains, count};
 use super::ends::{SourceEnd, TargetEnd};
 use crate::cli::difference::{self, Difference};
-use crate::cli::loader::steps::Outcome;
+use crate::cli::loader::steps::{self, Outcome};
 use crate::cli::progress::{notice, shown};
 use crate::cli::selection::Selection;
 use crate::cli::side::Value;
@@ -16,7 +16,6 @@ use crate::command::rdb::expiring_hash::drop_expired;
 use crate::command::rdb::record::Record;
 use crate::command::types::stream::layout::is_group;
 use crate::domain::collection::{Held, Kind};
-use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -63,16 +62,16 @@ impl Copier<'_> {
         wanted.retain(|value| self.skipped_kinds.obstacle(&value.record, None).is_none());
         let keys: Vec<Bytes> = wanted.iter().map(|value| value.record.key.clone()).collect();
         let mut present = if compares { self.target.side().read(target, &keys)? } else { Vec::new() }.into_iter();
+        let now_ms = self.source.side().now_ms().max(self.target.side().now_ms());
         let (mut differing, mut writes) = (Vec::new(), Vec::new());
         for wanted in &wanted {
             self.track_consumers(database, &wanted.record);
-            self.track_siblings(database, &wanted.record);
             self.track_witnesses(database, wanted);
             let present = present.next();
             if let Some(present) = &present {
                 let Some(found) = difference::between(wanted, present) else { continue };
                 if !matches!(found, Difference::Deliveries | Difference::Rounding)
-                    && !difference::is_expiring(wanted, present, wall_ms())
+                    && !difference::is_expiring(wanted, present, now_ms)
                 {
                     differing.push(wanted.record.key.clone());
                 }
@@ -88,13 +87,16 @@ impl Copier<'_> {
         Ok(differing)
     }
 
-    /// Copies any number of keys.
-    pub fn copy_all(&mut self, keys: Keys, compares: bool) -> Result<(), String> {
+    /// Copies any number of keys, and returns one of those that [differed](Copier::copy).
+    pub fn copy_all(&mut self, keys: Keys, compares: bool) -> Result<Option<Bytes>, String> {
+        let mut example = None;
         for (database, keys) in keys {
             let sized = self.source.side().sized(database, keys.into_iter().collect())?;
-            Source::batches(&sized).try_for_each(|(keys, _)| self.copy(database, &keys, compares).map(drop))?;
+            for (keys, _) in Source::batches(&sized) {
+                example = example.or(self.copy(database, &keys, compares)?.pop());
+            }
         }
-        Ok(())
+        Ok(example)
     }
 
     fn track_consumers(&mut self, database: u64, Record { key, held, .. }: &Record) {
@@ -120,18 +122,26 @@ impl Copier<'_> {
         }
     }
 
-    fn track_siblings(&mut self, database: u64, Record { key, older, .. }: &Record) {
-        let hash = xxh3_64_with_seed(key, database);
-        if older.is_empty() {
+    /// Removes and reports the older siblings of a record, if they are skipped or the target cannot hold them.
+    fn drop_unwanted_siblings(&mut self, database: u64, record: &mut Record) -> Result<(), String> {
+        let (hash, is_skipped) = (xxh3_64_with_seed(&record.key, database), self.skipped_kinds.contains("siblings"));
+        let target = self.selection.target(database).unwrap_or(database);
+        if record.older.is_empty() || (!is_skipped && self.target.holds_siblings(target, record)?) {
             self.with_siblings.remove(&hash);
-        } else {
-            self.with_siblings.insert(hash);
+            return Ok(());
         }
+        record.older.clear();
+        if self.with_siblings.insert(hash) {
+            let what = if is_skipped { "skipped siblings:" } else { "the target cannot hold the siblings of" };
+            notice(&format!("{what} the key {} in database {database}", shown(&record.key)));
+        }
+        Ok(())
     }
 
     /// Converts a source value to the value that the target should hold.
     fn storable(&mut self, database: u64, mut value: Value) -> Result<Value, String> {
         let (key, unsupported) = (value.record.key.clone(), value.unsupported.take());
+        let now_ms = self.target.side().now_ms();
         if let Some(kind) = self.skipped_kinds.obstacle(&value.record, unsupported.as_ref()) {
             let place = format!("the key {} in database {database}", shown(&key));
             if !self.skipped_kinds.contains(kind) {
@@ -141,13 +151,17 @@ impl Copier<'_> {
                 notice(&format!("skipped {kind}: {place}"));
             }
             match kind {
-                "field-expiry" => value.record.drop_field_deadlines(wall_ms())?,
+                "field-expiry" => value.record.drop_field_deadlines(now_ms)?,
                 _ => value.record.held = Held::Nothing,
             }
         }
-        drop_expired(&mut value.record.held, wall_ms());
-        let is_live = value.exists() && value.record.expiry.is_none_or(|at| at > wall_ms());
-        Ok(if is_live { value } else { Value::absent(&key) })
+        drop_expired(&mut value.record.held, now_ms);
+        let mut value = match steps::unexpired(value.record, now_ms).filter(|record| record.held != Held::Nothing) {
+            Some(record) => Value { record, ..value },
+            None => Value::absent(&key),
+        };
+        self.drop_unwanted_siblings(database, &mut value.record)?;
+        Ok(value)
     }
 
     /// Names a key that the target cannot hold. The migration continues, so that one run names all of them.
@@ -163,11 +177,15 @@ impl Copier<'_> {
         }
     }
 
-    /// Fails if the target has refused a key that may not be skipped.
+    /// Fails if the target has refused a key or its siblings, and they may not be skipped.
     pub fn require_none_refused(&self) -> Result<(), String> {
-        match self.refused.len() {
-            0 => Ok(()),
-            count => Err(format!("the target cannot hold the {count} keys that are named above")),
+        match (self.refused.len(), self.with_siblings.len()) {
+            (count @ 1.., _) => Err(format!("the target cannot hold the {count} keys that are named above")),
+            (_, count @ 1..) if !self.skipped_kinds.contains("siblings") => Err(format!(
+                "the target cannot hold the siblings of the {count} keys that are named above; merge them, or copy \
+                 only the values that readers see with --skip siblings"
+            )),
+            _ => Ok(()),
         }
     }
 

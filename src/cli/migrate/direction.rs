@@ -1,11 +1,19 @@
-//! The checks before a migration changes anything. Their main purpose is to catch swapped `--from` and `--to`.
+//! Chooses the two ends, and checks them before a migration changes anything, mainly for swapped `--from` and `--to`.
 
 use super::copier::Copier;
+use super::ends::{SourceEnd, TargetEnd};
+use super::from_dynamis::FromDynamis;
+use super::from_redis::FromRedis;
+use super::listener::Shared;
+use super::to_dynamis::ToDynamis;
+use super::to_redis::ToRedis;
 use crate::cli::connection::Endpoint;
 use crate::cli::progress::notice;
 use crate::cli::selection::Selection;
 use crate::cli::side::{Cursor, Side};
-use crate::cli::source;
+use crate::cli::{arguments, source};
+use clap::ArgMatches;
+use std::collections::BTreeMap;
 
 /// Counting stops at this number of keys, which takes a few seconds.
 const COUNTED_MAX: usize = 1_000_000;
@@ -15,23 +23,62 @@ const COUNTED_MAX: usize = 1_000_000;
 const SWAPPED_KEYS_MIN: usize = 100;
 const SWAPPED_RATIO: usize = 10;
 
-/// Whether the data moves from Dynamis to another kind of server.
-pub fn is_way_back(sources: &[Endpoint], targets: &[Endpoint]) -> Result<bool, String> {
-    let info = |server: &Endpoint| source::open(server, None).map(|(_, info)| info);
-    if !sources.iter().find_map(|server| info(server).ok()).is_some_and(|info| info.contains_key("dynamis_version")) {
-        return Ok(false);
+/// The two ends of a migration.
+pub struct Ends {
+    pub source: Box<dyn SourceEnd>,
+    pub target: Box<dyn TargetEnd>,
+    /// Whether the target is another kind of server than Dynamis.
+    pub is_way_back: bool,
+}
+
+impl Ends {
+    /// Connects to each end in the way that suits its kind of server.
+    pub fn connect(options: &ArgMatches, shared: &Shared) -> Result<Ends, String> {
+        let (sources, targets) = (arguments::source_endpoints(options)?, arguments::endpoints(options, "to")?);
+        // If no server of an end responds, connecting to it reports the reason.
+        let is_from_dynamis = is_dynamis(&sources) == Some(true);
+        // A copy from one Redis into another is a mistake in an address, which connecting to a cluster reports.
+        let is_way_back = is_from_dynamis && is_dynamis(&targets) == Some(false);
+        let (source, source_id): (Box<dyn SourceEnd>, _) = if is_from_dynamis {
+            require_no_view(&sources)?;
+            let source = FromDynamis::connect(sources, shared.clone())?;
+            let id = source.cluster_id().to_owned();
+            (Box::new(source), Some(id))
+        } else {
+            (Box::new(FromRedis::connect(sources, shared.clone())?), None)
+        };
+        let target: Box<dyn TargetEnd> = if is_way_back {
+            Box::new(ToRedis::connect(targets, shared.timeout, arguments::pace(options))?)
+        } else {
+            let cluster = arguments::cluster(options, "to")?;
+            if source_id.as_deref() == Some(cluster.info("cluster_id")) && shared.selection.reads_a_target() {
+                return Err(
+                    "--from and --to name the same cluster, so nothing was changed; correct one of them".to_owned()
+                );
+            }
+            Box::new(ToDynamis(cluster))
+        };
+        Ok(Ends { source, target, is_way_back })
     }
-    // If no target responds, connecting to it reports the reason.
-    if targets.iter().find_map(|server| info(server).ok()).is_none_or(|info| info.contains_key("dynamis_version")) {
-        return Ok(false);
-    }
+}
+
+fn info(server: &Endpoint) -> Option<BTreeMap<String, String>> {
+    source::open(server, None).ok().map(|(_, info)| info)
+}
+
+/// Whether the first of these servers that responds is a Dynamis node.
+fn is_dynamis(servers: &[Endpoint]) -> Option<bool> {
+    servers.iter().find_map(info).map(|info| info.contains_key("dynamis_version"))
+}
+
+fn require_no_view(nodes: &[Endpoint]) -> Result<(), String> {
     let is_view =
-        |server: &&Endpoint| info(server).is_ok_and(|info| info.get("cluster_enabled").is_some_and(|flag| flag == "1"));
-    match sources.iter().find(is_view) {
+        |node: &&Endpoint| info(node).is_some_and(|info| info.get("cluster_enabled").is_some_and(|flag| flag == "1"));
+    match nodes.iter().find(is_view) {
         Some(view) => Err(format!(
             "{view} is a cluster view, which lists only some keys. Nothing was changed; name the node's port"
         )),
-        None => Ok(true),
+        None => Ok(()),
     }
 }
 

@@ -1,4 +1,4 @@
-//! What a migration needs from its two ends. One of them is a Dynamis cluster, and the other is Redis or Valkey.
+//! What a migration needs from its two ends. One of them is a Dynamis cluster, and the other may be Redis or Valkey.
 
 use crate::cli::loader::steps::Outcome;
 use crate::cli::side::Side;
@@ -31,6 +31,10 @@ pub trait SourceEnd {
         self.catch_up()
     }
 
+    /// For a migration that does not follow the changes: whether there may have been a write since the last call, other
+    /// than to the keys that it has now reported.
+    fn may_have_unreported_writes(&mut self) -> Result<bool, String>;
+
     /// Notes that the target has all changes that were reported before the latest [`SourceEnd::watch`].
     fn acknowledge(&mut self) {}
 
@@ -59,6 +63,11 @@ pub trait TargetEnd {
 
     /// Replaces or deletes keys, and returns an outcome for each. After [`Outcome::Refused`], the key does not exist.
     fn write(&mut self, database: u64, writes: &[Write<'_>]) -> Result<Vec<Outcome>, String>;
+
+    /// Whether a database would keep the older siblings that a record has.
+    fn holds_siblings(&mut self, _database: u64, _record: &Record) -> Result<bool, String> {
+        Ok(false)
+    }
 
     /// The `--skip` kind that leaves out a key which was refused with this error.
     fn kind_of_refused(&self, _record: &Record, _error: &str) -> Option<&'static str> {

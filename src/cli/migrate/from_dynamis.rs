@@ -33,6 +33,10 @@ impl FromDynamis {
         Ok(FromDynamis { feed: cluster.duplicate(cluster.current), cluster, shared, polled_at: None, missed_at: None })
     }
 
+    pub fn cluster_id(&self) -> &str {
+        self.cluster.info("cluster_id")
+    }
+
     /// Sends a `DYN.CHANGES` request, and notes the changes. Returns whether they are complete.
     fn poll(&mut self, request: &[&str]) -> Result<bool, String> {
         let previous = self.polled_at.replace(Instant::now());
@@ -86,6 +90,11 @@ impl SourceEnd for FromDynamis {
             drop(changes);
             std::thread::sleep(POLL_INTERVAL);
         }
+    }
+
+    fn may_have_unreported_writes(&mut self) -> Result<bool, String> {
+        let is_complete = self.catch_up()?;
+        Ok(std::mem::take(&mut self.shared.changes.lock().needs_pass) || !is_complete)
     }
 
     fn obstacle(&mut self) -> Result<Option<String>, String> {

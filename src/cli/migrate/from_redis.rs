@@ -17,13 +17,15 @@ pub struct FromRedis {
     listeners: HashMap<String, Arc<Offsets>>,
     /// The offset that each listener had received at the latest [`SourceEnd::watch`].
     received: Vec<u64>,
+    /// Each primary's count of unsaved changes and the time of its last save, when they were last read.
+    write_counts: Vec<[Option<String>; 2]>,
 }
 
 impl FromRedis {
     pub fn connect(endpoints: Vec<Endpoint>, shared: Shared) -> Result<FromRedis, String> {
         require_one_data_set(&endpoints)?;
         let servers = Source::connect(endpoints, shared.timeout, Some(shared.history.clone()))?;
-        Ok(FromRedis { servers, shared, listeners: HashMap::new(), received: Vec::new() })
+        Ok(FromRedis { servers, shared, listeners: HashMap::new(), received: Vec::new(), write_counts: Vec::new() })
     }
 }
 
@@ -69,6 +71,19 @@ impl SourceEnd for FromRedis {
             }
         }
         Ok(self.is_connected())
+    }
+
+    fn may_have_unreported_writes(&mut self) -> Result<bool, String> {
+        // The counts cover all keys, and the writers of keys that are not selected may keep running.
+        if !self.shared.selection.is_everything() {
+            return Ok(false);
+        }
+        let mut counts = Vec::new();
+        for (_, info) in self.servers.ask_all(&["INFO", "persistence"])? {
+            let mut fields = info.info_fields();
+            counts.push(["rdb_changes_since_last_save", "rdb_last_save_time"].map(|name| fields.remove(name)));
+        }
+        Ok(std::mem::replace(&mut self.write_counts, counts) != self.write_counts)
     }
 
     fn acknowledge(&mut self) {

@@ -9,7 +9,6 @@ use crate::cli::side::{Side, index};
 use crate::command::rdb::libraries;
 use crate::command::rdb::record::Record;
 use crate::domain::collection::{Held, Kind};
-use crate::runtime::env::wall_ms;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -20,8 +19,10 @@ pub struct ToDynamis(pub Cluster);
 
 impl ToDynamis {
     fn write_large(&mut self, database: u8, (wanted, present): &Write<'_>) -> Result<Outcome, String> {
-        let lasts = |present: &&Record| present.expiry.is_none_or(|at| at > wall_ms() + EDITED_LIFE_MS_MIN);
-        match (&wanted.held, present.as_ref().filter(lasts).map(|present| &present.held)) {
+        let lasts = |present: &&Record| present.expiry.is_none_or(|at| at > self.0.now_ms() + EDITED_LIFE_MS_MIN);
+        // An edit changes only the values that readers see.
+        let has_no_siblings = |present: &&Record| present.older.is_empty() && wanted.older.is_empty();
+        match (&wanted.held, present.as_ref().filter(lasts).filter(has_no_siblings).map(|present| &present.held)) {
             (Held::Collection(new), Some(Held::Collection(old)))
                 if new.kind == old.kind && matches!(new.kind, Kind::Hash | Kind::Set | Kind::SortedSet) =>
             {
@@ -54,6 +55,10 @@ impl TargetEnd for ToDynamis {
         // The copier has left out what Dynamis cannot store, so any refusal ends the migration.
         let strict = |outcome| if let Outcome::Refused(line) = outcome { Outcome::Fatal(line) } else { outcome };
         Ok(outcomes.into_iter().map(strict).collect())
+    }
+
+    fn holds_siblings(&mut self, database: u64, record: &Record) -> Result<bool, String> {
+        self.0.holds_siblings(index(database)?, record)
     }
 
     fn set_functions(&mut self, wanted: &BTreeSet<Bytes>) -> Result<(), String> {
