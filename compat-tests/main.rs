@@ -109,6 +109,7 @@ mod node {
     mod protection;
     mod running;
     mod secrets;
+    mod settings;
     mod tls;
     mod tls_files;
     mod unix_socket;

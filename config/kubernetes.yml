@@ -194,14 +194,13 @@ spec:
           type: RuntimeDefault
       volumes:
         - { name: secrets, secret: { secretName: dynamis } }
+      # Each pod needs a machine of its own, because a machine with two pods could hold both copies of a new write.
       affinity:
         podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: { app: dynamis }
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: { app: dynamis }
       initContainers:
         # A node that has left its cluster can never rejoin, and leaves the file "removed" behind. Moving its files aside lets a
         # new node start on the volume. This runs only for a new pod, so the container restarts between DYN.LEAVE and scaling

@@ -8,14 +8,15 @@
 //! - Some Redis settings have a fixed value here ([`fixed`]: `appendonly` is always yes). [`Config::get`] returns it,
 //!   and setting any other value is an error. Redis settings for features that do not exist here ([`inert::INERT`]:
 //!   `list-max-listpack-size`) accept anything that Redis accepts, and have no effect.
-//! - `[[database]]` tables only *seed a new cluster*. After that, a database's policy is replicated cluster state.
+//! - A database's policy is replicated cluster state. The settings give a new cluster its policies, and `node` applies
+//!   or refuses later edits.
 //!
 //! # Invariants
 //! - `Config::default()` equals both the table's parsed defaults and the result of loading `config/dynamis.toml`.
 //! - [`Config::get`] returns text that [`Config::set`] parses back to the same value.
 //!
 //! # Out of scope
-//! This module starts nothing and opens no socket. Only [`mod@load`] reads and rewrites the file. It contains no Dynamo
+//! This module starts nothing and opens no socket. Only [`mod@load`] and [`text`] touch files. It contains no Dynamo
 //! logic: `policy` decides whether a policy is sensible, and the module that uses a setting decides what it does.
 
 pub mod check;
@@ -90,7 +91,7 @@ impl Config {
     /// A fixed setting may be set to its fixed value. On an error nothing has changed.
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
         if let Some(setting) = setting(name) {
-            let quoted = if setting.secret { redact::HIDDEN } else { text };
+            let quoted = if Config::is_secret(name) { redact::HIDDEN } else { text };
             let refused = |why| ConfigError::refused(setting.name, quoted, why);
             return (setting.set)(self, text, &setting.range).map_err(refused);
         }
@@ -126,9 +127,9 @@ impl Config {
         }
     }
 
-    /// Whether a setting's value must be hidden.
+    /// Whether the value of a setting, or of a Redis directive that Dynamis lacks, must be hidden.
     pub fn is_secret(name: &str) -> bool {
-        setting(name).is_some_and(|setting| setting.secret)
+        redact::SECRETS.iter().any(|secret| secret.eq_ignore_ascii_case(name))
     }
 
     /// Whether `CONFIG SET` may change a setting. Returns `None` if the name is unknown.
@@ -143,9 +144,16 @@ impl Config {
         setting(name).is_none() && fixed::find(name).is_some()
     }
 
-    /// The disk usage at which eviction starts, or 0 for no limit.
+    /// The disk usage for which the store's files are sized, or 0 if there is none. Only `maxdisk` causes evictions.
     pub fn disk_limit(&self) -> u64 {
         if self.maxdisk > 0 { self.maxdisk } else { self.maxmemory.saturating_mul(4) }
+    }
+
+    /// The `maxdisk` of a node that starts with these settings, if they have none but describe a cache in Redis's way:
+    /// with both `maxmemory` and a policy that evicts.
+    pub fn implied_maxdisk(&self) -> Option<u64> {
+        let is_cache = self.maxmemory > 0 && self.maxmemory_policy != value::EvictionPolicy::NoEviction;
+        (is_cache && self.maxdisk == 0).then(|| self.disk_limit())
     }
 
     /// `unixsocketperm` as a file mode, unless it has a digit that is not octal.
@@ -253,7 +261,7 @@ impl std::fmt::Debug for Config {
         let mut fields = f.debug_struct("Config");
         for setting in SETTINGS {
             let shown = (setting.get)(self, &setting.range);
-            let hidden = setting.secret && !shown.is_empty();
+            let hidden = Config::is_secret(setting.name) && !shown.is_empty();
             fields.field(setting.name, if hidden { &redact::HIDDEN } else { &shown as &dyn std::fmt::Debug });
         }
         fields.field("database", &self.databases).finish()

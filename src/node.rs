@@ -79,12 +79,9 @@ impl Node {
         &self.server
     }
 
-    /// Warns about settings in `given` that apply only when a cluster is founded, and that differ from this cluster's.
+    /// Warns about the policies in `given` that differ from this cluster's.
     pub fn warn_of_ignored(&self, given: &BTreeSet<String>) {
-        let (view, databases) = (self.coordinator.view(), self.coordinator.databases());
-        let policy = |index| view.configured[usize::from(databases.stored(index))];
-        let config = self.server.config.load();
-        for sentence in founding::ignored(&config, given, policy, view.ring.partitions().count() as usize) {
+        for sentence in founding::outdated(&self.coordinator, &self.server.config.load(), given) {
             tracing::warn!("{sentence}");
         }
     }

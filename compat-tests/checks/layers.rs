@@ -23,8 +23,8 @@ const NOT_MODULES: &[&str] = &["lib", "main", "build"];
 /// Source text that indicates I/O.
 const IO_MARKERS: &[&str] = &["tokio", "std::fs", "SystemTime", "Instant::now", "println!"];
 
-/// The only I/O allowed in the lower layers: reading the configuration file.
-const READS_FILES: (&str, &str) = ("src/config/load.rs", "std::fs");
+/// The only I/O allowed in the lower layers: reading and rewriting the configuration's files.
+const USE_FILES: [&str; 2] = ["src/config/load.rs", "src/config/text.rs"];
 
 /// A source file without its comments.
 struct Source {
@@ -185,7 +185,7 @@ fn the_lower_layers_perform_no_io() {
     let mut faults = Vec::new();
     for source in without_io.flat_map(sources) {
         for marker in IO_MARKERS.iter().filter(|marker| source.code.contains(**marker)) {
-            if (source.path.as_path(), *marker) != (Path::new(READS_FILES.0), READS_FILES.1) {
+            if *marker != "std::fs" || !USE_FILES.iter().any(|file| source.path == Path::new(file)) {
                 faults.push(format!("{} uses {marker}", source.path.display()));
             }
         }

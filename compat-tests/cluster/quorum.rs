@@ -284,22 +284,3 @@ fn durable_writes_are_acknowledged() {
     cluster.nodes[2].thaw();
     assert!(reply.is_error(), "three durable acknowledgements cannot come from two nodes: {reply}");
 }
-
-/// The configured policy applies only to a new cluster. A later change is ignored, and the log explains how to apply
-/// it.
-#[test]
-fn a_policy_changed_in_the_configuration_is_logged_and_ignored() {
-    const IGNORED: &str = "the configuration has no effect";
-    let mut cluster = Cluster::single(&[("n", "2")]);
-    let node = &mut cluster.nodes[0];
-    assert!(!node.log().contains(IGNORED), "{}", node.log());
-    node.set("n", "4");
-    node.sigterm();
-    node.restart();
-    let command = "n = 4 (the cluster has 2); to change it: DYN.DATABASE 0 N 4";
-    wait::until("the node says so", 5, || {
-        node.log().lines().any(|line| line.contains(IGNORED) && line.contains(command))
-    });
-    let policy = node.connect().done("DYN.DATABASE 0");
-    assert_eq!(policy.field("n").integer(), 2, "{policy:?}");
-}

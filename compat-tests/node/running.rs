@@ -72,9 +72,9 @@ fn refusal(arguments: &[&str]) -> String {
     printed.errors
 }
 
-/// Returns the error of a start with this configuration file.
-fn refusal_of_file(content: impl AsRef<[u8]>) -> String {
-    let file = tempfile::NamedTempFile::new().unwrap();
+/// Returns the error of a start with a configuration file whose name has this ending.
+fn refusal_of_file(ending: &str, content: impl AsRef<[u8]>) -> String {
+    let file = tempfile::NamedTempFile::with_suffix(ending).unwrap();
     std::fs::write(&file, content).unwrap();
     refusal(&[&file.path().to_string_lossy()])
 }
@@ -142,7 +142,7 @@ fn a_misplaced_secret_is_not_printed() {
         errors.push(refusal(arguments));
     }
     for text in ["requirepass = 77777777777777777777", "requirepass = sesame", "port = 1\nrequirepass sesame"] {
-        errors.push(refusal_of_file(text));
+        errors.push(refusal_of_file(".toml", text));
     }
     errors.retain(|error| error.contains("sesame") || error.contains("7777777"));
     assert_eq!(errors, [""; 0]);
@@ -150,13 +150,23 @@ fn a_misplaced_secret_is_not_printed() {
 
 #[test]
 fn a_configuration_file_in_the_wrong_format_gets_a_specific_error() {
-    let error = refusal_of_file("# Redis\nbind 127.0.0.1 -::1\nport 6379\nloadmodule x\n");
-    assert!(error.contains("line 4: loadmodule: only rejson.so and redisbloom.so are built in"), "{error}");
-    let error = refusal_of_file("port = 7001\ntimeout 5\n");
-    assert!(error.contains("line 2") && error.contains("write timeout = "), "{error}");
-    assert!(refusal_of_file("port =\u{a0}1\n").contains("non-breaking"));
-    assert!(refusal_of_file(b"\xff\xfe#\0\n\0").contains("UTF-16"));
-    assert!(refusal_of_file(b"port = 1\n# caf\xe9\n").contains("line 2 is not UTF-8"));
+    for (ending, content, cause) in [
+        (".conf", &b"# Redis\nport 6379\nloadmodule x\n"[..], "line 3: loadmodule: only rejson.so and redisbloom.so"),
+        (".conf", b"dir = \"data\"\n", "line 1: this line is in TOML"),
+        (".conf", b"# caf\xe9\nzone caf\xe9\n", "line 2: a value is not UTF-8"),
+        (".conf", b"tls-replication yes\n", "line 1: tls-replication: "),
+        (".conf", b"requirepass \"sesame \"\n", "line 1: requirepass (hidden) ends in a space"),
+        (".toml", b"port = 7001\ntimeout 5\n", "line 2: this line has the syntax of a Redis configuration file"),
+        (".txt", b"timeout 5\n", "rename a redis.conf to end in .conf"),
+        (".toml", "port =\u{a0}1\n".as_bytes(), "non-breaking"),
+        (".toml", b"p\0o\0r\0t\0=\x001\0", "line 1: this line is not UTF-8"),
+        (".toml", b"# caf\xe9\nrequirepass = 'caf\xe9'\n", "requirepass: a value is not UTF-8"),
+        (".toml", b"requirepass = true\n", "requirepass takes a text"),
+        (".toml", b"unixsocketperm = 0o660\n", "write only the octal digits"),
+    ] {
+        let error = refusal_of_file(ending, content);
+        assert!(error.contains(cause), "{cause}: {error}");
+    }
 }
 
 #[test]

@@ -58,6 +58,11 @@ fn redis_cli_monitoring_modes_work() {
     let cli = |arguments: &[&str]| redis_cli(address, arguments).expect_well("redis-cli");
     assert!(cli(&["--bigkeys"]).contains("Biggest string found '\"large\"' has 40 bytes"));
     assert!(cli(&["--memkeys"]).contains("Biggest string found '\"large\"' has"));
+    let mut reader = cluster.connect(1);
+    (0..200).for_each(|_| drop(reader.done("GET small:7")));
+    let hot_keys = cli(&["--hotkeys"]);
+    let hottest = hot_keys.lines().find(|line| line.starts_with("hot key found"));
+    assert!(hottest.is_some_and(|line| line.contains("small:7")), "{hot_keys}");
     assert_eq!(cli(&["--scan", "--pattern", "small:*"]).lines().count(), 50);
     assert!(cli(&["-r", "2", "-i", "0.1", "INFO", "clients"]).matches("connected_clients:").count() == 2);
     let (host, port) = (address.ip().to_string(), address.port().to_string());

@@ -2,6 +2,7 @@
 
 pub mod config;
 pub mod maxclients;
+pub mod policy_settings;
 pub mod command_info;
 pub mod server;
 pub mod replication;

@@ -4,7 +4,7 @@
 //! - `SLOTS`, `SHARDS` and `NODES` are rendered from the cluster map ([`cluster_map`]), which is the same in the
 //!   standalone view and the cluster view. Every node is the master of the slots for which it is the first choice.
 //!   Tools that compare the replies of different nodes find them equal.
-//! - With `slot-map-on-port no`, the standalone view refuses those three as a standalone Redis does.
+//! - With `slot-map-on-port no`, the standalone view refuses those three and `INFO` as a standalone Redis does.
 //! - `cluster_state` is `fail` while this node is [cut off](crate::membership::contact). It still attempts every request.
 //!
 //! Slot assignment depends only on the cluster's membership. [`super::dynamis::ring`] has the commands that change it.
@@ -27,8 +27,19 @@ use bytes::Bytes;
 use cluster_map::ClusterMap;
 use std::net::SocketAddr;
 
+/// Libraries recognize a standalone server by this error.
+const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
+
+/// Whether the client's port must look like that of a standalone Redis.
+fn hides_cluster(context: &CommandContext) -> bool {
+    context.session.port_kind == PortKind::Plain && !context.server.config.load().slot_map_on_port
+}
+
 /// `CLUSTER INFO`
 pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    if hides_cluster(context) {
+        return done(Reply::error(NO_CLUSTER));
+    }
     let cluster_map = context.server.cluster_map();
     let view = &cluster_map.view;
     let slots = key::SLOTS;
@@ -73,9 +84,8 @@ pub fn shards(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 
 /// Replies with one form of the slot map, unless the client's port hides it.
 fn slot_map(context: &CommandContext, render: impl FnOnce(&ClusterMap, Option<&str>, bool) -> Reply) -> Step {
-    if context.session.port_kind == PortKind::Plain && !context.server.config.load().slot_map_on_port {
-        // Libraries recognize a standalone server by this text.
-        return done(Reply::error("ERR This instance has cluster support disabled"));
+    if hides_cluster(context) {
+        return done(Reply::error(NO_CLUSTER));
     }
     done(render(&context.server.cluster_map(), own_host(context).as_deref(), context.session.cluster_session.is_tls))
 }

@@ -2,6 +2,7 @@
 //!
 //! Every error names both keys and both values and says what to do, so that an operator does not need the manual.
 
+use super::redact::{HIDDEN, SECRETS};
 use super::value::StorageEngine;
 use super::{CLUSTER_PORT_OFFSET, Config, ConfigError, PortChoice, VIEW_PORT_OFFSET};
 
@@ -10,6 +11,7 @@ impl Config {
     pub fn check(&self) -> Result<(), ConfigError> {
         check_quorums(self).map_err(ConfigError::Other)?;
         check_addresses(self).map_err(ConfigError::Other)?;
+        check_secrets(self).map_err(ConfigError::Other)?;
         if self.cluster_secret.is_empty() && !self.previous_cluster_secret.is_empty() {
             let message = "previous-cluster-secret is set without cluster-secret; set that to the new secret";
             return Err(ConfigError::Other(message.to_owned()));
@@ -23,6 +25,24 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// Says why a secret is ambiguous: an editor or a shell has probably added to it, and nobody sees that.
+pub(super) fn flaw_of_secret(secret: &str) -> Option<&'static str> {
+    if secret.contains(['\r', '\n']) {
+        return Some("has a line break");
+    }
+    secret.ends_with(char::is_whitespace).then_some("ends in a space")
+}
+
+fn check_secrets(config: &Config) -> Result<(), String> {
+    // Users are lines of rules. The previous secret may have a flaw, so that a running cluster can replace it.
+    for name in SECRETS.into_iter().filter(|name| !["user", "previous-cluster-secret"].contains(name)) {
+        if let Some(flaw) = config.get(name).as_deref().and_then(flaw_of_secret) {
+            return Err(format!("{name} {HIDDEN} {flaw}; remove that, or choose another secret"));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that R ≤ N, W ≤ N and DW ≤ W, and that DW is 0 with the memory engine, which never fsyncs.
@@ -147,6 +167,8 @@ mod tests {
             ),
             (&[("tls-port", "65000")], "tls-port (65000) plus 1000 exceeds 65535"),
             (&[("sentinel-port", "7379")], "sentinel-port (7379) must differ from cluster-view-port (7379)"),
+            (&[("requirepass", "a b ")], "requirepass (hidden) ends in a space"),
+            (&[("cluster-secret", "a\nb")], "cluster-secret (hidden) has a line break"),
             (&[("aclfile", "a"), ("user", "b on")], "user and aclfile (a) must not both"),
         ];
         for (pairs, sentence) in cases {

@@ -1,8 +1,8 @@
-//! `[[database]]` tables: per-database policy overrides for a *new* cluster.
+//! `[[database]]` tables: the policies of individual databases.
 //!
 //! In the paper each service ran its own Dynamo instance, with its own N, R, W and conflict resolution (§2.3, §6). Here
-//! each Redis database has its own. Only the node that founds a cluster reads these tables. After that the policies are
-//! cluster state, replicated with the member map and changed by `DYN.DATABASE`.
+//! each Redis database has its own. The policies are cluster state, which is replicated with the member map and changed by
+//! `DYN.DATABASE`. The tables apply when a cluster is founded, and when they have been edited.
 
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@
 
 use super::range::Range;
 use super::redis_conf::Directive;
-use super::{Config, ConfigError, fixed, inert, modules};
+use super::{Config, ConfigError, TlsCluster, fixed, inert, modules};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -162,6 +162,8 @@ pub struct FromRedis {
     pub(super) places: BTreeMap<String, String>,
     /// Where `cluster-enabled yes` was given.
     clustered: Option<String>,
+    /// Where `tls-replication yes` was given.
+    tls_replication: Option<String>,
 }
 
 impl FromRedis {
@@ -214,6 +216,10 @@ impl FromRedis {
                 }
             }
             "cluster-enabled" => self.clustered = is(&"yes").then(|| place.clone()),
+            "tls-replication" => {
+                self.tls_replication = (!is(&"no")).then(|| place.clone());
+                return Ok(());
+            }
             "databases" if value.parse::<u64>().is_ok_and(|count| count <= 16) => {}
             "databases" => return Err("databases: there are only 16; write 16, and move the keys of higher ones with `dynamis-server import --db`".to_owned()),
             "appendonly" if !["yes", "no"].iter().any(is) => return Err("appendonly must be yes or no".to_owned()),
@@ -244,12 +250,22 @@ impl FromRedis {
 
     /// Fails with all refused directives, once the flags have been applied too.
     pub fn finish(&mut self, config: &Config) -> Result<(), ConfigError> {
-        if let Some(place) = self.clustered.take().filter(|_| config.seeds.is_empty()) {
+        if let Some(place) = self.clustered.as_ref().filter(|_| config.seeds.is_empty()) {
             self.problems.push(format!(
                 "{place}: cluster-enabled: without seeds, every shard would found a cluster of its own; remove it, or set seeds"
             ));
         }
+        if let Some(place) = self.tls_replication.as_ref().filter(|_| config.tls_cluster == TlsCluster::No) {
+            self.problems.push(format!(
+                "{place}: tls-replication: nodes replicate over the cluster bus, which would not use TLS; add tls-cluster yes, or remove it"
+            ));
+        }
         if self.problems.is_empty() { Ok(()) } else { Err(ConfigError::Directives(std::mem::take(&mut self.problems))) }
+    }
+
+    /// Whether the file is that of a standalone Redis, whose clients must not take this node for a Redis Cluster.
+    pub(super) fn was_standalone(&self) -> bool {
+        self.is_file && self.clustered.is_none()
     }
 
     /// Adds the file's line to a contradiction, whose message names each setting as `name (value)`.

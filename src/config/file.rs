@@ -1,15 +1,16 @@
 //! Parses the TOML configuration file into settings.
 //!
 //! Every value is converted to the text that a flag would have, and then parsed like a flag. TOML's `true` and `false`
-//! mean yes and no, and a number is accepted wherever a string like "512mb" is.
+//! mean yes and no, and a number is accepted wherever a string like "512mb" is. A value is refused if that conversion
+//! would change its meaning, as it does for `requirepass = true` and `unixsocketperm = 0o660`.
 
 use super::database::DatabaseSettings;
 use super::range::Range;
 use super::value::Value as _;
-use super::{Config, ConfigError, DATABASES};
+use super::{Config, ConfigError, DATABASES, inert, text};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use toml::{Table, Value};
+use toml_edit::DocumentMut;
 
 /// The key of the tables that seed a new cluster's policies.
 const DATABASE: &str = "database";
@@ -17,9 +18,12 @@ const DATABASE: &str = "database";
 /// The only setting whose value may be a list, with one string per user.
 const USER: &str = "user";
 
+const IN_QUOTES: &str = "write its value in quotes";
+
 /// Applies a file's settings to the defaults. Contradictions are checked later, because flags may resolve them.
 pub fn parse(text: &str) -> Result<Config, ConfigError> {
     let table: Table = text.parse().map_err(|error| syntax(text, &error))?;
+    check_numbers(text)?;
     let mut config = Config::default();
     for (key, value) in &table {
         if key == DATABASE {
@@ -41,14 +45,31 @@ pub fn keys(text: &str) -> BTreeSet<String> {
     text.parse::<Table>().map(|table| table.keys().cloned().collect()).unwrap_or_default()
 }
 
-/// Whether a file has Redis's syntax. TOML comes first, because a TOML file may have any name.
-pub fn is_redis_conf(path: &Path, bytes: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(bytes);
-    let lines = || text.split(['\n', '\r']);
-    let directives = lines().filter(|line| redis_directive(line).is_some()).count();
-    let assignments = lines().filter(|line| split_key(line).is_some_and(|(_, rest)| rest.starts_with('='))).count();
-    let has_name = path.extension().is_some_and(|extension| extension == "conf");
-    (directives > assignments || (has_name && assignments == 0)) && text.parse::<Table>().is_err()
+/// Whether a setting's value is the characters that the operator wrote, rather than a quantity or a keyword.
+fn is_text(key: &str) -> bool {
+    match super::setting(key).map(|setting| setting.range) {
+        Some(Range::Text(_) | Range::Word(..) | Range::Path | Range::Users | Range::KeyspaceEvents) => true,
+        Some(Range::Host | Range::HostName | Range::Hosts | Range::Endpoints) => true,
+        // Its digits are octal.
+        Some(_) => key == "unixsocketperm",
+        None => inert::find(key).is_some_and(|inert| inert.kind == inert::Kind::Text),
+    }
+}
+
+/// Refuses a number such as `0o660` or `1_000` in place of a text, because TOML keeps only its value. Plain digits stay
+/// as they are, and `CONFIG REWRITE` writes them without quotes.
+fn check_numbers(text: &str) -> Result<(), ConfigError> {
+    let document: DocumentMut =
+        text.parse().map_err(|error: toml_edit::TomlError| ConfigError::Syntax(error.message().replace('\n', "; ")))?;
+    for (key, item) in document.iter().filter(|(key, _)| is_text(key)) {
+        if let Some(toml_edit::Value::Integer(number)) = item.as_value()
+            && number.display_repr() != number.value().to_string()
+        {
+            let remedy = if key == "unixsocketperm" { "write only the octal digits, such as 660" } else { IN_QUOTES };
+            return Err(ConfigError::Other(format!("{key} is a number that TOML turns into other digits; {remedy}")));
+        }
+    }
+    Ok(())
 }
 
 /// Explains why the text is not TOML. It never quotes the line, which may hold a secret.
@@ -58,7 +79,11 @@ fn syntax(text: &str, error: &toml::de::Error) -> ConfigError {
     let index = before.matches('\n').count();
     let line = text.lines().nth(index).unwrap_or_default();
     let words = match (redis_directive(line), split_key(line)) {
-        (Some(name), _) => format!("this line has the syntax of a Redis configuration file; write {name} = \"value\""),
+        (Some(name), _) => format!(
+            "this line has the syntax of a Redis configuration file; write {name} = \"value\", or rename a redis.conf \
+             to end in .conf"
+        ),
+        _ if text::check_decoded(line).is_err() => "this line is not UTF-8; save the file as UTF-8".to_owned(),
         _ if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) => {
             "this line contains a non-breaking or other Unicode space; use ordinary spaces".to_owned()
         }
@@ -73,7 +98,7 @@ fn syntax(text: &str, error: &toml::de::Error) -> ConfigError {
 
 /// Splits a line into its leading key and the rest; `None` for comments, tables and blank lines.
 fn split_key(line: &str) -> Option<(&str, &str)> {
-    let line = line.trim_start_matches('\u{feff}').trim_start();
+    let line = line.trim_start();
     let (key, rest) = line.split_at(line.find(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c))?);
     (!key.is_empty()).then_some((key, rest.trim_start()))
 }
@@ -124,7 +149,13 @@ fn database_index(text: &str) -> Result<u8, ConfigError> {
 /// Converts a TOML value to the text that the equivalent flag would have.
 fn flag_text(key: &str, value: &Value) -> Result<String, ConfigError> {
     let kind = match value {
-        Value::String(text) => return Ok(text.clone()),
+        Value::String(text) => {
+            text::check_decoded(text).map_err(|why| ConfigError::Other(format!("{key}: {why}")))?;
+            return Ok(text.clone());
+        }
+        Value::Boolean(_) if is_text(key) => {
+            return Err(ConfigError::Other(format!("{key} takes a text, and not true or false; {IN_QUOTES}")));
+        }
         Value::Integer(number) => return Ok(number.to_string()),
         Value::Boolean(yes) => return Ok(if *yes { "yes" } else { "no" }.to_string()),
         Value::Float(number) if super::setting(key).is_some_and(|setting| setting.range == Range::Fraction) => {
@@ -211,12 +242,21 @@ mod tests {
     }
 
     #[test]
-    fn redis_syntax_is_recognized() {
-        for text in ["# Redis\nbind 127.0.0.1 -::1\n", "\u{feff}PORT\t1\r\n", "include a.conf", "requirepass a=b"] {
-            assert!(super::is_redis_conf("settings".as_ref(), text.as_bytes()), "{text}");
+    fn a_value_keeps_the_meaning_that_it_was_written_with() {
+        for text in ["requirepass = true", "zone = false", "user = [true]", "syslog-ident = true"] {
+            assert!(refused(text).ends_with("not true or false; write its value in quotes"), "{text}");
         }
-        assert!(!super::is_redis_conf("dynamis.conf".as_ref(), b"port = 1\nrequirepass sesame"));
-        assert!(refused("port = 1\nrequirepass sesame").ends_with("file; write requirepass = \"value\""));
+        for text in ["unixsocketperm = 0o660", "requirepass = 0x1f", "cluster-secret = 1_000", "dir = +1"] {
+            assert!(refused(text).contains("TOML turns into other digits"), "{text}");
+        }
+        let config =
+            parse("unixsocketperm = 660\nrequirepass = 1234\nmaxclients = 1_000\ntls-cluster = false").unwrap();
+        assert_eq!((config.unixsocket_mode(), &*config.requirepass, config.maxclients), (Some(0o660), "1234", 1000));
+    }
+
+    #[test]
+    fn redis_syntax_is_explained() {
+        assert!(refused("port = 1\nrequirepass sesame").contains("file; write requirepass = \"value\", or rename"));
         assert!(!refused("port: 1").contains("Redis"));
     }
 }

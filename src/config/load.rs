@@ -1,22 +1,19 @@
 //! Loads the configuration: applies the defaults, the file and the flags in that order, then checks for contradictions.
 //!
-//! This is the only part of `config` that touches the file system.
+//! The name of the file decides its syntax: Redis's if it ends in `.conf`, and otherwise TOML.
 
 use super::directives::{self, FromRedis};
 use super::flags::{self, Flags};
 use super::redis_conf::{self, Directive, Files};
 use super::rewrite::rewritten;
-use super::{Config, ConfigError, DevCluster, file, secret_files};
+use super::{Config, ConfigError, DevCluster, check, file, secret_files, text};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-
-/// The maximum size of a configuration file, far above that of the fully commented `config/dynamis.toml`.
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// What the command line asks for.
 #[derive(Clone, Debug, PartialEq)]
@@ -75,7 +72,7 @@ pub fn load(
     };
     let text = file.as_deref().map(read).transpose()?.unwrap_or_default();
     let (path, mut redis) = (file.as_deref().unwrap_or(Path::new("")), FromRedis::default());
-    let (mut config, mut given) = if file::is_redis_conf(path, &text) {
+    let (mut config, mut given) = if is_redis_conf(path) {
         let (mut config, parsed) = (Config::default(), redis_conf::parse(path, &text, &Disk));
         redis.problems = parsed.problems;
         let given = redis.apply_file(&mut config, &parsed.directives);
@@ -84,7 +81,6 @@ pub fn load(
         }
         (config, given)
     } else {
-        let text = utf8(path, text)?;
         (file::parse(&text).map_err(|error| error.in_file(path))?, file::keys(&text))
     };
     given.extend(overrides.iter().map(|(name, _)| if name == "availability-zone" { "zone" } else { name }.to_owned()));
@@ -97,17 +93,28 @@ pub fn load(
     }
     given.append(&mut redis.module_settings);
     redis.finish(&config)?;
-    secret_files::apply(&mut config, secret_text)?;
+    if let Some(maxdisk) = config.implied_maxdisk() {
+        config.maxdisk = maxdisk;
+        given.remove("maxdisk");
+    }
+    if redis.was_standalone() && !given.contains("slot-map-on-port") {
+        config.slot_map_on_port = false;
+    }
+    secret_files::apply(&mut config)?;
     config.check().map_err(|error| redis.locate(error))?;
     let dev_cluster = dev_cluster.map(|counts| DevCluster::new(&counts, &overrides)).transpose()?;
     Ok(Asked::Run(Box::new(Loaded { config, dev_cluster, watch, file, given, overrides, redis })))
+}
+
+fn is_redis_conf(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("conf"))
 }
 
 /// The files that a `redis.conf` includes.
 struct Disk;
 
 impl Files for Disk {
-    fn read(&self, path: &Path) -> Result<Vec<u8>, String> {
+    fn read(&self, path: &Path) -> Result<String, String> {
         read(path).map_err(|error| error.to_string())
     }
 
@@ -116,54 +123,34 @@ impl Files for Disk {
     }
 }
 
-/// Reads a file of at most [`FILE_BYTES_MAX`] bytes.
-fn read(path: &Path) -> Result<Vec<u8>, ConfigError> {
-    contents(path).map_err(|why| ConfigError::Unreadable { path: path.to_path_buf(), why })
-}
-
-fn contents(path: &Path) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let opened = std::fs::File::open(path).map_err(|error| error.to_string())?;
-    opened.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("it is longer than {FILE_BYTES_MAX} bytes"));
-    }
-    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-        return Err("it is encoded in UTF-16; save it as UTF-8".to_owned());
-    }
-    Ok(bytes)
+fn read(path: &Path) -> Result<String, ConfigError> {
+    text::read(path).map_err(|why| ConfigError::Unreadable { path: path.to_path_buf(), why })
 }
 
 /// Reads a password file as a node reads `requirepass-file`. The result is empty if the file has no password.
 pub fn password(path: &Path) -> Result<String, String> {
-    secret_text(path).map(|text| secret_files::trimmed(&text).to_owned())
-}
-
-fn secret_text(path: &Path) -> Result<String, String> {
-    String::from_utf8(contents(path)?).map_err(|_| "it is not UTF-8".to_owned())
-}
-
-/// Decodes a TOML file, which must be UTF-8 throughout.
-fn utf8(path: &Path, bytes: Vec<u8>) -> Result<String, ConfigError> {
-    String::from_utf8(bytes).map_err(|error| {
-        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        let line = valid.split(|byte| *byte == b'\n').count();
-        let why = format!("line {line} is not UTF-8; save the file as UTF-8");
-        ConfigError::Unreadable { path: path.to_path_buf(), why }
-    })
+    let password = secret_files::read(path)?;
+    match check::flaw_of_secret(&password) {
+        Some(flaw) => Err(format!("the password {flaw}; remove that")),
+        None => Ok(password),
+    }
 }
 
 /// Writes the running settings to the file (see [`rewritten`]). The file is replaced atomically and durably, and keeps
 /// its permissions. This function blocks.
 pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
-    let old = read(path)?;
-    if file::is_redis_conf(path, &old) {
+    if is_redis_conf(path) {
         let why = "this is a redis.conf, which Dynamis does not change; convert it with \
                    `dynamis-server convert-config`, and start the node with the result";
         return Err(ConfigError::Other(why.to_owned()).in_file(path));
     }
-    secret_files::check_saved(running, secret_text)?;
-    let old = utf8(path, old)?;
+    if running.implied_maxdisk().is_some() {
+        let why = "with this maxmemory-policy and maxmemory in its file, the node would start to evict keys after a \
+                   restart; nothing was written; set maxdisk, or maxmemory-policy noeviction, first";
+        return Err(ConfigError::Other(why.to_owned()));
+    }
+    secret_files::check_saved(running)?;
+    let old = read(path)?;
     let new = rewritten(&old, running).map_err(|error| error.in_file(path))?;
     if new == old {
         return Ok(());
@@ -198,7 +185,8 @@ fn replace(path: &Path, text: &str) -> std::io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Asked, DevCluster, FILE_BYTES_MAX, Loaded, load};
+    use super::{Asked, DevCluster, Loaded, load};
+    use crate::config::text::FILE_BYTES_MAX;
     use std::io::Write;
 
     fn run(args: &[&str]) -> Result<Loaded, String> {
@@ -245,6 +233,15 @@ mod tests {
         let ignored = run(&["--dev-cluster", "3", "--cluster-view-port", "0"]).unwrap_err();
         assert!(ignored.starts_with("--cluster-view-port cannot be given with --dev-cluster"), "{ignored}");
         assert!(run(&["--port", "x"]).unwrap_err().starts_with("port cannot be \"x\""));
+    }
+
+    #[test]
+    fn only_a_configured_cache_gets_a_default_maxdisk() {
+        let maxdisk = |flags: &str| run(&flags.split(' ').collect::<Vec<_>>()).unwrap().config.maxdisk;
+        assert_eq!(maxdisk("--maxmemory 1gb"), 0);
+        assert_eq!(maxdisk("--maxmemory-policy allkeys-lru"), 0);
+        assert_eq!(maxdisk("--maxmemory 1gb --maxmemory-policy allkeys-lru"), 4 << 30);
+        assert_eq!(maxdisk("--maxmemory 1gb --maxmemory-policy allkeys-lru --maxdisk 1gb"), 1 << 30);
     }
 
     #[test]

@@ -14,10 +14,8 @@ const HEAD: &str = "The configuration manual of dynamis-server. It lists every s
      node is one of the N nodes that store the replicas of a key.";
 
 const DATABASES: &str = "[[database]] tables give individual databases (SELECT 0 to 15) their own policy. Each has an index and any of n, \
-     r, w, dw, sloppy, conflict, best-effort and reads; omitted keys take the values above. The tables are read once, by the \
-     node that founds a new cluster. After that, policies are replicated cluster state and are the same on every \
-     node: DYN.DATABASE shows and changes them. Editing this file then has no effect, and the node says so in its \
-     log at startup. See business-merge.toml, newest-wins.toml and read-engine.toml.";
+     r, w, dw, sloppy, conflict, best-effort and reads; omitted keys take the values above. An edit of a \
+     table takes effect in the same way as one of those settings. See business-merge.toml, newest-wins.toml and read-engine.toml.";
 
 const EXAMPLE: &str =
     "# [[database]]\n# index = 1\n# n = 3\n# r = 1\n# w = 3\n# dw = 1\n# sloppy = \"no\"\n# conflict = \"newest\"\n";

@@ -1,21 +1,34 @@
-//! Removes secrets from the user's text before an error message quotes it.
+//! Lists the secret settings, and removes secrets from the user's text before an error message quotes it.
 //!
 //! Errors never quote the value of a secret setting. This module handles secrets that ended up somewhere else by
 //! mistake: a URL in `seeds`, a private key where a path belongs, or `--requirepass x` inside another argument.
 
-use super::table::SETTINGS;
+/// The settings and Redis directives whose values stay out of the process list, errors, logs, `CONFIG GET`, the slow
+/// log and `MONITOR`.
+pub(super) const SECRETS: [&str; 11] = [
+    "requirepass",
+    "user",
+    "cluster-secret",
+    "previous-cluster-secret",
+    "sentinel-password",
+    "tls-key-file-pass",
+    "tls-client-key-file-pass",
+    "masterauth",
+    "masteruser",
+    "primaryauth",
+    "primaryuser",
+];
 
 /// The text that replaces a secret.
 pub const HIDDEN: &str = "(hidden)";
 
 /// Strings that precede a secret, in addition to the names of secret settings.
-const MARKERS: [&str; 3] = ["masterauth", "password=", "-----begin"];
+const MARKERS: [&str; 2] = ["password=", "-----begin"];
 
 /// Returns `text` without the credentials of a URL, and without anything that follows the name of a secret setting.
 pub fn redacted(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
-    let names = SETTINGS.iter().filter(|setting| setting.secret).map(|setting| setting.name);
-    let secret_starts = names.chain(MARKERS).flat_map(|marker| {
+    let secret_starts = SECRETS.into_iter().chain(MARKERS).flat_map(|marker| {
         let ends = lower.match_indices(marker).map(move |(at, _)| at + marker.len());
         // `user` is also part of ordinary words and paths, so it counts only with a separator after it.
         ends.filter(move |end| match marker {
@@ -45,6 +58,7 @@ mod tests {
             ("redis://default:ses@me@host:6379", "(hidden)@host:6379"),
             ("redis://host?password=sesame", "redis://host?password= (hidden)"),
             ("7000 --RequirePass sesame", "7000 --RequirePass (hidden)"),
+            ("7000 --primaryauth sesame", "7000 --primaryauth (hidden)"),
             ("requirepass:ses@me", "(hidden)"),
             ("user alice on >sesame", "user (hidden)"),
             ("-----BEGIN PRIVATE KEY-----\nsesame", "-----BEGIN (hidden)"),

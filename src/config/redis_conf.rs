@@ -2,6 +2,7 @@
 //!
 //! Error messages never quote a value, because it may be a secret.
 
+use super::{Config, text};
 use crate::util::{config_lines, glob, inline};
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
@@ -29,7 +30,7 @@ pub struct Directive {
 /// Access to included files.
 pub trait Files {
     /// The contents of a file. An error says why it cannot be read.
-    fn read(&self, path: &Path) -> Result<Vec<u8>, String>;
+    fn read(&self, path: &Path) -> Result<String, String>;
 
     /// The names in a directory.
     fn list(&self, folder: &Path) -> Vec<OsString>;
@@ -48,7 +49,7 @@ pub struct Parsed {
 }
 
 /// Parses a file.
-pub fn parse(path: &Path, text: &[u8], files: &dyn Files) -> Parsed {
+pub fn parse(path: &Path, text: &str, files: &dyn Files) -> Parsed {
     let mut parsed = Parsed::default();
     parsed.add_file(path, text, files, 0);
     parsed
@@ -60,9 +61,16 @@ fn hash_awkward_password(rule: &mut Bytes) {
     if let [sign @ (b'>' | b'<'), password @ ..] = &rule[..]
         && !str::from_utf8(password).is_ok_and(|password| !password.contains(char::is_whitespace))
     {
-        let hash: String = Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = hex::encode(Sha256::digest(password));
         *rule = format!("{}{hash}", if *sign == b'>' { '#' } else { '!' }).into();
     }
+}
+
+/// Whether a line is an assignment, whose equals sign must not become a part of the value.
+fn is_toml(name: &str, arguments: &[&str]) -> bool {
+    // A password may begin with any character.
+    let is_password = arguments.len() == 1 && Config::is_secret(name);
+    name.contains('=') || (!is_password && arguments.first().is_some_and(|first| first.starts_with('=')))
 }
 
 fn has_wildcard(name: &[u8]) -> bool {
@@ -70,8 +78,8 @@ fn has_wildcard(name: &[u8]) -> bool {
 }
 
 impl Parsed {
-    fn add_file(&mut self, path: &Path, text: &[u8], files: &dyn Files, depth: usize) {
-        for (number, line) in config_lines::split(text) {
+    fn add_file(&mut self, path: &Path, text: &str, files: &dyn Files, depth: usize) {
+        for (number, line) in config_lines::split(text.as_bytes()) {
             let place = format!("{}, line {number}", path.display());
             if let Err(problem) = line.map_err(str::to_owned).and_then(|line| self.add_line(&place, line, files, depth))
             {
@@ -81,6 +89,7 @@ impl Parsed {
     }
 
     fn add_line(&mut self, place: &str, line: &[u8], files: &dyn Files, depth: usize) -> Result<(), String> {
+        text::check_decoded(&String::from_utf8_lossy(line))?;
         let mut words =
             inline::split(&Bytes::copy_from_slice(line)).ok_or("a quote is not closed, or is followed by more text")?;
         if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"user")) {
@@ -94,6 +103,13 @@ impl Parsed {
         let Some((name, arguments)) = words.split_first() else { return Ok(()) };
         let (name, mut value) = (name.to_ascii_lowercase(), arguments.join(" "));
         match &*name {
+            _ if is_toml(&name, arguments) => {
+                return Err(
+                    "this line is in TOML, but a file whose name ends in .conf is read as a redis.conf; remove the \
+                            equals sign, or rename a TOML file to end in .toml"
+                        .to_owned(),
+                );
+            }
             _ if arguments.is_empty() && !MAY_BE_BARE.contains(&&*name) => {
                 return Err("a directive needs a value; write \"\" for an empty one".to_owned());
             }

@@ -22,7 +22,7 @@ pub enum ChangedBy {
     ConfigSet,
     /// Only a restart changes the setting.
     Restart,
-    /// `DYN.DATABASE` changes the setting for the whole cluster. The configured value applies only to a new cluster.
+    /// `DYN.DATABASE` changes the setting for the whole cluster. So does a restart after an edit.
     DynDatabase,
     /// `DYN.SPLIT` changes the setting for the whole cluster. The configured value applies only to a new cluster.
     DynSplit,
@@ -34,7 +34,7 @@ impl ChangedBy {
         match self {
             ChangedBy::ConfigSet => "CONFIG SET changes it while the node runs.",
             ChangedBy::Restart => "Read at startup.",
-            ChangedBy::DynDatabase => "Read when a cluster is founded; after that, only DYN.DATABASE changes it.",
+            ChangedBy::DynDatabase => "Read at startup; DYN.DATABASE changes it while the node runs.",
             ChangedBy::DynSplit => "Read when a cluster is founded; after that, DYN.SPLIT doubles it.",
         }
     }
@@ -57,8 +57,6 @@ pub struct Setting {
     pub meaning: &'static str,
     /// What changes the setting once the node has started.
     pub changed_by: ChangedBy,
-    /// Whether the setting's value must not be printed.
-    pub secret: bool,
     /// Shows the value, as `CONFIG GET` does.
     pub(super) get: fn(&Config, &Range) -> String,
     /// Parses a value, checks its range and stores it.
@@ -91,11 +89,6 @@ macro_rules! settings {
             range: $range,
             meaning: $meaning,
             changed_by: settings!(@changed $changed),
-            secret: matches!(
-                $name.as_bytes(),
-                b"requirepass" | b"cluster-secret" | b"user" | b"tls-key-file-pass" | b"tls-client-key-file-pass"
-                    | b"sentinel-password" | b"previous-cluster-secret"
-            ),
             get: |config, range| config.$field.show(range),
             set: |config, text, range| config.$field.parse_over(text, range).map(|value| config.$field = value),
         },)*)*];
@@ -137,7 +130,8 @@ settings! {
              takes precedence on all nodes, and CONFIG SET requirepass or a restart with a new password updates it.";
         requirepass_file("requirepass-file"): String = "", "", Range::Text(4096), at_start,
             "A file that contains requirepass; set only one of the two. A byte order mark and final line breaks are \
-             ignored. The node refuses to start if the file is missing or empty.";
+             ignored. The node refuses to start if the file is missing or empty, has several lines, or ends in \
+             a space.";
         users("user"): UserLines = "", "", Range::Users, at_start,
             "Users and their permissions, in Redis's ACL syntax. For example: user = [\"alice on >secret ~app:* \
              +@read\"]. At startup the node adds the users that the cluster does not know, and applies the edits made \
@@ -402,15 +396,16 @@ settings! {
         maxmemory("maxmemory"): u64 = "0", "bytes", Range::Memory(0, 1 << 60), mutable,
             "The most memory that the node uses, but at least 256mb; 0 means the machine's memory or the cgroup limit. \
              The caches and buffers are sized from it when the node starts. Data is stored on disk, so this never \
-             causes a write to be refused or a key to be evicted. It also sets the default of maxdisk.";
+             causes a write to be refused. A key is evicted only under maxdisk.";
         maxmemory_policy("maxmemory-policy"): EvictionPolicy = "noeviction", "", Range::OneOf(EvictionPolicy::WORDS), mutable,
             "Which keys are evicted when the store approaches maxdisk. noeviction: none. The volatile policies evict \
              only keys with an expiry time. lru evicts the least recently used keys, and lfu the least frequently \
              used ones. This setting applies to the whole cluster: CONFIG SET, or a node that starts with a value, \
-             changes it on all nodes.";
+             changes it on all nodes, and a node that starts after its value was removed restores noeviction.";
         maxdisk("maxdisk"): u64 = "0", "bytes", Range::Memory(0, 1 << 62), mutable,
-            "The disk space that an evicting maxmemory-policy allows this node. 0 means four times maxmemory, and no \
-             limit if that is 0 too. At 85% of it, the node evicts keys until about 60% is left. If it is at least \
+            "The disk space that an evicting maxmemory-policy allows this node. 0 means no limit, unless the \
+             node's own file or flags give both maxmemory and an evicting policy; it then starts with four times \
+             maxmemory. At 85% of it, the node evicts keys until about 60% is left. If it is at least \
              256mb and is set when the node starts, disk use stays within 1.5 times this value. With noeviction it has \
              no effect. The replaced data that a running backup or export keeps on disk does not count.";
         memtable_bytes("memtable-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 30), at_start,
@@ -468,9 +463,10 @@ settings! {
              NODES announce this port on both ports, or announce port if this is 0. Firewalls must let cluster \
              clients reach it.";
         slot_map_on_port("slot-map-on-port"): bool = "yes", "", Range::YesNo, mutable,
-            "Whether port, tls-port and unixsocket answer CLUSTER SLOTS, SHARDS and NODES. With no, they refuse them \
-             as a standalone Redis does, so that rueidis and StackExchange.Redis do not take them for a cluster. \
-             Cluster clients must then be given the addresses of the cluster view.";
+            "Whether port, tls-port and unixsocket answer CLUSTER INFO, SLOTS, SHARDS and NODES. With no, they refuse \
+             them as a standalone Redis does, so that JuiceFS, rueidis and StackExchange.Redis do not take them for a \
+             cluster. Cluster clients must then be given the addresses of the cluster view. In a redis.conf without \
+             cluster-enabled yes, the default is no.";
         cluster_view_events("cluster-view-events"): ClusterViewEvents = "all", "", Range::OneOf(ClusterViewEvents::WORDS),
             mutable,
             "Which keyspace events the subscribers of this node's cluster view receive. all: those of the whole \
@@ -583,10 +579,10 @@ settings! {
              the log and in INFO. This needs at least three nodes. A higher value tolerates worse clocks; a lower one \
              keeps a wrong clock from winning between concurrent writes, and keeps expiry accurate.";
     }
-    "Replication: the policy of every database, unless its [[database]] table overrides it. A cluster keeps the \
-     values that it was founded with, on every node, regardless of later changes to a file; a node whose settings \
-     differ lists them in its log at startup. DYN.DATABASE shows the policy in effect, while CONFIG GET shows only \
-     the values that this node was started with" {
+    "Replication: the policy of every database, unless its [[database]] table overrides it. A policy is the \
+     same on all nodes. If you edit or remove one of these settings, the node's next start changes the policy for the \
+     whole cluster, or fails and says why. In a cluster of several nodes, change n, r and w with DYN.DATABASE first. \
+     An unedited setting does not undo DYN.DATABASE. CONFIG GET shows the policy of the selected database" {
         n("n"): u8 = "3", "copies", Range::Between(1, 16), by_database,
             "N: the number of replicas of each key, each on a different node. A cluster with fewer nodes keeps one on \
              each node. A higher value survives more simultaneous failures, but multiplies disk usage and traffic.";
@@ -612,12 +608,10 @@ settings! {
         best_effort("best-effort"): BestEffort = "auto", "", Range::OneOf(BestEffort::WORDS), by_database,
             "What a Redis command does when too few home nodes are reachable to answer it correctly. no: it fails \
              with NOREPLICAS. yes: it treats unreachable keys as absent, and transactions run without isolation. \
-             auto: yes if R or W is below a majority of N and there are no regions, and otherwise no. Unlike the other \
-             policies, yes or no also takes effect at a later start, if the cluster has no value for it yet.";
+             auto: yes if R or W is below a majority of N and there are no regions, and otherwise no.";
         reads("reads"): Reads = "quorum", "", Range::OneOf(Reads::WORDS), by_database,
             "How Redis commands read. quorum: from R replicas. leased: any home node answers by itself, but writes take \
              one more round trip and pause for about 110 ms when a node fails, and the clocks must run at nearly the same \
-             rate. It needs two to nine nodes and no regions. leased also takes effect at a later start, unless \
-             DYN.DATABASE has changed the database's quorums, READS or FIRST-HOMES.";
+             rate. It needs two to nine nodes and no regions.";
     }
 }

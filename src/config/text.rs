@@ -28,9 +28,10 @@ pub fn read_at_most(path: &Path, bytes_max: u64) -> Result<String, String> {
     Ok(text.into_owned())
 }
 
-/// Refuses a part of a file in which some bytes could not be decoded. The error does not quote it.
+/// Refuses a part of a file in which some bytes could not be decoded, or that has the null characters of UTF-16
+/// without a byte order mark. The error does not quote it.
 pub fn check_decoded(part: &str) -> Result<(), &'static str> {
-    if part.contains(char::REPLACEMENT_CHARACTER) {
+    if part.contains([char::REPLACEMENT_CHARACTER, '\0']) {
         return Err("a value is not UTF-8; save the file as UTF-8");
     }
     Ok(())

@@ -246,7 +246,8 @@ fn check_running(nodes: &mut [DevNode]) -> Result<(), String> {
 async fn is_cluster_ready(nodes: &[DevNode], password: &str) -> bool {
     let wanted = format!("cluster_known_nodes:{}\r", nodes.len());
     for node in nodes {
-        match ask(node.port, password, "CLUSTER INFO").await {
+        // The node's `port` refuses this command under `slot-map-on-port no`.
+        match ask(node.port + VIEW_PORT_OFFSET, password, "CLUSTER INFO").await {
             Ok(answer) if answer.contains(&wanted) && answer.contains("cluster_state:ok\r") => {}
             _ => return false,
         }

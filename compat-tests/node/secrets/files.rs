@@ -46,6 +46,8 @@ fn an_unusable_file_prevents_the_start() {
     refused(&[("requirepass-file", path), ("requirepass", MARK)], b"sesame", "must not both be set");
     refused(&[("cluster-secret-file", path)], b"\n", "it is empty");
     refused(&[("sentinel-password-file", path)], b"sesame\xff", "it is not UTF-8");
+    refused(&[("requirepass-file", path)], b"sesame \n", "ends in a space");
+    refused(&[("cluster-secret-file", path)], b"sesame\nsesame\n", "has a line break");
     refused(&[("tls-key-file-pass-file", path)], long.as_bytes(), "at most 512 bytes");
     refused(&[("previous-cluster-secret-file", path)], b"sesame", "without cluster-secret");
 }
@@ -54,10 +56,10 @@ fn an_unusable_file_prevents_the_start() {
 fn the_server_and_the_tools_ignore_what_editors_add_to_a_password() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
-    fs::write(path, "\u{feff}open sesame \r\n\r\n").unwrap();
+    fs::write(path, "\u{feff}open sesame\r\n\r\n").unwrap();
     let mut cluster = Cluster::prepared(1, &[("requirepass-file", path)], None);
     cluster.nodes[0].restart();
-    assert!(!cluster.nodes[0].connect().ask(&["AUTH", "open sesame "]).is_error());
+    assert!(!cluster.nodes[0].connect().ask(&["AUTH", "open sesame"]).is_error());
     let url = format!("redis://{}", cluster.nodes[0].address);
     let call = |command: &str| {
         let options = ["call", "--to", &url, "--password-file", path];
@@ -71,18 +73,13 @@ fn the_server_and_the_tools_ignore_what_editors_add_to_a_password() {
 }
 
 #[test]
-fn a_cluster_secret_with_a_blank_last_line_matches_with_and_without_its_line_break() {
+fn final_line_breaks_are_no_part_of_a_cluster_secret() {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, "sesame\n\n").unwrap();
-    for secret in ["sesame\n", "sesame"] {
-        let mut cluster = Cluster::prepared(2, &[], None);
-        cluster.nodes[0].set("cluster-secret", "");
-        cluster.nodes[0].set("cluster-secret-file", file.path().to_str().unwrap());
-        // A node that has two secrets uses each exactly as it is given.
-        cluster.nodes[1].set("cluster-secret", "next");
-        cluster.nodes[1].set("previous-cluster-secret", secret);
-        cluster.start_and_settle();
-    }
+    let mut cluster = Cluster::prepared(2, &[("cluster-secret", "sesame")], None);
+    cluster.nodes[0].set("cluster-secret", "");
+    cluster.nodes[0].set("cluster-secret-file", file.path().to_str().unwrap());
+    cluster.start_and_settle();
 }
 
 #[test]

@@ -123,5 +123,8 @@ def check(binary):
             assert Path(folder, name).read_text() == (CONFIG / name).read_text(), f"{name} is outdated; run config/helm/generate"
     objects = {part["kind"]: part for part in yaml.safe_load_all(run(helm, "template", "shop", CHART, "--namespace=store", *everything))}
     assert objects["PrometheusRule"]["spec"] == yaml.safe_load((CONFIG / "alerts.yml").read_text())
+    pods = objects["StatefulSet"]["spec"]["template"]
+    separation = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": pods["metadata"]["labels"]}}
+    assert pods["spec"]["affinity"]["podAntiAffinity"] == {"requiredDuringSchedulingIgnoredDuringExecution": [separation]}
     check_all_options(binary, objects)
     print("== helm: the manifests are current, and pods and backups work with TLS and zones", flush=True)

@@ -21,6 +21,7 @@ REFUSED = {
     "loadmodule missing.so": "module",
     "min-replicas-to-write 1": r"\bw\b",
     "tls-auth-clients-user CN": "AUTH|password",
+    "tls-replication yes": "tls-cluster",
     "databases 17": "16",
     "cluster-enabled yes": "seeds",
     f"requirepas {SECRET}": "unknown|requirepass",
@@ -206,10 +207,8 @@ def built_in_modules(stage: Stage) -> None:
 
 def toml_named_conf(stage: Stage) -> None:
     file = write_file(stage.folder, "node.conf", "# Written in TOML.", 'bind = "127.0.0.1"', f'dir = "{new_folder(stage)}"', "timeout = 123")
-    connection = Server(stage, file).connect()
-    assert_settings(connection, {"timeout": "123"})
-    connection.pipeline([("CONFIG", "SET", "timeout", 124), ("CONFIG", "REWRITE")])
-    assert tomllib.loads(file.read_text())["timeout"] == 124
+    assert ".toml" in Server(stage, file).refusal()
+    assert_settings(Server(stage, file.rename(file.with_suffix(".toml"))).connect(), {"timeout": "123"})
 
 
 SCENARIOS = [syntax, converted_stock_file, refused_directives, redis_flags, built_in_modules, toml_named_conf]

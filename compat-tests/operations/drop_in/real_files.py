@@ -17,13 +17,14 @@ UNUSUAL = [
     b"hash-max-listpack-value 1kb",
     b"repl-diskless-load flush-before-load",
     b"user default on nopass sanitize-payload ~* &* alldbs +@all",
-    b"user latin on >caf\xe9 -commandlog (alldbs ~* +get)",
+    rb'user latin on ">caf\xe9" -commandlog (alldbs ~* +get)',
 ]
 # Each line, and a part of its remedy.
 REFUSED = {
     b"# comment\rrequirepass secret\r": "line endings",
     b"user limited on nopass db=0,1": "key patterns",
-    b"requirepass caf\xe9": "user directive",
+    b"requirepass caf\xe9": "UTF-8",
+    rb'requirepass "caf\xe9"': "user directive",
     b"include */*.conf": "each directory",
     b"port 60000": "set cluster-port",
     b"maxmemory-policy allkeys-lrm": "allkeys-lru",

@@ -29,7 +29,7 @@ class Server:
 
     def connect(self, password: str = "") -> Connection:
         """Waits until the node serves clients."""
-        self.wait_for("the node serves", lambda: b"cluster_state:ok" in Connection(self.port, password=password)("CLUSTER", "INFO"))
+        self.wait_for("the node serves", lambda: Connection(self.port, password=password)("DBSIZE") >= 0)
         return Connection(self.port, password=password)
 
     def is_listening(self) -> bool:

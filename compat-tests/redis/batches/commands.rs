@@ -226,7 +226,7 @@ const ROWS: &[Row] = &[
     row("object|encoding", &["OBJECT ENCODING $key"]).not_redis("Redis remembers what made the value"),
     row("object|refcount", &["OBJECT REFCOUNT $key"]).not_redis("Redis remembers what made the value"),
     row("object|idletime", &["OBJECT IDLETIME $key"]).comparison(Comparison::Type),
-    row("object|freq", &["OBJECT FREQ $key"]),
+    row("object|freq", &["OBJECT FREQ $key"]).comparison(Comparison::Type).not_redis("Redis needs LFU"),
     row("object|help", &["OBJECT HELP"]).not_redis("the text differs"),
     row("ttl", &["TTL $key"]).comparison(Comparison::Seconds),
     row("pttl", &["PTTL $key"]).comparison(Comparison::Milliseconds),

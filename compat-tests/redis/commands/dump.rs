@@ -226,10 +226,6 @@ pub const OBJECT: &[Row] = &[
     ("OBJECT ENCODING k", "\"raw\""),
     ("object refcount k", ":1"),
     ("OBJECT IDLETIME k", "(:0..1)"),
-    (
-        "OBJECT FREQ k",
-        "-ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust.",
-    ),
     ("OBJECT HELP", "[+OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:, +ENCODING <key>…"),
     ("OBJECT FOO k", "-ERR unknown subcommand 'FOO'. Try OBJECT HELP."),
     ("OBJECT ENCODING", "-ERR wrong number of arguments for 'object|encoding' command"),

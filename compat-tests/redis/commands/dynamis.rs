@@ -82,6 +82,8 @@ pub const ROWS: &[Row] = &[
     ("DYN.EXPLAIN", "-ERR wrong number of arguments for 'dyn.explain' command"),
     ("DYN.EXPLAIN d", "*"),
     ("DYN.RING", "*"),
+    ("CONFIG SET maxmemory-policy allkeys-lru", "+OK"),
+    ("OBJECT FREQ d", "-ERR An LFU maxmemory policy is not selected, access frequency not tracked.…"),
     ("CONFIG SET maxmemory-policy allkeys-lfu", "+OK"),
     ("OBJECT FREQ d", ":5"),
     ("CONFIG SET maxmemory-policy noeviction", "+OK"),

@@ -7,12 +7,13 @@
 //!   `NOQUORUM` and says what was changed.
 //! - Changing the zone or weight changes the ring. A new address (`cluster-announce-…`) is announced to all nodes
 //!   before it takes effect.
-//! - `GET` returns each setting once, however many patterns match it.
+//! - `GET` returns each setting once, however many patterns match it. For a policy, it returns the cluster's value
+//!   for the selected database.
 //! - Some Redis settings have no counterpart in Dynamis. They either have one fixed value and reject all others
 //!   ([`crate::config::fixed`]), or accept any value and have no effect ([`crate::config::inert`]).
 //! - `REWRITE` writes the current settings to the file that the node was started with.
 
-use super::{maxclients, shared_settings};
+use super::{maxclients, policy_settings, shared_settings};
 use crate::command::acl::users::PREFIX;
 use crate::command::arguments::is;
 use crate::command::cluster::tls_ports;
@@ -33,11 +34,11 @@ use std::sync::Arc;
 
 /// `CONFIG GET pattern …`
 pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let config = context.server.config.load();
+    let (config, coordinator) = (context.server.config.load(), &context.server.coordinator);
     let value = |name: &str| match (name, context.session.port_kind) {
         // This matches what `INFO` reports on this port.
         ("cluster-enabled", PortKind::Plain) => Some("no".to_owned()),
-        _ => config.get(name),
+        _ => policy_settings::in_force(coordinator, context.session.scope.database, name).or_else(|| config.get(name)),
     };
     // Secrets are replaced by a placeholder. Setting a secret to that placeholder changes nothing.
     let value = |name: &str| {
@@ -225,7 +226,8 @@ pub fn rewrite(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     };
     let config = context.server.config.load_full();
     Step::Wait(Box::pin(async move {
-        match spawn_blocking(move || load::store(&path, &config)).await {
+        let store = move || load::store(&path, &config).map(|()| shared_settings::record_rewritten(&config));
+        match spawn_blocking(store).await {
             Ok(Ok(())) => Reply::Ok,
             Ok(Err(error)) => Reply::error(format!("ERR Rewriting config file: {error}")),
             Err(_) => Reply::error("ERR Rewriting config file: the node is stopping; the file is unchanged"),

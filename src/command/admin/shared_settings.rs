@@ -6,14 +6,19 @@
 //! # Contract
 //! - `CONFIG SET` changes such a setting on every node, and the change survives restarts.
 //! - A node that starts with its own value, from its configuration file or a flag, sets that value for all nodes.
+//! - A node that starts after its value was removed restores the default for all nodes. It records which settings it
+//!   was given, because a node that never had one must not undo a `CONFIG SET`.
 
 use crate::command::Server;
 use crate::config::Config;
-use crate::dynamo::eviction::accesses::Measure;
+use crate::dynamo::eviction::accesses::{Measure, SAMPLE_TABLE_BYTES};
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
+use crate::runtime::env::spawn_blocking;
 use crate::runtime::memory_budget::sizes::Sizes;
+use crate::storage::data_dir::checksummed_file;
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 /// The names of the cluster-wide settings.
@@ -26,6 +31,9 @@ pub const NAMES: [&str; 7] = [
     "bf-initial-size",
     "bf-expansion-factor",
 ];
+
+/// The file in the data directory that lists the settings of [`NAMES`] that this node was last given, one on each line.
+const LAST_GIVEN_FILE: &str = "settings-read";
 
 /// Gives a setting the value that it has in `config`, on all nodes.
 pub async fn spread(server: &Server, config: &Config, name: &str) -> Result<(), NotDone> {
@@ -62,21 +70,62 @@ pub fn take(server: &Server, config: &Config) {
     let wants = |class: u8| events.is_on() && events.has(class);
     server.coordinator.interests.set_publishes_expiry(wants(b'x'), wants(b'h') || wants(b'g'));
     let measure = Measure::of(config.maxmemory_policy);
-    server.coordinator.eviction.accesses.configure(measure, measure.map_or(0, |_| Sizes::access_table_bytes(config)));
+    let table_bytes = measure.map_or(SAMPLE_TABLE_BYTES, |_| Sizes::access_table_bytes(config));
+    server.coordinator.eviction.accesses.configure(measure, table_bytes);
 }
 
-/// Publishes the values with which this node was started. `given` names the settings that were set explicitly.
+/// Publishes the values with which this node was started, and the defaults of the settings that were removed since its
+/// last start. `given` names the settings that were set explicitly.
 pub async fn found(server: &Server, config: &Config, given: &BTreeSet<String>) {
     crate::command::dynamis::policy::initialize_best_effort(&server.coordinator, config).await;
     // Stock configuration files have an empty event list, which must not disable events for the whole cluster.
-    for name in NAMES
-        .into_iter()
-        .filter(|name| given.contains(*name) && config.get(name).is_some_and(|value| !value.is_empty()))
-    {
+    let has_value = |name: &&str| given.contains(*name) && config.get(name).is_some_and(|value| !value.is_empty());
+    let before = last_given(&config.dir);
+    let mut now: BTreeSet<&str> = NAMES.into_iter().filter(has_value).collect();
+    for name in &before | &now {
+        if !now.contains(name) {
+            tracing::info!("{name} was removed from the configuration; restoring its default on all nodes");
+        }
         match spread(server, config, name).await {
             Ok(()) => {}
-            Err(NotDone::NothingChanged(why)) => tracing::error!("could not apply {name}: {why}"),
+            Err(NotDone::NothingChanged(why)) => {
+                tracing::error!("could not apply {name}: {why}");
+                // The next start tries again.
+                now.insert(name);
+            }
             Err(NotDone::NotEverywhere(why)) => tracing::info!("{name} has not reached every node yet: {why}"),
         }
+    }
+    if now != before {
+        let dir = config.dir.clone();
+        // This fails only if the node is stopping, and its next start then repeats it.
+        let _ = spawn_blocking(move || record_given(&dir, &now)).await;
+    }
+}
+
+/// Records the settings that `CONFIG REWRITE` has added to the file, so that removing one of them takes effect too. This
+/// function blocks.
+pub fn record_rewritten(config: &Config) {
+    let defaults = Config::default();
+    let mut names = last_given(&config.dir);
+    names.extend(NAMES.into_iter().filter(|name| config.get(name) != defaults.get(name)));
+    if !names.is_empty() {
+        record_given(&config.dir, &names);
+    }
+}
+
+fn last_given(dir: &Path) -> BTreeSet<&'static str> {
+    let saved = checksummed_file::read(dir, LAST_GIVEN_FILE).unwrap_or_else(|error| {
+        tracing::warn!(%error, "could not read which settings this node last had; apply any removals with CONFIG SET");
+        None
+    });
+    let saved = String::from_utf8(saved.unwrap_or_default()).unwrap_or_default();
+    NAMES.into_iter().filter(|name| saved.lines().any(|line| line == *name)).collect()
+}
+
+fn record_given(dir: &Path, names: &BTreeSet<&str>) {
+    let lines: Vec<&str> = names.iter().copied().collect();
+    if let Err(error) = checksummed_file::write(dir, LAST_GIVEN_FILE, lines.join("\n").as_bytes()) {
+        tracing::warn!(%error, "could not record this node's settings, so its next start may miss a removal; check its disk");
     }
 }

@@ -4,6 +4,7 @@
 //! - `ENCODING` and `REFCOUNT` return what Redis would return just after a `SET` of the same value. Dynamis does not
 //!   remember which command produced a value, whereas Redis reports `raw` after `APPEND`, for example.
 //! - `IDLETIME` counts reads only under an LRU policy. Otherwise it is the time since the last write.
+//! - `FREQ` works under every policy but LRU, so that looking for hot keys needs no eviction.
 //! - A missing key returns nil before any other check.
 
 use crate::command::arguments::parse_integer;
@@ -66,8 +67,8 @@ pub fn idletime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 pub fn freq(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let counter = |score, now_ms| Reply::Integer(logarithmic_counter(weight(score, now_ms)).into());
     match Measure::of(context.server.config.load().maxmemory_policy) {
-        measure @ Some(Measure::Frequency) => report_score(context, &arguments[2], measure, counter),
-        _ => inspect_with(context, arguments, |_| Reply::error(NOT_LFU)),
+        Some(Measure::Recency) => inspect_with(context, arguments, |_| Reply::error(NOT_LFU)),
+        _ => report_score(context, &arguments[2], Some(Measure::Frequency), counter),
     }
 }
 

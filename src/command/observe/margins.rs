@@ -40,8 +40,8 @@ pub fn disk_full_percent(server: &Server, used_bytes: u64, free_bytes: u64) -> u
 /// The share of the store's capacity that tombstones take. A cache's capacity is at most `maxdisk`.
 pub fn tombstones_percent(server: &Server, used_bytes: u64) -> u64 {
     let (config, replica) = (server.config.load(), server.coordinator.replica());
-    let is_cache = config.maxmemory_policy != EvictionPolicy::NoEviction && config.disk_limit() > 0;
-    let limit = if is_cache { config.disk_limit() } else { u64::MAX };
+    let is_cache = config.maxmemory_policy != EvictionPolicy::NoEviction && config.maxdisk > 0;
+    let limit = if is_cache { config.maxdisk } else { u64::MAX };
     percent(
         replica.gc_candidates.tombstone_bytes(),
         used_bytes.saturating_add(replica.store().headroom_bytes()).min(limit),

@@ -11,9 +11,6 @@ use crate::config::{Config, REDACTED};
 use bytes::Bytes;
 use std::fmt::Write;
 
-/// Secret Redis settings that Dynamis does not have, but that some tools set anyway.
-const REDIS_SECRETS: [&str; 2] = ["masterauth", "masteruser"];
-
 /// The arguments, with secrets redacted.
 pub fn shown<'a>(entry: &Entry, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a [u8]> {
     let hides: fn(&[Bytes], usize) -> bool = match &*entry.name {
@@ -35,8 +32,7 @@ fn after_auth(arguments: &[Bytes], at: usize) -> bool {
 }
 
 fn is_secret(name: &[u8]) -> bool {
-    let name = String::from_utf8_lossy(name);
-    Config::is_secret(&name) || REDIS_SECRETS.iter().any(|secret| name.eq_ignore_ascii_case(secret))
+    Config::is_secret(&String::from_utf8_lossy(name))
 }
 
 /// Appends a quoted and escaped argument, in the format of `MONITOR`.
@@ -78,6 +74,7 @@ mod tests {
         assert_eq!(line("hello 3 setname auth"), "hello 3 setname auth");
         assert_eq!(line("CONFIG SET RequirePass a timeout 3"), "CONFIG SET RequirePass (redacted) timeout 3");
         assert_eq!(line("CONFIG SET timeout 3 masterauth x"), "CONFIG SET timeout 3 masterauth (redacted)");
+        assert_eq!(line("CONFIG SET PrimaryAuth x"), "CONFIG SET PrimaryAuth (redacted)");
         assert_eq!(line("SET auth b"), "SET auth b");
         assert_eq!(line("CONFIG SET tls-key-file-pass a"), "CONFIG SET tls-key-file-pass (redacted)");
         assert_eq!(line("acl SETUSER a >b"), "acl SETUSER (redacted) (redacted)");

@@ -46,7 +46,7 @@ const fn inspects(name: &'static str) -> Command {
 
 const OBJECT: &[Command] = &[
     inspects("encoding").help("2.2.3", "Returns the encoding that Redis would use for the value of a key."),
-    inspects("freq").help("4.0.0", "Returns the logarithmic access frequency of a key under an LFU policy."),
+    inspects("freq").help("4.0.0", "Returns the logarithmic access frequency of a key."),
     inspects("idletime")
         .help("2.2.3", "Returns the number of seconds since a key was last written, or used under an LRU policy."),
     inspects("refcount").help("2.2.3", "Returns the reference count that Redis would report for the value of a key."),

@@ -51,7 +51,7 @@ impl Coordinator {
         loop {
             self.eviction.write_rate.store(0, Relaxed);
             let config = settings();
-            let wanted = Some((config.maxmemory_policy, config.disk_limit()))
+            let wanted = Some((config.maxmemory_policy, config.maxdisk))
                 .filter(|(policy, limit)| *policy != EvictionPolicy::NoEviction && *limit > 0);
             self.eviction.is_enabled.store(wanted.is_some(), Relaxed);
             if std::mem::replace(&mut applied, wanted) != wanted {

@@ -1,4 +1,4 @@
-//! The table in which a node records its clients' accesses to keys, for the LRU and LFU policies.
+//! The table in which a node records its clients' accesses to keys, for the LRU and LFU policies and `OBJECT FREQ`.
 //!
 //! Both policies reduce a key's accesses to one *score*, which is a time in Unix milliseconds. Under LRU, it is the time
 //! of the last access. Under LFU, the weight of an access decays exponentially, and the score is the time at which the
@@ -7,15 +7,24 @@
 //! # Contract
 //! - The table is a set-associative cache with eight bytes per key. A full bucket drops its lowest score.
 //! - Keys are identified by a fingerprint, so about one key in 100,000 shares the score of another.
+//! - Under any other policy, the table has LFU scores for a random sample of the accesses. That finds the hot keys at a
+//!   fraction of the cost.
 
 use crate::config::value::EvictionPolicy;
 use parking_lot::Mutex;
+use std::cell::Cell;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Under LFU, an access loses half of its weight in this time.
 const HALF_LIFE_MS: f64 = 600_000.0;
+
+/// On average, a sample has one of this many accesses, which then counts for all of them.
+const SAMPLE_INTERVAL: u32 = 16;
+
+/// The table's size while it has only a sample.
+pub const SAMPLE_TABLE_BYTES: u64 = 1 << 20;
 
 /// Each shard is allocated on its first use, so that no command waits for the whole table.
 const SHARDS: usize = 1024;
@@ -64,14 +73,33 @@ pub fn key_hash(database: u8, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, database.into())
 }
 
+/// Whether this thread's next access belongs to the sample. The gaps are random, so that they do not follow a pattern in
+/// the requests.
+#[inline]
+fn is_sampled() -> bool {
+    thread_local! {
+        static TO_SKIP: Cell<u32> = const { Cell::new(0) };
+        static SAMPLES: Cell<u64> = const { Cell::new(0) };
+    }
+    if let Some(to_skip) = TO_SKIP.get().checked_sub(1) {
+        TO_SKIP.set(to_skip);
+        return false;
+    }
+    SAMPLES.set(SAMPLES.get() + 1);
+    TO_SKIP.set(xxh3_64_with_seed(&[], SAMPLES.get()) as u32 % (2 * SAMPLE_INTERVAL - 1));
+    true
+}
+
 /// The scores of the keys that this node's clients have used.
 pub struct Accesses {
-    is_on: AtomicBool,
+    /// Whether every access is recorded, rather than a sample.
+    is_complete: AtomicBool,
     shards: Box<[Mutex<Shard>]>,
 }
 
 #[derive(Default)]
 struct Shard {
+    /// The measure of the eviction policy, or `None` for a sample.
     measure: Option<Measure>,
     buckets: Vec<Bucket>,
     /// The number of buckets to allocate, which is a power of two.
@@ -80,7 +108,10 @@ struct Shard {
 
 impl Default for Accesses {
     fn default() -> Accesses {
-        Accesses { is_on: AtomicBool::new(false), shards: (0..SHARDS).map(|_| Mutex::default()).collect() }
+        let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
+        let accesses = Accesses { is_complete: AtomicBool::new(false), shards };
+        accesses.configure(None, SAMPLE_TABLE_BYTES);
+        accesses
     }
 }
 
@@ -93,18 +124,22 @@ impl Accesses {
             }
             shard.capacity = 1 << (bytes_max as usize / SHARDS / size_of::<Bucket>()).max(1).ilog2();
         }
-        self.is_on.store(measure.is_some(), Relaxed);
+        self.is_complete.store(measure.is_some(), Relaxed);
     }
 
-    /// Whether accesses are being recorded.
+    /// Whether the next access has to be [recorded](Accesses::record).
     #[inline]
-    pub fn is_on(&self) -> bool {
-        self.is_on.load(Relaxed)
+    pub fn wants_next(&self) -> bool {
+        self.is_complete.load(Relaxed) || is_sampled()
     }
 
     /// Records one access to the key with this [hash](key_hash).
     pub fn record(&self, hash: u64, now_ms: u64) {
-        let Shard { measure: Some(measure), buckets, capacity } = &mut *self.shard(hash).lock() else { return };
+        let Shard { measure, buckets, capacity } = &mut *self.shard(hash).lock();
+        let (measure, score) = match *measure {
+            Some(measure) => (measure, now_ms),
+            None => (Measure::Frequency, now_ms + HALF_LIFE_MS as u64 * u64::from(SAMPLE_INTERVAL.ilog2())),
+        };
         if buckets.is_empty() {
             *buckets = vec![Bucket::default(); *capacity];
         } else if buckets.len() < *capacity {
@@ -117,7 +152,7 @@ impl Accesses {
             buckets[index].iter_mut().min_by_key(|entry| (!matches(**entry, hash), **entry & SCORE_MASK));
         let entry = own_or_lowest.expect("a bucket has entries");
         let earlier = if matches(*entry, hash) { *entry & SCORE_MASK } else { 0 };
-        *entry = (hash & !SCORE_MASK) | measure.combine(earlier, now_ms).min(SCORE_MASK);
+        *entry = (hash & !SCORE_MASK) | measure.combine(earlier, score).min(SCORE_MASK);
     }
 
     /// Returns the score of the key with this [hash](key_hash), or 0 if no access is known.
@@ -186,15 +221,26 @@ mod tests {
     }
 
     #[test]
-    fn resizing_keeps_the_scores_and_turning_off_frees_the_memory() {
+    fn resizing_keeps_the_scores_and_another_measure_frees_the_memory() {
         let accesses = table(Measure::Recency);
         for (round, bytes) in (1..).zip([BYTES, 4 * BYTES, BYTES]) {
             accesses.configure(Some(Measure::Recency), bytes);
             ((round - 1) * 1000..round * 1000).for_each(|number| accesses.record(hash(number), NOW_MS));
             assert!((0..round * 1000).all(|number| accesses.score(hash(number)) == NOW_MS));
         }
-        accesses.configure(None, 0);
-        accesses.record(hash(0), NOW_MS);
-        assert_eq!((accesses.is_on(), accesses.score(hash(0)), allocated(&accesses)), (false, 0, 0));
+        accesses.configure(None, SAMPLE_TABLE_BYTES);
+        assert_eq!((accesses.score(hash(0)), allocated(&accesses)), (0, 0));
+    }
+
+    #[test]
+    fn a_sample_estimates_the_frequencies_of_alternating_keys() {
+        let accesses = Accesses::default();
+        for number in (0..64_000).filter(|_| accesses.wants_next()) {
+            accesses.record(hash(number % 4), NOW_MS);
+        }
+        for number in 0..4 {
+            let estimate = weight(accesses.score(hash(number)), NOW_MS);
+            assert!((14_000.0..18_000.0).contains(&estimate), "{estimate}");
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Records the keys that commands use, for the [LRU and LFU policies](crate::dynamo::eviction::accesses).
+//! Records the keys that commands use, for [eviction and `OBJECT FREQ`](crate::dynamo::eviction::accesses).
 
 use crate::command::Server;
 use crate::command::table::{Entry, flag};
@@ -7,11 +7,11 @@ use crate::session::Session;
 use bytes::Bytes;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// Records the keys of some calls of one command. Under any other policy, it only checks a flag.
+/// Records the keys of some calls of one command. Without an LRU or LFU policy, it skips most of them.
 #[inline]
 pub fn record<'a>(server: &Server, session: &Session, entry: &Entry, calls: impl IntoIterator<Item = &'a [Bytes]>) {
     let accesses = &server.coordinator.eviction.accesses;
-    if !accesses.is_on() || !is_access(session, entry) {
+    if !accesses.wants_next() || !is_access(session, entry) {
         return;
     }
     let now_ms = server.coordinator.now_ms();
