@@ -2,6 +2,7 @@
 
 use crate::harness::clients::run;
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::node::binary;
 use crate::harness::ports::free_port;
 use crate::harness::wait;
 use tempfile::TempDir;
@@ -117,7 +118,6 @@ fn a_node_serves_with_the_files_that_openssl_writes() {
         r"openssl pkcs8 -topk8 -v2 des3 -v2prf hmacWithSHA1 -in good.key -passout pass:sesame -out old.key &&
           openssl rsa -traditional -in rsa.key -passin pass:sesame -out pkcs1.key &&
           { openssl ecparam -name prime256v1 && openssl ec -in good.key; } > sec1.key &&
-          openssl x509 -in good.crt -addtrust serverAuth -out trusted.crt &&
           { printf '\357\273\277' && sed 's/$/ \r/' good.crt; } > windows.crt &&
           { printf '\357\273\277' && sed 's/$/ \r/' old.key; } > windows.key &&
           { printf 'caf\351\n' && openssl x509 -text -in good.crt && cat good.key; } > both.pem",
@@ -128,7 +128,7 @@ fn a_node_serves_with_the_files_that_openssl_writes() {
         ("rsa.crt", "pkcs1.key"),
         ("ed25519.crt", "ed25519.key"),
         ("good.crt", "old.key"),
-        ("trusted.crt", "sec1.key"),
+        ("good.crt", "sec1.key"),
         ("windows.crt", "windows.key"),
         ("both.pem", "both.pem"),
     ] {
@@ -138,46 +138,55 @@ fn a_node_serves_with_the_files_that_openssl_writes() {
 }
 
 #[test]
-fn the_command_in_an_error_converts_the_file() {
+fn the_command_in_an_error_converts_the_key() {
     let files = Files::new();
     let cluster = files.start();
-    let passwords = "-passin pass:sesame -passout pass:sesame";
-    for (create, cause, answers, converted) in [
-        ("ec -aes256 -in good.key -passout pass:sesame", "traditional format", passwords, "new.key"),
-        ("pkcs8 -topk8 -v1 PBE-SHA1-3DES -in good.key -passout pass:sesame", "other than AES", passwords, "new.key"),
-        ("pkcs12 -export -in good.crt -inkey good.key -passout pass:", "PKCS#12", "-passin pass:", "new.pem"),
-        ("pkey -in good.key -outform DER", "in DER", "", "new.pem"),
-    ] {
-        files.shell(&format!("rm -f new.* && openssl {create} -out 'bad key'"));
+    for create in ["ec -aes256", "pkcs8 -topk8 -v1 PBE-SHA1-3DES"] {
+        files.shell(&format!("rm -f new.* && openssl {create} -in good.key -passout pass:sesame -out 'bad key'"));
         let error = files.switch(&cluster, "good.crt", "bad key");
-        assert!(error.contains(cause), "{error}");
-        files.follow(&error, answers);
-        files.assert_serves(&cluster, "good.crt", converted);
+        assert!(error.contains("bad key") && error.contains("PEM with PKCS#8"), "{error}");
+        files.follow(&error, "-passin pass:sesame -passout pass:sesame");
+        files.assert_serves(&cluster, "good.crt", "new.key");
         files.assert_serves(&cluster, "good.crt", "good.key");
     }
-    files.shell("openssl x509 -in good.crt -outform DER -out der.crt");
-    files.follow(&files.switch(&cluster, "der.crt", "good.key"), "");
-    files.assert_serves(&cluster, "new.pem", "good.key");
 }
 
 #[test]
-fn an_unsupported_key_is_named_and_can_be_replaced() {
+fn an_unsupported_key_can_be_replaced() {
     let files = Files::new();
     let cluster = files.start();
-    let mut error = String::new();
-    for (options, cause) in [
-        ("ec -pkeyopt ec_paramgen_curve:P-521", "ECDSA on P-521"),
-        ("ec -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:explicit", "curve's parameters"),
-        ("ed448", "Ed448"),
-        ("rsa:1024", "unsupported size"),
-    ] {
-        files.issue("bad", &format!("-nodes -newkey {options}"));
-        error = files.switch(&cluster, "bad.crt", "bad.key");
-        assert!(error.contains(cause) && error.contains("tls-key-file"), "{error}");
-    }
+    files.issue("bad", "-nodes -newkey ec -pkeyopt ec_paramgen_curve:P-521");
+    let error = files.switch(&cluster, "bad.crt", "bad.key");
+    assert!(error.contains("the supported keys are") && error.contains("tls-key-file"), "{error}");
     files.follow(&error, "");
     files.shell(SIGN);
     files.assert_serves(&cluster, "new.crt", "new.key");
+}
+
+#[test]
+fn a_subcommand_sends_the_password_only_to_the_server_that_it_has_named() {
+    let files = Files::new();
+    let name = "-addext subjectAltName=DNS:db.example";
+    files.issue_ca("signed", &format!("{name} -addext basicConstraints=CA:FALSE -CA ca.crt -CAkey ca.key"));
+    files.issue_ca("own", name);
+    files.shell("echo mistyped > password");
+    for [certificate, key, ca] in [["signed.crt", "signed.key", "ca.crt"], ["own.crt", "own.key", "own.crt"]] {
+        let mut cluster = files.cluster(1, [certificate, key, ca], &[("tls-auth-clients", "no")]);
+        cluster.start_all();
+        let port = cluster.connect(0).run("CONFIG GET tls-port").field("tls-port").text();
+        let (url, ca, password) = (format!("rediss://app@127.0.0.1:{port}"), files.path(ca), files.path("password"));
+        let call = |more: &[&str]| {
+            let options = ["call", "--to", &url, "--cacert", &ca, "--password-file", &password];
+            run(&binary().to_string_lossy(), &[&options[..], more, &["PING"]].concat()).errors
+        };
+        for wrong in [&[][..], &["--sni", "other.example"]] {
+            let error = call(wrong);
+            assert!(error.contains("not valid for name") && error.contains("--sni"), "{error}");
+        }
+        assert_eq!(cluster.info(0, "acl_access_denied_auth"), 0);
+        assert!(call(&["--sni", "db.example"]).contains("WRONGPASS"));
+        assert_eq!(cluster.info(0, "acl_access_denied_auth"), 1);
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::resp::decode::read_reply;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use rustls::{CertificateError, ClientConfig, ClientConnection, StreamOwned};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, BufReader, ErrorKind, Read, Write};
@@ -67,11 +67,24 @@ pub fn is_permanent(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidData | ErrorKind::InvalidInput)
 }
 
+/// Adds the remedy to the error about a certificate for another name.
+fn explain_wrong_name(error: io::Error) -> io::Error {
+    let Some(rustls::Error::InvalidCertificate(
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+    )) = error.get_ref().and_then(|inner| inner.downcast_ref())
+    else {
+        return error;
+    };
+    let remedy = "no password was sent; if this is the right server, give a name from its certificate's subjectAltName \
+                  with --sni, or with --source-sni for the source of a migration";
+    io::Error::new(error.kind(), format!("{error}; {remedy}"))
+}
+
 impl Connection {
     /// Connects and logs in.
     pub fn open(endpoint: &Endpoint) -> io::Result<Connection> {
         let host = endpoint.address.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
-        match (Connection::open_as_named(endpoint), &endpoint.tls) {
+        let opened = match (Connection::open_as_named(endpoint), &endpoint.tls) {
             (Err(error), Some((config, name)))
                 if error.kind() == ErrorKind::InvalidData && endpoint.accepts_own_name && name != host =>
             {
@@ -81,7 +94,8 @@ impl Connection {
                 })
             }
             (result, _) => result,
-        }
+        };
+        opened.map_err(explain_wrong_name)
     }
 
     fn open_as_named(endpoint: &Endpoint) -> io::Result<Connection> {

@@ -14,7 +14,6 @@ pub mod client;
 pub mod credentials;
 mod x509;
 mod explain;
-mod pem;
 pub mod stream;
 mod verify;
 

@@ -33,8 +33,8 @@ const TLS12_CIPHERS: [Cipher; 6] = [
     (CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, "ECDHE-RSA-AES128-GCM-SHA256", "aRSA AES128 AES AESGCM FIPS"),
 ];
 
-/// The aliases that select every supported cipher. OpenSSL does not know `SECURE`, but earlier releases accepted it.
-const ALL: &str = "ALL HIGH TLSv1.2 ECDH ECDHE EECDH kECDHE kEECDH SECURE";
+/// The aliases that select every supported cipher.
+const ALL: &str = "ALL HIGH TLSv1.2 ECDH ECDHE EECDH kECDHE kEECDH";
 
 /// Returns the ciphers and protocol versions that the settings allow.
 pub(super) fn provider(

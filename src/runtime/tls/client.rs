@@ -1,11 +1,11 @@
 //! The TLS settings of the program's own clients, such as a backup.
 //!
-//! With a CA file, the server's certificate must be signed by that CA, and by default its names do not matter, as in
-//! `redis-cli` and between nodes. The system's CAs sign certificates for anyone, so with those the name must match too.
+//! Unlike `redis-cli`, they verify the server's name also with a CA file. A company's CA signs many servers, and none of the
+//! others may receive the password.
 
 use super::ciphers::default_provider;
 use super::credentials::{CaCertificates, TlsError, certificates, key, refused};
-use super::verify::{AnyCertificate, CaVerifier};
+use super::verify::{AnyCertificate, CaVerifier, NameVerifier};
 use rustls::{ClientConfig, RootCertStore};
 use std::sync::Arc;
 
@@ -14,8 +14,6 @@ use std::sync::Arc;
 pub enum Verified {
     /// Nothing at all.
     Nothing,
-    /// The signature, and also the name if a system CA has signed the certificate.
-    Signature,
     /// The signature and the name.
     Name,
 }
@@ -29,21 +27,17 @@ pub fn config(
     let provider = Arc::new(default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().map_err(refused)?;
-    let mut roots = RootCertStore::empty();
+    let (mut roots, algorithms) = (RootCertStore::empty(), provider.signature_verification_algorithms);
     let builder = match ca_file {
         _ if verified == Verified::Nothing => {
-            let algorithms = provider.signature_verification_algorithms;
             builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate { algorithms }))
-        }
-        Some(path) if verified == Verified::Name => {
-            roots.add_parsable_certificates(certificates("--cacert", path)?);
-            builder.with_root_certificates(roots)
         }
         Some(path) => {
             let certificates = certificates("--cacert", path)?;
             roots.add_parsable_certificates(certificates.iter().cloned());
             let trusted = Arc::new(CaCertificates { roots: Arc::new(roots), certificates });
-            builder.dangerous().with_custom_certificate_verifier(CaVerifier::new(&trusted, &provider, false)?)
+            let signature = CaVerifier::new(&trusted, &provider, false)?;
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(NameVerifier { signature, algorithms }))
         }
         None => {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

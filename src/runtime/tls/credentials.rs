@@ -1,16 +1,17 @@
 //! Certificates and keys, read from PEM files.
 
-use super::{explain, pem, x509};
+use super::{explain, x509};
 use crate::config::redact::redacted;
-use crate::config::{Config, TlsCluster};
+use crate::config::{Config, TlsCluster, text};
 use pkcs8::{EncryptedPrivateKeyInfoRef, pkcs5};
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use std::fmt::Display;
 use std::fs;
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -30,7 +31,7 @@ fn missing(setting: &str, wanted_by: &str) -> TlsError {
     TlsError(format!("{setting} is not set, but {wanted_by} requires it"))
 }
 
-fn unreadable(setting: &str, path: &str, why: &io::Error) -> TlsError {
+fn unreadable(setting: &str, path: &str, why: &dyn Display) -> TlsError {
     // The setting may hold the key itself instead of its path.
     TlsError(format!("{setting} ({}) cannot be read: {why}", redacted(path)))
 }
@@ -104,8 +105,8 @@ fn certified_key(
     if leaf.is_v1 && config.tls_cluster != TlsCluster::No {
         return Err(unusable_chain(format!("with tls-cluster, {}", explain::version_1(chain_path, key_path))));
     }
-    let signer = provider.key_provider.load_private_key(key.clone_key());
-    let signer = signer.map_err(|_| unusable(key_setting, key_path, explain::rejected_key(&key, leaf.public_key)))?;
+    let signer = provider.key_provider.load_private_key(key);
+    let signer = signer.map_err(|_| unusable(key_setting, key_path, explain::rejected_key()))?;
     if signer.public_key().is_some_and(|public_key| *public_key != *leaf.public_key) {
         return Err(TlsError(format!(
             "the key in {key_setting} ({key_path}) does not belong to the certificate in {chain_setting} ({chain_path})"
@@ -168,62 +169,41 @@ fn files_of(dir: &str) -> io::Result<Vec<String>> {
     Ok(files)
 }
 
-fn read(setting: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
-    let mut bytes = Vec::new();
-    let file = fs::File::open(Path::new(path)).map_err(|why| unreadable(setting, path, &why))?;
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|why| unreadable(setting, path, &why))?;
-    match bytes.len() as u64 > FILE_BYTES_MAX {
-        true => Err(unusable(setting, path, format!("it is longer than {FILE_BYTES_MAX} bytes"))),
-        false => Ok(bytes),
-    }
+fn read(setting: &'static str, path: &str) -> Result<String, TlsError> {
+    text::read_at_most(Path::new(path), FILE_BYTES_MAX).map_err(|why| unreadable(setting, path, &why))
 }
 
 pub(super) fn certificates(setting: &'static str, path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    const LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
-    let file = read(setting, path)?;
-    let sections = pem::sections(&file).into_iter().filter(|section| LABELS.contains(&&*section.label));
-    // OpenSSL appends its own trust settings to a `TRUSTED CERTIFICATE`.
-    let found: Option<Vec<_>> =
-        sections.map(|section| Some(x509::first_element(&section.der?)?.to_vec().into())).collect();
-    match found {
-        Some(found) if found.is_empty() => {
-            Err(unusable(setting, path, explain::not_pem(path, &file, "certificate", "x509")))
-        }
-        Some(found) => Ok(found),
-        None => Err(unusable(setting, path, "a certificate in it is damaged or incomplete")),
-    }
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(read(setting, path)?.as_bytes()).collect();
+    // The parser's error may quote a line of a key.
+    found.ok().filter(|found| !found.is_empty()).ok_or_else(|| unusable(setting, path, explain::NO_CERTIFICATE))
 }
 
 /// Loads a private key, and decrypts it with the password setting `pass` if necessary.
 pub(super) fn key(setting: &'static str, path: &str, pass: Setting<'_>) -> Result<PrivateKeyDer<'static>, TlsError> {
     let file = read(setting, path)?;
-    let unusable = |why: String| unusable(setting, path, why);
-    let section = pem::sections(&file).into_iter().find(|section| section.label.ends_with("PRIVATE KEY"));
-    let section = section.ok_or_else(|| unusable(explain::not_pem(path, &file, "private key", "pkey")))?;
-    if section.has_legacy_encryption {
-        return Err(unusable(explain::key_encryption(path, "the key is encrypted in OpenSSL's traditional format")));
-    }
-    let der = section.der.ok_or_else(|| unusable("the key in it is damaged or incomplete".to_owned()))?;
-    Ok(match &*section.label {
-        "RSA PRIVATE KEY" => PrivateKeyDer::Pkcs1(der.into()),
-        "EC PRIVATE KEY" => PrivateKeyDer::Sec1(der.into()),
-        "ENCRYPTED PRIVATE KEY" => PrivateKeyDer::Pkcs8(decrypt(path, &der, pass).map_err(unusable)?.into()),
-        _ => PrivateKeyDer::Pkcs8(der.into()),
-    })
+    let key = match PrivateKeyDer::from_pem_slice(file.as_bytes()) {
+        Ok(key) => Ok(key),
+        Err(pem::Error::NoItemsFound) => encrypted_key(path, &file, pass),
+        Err(_) => Err(explain::no_key(path)),
+    };
+    key.map_err(|why| unusable(setting, path, why))
 }
 
-fn decrypt(path: &str, der: &[u8], (name, password): Setting<'_>) -> Result<Vec<u8>, String> {
+fn encrypted_key(path: &str, file: &str, (name, password): Setting<'_>) -> Result<PrivateKeyDer<'static>, String> {
+    // rustls skips the sections whose label it does not know.
+    let file = file.replace(" ENCRYPTED PRIVATE KEY-----", " PRIVATE KEY-----");
+    let section = PrivatePkcs8KeyDer::from_pem_slice(file.as_bytes()).map_err(|_| explain::no_key(path))?;
+    let encrypted =
+        EncryptedPrivateKeyInfoRef::try_from(section.secret_pkcs8_der()).map_err(|_| explain::no_key(path))?;
     if password.is_empty() {
         return Err(format!("the key is encrypted, and {name} is not set"));
     }
-    let unsupported =
-        || explain::key_encryption(path, "the key is encrypted with a cipher other than AES or 3DES in PBES2");
-    let encrypted = EncryptedPrivateKeyInfoRef::try_from(der).map_err(|_| unsupported())?;
     match encrypted.decrypt(password) {
-        Ok(key) => Ok(key.as_bytes().to_vec()),
+        Ok(key) => Ok(PrivateKeyDer::Pkcs8(key.as_bytes().to_vec().into())),
         Err(pkcs8::Error::EncryptedPrivateKey(
             pkcs5::Error::NoPbes1CryptSupport | pkcs5::Error::UnsupportedAlgorithm { .. },
-        )) => Err(unsupported()),
+        )) => Err(explain::no_key(path)),
         Err(_) => Err(format!("the key cannot be decrypted with {name}; check the password")),
     }
 }

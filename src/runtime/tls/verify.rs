@@ -1,5 +1,5 @@
-//! Verifies the certificate of a client or another node: it must be valid now and signed by a trusted CA. Its names do
-//! not matter.
+//! Verifies the certificate of a client or another node: it must be valid now and signed by a trusted CA. Its names
+//! matter only to the subcommands.
 //!
 //! As in OpenSSL, a trusted CA certificate may also be presented itself. That is how the self-signed certificates of
 //! `openssl req -x509` are used, and it grants nothing new: the holder of that key could sign any certificate.
@@ -7,7 +7,7 @@
 use super::credentials::{CaCertificates, TlsError, refused};
 use super::{explain, x509};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -134,6 +134,30 @@ impl ServerCertVerifier for CaVerifier {
         )
         .or_else(|error| self.allow_trusted_ca(error, certificate, now))?;
         Ok(ServerCertVerified::assertion())
+    }
+
+    handshake_signature_methods!();
+}
+
+/// The verifier of `--cacert`, which also requires the server's name. rustls's own would reject a self-signed certificate.
+#[derive(Debug)]
+pub(super) struct NameVerifier {
+    pub(super) signature: Arc<CaVerifier>,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for NameVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let verified = self.signature.verify_server_cert(certificate, intermediates, name, ocsp_response, now)?;
+        verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
+        Ok(verified)
     }
 
     handshake_signature_methods!();

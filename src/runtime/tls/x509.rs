@@ -75,11 +75,6 @@ fn is_signed_with(public_key: &[u8], certificate: &[u8]) -> Option<bool> {
     Some(algorithms.iter().any(|algorithm| key.verify_signature(*algorithm, signed, signature).is_ok()))
 }
 
-/// Returns the first DER element, including its tag and length.
-pub(super) fn first_element(bytes: &[u8]) -> Option<&[u8]> {
-    SliceReader::new(bytes).ok()?.tlv_bytes().ok()
-}
-
 /// Returns the elements of a DER sequence without decoding them.
 fn children(sequence: &[u8]) -> Option<impl Iterator<Item = &[u8]>> {
     let mut reader = SliceReader::new(AnyRef::from_der(sequence).ok()?.value()).ok()?;
@@ -89,7 +84,6 @@ fn children(sequence: &[u8]) -> Option<impl Iterator<Item = &[u8]>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
     const KEY: &[u8] = b"\x30\x03key";
@@ -114,13 +108,9 @@ mod tests {
         assert_eq!(expires_s(&certificate(VERSION_3, b"\x17\x0d261320182432Z")), None);
     }
 
-    proptest! {
-        #[test]
-        fn first_element_drops_trailing_bytes_and_rejects_truncation(trailer: Vec<u8>, end in 0usize..50) {
-            let whole = certificate(VERSION_3, b"\x17\x0d261220182432Z");
-            let longer = [whole.clone(), trailer].concat();
-            prop_assert_eq!(first_element(&longer), Some(&whole[..]));
-            prop_assert_eq!((first_element(&whole[..end]), expires_s(&whole[..end])), (None, None));
-        }
+    #[test]
+    fn a_truncated_certificate_is_not_read() {
+        let whole = certificate(VERSION_3, b"\x17\x0d261220182432Z");
+        assert!((0..whole.len()).all(|end| expires_s(&whole[..end]).is_none()));
     }
 }
