@@ -290,7 +290,7 @@ fn line_of(connection: &mut Connection, id: i64) -> String {
     connection.done(&format!("CLIENT LIST ID {id}")).text()
 }
 
-/// CLIENT PAUSE WRITE blocks this node's writes and writing EXECs until UNPAUSE or its timeout. PAUSE ALL blocks every
+/// CLIENT PAUSE WRITE blocks writes and writing EXECs until UNPAUSE or its timeout. PAUSE ALL blocks every
 /// command.
 #[test]
 fn client_pause_blocks_the_commands_of_its_mode() {
@@ -307,7 +307,6 @@ fn client_pause_blocks_the_commands_of_its_mode() {
     wait::until("both are held", 20, || operator.done("INFO clients").text().contains("blocked_clients:2\r\n"));
     assert!(line_of(&mut operator, id).contains(" flags=b "));
     assert_eq!(operator.done(&format!("CLIENT UNBLOCK {id}")).integer(), 0, "CLIENT UNBLOCK does not end a pause");
-    assert_eq!(cluster.connect(1).done("SET c 1").text(), "OK", "other nodes are not held");
     assert_eq!(operator.run("GET a"), Value::Nil);
     operator.done("CLIENT UNPAUSE");
     assert_eq!(plain.receive().unwrap().to_string(), "+OK");
@@ -333,6 +332,41 @@ fn client_pause_blocks_the_commands_of_its_mode() {
     operator.done("CLIENT UNPAUSE");
     assert_eq!(publisher.receive().unwrap().integer(), 0);
     assert_eq!(operator.done("GET a").text(), "1");
+}
+
+#[test]
+fn client_pause_covers_every_node_or_names_the_one_that_it_has_missed() {
+    let mut cluster = Cluster::start(3, &[("request-timeout-ms", "15000"), ("suspicion-timeout-ms", "15000")]);
+    let (mut operator, mut writer, mut reader) = (cluster.connect(0), cluster.connect(1), cluster.connect(1));
+    let mut assert_held = |line: &str, writer: &mut Connection| {
+        pipeline(writer, &[line]);
+        wait::until("it is held", 20, || reader.done("INFO clients").text().contains("blocked_clients:1\r\n"));
+    };
+    operator.done("CLIENT PAUSE 100000 WRITE");
+    assert_held("INCR balance", &mut writer);
+    assert_eq!(operator.run("GET balance"), Value::Nil);
+    cluster.connect(2).done("CLIENT UNPAUSE");
+    assert_eq!(writer.receive().unwrap().integer(), 1);
+    assert_eq!(operator.done("INCR balance").integer(), 2);
+
+    assert_eq!(replies(&mut operator, &["CLIENT PAUSE 100000 WRITE", "CLIENT UNPAUSE"]), ["+OK", "+OK"]);
+    assert_eq!(writer.done("INCR balance").integer(), 3);
+    let begun = Instant::now();
+    let queued = replies(&mut operator, &["MULTI", "INCR balance", "CLIENT PAUSE 300", "EXEC"]);
+    assert_eq!(queued[3], "[:4, +OK]");
+    writer.done("PING");
+    assert!(begun.elapsed() >= Duration::from_millis(300));
+
+    cluster.nodes[2].kill9();
+    cluster.wait_until_reachable(0, &[0, 1]);
+    let missed = format!("the node at {} has not confirmed it", cluster.nodes[2].address);
+    let assert_incomplete = |reply: Value| {
+        assert!(reply.error().starts_with("NOQUORUM ") && reply.error().contains(&missed), "{reply}");
+    };
+    assert_incomplete(operator.run("CLIENT PAUSE 100000 WRITE"));
+    assert_held("PUBLISH news x", &mut writer);
+    assert_incomplete(operator.run("CLIENT UNPAUSE"));
+    assert_eq!(writer.receive().unwrap().integer(), 0);
 }
 
 /// CLIENT UNBLOCK ends a WAIT with the current count or with an error. Inside EXEC, WAIT never blocks.

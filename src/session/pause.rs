@@ -3,7 +3,7 @@
 //! # Contract
 //! - As in Redis, a second pause can make an active pause stricter or longer, but never weaker or shorter.
 //! - [`Pause::is_on`] costs one relaxed load when no pause is active.
-//! - A pause affects only this node's clients. Writes to the same keys still arrive from other nodes.
+//! - Each node has its own state and timer, and forgets them when it restarts.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -2,15 +2,14 @@
 //!
 //! # Contract
 //! - `KILL` accepts any combination of Redis's filters, and acts only on this node's clients.
-//! - A pause blocks each of this node's clients at its next command. Running commands continue, and other nodes keep
-//!   serving their clients. `UNBLOCK` releases a client that is in a blocking command, but a paused client must wait until
-//!   the pause ends.
+//! - `UNBLOCK` releases a client that is in a blocking command, but a paused client must wait until the [`pause`] ends.
 
 pub mod line;
+pub mod pause;
 pub mod tracking;
 
 use super::{BAD_NAME, is_printable};
-use crate::command::arguments::{integer, is, parse_integer, syntax_error, timeout_ms, wrong_subcommand};
+use crate::command::arguments::{integer, is, parse_integer, syntax_error, wrong_subcommand};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, text};
 use crate::config::ClientListScope;
@@ -20,15 +19,12 @@ use crate::resp::reply::Reply;
 use crate::session::Replies;
 use crate::session::client::{Client, Facts, Unblock};
 use crate::session::clients::Clients;
-use crate::session::pause::Held;
 use crate::session::user::User;
 use bytes::Bytes;
 use line::describe;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
-use tokio::time::Instant;
 
 /// `CLIENT ID`
 pub fn id(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
@@ -276,7 +272,7 @@ NO-EVICT (ON|OFF)
 NO-TOUCH (ON|OFF)
     Set whether this connection's reads count as key accesses.
 PAUSE <milliseconds> [WRITE|ALL]
-    Suspend all commands, or only the writes, of this node's clients.
+    Suspend all commands, or only the writes, on all nodes.
 REPLY (ON|OFF|SKIP)
     Control which replies are sent to this connection.
 SETINFO (LIB-NAME|LIB-VER) <value>
@@ -326,30 +322,6 @@ pub fn serve_list(clients: &Clients) -> Vec<u8> {
     postcard::to_allocvec(&listed.collect::<Option<Vec<_>>>()).unwrap_or_default()
 }
 
-/// `CLIENT PAUSE milliseconds [WRITE|ALL]`
-pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
-    let (time, held) = read_pause(&arguments[2..])?;
-    context.server.pause.begin(held, Instant::now(), time);
-    Ok(done(Reply::Ok))
-}
-
-fn read_pause(arguments: &[Bytes]) -> Result<(Duration, Held), Reply> {
-    let held = match arguments {
-        [_] => Held::All,
-        [_, mode] if is(mode, "ALL") => Held::All,
-        [_, mode] if is(mode, "WRITE") => Held::Writes,
-        [_, _] => return Err(Reply::error("ERR CLIENT PAUSE mode must be WRITE or ALL")),
-        _ => return Err(wrong_subcommand("CLIENT", b"PAUSE")),
-    };
-    Ok((timeout_ms(&arguments[0])?, held))
-}
-
-/// `CLIENT UNPAUSE`
-pub fn unpause(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    context.server.pause.end();
-    done(Reply::Ok)
-}
-
 /// `CLIENT UNBLOCK client-id [TIMEOUT|ERROR]`
 pub fn unblock(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (id, how) = read_unblock(&arguments[2..])?;
@@ -371,7 +343,7 @@ fn read_unblock(arguments: &[Bytes]) -> Result<(i64, Unblock), Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::test_support::{arguments, error_line};
+    use crate::command::arguments::target::test_support::arguments;
 
     #[test]
     fn all_filters_must_match_and_the_caller_is_skipped_by_default() {
@@ -409,18 +381,6 @@ mod tests {
     fn client_ids_must_be_integers() {
         assert!(positive(b"1.5", "x").is_err());
         assert_eq!(positive(b"3", "x"), Ok(3));
-    }
-
-    #[test]
-    fn pause_arguments_are_parsed_as_in_redis() {
-        assert_eq!(read_pause(&arguments("5")), Ok((Duration::from_millis(5), Held::All)));
-        assert_eq!(read_pause(&arguments("5 write")), Ok((Duration::from_millis(5), Held::Writes)));
-        assert_eq!(read_pause(&arguments("9223372036854775807 ALL")).map(|read| read.1), Ok(Held::All));
-        let refused = |text: &str| error_line(read_pause(&arguments(text)).unwrap_err());
-        assert_eq!(refused("x"), "ERR timeout is not an integer or out of range");
-        assert_eq!(refused("-1"), "ERR timeout is negative");
-        assert_eq!(refused("x foo"), "ERR CLIENT PAUSE mode must be WRITE or ALL");
-        assert!(refused("1 write x").starts_with("ERR unknown subcommand or wrong number of arguments for 'PAUSE'."));
     }
 
     #[test]

@@ -119,6 +119,8 @@ pub fn serve(server: &Arc<Server>, request: StatusRequest) -> Vec<u8> {
         StatusRequest::SlowLog { is_resp3, count } => encoded(slowlog::explained(server, count as usize), is_resp3),
         StatusRequest::Upgrade => postcard::to_allocvec(&upgrade::stage(server)).unwrap_or_default(),
         StatusRequest::Clients => client::serve_list(&server.clients),
+        StatusRequest::Pause { holds_reads, ms } => client::pause::serve_pause(&server.pause, holds_reads, ms),
+        StatusRequest::Unpause => client::pause::serve_unpause(&server.pause),
         StatusRequest::Traffic { after_s } => {
             postcard::to_allocvec(&server.traffic.lock().after(after_s)).unwrap_or_default()
         }

@@ -95,7 +95,7 @@ const CLIENT: &[Command] = &[
         .help("7.2.0", "Sets whether the connection's reads count as key accesses.")
         .takes_arguments(&[ON_OFF]),
     command("pause", -3, ADMIN | OWN, Group::Connection)
-        .help("2.9.50", "Suspends all commands, or only the writes, of this node's clients for a given time.")
+        .help("2.9.50", "Suspends all commands, or only the writes, on all nodes for a given time.")
         .takes_arguments(&[
             integer("timeout"),
             one_of("mode", &[token("write", "WRITE"), token("all", "ALL")]).optional(),

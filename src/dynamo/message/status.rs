@@ -1,5 +1,4 @@
-//! The messages with which one node collects the status of all nodes, encoded with postcard. Release 0.2 does not
-//! know them.
+//! The messages with which one node collects the status of all nodes or pauses their clients, encoded with postcard.
 
 use super::data_plane::{DATA, RequestKind};
 use serde::{Deserialize, Serialize};
@@ -28,6 +27,14 @@ pub enum StatusRequest {
     Clients,
     /// The response is an [`UpgradeStage`].
     Upgrade,
+    /// `CLIENT PAUSE`, for a node of release 0.9 or later. Any response that is not empty confirms it.
+    Pause {
+        /// Whether reads wait too.
+        holds_reads: bool,
+        ms: u64,
+    },
+    /// `CLIENT UNPAUSE`, which is confirmed in the same way.
+    Unpause,
 }
 
 /// How far a node has come in confirming the upgrade to its release.
