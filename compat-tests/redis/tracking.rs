@@ -232,3 +232,20 @@ fn dyn_changes_lists_the_writes_of_all_nodes_or_admits_a_gap() {
     reader.done("RESET");
     others[7].done("DYN.CHANGES");
 }
+
+#[test]
+fn a_broadcast_names_only_the_keys_of_its_user() {
+    let cluster = Cluster::single(&[]);
+    let mut operator = cluster.connect(0);
+    operator.done("ACL SETUSER app on nopass ~app:* +@all");
+    let mut cache = Cache::new(&cluster, 0, " BCAST");
+    assert!(!cache.run("AUTH app x").is_error());
+    operator.done("SET billing:1 v");
+    operator.done("MSET billing:2 v app:1 v");
+    assert_eq!(cache.wait_for("app:1"), ["app:1"]);
+    operator.done("ACL SETUSER app resetkeys %R~billing:*");
+    operator.done("MSET app:2 v billing:3 v");
+    assert_eq!(cache.wait_for("billing:3"), ["billing:3"]);
+    operator.done("FLUSHALL");
+    assert_eq!(cache.wait_for(ALL), [ALL]);
+}

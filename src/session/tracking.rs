@@ -1,6 +1,8 @@
 //! Key tracking for client-side caches: remembers which clients have read which keys, and sends them invalidation
 //! messages. It learns of changes through [`crate::coordinator::interest`].
 //!
+//! A `BCAST` client learns only the names that its user's key patterns match. Any other client has named its keys itself.
+//!
 //! # Why no cache stays stale
 //! - A key enters the table, and is registered at all nodes, before it is read. A write that ends later is reported.
 //! - A read does not wait for a node that keeps responding late. Its key is then invalidated at the end of the batch.
@@ -13,6 +15,7 @@ pub mod table;
 
 use super::client::Client;
 use super::clients::Clients;
+use super::user::KeyAccess;
 use crate::config::{Config, OutputLimit};
 use crate::coordinator::Coordinator;
 use crate::domain::key::{StorageKey, Token};
@@ -259,8 +262,16 @@ struct Messenger {
 
 impl Messenger {
     /// Invalidates some keys at a tracking client; `None` stands for all keys.
-    fn send(&self, id: u64, keys: Option<Vec<Bytes>>) {
+    fn send(&self, id: u64, mut keys: Option<Vec<Bytes>>) {
         let Some(client) = self.clients.get(&id) else { return };
+        if let Some(keys) = keys.as_mut().filter(|_| client.is_broadcast.load(Relaxed)) {
+            // Any access counts, because a user who may only write a key can still cache its length or its existence.
+            let rules = client.user.load().rules();
+            keys.retain(|key| rules.selectors.iter().any(|selector| selector.allows_key(key, KeyAccess::default())));
+            if keys.is_empty() {
+                return;
+            }
+        }
         let redirect = client.redirect.load(Relaxed);
         let receiver = if redirect > 0 { self.connected.get(redirect as u64) } else { Some(client.clone()) };
         let Some(receiver) = receiver.filter(|receiver| !receiver.has_quit.load(Relaxed)) else {

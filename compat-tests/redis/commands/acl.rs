@@ -121,7 +121,7 @@ fn dyn_commands_follow_the_rules_for_their_counterparts() {
         ("+@string", "DYN.GET k FIELD f|DYN.SET k FIELD f v", "DYN.GET k|DYN.SET k v"),
         // Early releases stored lists of commands in this form.
         ("-@all +@keyspace +@string -del -scan -set", "DYN.DEL k|DYN.SCAN 0|DYN.SET k v", "DYN.GET k"),
-        ("+dyn.scan +dyn.get|k", "SCAN 0|DYN.DUMP k", "DYN.SCAN 0|DYN.GET k"),
+        ("%R~* +dyn.scan +dyn.get|k", "SCAN 0|DYN.DUMP k", "DYN.SCAN 0|DYN.GET k"),
         ("+@all -set +dyn.set", "SET k v", "DYN.SET k v"),
     ] {
         operator.done(&format!("ACL SETUSER tenant reset on nopass ~k {rules}"));
@@ -133,4 +133,26 @@ fn dyn_commands_follow_the_rules_for_their_counterparts() {
             tenant.done(request);
         }
     }
+}
+
+#[test]
+fn dyn_commands_list_no_keys_outside_the_users_patterns() {
+    let cluster = Cluster::single(&[]);
+    let (mut operator, mut tenant) = (cluster.connect(0), cluster.connect(0));
+    for value in ["a", "b"] {
+        for key in ["app:cart", "billing:cards", "inbox:mail", "other:data"] {
+            operator.done(&format!("DYN.SET {key} FIELD secret {value}"));
+        }
+    }
+    operator.done("ACL SETUSER tenant on nopass ~app:* %W~inbox:* +@all (+strlen ~other:*)");
+    tenant.done("AUTH tenant x");
+    assert_eq!(operator.done("DYN.SIBLINGS 0 COUNT 1000").items()[1].items().len(), 4);
+    assert_eq!(tenant.done("DYN.SIBLINGS 0 COUNT 1000").to_string(), r#"["0", [["app:cart", "secret", :2]]]"#);
+    // A backup would take a filtered list for a complete one.
+    for request in ["DYN.SCAN 0", "DYN.CHANGES"] {
+        assert!(tenant.run(request).to_string().starts_with("-NOPERM "), "{request}");
+    }
+    operator.done("ACL SETUSER tenant %R~*");
+    tenant.done("DYN.SCAN 0");
+    tenant.done("DYN.CHANGES");
 }

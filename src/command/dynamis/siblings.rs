@@ -4,6 +4,7 @@
 //! - The cursor, `MATCH` and `COUNT` work as in `SCAN`. Each key that the scan returns is then read with the quorum R.
 //! - A result means that `DYN.GET` returns several values. Siblings that readers combine, such as those of a counter, do
 //!   not count.
+//! - It skips the keys that the user may not read, because the name of a member is part of a key's contents.
 //! - One key has at most [`CONTESTED_NAMES_MAX`] results. A later scan returns more once those are merged.
 
 use super::field;
@@ -12,6 +13,7 @@ use crate::command::arguments::syntax_error;
 use crate::command::arguments::target::looked;
 use crate::command::generic::scan::{scan_reply, scan_until_full, walk_from};
 use crate::command::step::Step;
+use crate::command::table::find;
 use crate::command::{CommandContext, failure};
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
@@ -22,6 +24,7 @@ use crate::domain::object::{Object, Sibling};
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::dynamo::scan::cursor::Cursor;
 use crate::resp::reply::Reply;
+use crate::session::user::{KeyAccess, Selector, User};
 use bytes::Bytes;
 use smallvec::smallvec;
 use std::collections::BTreeMap;
@@ -44,17 +47,29 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     let (walk, session) = (walk_from(context, from), &context.session);
     let reader =
         Reader { coordinator: context.server.coordinator.clone(), caller: session.caller.clone(), r: session.scope.r };
-    let database = session.stored();
+    let (database, selectors) = (session.stored(), selectors_for(&session.user, arguments));
     Ok(Step::try_wait(async move {
         let (cursor, names) = scan_until_full(walk, from, &options).await.map_err(failure::reply_to_read)?;
-        let key =
-            |name: &Reply| if let Reply::Bulk(name) = name { Some(StorageKey::any(database, name)) } else { None };
+        let reading = KeyAccess { reads: true, writes: false };
+        let key = |name: &Reply| match name {
+            Reply::Bulk(name) if selectors.iter().any(|selector| selector.allows_key(name, reading)) => {
+                Some(StorageKey::any(database, name))
+            }
+            _ => None,
+        };
         let (keys, mut results): (Vec<StorageKey>, _) = (names.iter().filter_map(key).collect(), Vec::new());
         for keys in keys.chunks(KEYS_AT_ONCE) {
             reader.examine(keys, &mut results).await?;
         }
         Ok(scan_reply(cursor, results))
     }))
+}
+
+/// The selectors of a user that allow a request. The key patterns of the others do not apply to it.
+fn selectors_for(user: &User, arguments: &[Bytes]) -> Vec<Selector> {
+    let Some(entry) = find(arguments).entry() else { return Vec::new() };
+    let allows = |selector: &&Selector| selector.allows(entry.number, Some(&arguments[1]));
+    user.rules().selectors.iter().filter(allows).cloned().collect()
 }
 
 struct Reader {
