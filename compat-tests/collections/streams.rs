@@ -215,3 +215,46 @@ fn claims_take_the_longest_idle_entries_while_the_index_is_incomplete() {
         &[("XREADGROUP GROUP g bob CLAIM 1000000 STREAMS s >", "nil"), ("XPENDING s g", "[:300, …")],
     );
 }
+
+/// Covers a small stream and one in pages, through nodes with and without a copy.
+#[test]
+fn only_changes_to_the_entries_or_the_expiry_abort_a_watch() {
+    const CASES: [(&[&str], bool); 15] = [
+        (&["XREADGROUP GROUP g ann COUNT 3 STREAMS s >"], false),
+        (&["XACK s g 1-1"], false),
+        (&["XCLAIM s g bob 0 2-1", "XAUTOCLAIM s g eve 0 0"], false),
+        (&["XGROUP CREATE s h 0", "XGROUP CREATECONSUMER s h ann", "XGROUP SETID s h $"], false),
+        (&["XGROUP DELCONSUMER s h ann", "XGROUP DESTROY s h"], false),
+        (&["XSETID s 100-1"], false),
+        (&["XADD s 101-1 a b"], true),
+        (&["XADD s 102-1 a b", "XDEL s 102-1"], true),
+        (&["XDEL s 5-1"], true),
+        (&["XTRIM s MINID 2"], true),
+        (&["EXPIRE s 1000"], true),
+        (&["PERSIST s"], true),
+        (&["EXPIRE s 1000", "PERSIST s"], true),
+        (&["COPY s t REPLACE", "DEL s", "COPY t s"], true),
+        (&["DEL s"], true),
+    ];
+    let cluster = Cluster::start(4, PATIENT);
+    wait::until("all nodes support it", 60, || (0..4).all(|at| cluster.info(at, "upgrade_confirmed") == 1));
+    let mut writer = cluster.connect(0);
+    for value in ["small".to_owned(), "large".repeat(400)] {
+        let added = pipeline(&mut writer, (1..=10).map(|id| format!("XADD s {id}-1 field {value}")));
+        assert!(!added.iter().any(Value::is_error), "{added:?}");
+        writer.done("XGROUP CREATE s g 0");
+        for (writes, aborts) in CASES {
+            let mut watchers: Vec<Connection> = (0..4).map(|at| cluster.connect(at)).collect();
+            for watcher in &mut watchers {
+                watcher.done("WATCH s");
+            }
+            for write in writes {
+                writer.done(write);
+            }
+            for watcher in &mut watchers {
+                let [.., reply] = watcher.run_lines(["MULTI", "XACK s g 9-9", "EXEC"]);
+                assert_eq!(reply.to_string(), if aborts { "nil" } else { "[:0]" }, "{writes:?}");
+            }
+        }
+    }
+}

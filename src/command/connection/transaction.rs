@@ -7,7 +7,7 @@
 //! - `WATCH` reads its keys with quorum R and records a [`WatchVersion`] of each. `EXEC` reads them again with quorum
 //!   R. It returns nil if a key has expired or was modified by any connection, including this one
 //!   ([`WatchVersion::is_touched`]). It also returns nil if the key's database was swapped, unless the key exists
-//!   neither before nor after the swap.
+//!   neither before nor after the swap. As in Redis, the commands on a stream's consumer groups do not modify it.
 //! - Nothing takes effect before `EXEC`. If `WATCH` or `EXEC` cannot read a key, `EXEC` returns `EXECABORT` and runs
 //!   nothing.
 //! - As in Redis, a command that fails inside `EXEC` has an error at its position in the array, and the other commands
@@ -34,6 +34,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::gossip::swaps::{Place, Places};
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::peer::handshake::Level;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::transaction::{WatchList, Watched};
@@ -165,7 +166,11 @@ impl WatchedState {
         let gc_watermark = self.coordinator.replica().gc_watermark_max();
         let now_ms = self.coordinator.now_ms();
         let watched = marks(looks, outcomes, (index, self.places.of(index)), now_ms, gc_watermark);
-        self.watches.add(watched.inspect_err(|_| self.watches.fail())?);
+        let watched = watched.inspect_err(|_| self.watches.fail())?;
+        match self.coordinator.membership().all_support(Level::V9) {
+            true => self.watches.add(watched.into_iter().map(|one| Watched { version: one.version.narrowed(), ..one })),
+            false => self.watches.add(watched),
+        }
         Ok(Reply::Ok)
     }
 

@@ -30,6 +30,7 @@ use super::summary::Summary;
 use super::tracked::{has_tracked, increment_dots, name_hash};
 use super::value::Held;
 use super::watch_version::WatchVersion;
+use super::watch_version::stream::{ENTRY, HEADER, Outline};
 use super::{Object, Register, Sibling};
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::collection::{self, Change, Collection, FieldDeadlines, Kind, Member, Write};
@@ -239,6 +240,22 @@ impl Indexed {
         let members = self.all_tombstones().fold(self.digests, |sum, tombstone| sum.wrapping_sub(tombstone.digest()));
         let live = members.wrapping_sub(self.expired_digests(now_ms));
         WatchVersion::with(of_members(live, self.lifetime, key), self.context.clone())
+            .with_outline(key, self.watched_outline())
+    }
+
+    /// The equivalent of [`Outline::of`].
+    fn watched_outline(&self) -> Option<Outline> {
+        if self.kind != Kind::Stream || !self.rivals.is_empty() {
+            return None;
+        }
+        let entries = self.members.rank(entry::key(self.kind, &[ENTRY]))..self.len();
+        let last = entries.clone().next_back()?;
+        Some(Outline {
+            header: self.member(&[HEADER])?.value,
+            entries: entries.len(),
+            last: self.members.range(last..last + 1).next()?.1.dot,
+            expiry: self.newest,
+        })
     }
 
     /// The summary that replicas use to compare their copies.

@@ -10,6 +10,10 @@
 //! Garbage collection does not count as a change. It removes old context entries, tombstones and expired siblings, at
 //! different times on different nodes. If an absent key is written, deleted and garbage-collected, all after the
 //! version was recorded, no trace remains and the change is not detected; the key is absent, as it was before.
+//!
+//! A [narrowed](WatchVersion::narrowed) version of a [`stream`] ignores the writes to its consumer groups.
+
+pub mod stream;
 
 use super::Object;
 use super::digest::{Digest, of_members};
@@ -18,6 +22,7 @@ use crate::domain::causality::{Context, Hlc};
 use crate::domain::key::StorageKey;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use stream::Outline;
 
 /// The state of a key when it was read.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -27,19 +32,38 @@ pub struct WatchVersion {
     seen: Context,
     /// The context is complete above this timestamp, because no home node had garbage-collected further.
     gc_watermark: Hlc,
+    /// The digest of a stream's [`Outline`]. Only [`WatchVersion::encoded`] sends it, after the other fields.
+    #[serde(skip)]
+    outline: Option<Digest>,
 }
 
 impl WatchVersion {
     /// The version of an object that was read at `now_ms`. `gc_watermark` is an upper bound for the home nodes that
     /// were read.
     pub fn of(key: &StorageKey, object: &Object, now_ms: u64, gc_watermark: Hlc) -> WatchVersion {
-        WatchVersion { live: live(key, object, now_ms), seen: object.context.clone(), gc_watermark }
+        let version = WatchVersion::with(live(key, object, now_ms), object.context.clone());
+        version.with_outline(key, Outline::of(object, now_ms)).settled(gc_watermark)
     }
 
     /// Builds a version from the digest of the live siblings and a context, assuming that nothing has been
     /// garbage-collected.
     pub(super) fn with(live: Digest, seen: Context) -> WatchVersion {
-        WatchVersion { live, seen, gc_watermark: Hlc(0) }
+        WatchVersion { live, seen, gc_watermark: Hlc(0), outline: None }
+    }
+
+    pub(super) fn with_outline(self, key: &StorageKey, outline: Option<Outline>) -> WatchVersion {
+        WatchVersion { outline: outline.map(|outline| outline.digest(key)), ..self }
+    }
+
+    /// A version that ignores the context, so that only a different digest counts as a change.
+    fn of_digest(live: Digest) -> WatchVersion {
+        WatchVersion::with(live, Context::new()).settled(Hlc(u64::MAX))
+    }
+
+    /// Reduces the version of a stream to its outline, if it has one. A node of release 0.8 would always find such a
+    /// version changed.
+    pub fn narrowed(self) -> WatchVersion {
+        self.outline.map_or(self, WatchVersion::of_digest)
     }
 
     /// Sets the upper bound on the GC watermarks of the home nodes that were read.
@@ -49,11 +73,13 @@ impl WatchVersion {
 
     /// Encodes the version as the reply to a [request](crate::domain::collection::AccessPattern::Version) for it.
     pub fn encoded(&self) -> Bytes {
-        postcard::to_allocvec(self).unwrap_or_default().into()
+        postcard::to_allocvec(&(self, self.outline)).unwrap_or_default().into()
     }
 
     pub fn decode(encoded: &[u8]) -> Option<WatchVersion> {
-        postcard::from_bytes(encoded).ok()
+        let (version, rest) = postcard::take_from_bytes(encoded).ok()?;
+        // Release 0.8 neither sends the outline nor reads it.
+        Some(WatchVersion { outline: postcard::from_bytes(rest).unwrap_or_default(), ..version })
     }
 
     /// The version of a key without a value. Only a live value counts as a change, whatever the key's history is.
@@ -63,7 +89,7 @@ impl WatchVersion {
 
     /// A version that covers only the live siblings, and ignores values that are written and removed in between.
     pub fn of_live<V: Value>(key: &StorageKey, object: &Object<V>, now_ms: u64) -> WatchVersion {
-        WatchVersion { live: live(key, object, now_ms), seen: Context::new(), gc_watermark: Hlc(u64::MAX) }
+        WatchVersion::of_digest(live(key, object, now_ms))
     }
 
     /// Whether an object that was read at `now_ms` has changed since this version.
@@ -75,7 +101,8 @@ impl WatchVersion {
     pub fn is_touched_by(&self, later: &WatchVersion) -> bool {
         let unseen =
             |(actor, hlc): &(_, Hlc)| *hlc > self.gc_watermark && self.seen.get(actor).is_none_or(|seen| seen < *hlc);
-        self.live != later.live || later.seen.entries().iter().any(unseen)
+        let is_same = self.live == later.live || Some(self.live) == later.outline;
+        !is_same || later.seen.entries().iter().any(unseen)
     }
 
     /// About how much memory the version takes, in bytes.

@@ -20,6 +20,7 @@
 //!
 //! # Contract
 //! - Every change rewrites the header, which also keeps an empty stream alive.
+//! - An entry is never rewritten, and adding one changes the header's counters. [`WATCH`](watched) relies on both.
 //! - Lengths are counted by rank and never stored. They stay correct if a plain `DEL` is concurrent with a write, and
 //!   leaves only the members of that write.
 //! - Looking up one record sees the command's own changes. Ranges and counts show the stream before the command.
@@ -29,17 +30,18 @@ use super::id::Id;
 use crate::command::types::Call;
 use crate::domain::allowance::{DECODED_MEMBER_BYTES, Meter};
 use crate::domain::collection::{Change, Member, Ordered};
+use crate::domain::object::watch_version::stream as watched;
 use crate::resp::reply::Reply;
 use bytes::{Buf, BufMut, Bytes};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-pub(in crate::command) const HEADER: u8 = 0;
+pub(in crate::command) const HEADER: u8 = watched::HEADER;
 pub(in crate::command) const GROUP: u8 = 1;
 pub(in crate::command) const CONSUMER: u8 = 2;
 pub(in crate::command) const PENDING: u8 = 3;
 pub(in crate::command) const OWNED: u8 = 4;
-pub(in crate::command) const ENTRY: u8 = 5;
+pub(in crate::command) const ENTRY: u8 = watched::ENTRY;
 
 pub(in crate::command) const IDEMPOTENCY: &[u8] = &[HEADER, 1];
 pub(in crate::command) const PRODUCER: &[u8] = &[HEADER, 2];
@@ -55,7 +57,7 @@ pub const DELIVERIES_MAX: u64 = i64::MAX as u64;
 const TIME_BITS: u32 = 56;
 const TIME_MAX: u64 = (1 << TIME_BITS) - 1;
 
-pub(super) const ID_BYTES: usize = 16;
+pub(super) const ID_BYTES: usize = watched::ID_BYTES;
 const UNKNOWN: u64 = u64::MAX;
 
 /// The number of entries in one node of a Redis stream, by default (`stream-node-max-entries`).
