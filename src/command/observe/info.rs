@@ -22,7 +22,7 @@ use crate::resp::reply::Reply;
 use crate::session::PortKind;
 use bytes::Bytes;
 use metric::Metric;
-use section::line;
+use section::{Output, line};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,9 +89,18 @@ pub fn metrics() -> impl Iterator<Item = &'static Metric> {
     .flatten()
 }
 
-/// Renders the sections of `INFO` that contain metrics.
-pub(super) fn numbers(server: &Arc<Server>) -> String {
-    render(server, PortKind::Plain, &["server", "clients", "memory", "persistence", "stats", "cpu", "dynamo"])
+/// The current values of those [`metrics`] that are known.
+pub(super) fn numbers(server: &Arc<Server>) -> Vec<(&'static Metric, f64)> {
+    let mut numbers = Vec::new();
+    let out = &mut Output::Numbers(&mut numbers);
+    process::server(server, PortKind::Plain, out);
+    process::clients(server, out);
+    process::memory(server, out);
+    process::persistence(server, out);
+    process::cpu(out);
+    counted::stats(server, out);
+    dynamo::dynamo(server, out);
+    numbers
 }
 
 /// The sections that the arguments select, in output order.
@@ -113,15 +122,15 @@ fn render(server: &Arc<Server>, port_kind: PortKind, wanted: &[&'static str]) ->
         line(&mut out, format_args!("# {title}"));
         match *section {
             "server" => {
-                process::server(server, port_kind, &mut out);
+                process::server(server, port_kind, &mut Output::Text(&mut out));
                 process::listeners(server, &mut out);
             }
-            "clients" => process::clients(server, &mut out),
-            "memory" => process::memory(server, &mut out),
-            "persistence" => process::persistence(server, &mut out),
-            "stats" => counted::stats(server, &mut out),
-            "replication" => process::replication(server, &mut out),
-            "cpu" => process::cpu(&mut out),
+            "clients" => process::clients(server, &mut Output::Text(&mut out)),
+            "memory" => process::memory(server, &mut Output::Text(&mut out)),
+            "persistence" => process::persistence(server, &mut Output::Text(&mut out)),
+            "stats" => counted::stats(server, &mut Output::Text(&mut out)),
+            "replication" => process::replication(server, &mut Output::Text(&mut out)),
+            "cpu" => process::cpu(&mut Output::Text(&mut out)),
             "commandstats" => counted::commands(server, &mut out),
             "errorstats" => counted::errors(server, &mut out),
             // Client libraries use this field to decide whether to discover other nodes and route requests by slot.
@@ -130,7 +139,7 @@ fn render(server: &Arc<Server>, port_kind: PortKind, wanted: &[&'static str]) ->
             }
             KEYSPACE => process::keyspace(server, &mut out),
             "dynamo" => {
-                dynamo::dynamo(server, &mut out);
+                dynamo::dynamo(server, &mut Output::Text(&mut out));
                 dynamo::wrong_clocks(server, &mut out);
             }
             "latencystats" => {

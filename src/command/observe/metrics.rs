@@ -1,4 +1,4 @@
-//! Exports this node's metrics in the Prometheus or OpenMetrics text format.
+//! Exports this node's metrics in the Prometheus text format.
 //!
 //! # Contract
 //! - A metric that is also an `INFO` field ([`info::metrics`]) is read by the same code at the same moment, so the two
@@ -10,7 +10,7 @@
 use super::alerts::Values;
 use super::background::{self, Row};
 use super::info;
-use super::info::metric::{Kind, Metric};
+use super::info::metric::Kind;
 use super::latency::histogram::Merged;
 use super::phases::Phase;
 use crate::command::dynamis::regions::{self, Region};
@@ -18,39 +18,44 @@ use crate::command::table::{Entry, table as commands};
 use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
 use crate::domain::key::DATABASES;
 use crate::membership::view::Node;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// An exposition format for metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The HTTP `Content-Type` of [`text`].
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// The formats that a scraper may ask for. It gets the Prometheus text either way.
+#[derive(Clone, Copy)]
 pub enum Format {
     Text,
-    /// OpenMetrics, in which a counter family's name omits `_total` and the output ends with `# EOF`.
     OpenMetrics,
 }
 
 impl Format {
-    /// The format's HTTP `Content-Type`.
     pub fn content_type(self) -> &'static str {
-        match self {
-            Format::Text => "text/plain; version=0.0.4; charset=utf-8",
-            Format::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
-        }
+        CONTENT_TYPE
     }
+}
+
+pub fn render(server: &Arc<Server>, _: Format) -> String {
+    text(server)
 }
 
 /// The bounds of the histograms' buckets: powers of two in microseconds, from 32 µs to 17 s.
 const BOUNDS: RangeInclusive<u32> = 5..=24;
 
 /// All metrics of this node.
-pub fn render(server: &Arc<Server>, format: Format) -> String {
-    let mut page = Page { text: String::new(), format };
+pub fn text(server: &Arc<Server>) -> String {
+    let mut page = Page { text: String::new() };
     page.family("dynamis_build_info", Kind::Gauge, "Always 1; the labels identify the running release.");
     let labels = format!("version=\"{DYNAMIS_VERSION}\",redis_version=\"{REDIS_VERSION}\"");
     page.sample("dynamis_build_info", &labels, 1);
-    write_info(&info::numbers(server), &mut page);
+    for (metric, value) in info::numbers(server) {
+        page.family(metric.name, metric.kind, metric.help);
+        page.sample(metric.name, "", value);
+    }
     write_groups(server, &mut page);
     write_phases(server, &mut page);
     write_tasks(server, &mut page);
@@ -59,31 +64,12 @@ pub fn render(server: &Arc<Server>, format: Format) -> String {
     if !server.coordinator.replica().is_backfilling() {
         write_databases(server, &mut page);
     }
-    if format == Format::OpenMetrics {
-        page.text.push_str("# EOF\n");
-    }
     page.text
 }
 
 /// The current values of the metrics that are also fields of INFO.
 pub fn values(server: &Arc<Server>) -> Values {
-    known(&info::numbers(server)).map(|(metric, value)| (metric.name, value)).collect()
-}
-
-/// Extracts the metrics that have known values from the text of `INFO`.
-fn known(text: &str) -> impl Iterator<Item = (&'static Metric, f64)> {
-    let found: HashMap<&str, &str> = text.lines().filter_map(|line| line.split_once(':')).collect();
-    info::metrics().filter_map(move |metric| {
-        let number = found.get(metric.field)?.parse::<f64>().ok()?;
-        (metric.is_signed || number >= 0.0).then_some((metric, number / metric.divisor))
-    })
-}
-
-fn write_info(text: &str, page: &mut Page) {
-    for (metric, value) in known(text) {
-        page.family(metric.name, metric.kind, metric.help);
-        page.sample(metric.name, "", value);
-    }
+    info::numbers(server).into_iter().map(|(metric, value)| (metric.name, value)).collect()
 }
 
 /// A metric's name, its help text, and a function that reads its value.
@@ -236,30 +222,16 @@ fn write_databases(server: &Server, page: &mut Page) {
     }
 }
 
-/// The name and type of a counter family in OpenMetrics. If a gauge already uses the name without `_total`, the counter
-/// keeps its full name and has the type `unknown`. Samples thus have the same names in both formats.
-fn open_counter(name: &str) -> (&str, &'static str) {
-    match name.strip_suffix("_total") {
-        Some(short) if info::metrics().all(|other| other.name != short) => (short, Kind::Counter.name()),
-        _ => (name, "unknown"),
-    }
-}
-
 /// The output that is being rendered.
 struct Page {
     text: String,
-    format: Format,
 }
 
 impl Page {
     /// Begins a family of samples.
     fn family(&mut self, name: &str, kind: Kind, help: &str) {
-        let (name, kind) = match (self.format, kind) {
-            (Format::OpenMetrics, Kind::Counter) => open_counter(name),
-            _ => (name, kind.name()),
-        };
         // Writing to a String cannot fail.
-        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {}", kind.name());
     }
 
     /// Writes a family of labelled gauges, or nothing if there are no samples.
@@ -289,44 +261,5 @@ impl Page {
             "" => writeln!(self.text, "{name} {value}"),
             labels => writeln!(self.text, "{name}{{{labels}}} {value}"),
         };
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn info_values_use_base_units_and_unknown_values_are_omitted() {
-        let mut page = Page { text: String::new(), format: Format::Text };
-        write_info(
-            "uptime_in_seconds:7\r\nwrite_stalled_ms:1250\r\nhints_pending:-1\r\nclock_correction_ms:-3\r\nodd:1\r\n",
-            &mut page,
-        );
-        let samples: Vec<&str> = page.text.lines().filter(|line| !line.starts_with('#')).collect();
-        assert_eq!(
-            samples,
-            [
-                "dynamis_uptime_seconds 7",
-                "dynamis_clock_correction_seconds -0.003",
-                "dynamis_write_stalled_seconds_total 1.25"
-            ]
-        );
-    }
-
-    #[test]
-    fn counter_family_name_depends_on_the_format() {
-        let family = |format| {
-            let mut page = Page { text: String::new(), format };
-            page.family("dynamis_fsyncs_total", Kind::Counter, "Times.");
-            page.sample("dynamis_fsyncs_total", "", 3);
-            page.text
-        };
-        let text = "# HELP dynamis_fsyncs_total Times.\n# TYPE dynamis_fsyncs_total counter\ndynamis_fsyncs_total 3\n";
-        assert_eq!(family(Format::Text), text);
-        let open = "# HELP dynamis_fsyncs Times.\n# TYPE dynamis_fsyncs counter\ndynamis_fsyncs_total 3\n";
-        assert_eq!(family(Format::OpenMetrics), open);
-        let clashing = "dynamis_members_down_total";
-        assert_eq!(open_counter(clashing), (clashing, "unknown"), "there is a gauge dynamis_members_down");
     }
 }

@@ -1,7 +1,7 @@
 //! INFO's sections about this process: server, clients, memory, persistence, replication, cpu, keyspace.
 
 use super::metric::{counter, gauge};
-use super::section::{line, section};
+use super::section::{Seconds, line, section};
 use crate::command::observe::memory::Memory;
 use crate::command::observe::process;
 use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
@@ -232,14 +232,14 @@ section! {
     fn cpu() -> CPU {
         let [own, children, main] = process::cpu();
     }
-    "used_cpu_sys": format_args!("{:.6}", own.system)
+    "used_cpu_sys": Seconds(own.system)
         => counter("dynamis_cpu_system_seconds_total", "System CPU time of the process."),
-    "used_cpu_user": format_args!("{:.6}", own.user)
+    "used_cpu_user": Seconds(own.user)
         => counter("dynamis_cpu_user_seconds_total", "User CPU time of the process."),
-    "used_cpu_sys_children": format_args!("{:.6}", children.system),
-    "used_cpu_user_children": format_args!("{:.6}", children.user),
-    "used_cpu_sys_main_thread": format_args!("{:.6}", main.system),
-    "used_cpu_user_main_thread": format_args!("{:.6}", main.user),
+    "used_cpu_sys_children": Seconds(children.system),
+    "used_cpu_user_children": Seconds(children.user),
+    "used_cpu_sys_main_thread": Seconds(main.system),
+    "used_cpu_user_main_thread": Seconds(main.user),
 }
 
 /// Counts only this node's copies, as in Redis Cluster. In contrast, `DBSIZE` counts the whole cluster.
