@@ -1,10 +1,11 @@
-//! Clients that connect through `unixsocket`.
+//! Clients that connect through `unixsocket`, and the socket on which systemd receives the status.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::wait;
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::path::Path;
 
 fn exchange(path: &Path, requests: &str) -> String {
@@ -44,4 +45,22 @@ fn neither_a_socket_in_use_nor_another_file_is_replaced() {
     }
     assert_eq!(exchange(&socket, "PING"), "+PONG\r\n+OK\r\n");
     assert_eq!(fs::read_to_string(file).unwrap(), "kept");
+}
+
+#[test]
+fn systemd_learns_when_the_node_serves_and_when_it_stops() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_nonblocking(true).unwrap();
+    let mut cluster = Cluster::prepared(1, &[], None);
+    cluster.nodes[0].environment.push(("NOTIFY_SOCKET".to_owned(), path.display().to_string()));
+    cluster.start_all();
+    let has_received = |status: &str| {
+        let mut message = [0; 200];
+        systemd.recv(&mut message).is_ok_and(|length| &message[..length] == status.as_bytes())
+    };
+    wait::until("the node is ready", 30, || has_received("READY=1\nSTATUS=serving clients\n"));
+    assert!(cluster.nodes[0].sigterm().success());
+    assert!(has_received("STOPPING=1\nSTATUS=stopping\n"));
 }

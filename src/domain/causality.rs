@@ -36,20 +36,13 @@ impl NodeId {
 
     /// Reads 40 hex digits.
     pub fn parse(text: &str) -> Option<NodeId> {
-        let mut bytes = [0; 20];
-        if text.len() != 40 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return None;
-        }
-        for (i, byte) in bytes.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).ok()?;
-        }
-        Some(NodeId(bytes))
+        hex::FromHex::from_hex(text).ok().map(NodeId)
     }
 }
 
 impl std::fmt::Display for NodeId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex::encode(self.0))
     }
 }
 

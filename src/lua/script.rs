@@ -74,9 +74,7 @@ fn parse_flags(line: &str) -> Result<Flags, String> {
 
 /// The SHA-1 digest of `bytes`, in lower-case hexadecimal.
 pub(super) fn sha1_hex(bytes: &[u8]) -> [u8; 40] {
-    let digest = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
-    std::array::from_fn(|at| {
-        let byte = digest.as_ref()[at / 2];
-        b"0123456789abcdef"[usize::from(if at % 2 == 0 { byte >> 4 } else { byte & 15 })]
-    })
+    let mut digits = [0; 40];
+    hex::encode_to_slice(digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes), &mut digits).expect("SHA-1 has 20 bytes");
+    digits
 }

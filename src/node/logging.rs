@@ -11,6 +11,8 @@
 
 use crate::config::{LogFormat, LogLevel};
 use parking_lot::Mutex;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::HashMap;
 use std::fmt::{Debug, Display, Write};
@@ -160,48 +162,41 @@ impl<'w> FormatFields<'w> for EscapedFields {
 
 /// Writes an event as a line of JSON. `suppressed` counts the lines that the rate limit dropped before it.
 fn write_json(event: &Event<'_>, suppressed: u64, mut out: Writer<'_>) -> std::fmt::Result {
-    let mut time = String::new();
-    SystemTime.format_time(&mut Writer::new(&mut time))?;
-    let mut found = JsonFields::default();
-    event.record(&mut found);
+    let mut line = JsonLine { level: event.metadata().level().as_str(), ..JsonLine::default() };
+    SystemTime.format_time(&mut Writer::new(&mut line.time))?;
+    event.record(&mut line);
     if suppressed > 0 {
-        found.add("suppressed", suppressed);
+        line.fields.push(("suppressed", suppressed.into()));
     }
-    writeln!(
-        out,
-        "{{\"time\":\"{time}\",\"level\":\"{}\",\"message\":{},\"fields\":{{{}}}}}",
-        event.metadata().level(),
-        if found.message.is_empty() { "\"\"" } else { &found.message },
-        found.fields
-    )
-}
-
-/// An event's message and fields, encoded as JSON.
-#[derive(Default)]
-struct JsonFields {
-    message: String,
-    fields: String,
-}
-
-impl JsonFields {
-    /// Adds a field whose value is JSON already.
-    fn add(&mut self, name: &str, value: impl Display) {
-        if !self.fields.is_empty() {
-            self.fields.push(',');
+    // JSON allows some control characters and line separators in a string, but a terminal or a log reader acts on them.
+    for c in serde_json::to_string(&line).map_err(|_| std::fmt::Error)?.chars() {
+        match needs_escape(c) {
+            true => write!(out, "\\u{:04x}", u32::from(c))?,
+            false => out.write_char(c)?,
         }
-        quote(name, &mut self.fields);
-        // Writing to a String cannot fail.
-        let _ = write!(self.fields, ":{value}");
     }
+    writeln!(out)
 }
 
-impl Visit for JsonFields {
+#[derive(Default, Serialize)]
+struct JsonLine {
+    time: String,
+    level: &'static str,
+    message: String,
+    #[serde(serialize_with = "as_object")]
+    fields: Vec<(&'static str, Value)>,
+}
+
+/// Keeps the fields in the order of their statement.
+fn as_object<S: Serializer>(fields: &[(&'static str, Value)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(fields.iter().map(|(name, value)| (name, value)))
+}
+
+impl Visit for JsonLine {
     fn record_str(&mut self, field: &Field, value: &str) {
-        let mut quoted = String::with_capacity(value.len() + 2);
-        quote(value, &mut quoted);
         match field.name() {
-            "message" => self.message = quoted,
-            _ => self.add(field.name(), quoted),
+            "message" => self.message = value.to_owned(),
+            name => self.fields.push((name, value.into())),
         }
     }
 
@@ -210,38 +205,23 @@ impl Visit for JsonFields {
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.add(field.name(), value);
+        self.fields.push((field.name(), value.into()));
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.add(field.name(), value);
+        self.fields.push((field.name(), value.into()));
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.add(field.name(), value);
+        self.fields.push((field.name(), value.into()));
     }
 
     fn record_f64(&mut self, field: &Field, value: f64) {
         match value.is_finite() {
-            true => self.add(field.name(), value),
+            true => self.fields.push((field.name(), value.into())),
             false => self.record_debug(field, &value),
         }
     }
-}
-
-fn quote(text: &str, out: &mut String) {
-    out.push('"');
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => out.extend(['\\', c]),
-            '\n' => out.push_str("\\n"),
-            '\t' => out.push_str("\\t"),
-            // Writing to a String cannot fail.
-            c if needs_escape(c) => drop(write!(out, "\\u{:04x}", u32::from(c))),
-            c => out.push(c),
-        }
-    }
-    out.push('"');
 }
 
 /// A statement may write this many lines at once, which is a few for each node of a large cluster.
@@ -313,7 +293,7 @@ mod tests {
     fn each_event_is_one_object_on_one_line() {
         let kept = Arc::new(Mutex::new(String::new()));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(Capture(kept.clone())), || {
-            let (error, share) = (std::io::Error::other("a \"b\"\n\\\u{1b}[0mc"), f64::NAN);
+            let (error, share) = (std::io::Error::other("a \"b\"\n\\\u{1b}[0mc\u{85}\u{2028}"), f64::NAN);
             tracing::warn!(%error, keys = 3, left = -1, is_done = true, share, half = 0.5, "it {} on", "goes");
             tracing::error!("");
         });
@@ -322,7 +302,7 @@ mod tests {
         let rest = lines[0].split_once("Z\",").expect("the time is UTC").1;
         assert_eq!(
             rest,
-            r#""level":"WARN","message":"it goes on","fields":{"error":"a \"b\"\n\\\u001b[0mc","keys":3,"left":-1,"is_done":true,"share":"NaN","half":0.5}}"#
+            r#""level":"WARN","message":"it goes on","fields":{"error":"a \"b\"\n\\\u001b[0mc\u0085\u2028","keys":3,"left":-1,"is_done":true,"share":"NaN","half":0.5}}"#
         );
         assert!(lines[1].ends_with(r#""level":"ERROR","message":"","fields":{}}"#), "{}", lines[1]);
         assert_eq!(lines.len(), 2);

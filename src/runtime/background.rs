@@ -51,7 +51,6 @@ pub enum Priority {
 pub fn lower_priority() {
     HAS_LOW_PRIORITY.set(true);
     // If this fails, the thread merely competes with the clients.
-    #[cfg(target_os = "linux")]
     let _ = rustix::process::nice(10);
 }
 
@@ -163,7 +162,6 @@ mod tests {
         assert!(first >= Duration::from_millis(20) && second.is_zero());
     }
 
-    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn moved_task_continues_with_a_lower_priority() {
         let niceness = || rustix::process::getpriority_process(None).unwrap();

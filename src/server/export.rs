@@ -133,7 +133,7 @@ impl Export<'_> {
         if !self.session.export.omits_keys {
             self.take_snapshot().await?;
         }
-        let mark: String = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
+        let mark = hex::encode(random_bytes::<20>());
         self.send(format!("$EOF:{mark}\r\n").into_bytes()).await?;
         server.functions().libraries.values().for_each(|library| self.file.add_library(&library.script.body));
         if let Some(snapshot) = self.session.caller.snapshot() {

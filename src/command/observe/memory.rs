@@ -18,6 +18,7 @@ use crate::domain::key::databases::Databases;
 use crate::domain::object::encode::member_bytes;
 use crate::dynamo::message::operation::Outcome;
 use crate::resp::reply::Reply;
+use crate::runtime::memory_budget::allowed::machine_bytes;
 use bytes::Bytes;
 use smallvec::smallvec;
 
@@ -46,15 +47,14 @@ pub struct Memory {
 impl Memory {
     /// Measures the current memory usage.
     pub fn of(server: &Server) -> Memory {
-        let used = process::resident_bytes();
+        let resident = process::resident();
         let clients = server.clients.all().iter().map(|client| client.buffer_bytes() as u64).sum();
         Memory {
-            used,
-            // The system's own peak may lag behind by a few pages.
-            peak: process::resident_peak_bytes().max(used),
+            used: resident.now,
+            peak: resident.peak,
             startup: server.startup_bytes,
             clients,
-            machine: process::machine_bytes(),
+            machine: machine_bytes(),
         }
     }
 

@@ -58,7 +58,6 @@ pub fn watch(stream: &TcpStream, settings: Keepalive) -> io::Result<()> {
         keepalive = keepalive.with_retries(probes);
     }
     let socket = socket2::SockRef::from(stream);
-    #[cfg(target_os = "linux")]
     if let Some(user_timeout) = settings.user_timeout {
         socket.set_tcp_user_timeout(Some(user_timeout))?;
     }

@@ -2,6 +2,9 @@
 //!
 //! A limit that cannot be read counts as no limit.
 
+use procfs::ProcessCGroup;
+use procfs::process::Process;
+use rustix::process::{Resource, getrlimit};
 use std::fs::read_to_string;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -12,41 +15,34 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// The lowest limit on this process. It is read once, because the budgets that follow from it are fixed at start.
 pub fn allowed_bytes() -> u64 {
     static ALLOWED_BYTES: LazyLock<u64> = LazyLock::new(|| {
-        let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let limits = [machine_bytes(), cgroup_bytes(Path::new(CGROUP_ROOT), &groups), address_space_bytes()];
-        limits.into_iter().flatten().min().unwrap_or(UNKNOWN_BYTES)
+        let groups = Process::myself().and_then(|process| process.cgroups()).map(|groups| groups.0);
+        let of_groups = cgroup_bytes(Path::new(CGROUP_ROOT), &groups.unwrap_or_default());
+        [of_groups, getrlimit(Resource::As).current].into_iter().flatten().fold(machine_bytes(), u64::min)
     });
     *ALLOWED_BYTES
 }
 
-/// The memory that is assumed where `/proc` is not mounted.
-const UNKNOWN_BYTES: u64 = 2 << 30;
-
 /// The machine's total memory.
-pub fn machine_bytes() -> Option<u64> {
-    Some(number_after("/proc/meminfo", "MemTotal:")? * 1024)
+pub fn machine_bytes() -> u64 {
+    let machine = rustix::system::sysinfo();
+    machine.totalram * u64::from(machine.mem_unit)
 }
 
-fn address_space_bytes() -> Option<u64> {
-    number_after("/proc/self/limits", "Max address space")
-}
-
-/// The lowest limit of the process's cgroups and of their parents. `groups` is the text of `/proc/self/cgroup`.
+/// The lowest limit of the process's cgroups and of their parents.
 ///
 /// A container may see only its own group, mounted as the root, while `groups` gives its path on the host. Walking up
 /// to the root covers that case too.
-fn cgroup_bytes(root: &Path, groups: &str) -> Option<u64> {
-    let group_of = |controller: &str| {
-        let group = groups.lines().find_map(|line| {
-            let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-            controllers.split(',').any(|own| own == controller).then_some(group)
-        });
-        Path::new(group.unwrap_or_default().trim_start_matches('/')).ancestors()
+fn cgroup_bytes(root: &Path, groups: &[ProcessCGroup]) -> Option<u64> {
+    let with_parents = |is_wanted: fn(&&ProcessCGroup) -> bool| {
+        let path = groups.iter().find(is_wanted).map_or("", |group| &group.pathname);
+        Path::new(path.trim_start_matches('/')).ancestors()
     };
+    let v2 = with_parents(|group| group.controllers.is_empty());
+    let v1 = with_parents(|group| group.controllers.iter().any(|controller| controller == "memory"));
     // Above `memory.high` the kernel throttles the process, so that is a limit as well.
-    let v2 = group_of("").flat_map(|group| ["memory.max", "memory.high"].map(|file| root.join(group).join(file)));
+    let v2 = v2.flat_map(|group| ["memory.max", "memory.high"].map(|file| root.join(group).join(file)));
     let v2 = v2.map(|file| number_after(file, ""));
-    let v1 = group_of("memory").map(|group| root.join("memory").join(group)).flat_map(|group| {
+    let v1 = v1.map(|group| root.join("memory").join(group)).flat_map(|group| {
         // The second figure includes parents that a container cannot see.
         let own = number_after(group.join("memory.limit_in_bytes"), "");
         [own, number_after(group.join("memory.stat"), "hierarchical_memory_limit ")]
@@ -54,7 +50,7 @@ fn cgroup_bytes(root: &Path, groups: &str) -> Option<u64> {
     v2.chain(v1).flatten().min()
 }
 
-/// The number in the first line of a file that starts with `label`; `None` for "max" and "unlimited".
+/// The number in the first line of a file that starts with `label`; `None` for "max".
 fn number_after(file: impl AsRef<Path>, label: &str) -> Option<u64> {
     let text = read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
@@ -63,6 +59,7 @@ fn number_after(file: impl AsRef<Path>, label: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use procfs::{FromRead, ProcessCGroups};
 
     fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
@@ -71,7 +68,7 @@ mod tests {
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, text).unwrap();
         }
-        cgroup_bytes(root.path(), groups)
+        cgroup_bytes(root.path(), &ProcessCGroups::from_read(groups.as_bytes()).unwrap().0)
     }
 
     #[test]

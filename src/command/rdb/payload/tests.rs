@@ -11,9 +11,8 @@ fn open(payload: &Bytes, limit: u64) -> Result<Bytes, Unopened> {
 
 pub const LIMIT: u64 = 512 << 20;
 
-pub fn from_hex(hex: &str) -> Bytes {
-    let digits: Vec<u8> = hex.bytes().map(|digit| (digit as char).to_digit(16).unwrap() as u8).collect();
-    digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<u8>>().into()
+pub fn from_hex(digits: &str) -> Bytes {
+    hex::decode(digits).unwrap().into()
 }
 
 /// Appends a version and a valid checksum to `body`.
